@@ -7,6 +7,10 @@ use super::leader::Leader;
 use super::peer::{Peer, PeerPosition};
 use crate::types::{NodeId, Time, Version};
 
+/// However much progress its link makes, a follower is excused for at most this many silence timeouts: one lease. A
+/// slower one would throttle all writes, and serve reads that are staler than it reports.
+const MAX_EXCUSED_SILENCES: u32 = 4;
+
 /// The writes of the current owner that are not replicated yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaLag {
@@ -46,7 +50,7 @@ impl Leader {
             if !peer.has_failed
                 && let Some(since) = peer.unacked_since
             {
-                peer.excused_until = silence_begins_at(node, since);
+                peer.excused_until = silence_begins_at(node, since).min(since + silent_after * MAX_EXCUSED_SILENCES);
             }
 
             peer.stalled |= is_overdue(peer);

@@ -308,6 +308,7 @@ impl Leader {
             Ok(_) | Err(_) => {
                 peer.not_before = now + self.bounds.resend_after;
                 peer.has_failed = true;
+                peer.stalled |= response == Err(ReplicationFailure::NoResponders);
             }
         }
         self.recompute();

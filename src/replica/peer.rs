@@ -63,7 +63,7 @@ pub(super) struct Peer {
     pub(super) added_after_number: Option<u64>,
     /// Reported as silent, with no acknowledgement since.
     pub(super) silent: bool,
-    /// Overdue, with no acknowledgement since.
+    /// Overdue or not subscribed, with no acknowledgement since.
     pub(super) stalled: bool,
     /// A message was lost or rejected since the last acknowledgement, so a slow link is no excuse.
     pub(super) has_failed: bool,

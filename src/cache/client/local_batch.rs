@@ -90,6 +90,7 @@ pub(super) async fn run<'a>(
         let Some(partition) = &mut partitions[*position as usize - 1] else { continue };
         let (grant, level) = (partition.execution.grant(), client.consistency.unwrap_or(partition.default_level));
         partition.is_open &= has_bounded_cost(command)
+            && (command.is_read_only() || !grant.log().is_some_and(|log| log.is_far_ahead()))
             && !needs_dedup(client, command)
             && engine.accepts(grant, key, command, Some(level));
         if !partition.is_open {

@@ -20,6 +20,7 @@ use crate::cache::backing::read_through::KeyNeed;
 use crate::cache::engine::context::{CommandContext, NOT_LOADED};
 use crate::cache::engine::execute;
 use crate::cache::engine::load;
+use crate::cache::engine::store::CacheStore;
 use crate::cache::model::condition::PRECONDITION_FAILED;
 use crate::cache::model::consistency;
 use crate::cache::model::limits::{UNAVAILABLE, bad_request, check_key};
@@ -48,6 +49,18 @@ fn require_capability(grant: &Grant, capability: Capability, feature: &str) -> R
     Err(ServiceError::new(UNAVAILABLE, format!("not executed: {feature} need support on every node; upgrade '{node}'")))
 }
 
+/// Whether the command waits while replicas lag. `get-or-load` is a read that at most issues a load permit.
+fn is_throttled(command: &Command<'_>) -> bool {
+    !command.is_read_only() && !matches!(command, Command::GetOrLoad { .. })
+}
+
+/// Whether an earlier attempt of a request was executed.
+fn was_executed(store: &CacheStore, grant: &Grant, key: &[u8], dedup_key: Option<DedupKey>) -> bool {
+    let context = CommandContext { dedup_key: dedup_key.as_ref(), ..CommandContext::new(grant, key) };
+
+    dedup_key.is_some() && store.was_executed(&context)
+}
+
 /// A decoded request. `body` is hashed into the fingerprint by which deduplication detects a request ID that is reused
 /// for a different request.
 pub(super) struct DecodedRequest<'r> {
@@ -62,14 +75,14 @@ struct AppliedCommand {
     /// The response, and the write that it depends on.
     result: Result<(Bytes, Version), RejectedRequest>,
     level: Consistency,
-    is_write: bool,
+    is_throttled: bool,
     is_queued_for_database: bool,
 }
 
 impl AppliedCommand {
     /// Whether `confirm` would return the result at once.
     fn is_final(&self, grant: &Grant) -> bool {
-        grant.log().is_none_or(|log| self.level == Consistency::Eventual && !(self.is_write && log.is_far_ahead()))
+        grant.log().is_none_or(|log| self.level == Consistency::Eventual && !(self.is_throttled && log.is_far_ahead()))
     }
 
     /// Returns the result once the replicas have the write that it depends on, if the level requires that.
@@ -77,7 +90,7 @@ impl AppliedCommand {
         let level = self.level;
         match self.result {
             Ok((response, version)) => {
-                if self.is_write && level == Consistency::Eventual {
+                if self.is_throttled && level == Consistency::Eventual {
                     consistency::throttle_for_replicas(grant, version).await?;
                 }
                 consistency::await_replication(grant, level, version).await.map(|()| (response, version))
@@ -103,18 +116,27 @@ impl CacheService {
         let fields = self.parse_fields(request).ok()?;
         let decoded = self.decode(request, &fields).ok()?;
 
+        if !is_throttled(&decoded.command) {
+            return None;
+        }
+
         // A retry of an executed write must not be reported as not executed.
-        let is_new_write = !decoded.command.is_read_only() && !self.was_executed(grant, request, &decoded);
-        is_new_write.then_some(admitted)
-    }
+        let dedup_key = decoded.dedup.map(|dedup| DedupKey::of(request, dedup, decoded.body));
+        if was_executed(&self.store, grant, &request.key, dedup_key) {
+            return None;
+        }
 
-    /// Whether an earlier attempt of the request was executed.
-    fn was_executed(&self, grant: &Grant, request: &Request, decoded: &DecodedRequest<'_>) -> bool {
-        let Some(dedup) = decoded.dedup else { return false };
-        let dedup_key = DedupKey::of(request, dedup, decoded.body);
-        let context = CommandContext { dedup_key: Some(&dedup_key), ..CommandContext::new(grant, &request.key) };
+        let store = Arc::clone(&self.store);
+        let grant = grant.clone();
+        let key = request.key.clone();
 
-        self.store.was_executed(&context)
+        Some(Box::pin(async move {
+            match admitted.await {
+                // Another attempt was ahead in the queue.
+                Err(_) if was_executed(&store, &grant, &key, dedup_key) => Ok(()),
+                result => result,
+            }
+        }))
     }
 
     /// Returns the future that a request for a key with a backing database must await before it executes, such as the
@@ -133,7 +155,8 @@ impl CacheService {
         let fields = self.parse_fields(request).ok()?;
         let decoded = self.decode(request, &fields).ok()?;
         let command = &decoded.command;
-        let was_executed = || self.was_executed(grant, request, &decoded);
+        let dedup_key = || decoded.dedup.map(|dedup| DedupKey::of(request, dedup, decoded.body));
+let was_executed = || was_executed(&self.store, grant, &request.key, dedup_key());
         let turns = source.is_written_through().then_some(&self.backing.turns);
         let turn = turns.and_then(|turns| turns.held_by(request));
         if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, command, was_executed) {
@@ -209,7 +232,7 @@ impl CacheService {
         if command.targets_partition() {
             return Ok(None);
         }
-        if !command.is_read_only() && consistency::await_admission(grant, request).is_some() {
+        if is_throttled(command) && consistency::await_admission(grant, request).is_some() {
             return Ok(None);
         }
         check_key(&request.key)?;
@@ -347,8 +370,9 @@ impl CacheService {
         {
             load::release_rejected_permit(&self.store, &context, command.condition());
         }
-        let (is_write, is_queued_for_database) = (!command.is_read_only(), backing_prefix_len.is_some());
-        Ok(AppliedCommand { result, level, is_write, is_queued_for_database })
+        let is_throttled = is_throttled(command);
+let is_queued_for_database = backing_prefix_len.is_some();
+        Ok(AppliedCommand { result, level, is_throttled, is_queued_for_database })
     }
 
     /// Parses the JSON fields of a plain request. A native request has none.

@@ -13,13 +13,13 @@ use futures::stream::FuturesUnordered;
 
 use super::leader::LeaderHandle;
 use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
-use crate::replica::{PeerState, ReplicationFailure, ReplicationRequest, ReplicationResponse};
+use crate::replica::{PeerState, Progress, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::service::Grant;
 use crate::types::guard::{Guard, holds};
 use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
 
 /// How many silence timeouts (three leases) a takeover waits at most for the survivors that it needs for a majority. By
-/// then, a survivor that is dead or too slow has been evicted, and so has this node if the fault is its own.
+/// then, a survivor that is dead or too slow has been evicted.
 const MAJORITY_WAIT_SILENCES: u32 = 12;
 /// Polling interval while the survivors catch up.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -28,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 ///
-/// Fails if the local replica is incomplete, if a fetched write cannot be applied, or if the replica was restored
-/// from disk and cannot catch up with a survivor.
+/// Fails if the local replica is incomplete, if a fetched write cannot be applied, if most live survivors cannot be
+/// reached, or if the replica was restored from disk and cannot catch up with a survivor.
 pub(in crate::node) async fn recover(
     replicas: &ReplicaManager,
     grant: &Grant,
@@ -51,7 +51,7 @@ impl Takeover<'_> {
         // Promise first, so that no earlier owner can advance the local replica after its position is read.
         let mut local_version = self.promise()?;
         let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.replicas.me).collect();
-        let mut positions = self.collect_promises(&others).await;
+        let mut positions = self.collect_promises(&others).await?;
         // Most advanced first.
         positions.sort_by(|a, b| b.cmp(a));
         for (version, node) in &positions {
@@ -71,8 +71,8 @@ impl Takeover<'_> {
         let leader = self.replicas.lead(grant, InitialState::Replica)?;
         let in_sync: BTreeSet<NodeId> = positions.into_iter().map(|(_, node)| node.clone()).collect();
         leader.set_survivors(in_sync);
-        let caught_up = self.wait_for_all(&leader, local_version).await;
-        Ok(std::iter::once(self.replicas.me.clone()).chain(caught_up).collect())
+        let followers = self.select_followers(&leader, local_version).await;
+        Ok(std::iter::once(self.replicas.me.clone()).chain(followers).collect())
     }
 
     /// Makes the local replica reject earlier owners, and returns its version.
@@ -92,7 +92,7 @@ impl Takeover<'_> {
     }
 
     /// Returns the survivors that have promised, with their versions.
-    async fn collect_promises<'n>(&self, survivors: &'n [NodeId]) -> Vec<(Version, &'n NodeId)> {
+    async fn collect_promises<'n>(&self, survivors: &'n [NodeId]) -> Result<Vec<(Version, &'n NodeId)>, String> {
         let started_at = self.replicas.clock.now();
         let request = |node: &'n NodeId| async move { (node, self.request_promise(node).await) };
         let mut requests: FuturesUnordered<_> = survivors.iter().map(request).collect();
@@ -114,7 +114,19 @@ impl Takeover<'_> {
             awaited.remove(node);
         }
 
-        positions
+        self.check_not_isolated(awaited.into_iter(), positions.len())?;
+        Ok(positions)
+    }
+
+    /// Fails if the live survivors that have not responded outnumber this node and the `ready` ones. The fault is then
+    /// likely to be here, so they must take over instead of being dropped.
+    fn check_not_isolated<'n>(&self, silent: impl Iterator<Item = &'n NodeId>, ready: usize) -> Result<(), String> {
+        let needed = silent.filter(|node| self.is_needed(node, ready)).count();
+        if needed > 1 + ready {
+            return Err(format!("this node cannot reach {needed} live replicas of partition {}", self.partition));
+        }
+
+        Ok(())
     }
 
     /// Asks a survivor to reject earlier owners. Returns its version, or `None` if it does not promise or has no
@@ -153,13 +165,8 @@ impl Takeover<'_> {
     /// Fetches and applies a survivor's writes after `local_version`, as far as available. Returns the new local
     /// position.
     async fn fetch(&self, node: &NodeId, mut local_version: Version) -> Result<Version, String> {
-        let Self { partition, epoch, .. } = *self;
-        while let Ok(ReplicationResponse::Fetched(changes)) = self
-            .replicas
-            .context
-            .request(partition, node, &ReplicationRequest::Fetch { epoch, after: local_version })
-            .await
-        {
+        let partition = self.partition;
+        while let Some(ReplicationResponse::Fetched(changes)) = self.request_writes(node, local_version).await {
             let Some(mut slot) = self.replicas.slot(partition).filter(|_| !changes.is_empty()) else { break };
             let ReplicaSlot::Follows(follower) = &mut *slot else { break };
             let apply = follower.fetched(local_version, changes);
@@ -175,18 +182,47 @@ impl Takeover<'_> {
         Ok(local_version)
     }
 
-    /// Returns the followers that reach `tail` in time.
-    async fn wait_for_all(&self, leader: &LeaderHandle, tail: Version) -> Vec<NodeId> {
+    /// Asks a survivor for its writes after `after`. Retries for as long as the survivor is live, because without those
+    /// writes this node would have to discard its replica.
+    async fn request_writes(&self, node: &NodeId, after: Version) -> Option<ReplicationResponse> {
+        let request = ReplicationRequest::Fetch { epoch: self.epoch, after };
         let started_at = self.replicas.clock.now();
+
         loop {
-            let progress = leader.progress();
-            let (caught_up, lagging): (Vec<_>, Vec<_>) =
-                progress.into_iter().partition(|follower| follower.acknowledged.is_some_and(|version| version >= tail));
+            if let Ok(response) = self.replicas.context.request(self.partition, node, &request).await {
+                return Some(response);
+            }
+
+            if !self.should_await(node, started_at, 0) {
+                return None;
+            }
+
+            tokio::time::sleep(self.replicas.bounds.resend_after).await;
+        }
+    }
+
+    /// Returns the followers that reach `tail` in time, and as many other live ones as a majority needs. Those have every
+    /// committed write, because commits have waited for them since this node began to lead.
+    async fn select_followers(&self, leader: &LeaderHandle, tail: Version) -> Vec<NodeId> {
+        let started_at = self.replicas.clock.now();
+        let has_tail = |follower: &Progress| follower.acknowledged.is_some_and(|version| version >= tail);
+
+        let (mut selected, lagging) = loop {
+            let (caught_up, lagging): (Vec<_>, Vec<_>) = leader.progress().into_iter().partition(has_tail);
             let mut catching_up = lagging.iter().filter(|follower| follower.standing != PeerState::Apart);
             if !catching_up.any(|follower| self.should_await(&follower.node, started_at, caught_up.len())) {
-                return caught_up.into_iter().map(|follower| follower.node).collect();
+                break (caught_up, lagging);
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
+        };
+
+        for follower in lagging {
+            if self.is_needed(&follower.node, selected.len()) {
+                selected.push(follower);
+            }
         }
+
+        selected.into_iter().map(|follower| follower.node).collect()
     }
 }

@@ -693,3 +693,44 @@ async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_l
     assert!(leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);
     assert!(!leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_late_message_is_sent_again_only_once_a_probe_has_overtaken_it() {
+    let mut link = LinkFixture::start(true).await;
+    let silent_after = link.node.bounds.silent_after;
+    link.write(0, 1);
+    let _lost = link.receive_one(&[(0, 1)]).await;
+
+    let probe = tokio::time::timeout(silent_after, link.messages.next()).await.unwrap().unwrap();
+    assert_eq!(probe.payload, super::wire::encode_probe());
+    tokio::time::sleep(4 * silent_after).await;
+    link.clock.advance(link.node.bounds.resend_after);
+    tokio::time::sleep(silent_after).await;
+    assert_eq!(link.receive().await, []);
+
+    link.reply(probe.reply.unwrap(), &[ReplicationResponse::Refused(String::new())]).await;
+    tokio::time::sleep(silent_after).await;
+    link.clock.advance(link.node.bounds.resend_after);
+    tokio::time::sleep(silent_after / 10).await;
+    link.receive_one(&[(0, 1)]).await;
+}
+
+#[tokio::test]
+async fn a_crashed_follower_delays_eventual_writes_only_until_another_has_them() {
+    let node = node(Arc::<PanickingService>::default());
+    let leader = node.lead(&grant(1), InitialState::None).unwrap();
+    leader.set_survivors([id("crashed"), id("healthy")].into());
+    let log = LeaderChangeLog(Arc::clone(&leader));
+    log.append(ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: vec![0; 1 << 20].into() });
+    let mut replicated = log.before_acknowledgement().unwrap();
+    let [crashed, healthy] = <[_; 2]>::try_from(due(&leader)).unwrap();
+
+    leader.on_response(Time::ZERO, &crashed.to, crashed.number, Err(crate::replica::ReplicationFailure::NoResponders));
+    due(&leader);
+    assert!(replicated.as_mut().now_or_never().is_none() && log.before_write(1).is_some());
+
+    leader.on_response(Time::ZERO, &healthy.to, healthy.number, Ok(ReplicationResponse::At(version(1, 1))));
+    due(&leader);
+    assert_eq!(replicated.now_or_never(), Some(Ok(())));
+    assert!(log.before_write(1).is_none() && log.committed(version(1, 1)).now_or_never().is_none());
+}

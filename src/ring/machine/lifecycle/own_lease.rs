@@ -262,7 +262,7 @@ fn is_too_slow(state: &MachineState) -> bool {
     state.lease.as_ref().is_some_and(|lease| lease.late_writes >= SLOW_AFTER_HEARTBEATS)
         && !state.may_act()
         && state.view.members.get(&state.identity.node).is_some_and(|seen| is_own_record(state, &seen.record))
-        && state.view.members.len() > 1
+        && !state.current_plan().is_some_and(|plan| plan.members.iter().all(|member| state.is_me(&member.id)))
         && guard::holds(Guard::SlowNodeYields)
 }
 

@@ -33,6 +33,15 @@ pub(super) fn removable<'a>(state: &MachineState, partition: PartitionId, member
     removed
 }
 
+/// Whether the set may shrink to a planned row of this length. A coordinator on a slow link takes healthy members for
+/// frozen, and can plan a row that is below a majority although enough nodes remain.
+pub(super) fn may_shrink_to(state: &MachineState, partition: PartitionId, size: usize) -> bool {
+    let members = state.current_plan().into_iter().flat_map(|plan| &plan.members);
+    let able = members.filter(|member| !member.draining && !member.excluded.contains(&partition));
+
+    size >= able.take(minimum_size(state)).count()
+}
+
 fn minimum_size(state: &MachineState) -> usize {
     match state.current_plan() {
         Some(plan) if state.is_replicating() && guard::holds(Guard::MajorityStays) => {

@@ -134,6 +134,7 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
     let mut next: BTreeSet<&NodeId> = members.iter().chain(caught_up).collect();
     if let Some(wanted) = planned_replicas(state, partition)
         && wanted.iter().all(|id| state.is_me(id) || next.contains(id))
+        && removal::may_shrink_to(state, partition, wanted.len())
     {
         next = wanted;
     }

@@ -209,6 +209,17 @@ fn a_silent_member_that_a_majority_needs_stays_until_it_is_gone() {
 }
 
 #[test]
+fn a_plan_shrinks_the_set_below_a_majority_only_if_too_few_nodes_remain() {
+    let mut harness = all_in_sync();
+    assert!(harness.see(plan_with_row(2, "n1")).is_empty());
+
+    let (key, Record::Plan(mut plan)) = plan_with_row(3, "n1") else { panic!("a plan") };
+    plan.members[..2].iter_mut().for_each(|member| member.draining = true);
+    let actions = harness.see((key, Record::Plan(plan)));
+    assert!(actions.iter().any(|action| action.ends_with("e4 Held")), "{actions:?}");
+}
+
+#[test]
 fn a_retained_member_is_removed_once_another_has_joined() {
     let mut harness = serving();
     harness.machine.mark_needs_full_sync(PARTITION, Epoch::new(4), &id("n2", 1));

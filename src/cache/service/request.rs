@@ -156,7 +156,7 @@ impl CacheService {
         let decoded = self.decode(request, &fields).ok()?;
         let command = &decoded.command;
         let dedup_key = || decoded.dedup.map(|dedup| DedupKey::of(request, dedup, decoded.body));
-let was_executed = || was_executed(&self.store, grant, &request.key, dedup_key());
+        let was_executed = || was_executed(&self.store, grant, &request.key, dedup_key());
         let turns = source.is_written_through().then_some(&self.backing.turns);
         let turn = turns.and_then(|turns| turns.held_by(request));
         if let Some(wait) = self.flusher().backpressure(source, grant.partition, &request.key, command, was_executed) {
@@ -371,7 +371,7 @@ let was_executed = || was_executed(&self.store, grant, &request.key, dedup_key()
             load::release_rejected_permit(&self.store, &context, command.condition());
         }
         let is_throttled = is_throttled(command);
-let is_queued_for_database = backing_prefix_len.is_some();
+        let is_queued_for_database = backing_prefix_len.is_some();
         Ok(AppliedCommand { result, level, is_throttled, is_queued_for_database })
     }
 

@@ -143,7 +143,8 @@ async fn check_view_is_current(state: &StatusState, status: &Status) -> Result<(
         return Ok(());
     }
 
-    let reason = format!("this node gets no response from NATS within {LOOPBACK_TIMEOUT:?}, so it cannot reach the ring");
+    let reason =
+        format!("this node gets no response from NATS within {LOOPBACK_TIMEOUT:?}, so it cannot reach the ring");
     Err(ApiError::unavailable(reason).with("missing", json!([])).with("suspended", json!(status.suspended)))
 }
 

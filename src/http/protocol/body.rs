@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use super::error::ApiError;
 use super::limits::{RequestLimits, UNCOUNTED_BYTES};
-use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, ErrorCode, lazy_timeout};
+use crate::rpc::WriteLimit;
+use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, lazy_timeout};
 
 /// A body is held as received, as an encoded command, and as a message to its owner.
 const BODY_COPIES: usize = 3;
@@ -72,7 +73,10 @@ impl BodyReader {
         let size = content_length.or_else(|| body.is_end_stream().then_some(0)).unwrap_or(self.body_max_bytes);
         let (body_timeout, mut reservation) = (self.body_timeout, None);
         if size > UNCOUNTED_BYTES {
+            let queued_at = BootClock.now();
             reservation = self.budget.reserve(BudgetShare::Requests, size * BODY_COPIES, body_timeout).await;
+            WriteLimit::deduct(BootClock.now().since(queued_at));
+
             if reservation.is_none() {
                 discard_unread(headers, &mut body).await;
                 return Err(ApiError::overloaded(format!(

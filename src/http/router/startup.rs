@@ -12,7 +12,8 @@ use tokio::time::timeout;
 
 use super::dispatch::{App, AppReceiver, AppSlot};
 use crate::http::protocol::ApiError;
-use crate::types::ErrorCode;
+use crate::rpc::WriteLimit;
+use crate::types::{BootClock, Clock, ErrorCode};
 
 /// How long a request waits for the node to start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,10 +43,14 @@ async fn while_starting(State(mut started): State<AppReceiver>, uri: Uri, reques
         "/ready" if !has_started => return not_ready(),
         _ => {}
     }
+
+    let arrived_at = BootClock.now();
     let app = match timeout(START_TIMEOUT, started.wait_for(Option::is_some)).await {
         Ok(Ok(app)) => app.clone(),
         _ => None,
     };
+    WriteLimit::deduct(BootClock.now().since(arrived_at));
+
     match app {
         Some(app) => app.handle(request).await,
         None => not_ready(),

@@ -135,10 +135,13 @@ impl HttpConnections {
             }
 
             // Started here, because the request may wait for its buffers.
-            let first_timer = self.pauses.timer();
+            let mut first_timer = self.pauses.timer();
+            let arrived_at = BootClock.now();
             let Some((_buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
                 return Box::pin(reject(idle.stream)).await;
             };
+            first_timer.queued = BootClock.now().since(arrived_at);
+
             drop(partial_head);
             let Some(next) = Box::pin(self.serve_active(idle, keep_alive, &first_timer)).await else { return };
             // A spare slot must be free again soon.

@@ -62,7 +62,11 @@ impl Pauses {
 
     /// Starts the timer for a request whose first bytes have just been read.
     pub(crate) fn timer(self: &Arc<Self>) -> PauseTimer {
-        PauseTimer { pauses: Arc::clone(self), earlier_nanos: self.settled_nanos.load(Ordering::SeqCst) }
+        PauseTimer {
+            pauses: Arc::clone(self),
+            earlier_nanos: self.settled_nanos.load(Ordering::SeqCst),
+            queued: Duration::ZERO,
+        }
     }
 }
 
@@ -71,12 +75,14 @@ impl Pauses {
 pub(crate) struct PauseTimer {
     pauses: Arc<Pauses>,
     earlier_nanos: u64,
+    /// The time that the request has spent in the queues of this node.
+    pub(crate) queued: Duration,
 }
 
 impl PauseTimer {
     pub(crate) fn elapsed(&self) -> Duration {
         let total_nanos = self.pauses.total_nanos_at(BootClock.now().as_nanos());
 
-        Duration::from_nanos(total_nanos.saturating_sub(self.earlier_nanos))
+        Duration::from_nanos(total_nanos.saturating_sub(self.earlier_nanos)) + self.queued
     }
 }

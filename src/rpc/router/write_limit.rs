@@ -2,6 +2,7 @@
 //!
 //! The limit belongs to the task, like a trace context, so it also covers batches and an application's own handlers.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 #[cfg(feature = "http")]
@@ -9,7 +10,7 @@ use super::pauses::PauseTimer;
 use crate::types::Time;
 
 tokio::task_local! {
-    static LIMIT: WriteLimit;
+    static LIMIT: RefCell<WriteLimit>;
 }
 
 /// What a front end knows about the time that a request has left.
@@ -26,13 +27,23 @@ pub(crate) enum WriteLimit {
 impl WriteLimit {
     /// Applies the limit to the writes that `work` makes.
     pub(crate) fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        LIMIT.scope(self, work)
+        LIMIT.scope(RefCell::new(self), work)
+    }
+
+    /// Deducts a wait from the time of the current HTTP request.
+    #[cfg(feature = "http")]
+    pub(crate) fn deduct(waited: Duration) {
+        let _ = LIMIT.try_with(|limit| {
+            if let Self::Paused(timer) = &mut *limit.borrow_mut() {
+                timer.queued += waited;
+            }
+        });
     }
 
     /// The part of `timeout` that is left for a write which the current task starts at `now`.
     #[inline]
     pub(crate) fn remaining(now: Time, timeout: Duration) -> Duration {
-        let shorten = |limit: &Self| match limit {
+        let shorten = |limit: &RefCell<Self>| match &*limit.borrow() {
             Self::Deadline(deadline) => timeout.min(deadline.since(now)),
             Self::Waited(waited) => timeout.saturating_sub(*waited),
             #[cfg(feature = "http")]

@@ -506,6 +506,17 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// Describes which state is in use, if the service would need that to choose what to evict during a replay of the
+    /// write-ahead log. Called periodically, on a separate thread.
+    #[doc(hidden)]
+    fn usage_record(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// Called before a replay with the last `usage_record`, which may be old or damaged, and afterwards with `None`.
+    #[doc(hidden)]
+    fn recall_usage(&self, _record: Option<&[u8]>) {}
+
     /// The approximate size of the partition's [`Service::snapshot`], used to report the progress of a full sync. The
     /// default, `None`, means unknown.
     fn held_bytes(&self, partition: PartitionId) -> Option<u64> {

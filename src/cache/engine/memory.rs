@@ -5,7 +5,8 @@
 //!
 //! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit. Ring
 //! data beyond that may use only memory that no entry needs, and must shrink when entries need it. If it cannot shrink,
-//! entries are evicted for it too. `storage::budget` does the accounting.
+//! entries are evicted for it too. `storage::budget` decides what is evicted. Start at
+//! `CacheStore::lock_with_room`.
 //!
 //! An entry's *weight* is the number of bytes that it counts against the limit.
 
@@ -15,15 +16,18 @@ use std::sync::atomic::Ordering;
 use super::store::CacheStore;
 use crate::cache::model::item::{Item, max_weight};
 use crate::cache::model::limits::too_large;
-use crate::cache::storage::bounded_map::{BoundedMap, KeyLookup};
-use crate::cache::storage::budget::MemoryBudget;
-use crate::cache::storage::partition::{Partition, PartitionData};
+use crate::cache::storage::bounded_map::{BoundedMap, Growth, KeyLookup};
+use crate::cache::storage::budget::{Eviction, MemoryBudget, Requester};
+use crate::cache::storage::partition::{Locked, Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, PartitionId, Time};
 
 /// Maximum due deadlines to sweep before evicting live entries.
 const SWEPT_BEFORE_EVICTION: usize = 32;
+
+/// A node is filling up when less than this fraction (1/n) of its memory is free.
+const FILLING_UP_DIVISOR: u64 = 4;
 
 /// Ring data is guaranteed this fraction (1/n) of the limit.
 const RING_SHARE_DIVISOR: u64 = 8;
@@ -57,10 +61,9 @@ impl CacheStore {
         if admitted {
             return Ok(());
         }
-        // Another partition took the memory between `ensure_capacity` and the insertion.
         Err(ServiceError::new(
             ErrorCode::Overloaded,
-            "not executed: cache memory is being redistributed between partitions; retry",
+            "not executed: this node has no memory for the value at the moment; retry",
         ))
     }
 
@@ -81,66 +84,133 @@ impl CacheStore {
         ))
     }
 
-    /// Prepares a partition for an entry of this weight by sweeping it and then growing it. The insertion covers any
-    /// shortfall by eviction.
+    /// Locks a partition, with room for the key's entry to have this weight if the node can provide that. The key's own
+    /// entry is not evicted for it.
     #[inline]
-    pub(in crate::cache) fn ensure_capacity(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
-        if !partition.read().map.has_room_for(weight) {
-            self.make_room(partition, weight, now);
-        }
+    pub(in crate::cache) fn lock_with_room<'a>(
+        &self,
+        partition: &'a Arc<Partition>,
+        key: &[u8],
+        weight: u64,
+        now: Time,
+    ) -> Locked<'a> {
+        let data = partition.write();
+        if data.map.has_room_for(weight) { data } else { self.make_room(partition, data, key, weight, now) }
     }
 
-    /// [`CacheStore::ensure_capacity`] for a partition that is known to lack room. It must not be locked.
-    pub(super) fn make_room(&self, partition: &Arc<Partition>, weight: u64, now: Time) {
-        let required = BoundedMap::min_capacity_for(weight);
-        let mut data = partition.write();
+    /// [`CacheStore::lock_with_room`] for a locked partition that lacks room. It may be unlocked meanwhile.
+    pub(super) fn make_room<'a>(
+        &self,
+        partition: &'a Arc<Partition>,
+        mut data: Locked<'a>,
+        key: &[u8],
+        weight: u64,
+        now: Time,
+    ) -> Locked<'a> {
         let swept = data.map.sweep(now, SWEPT_BEFORE_EVICTION);
         add(&self.counters.expired, swept.removed as u64);
-        let (fits, wanted, entry_exceeds_capacity) =
-            (data.map.has_room_for(weight), data.map.weight() + weight, required > data.map.capacity());
-        drop(data);
-        // Asking again is pointless if the last request was denied and no memory has been released since. An entry that
-        // exceeds the whole capacity is the exception, because `required` is taken even from smaller partitions.
-        let already_denied =
-            !entry_exceeds_capacity && *partition.denied_at() == Some(self.release_count.load(Ordering::SeqCst));
-        if !fits && !already_denied {
-            self.grow(partition, wanted, required, now);
-        }
-    }
 
-    /// Grows a partition as [`MemoryBudget::grow`] allows, shrinking others first, and records whether it was denied.
-    fn grow(&self, partition: &Arc<Partition>, wanted: u64, required: u64, now: Time) {
-        let mut budget = self.budget();
-        let release_count = self.release_count.load(Ordering::SeqCst);
-        let shrunk = budget.grow(partition.id, wanted.max(required), required);
-        let capacity = budget.capacity(partition.id);
-        self.shrink(&budget, shrunk, now);
-        self.reservation.set_unused(budget.free());
-        let mut data = partition.write();
-        if capacity != data.map.capacity() {
-            self.counters.record_removals(data.map.resize(capacity, now));
-        }
-        drop(data);
-        *partition.denied_at() = (capacity < wanted).then_some(release_count);
-    }
-
-    /// Shrinks these partitions to their current budgets.
-    pub(super) fn shrink(&self, budget: &MemoryBudget, partitions: Vec<PartitionId>, now: Time) {
-        for victim in partitions.into_iter().filter_map(|id| self.partition(id)) {
-            let removals = victim.write().map.resize(budget.capacity(victim.id), now);
+        let growth = data.map.growth_to(key, weight);
+        if let Some(bounds) = data.eviction_bounds
+            && self.reservation.unused_bytes.load(Ordering::Relaxed) == 0
+        {
+            let (removals, _) = data.map.evict_unused(growth, bounds, now);
             self.counters.record_removals(removals);
         }
+
+        if data.map.has_room_for(growth.bytes) {
+            return data;
+        }
+
+        drop(data);
+        self.grow(partition, key, weight, now)
     }
 
-    /// Returns a partition's spare capacity to the budget.
-    pub(super) fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
-        let mut budget = self.budget();
-        let mut data = partition.write();
-        data.map.shrink_table();
-        if budget.release_unused(partition.id, data.map.weight()) {
-            self.counters.record_removals(data.map.resize(budget.capacity(partition.id), now));
-            self.release_count.fetch_add(1, Ordering::SeqCst);
+    /// Makes room with free memory, and with evictions anywhere on the node.
+    fn grow<'a>(&self, partition: &'a Arc<Partition>, key: &[u8], weight: u64, now: Time) -> Locked<'a> {
+        let budget = &mut *self.budget();
+
+        while weight <= budget.for_entries() && self.holds(partition) {
+            let mut data = partition.write();
+            let map = &mut data.map;
+            let growth = map.growth_to(key, weight);
+
+            let wanted = (map.weight() + growth.bytes).max(map.capacity() + budget.step());
+            self.resize(budget, partition.id, map, wanted, now);
+            if map.has_room_for(growth.bytes) {
+                return data;
+            }
+
+            let requester = Requester {
+                partition: partition.id,
+                has_probation_entries: map.weight() > map.protected_weight(),
+                spared_weight: weight - growth.bytes,
+            };
+            drop(data);
+
+            let Some(eviction) = budget.next_eviction(Some(requester), now) else { break };
+            self.evict(budget, eviction, Some((partition.id, growth)), now);
         }
+
+        partition.write()
+    }
+
+    /// Performs one step of eviction. `request` is the partition that needs the room, if any. No partition may be locked.
+    fn evict(&self, budget: &mut MemoryBudget, eviction: Eviction, request: Option<(PartitionId, Growth)>, now: Time) {
+        let (Eviction::Unused(id, _) | Eviction::Aging(id)) = eviction;
+        // A partition that has left the table is being freed.
+        let Some(victim) = self.partition(id) else { return budget.remove(id) };
+
+        let own_growth = request.and_then(|(requester, growth)| (requester == id).then_some(growth));
+        let data = &mut *victim.write();
+
+        let removals = match eviction {
+            Eviction::Aging(_) => data.map.age(own_growth.and_then(|growth| growth.entry), now),
+            Eviction::Unused(_, bounds) => {
+                let growth = own_growth.unwrap_or(Growth { bytes: budget.eviction_step(), entry: None });
+                let (removals, last_written) = data.map.evict_unused(growth, bounds, now);
+                if let Some(written) = last_written {
+                    budget.record_oldest_unused(id, written);
+                }
+
+                data.eviction_bounds = Some(bounds);
+                removals
+            }
+        };
+        self.counters.record_removals(removals);
+
+        let capacity = if own_growth.is_some() { data.map.capacity() } else { data.map.weight() };
+        self.resize(budget, id, &mut data.map, capacity, now);
+    }
+
+    /// Moves a map's capacity towards `wanted`, which is at least its weight, and reports its content to the budget.
+    fn resize(&self, budget: &mut MemoryBudget, id: PartitionId, map: &mut BoundedMap, wanted: u64, now: Time) {
+        let capacity = budget.resize(id, wanted, map.protected_weight());
+
+        if capacity != map.capacity() {
+            self.counters.record_removals(map.resize(capacity, now));
+            self.reservation.set_unused(budget.free());
+        }
+    }
+
+    /// Returns a partition's spare capacity to the budget, if that exceeds two steps.
+    pub(super) fn release_unused(&self, partition: &Arc<Partition>, now: Time) {
+        let budget = &mut *self.budget();
+        if !self.holds(partition) {
+            return;
+        }
+
+        let map = &mut partition.write().map;
+        map.shrink_table();
+
+        let step = budget.step();
+        let capacity = if map.capacity() > map.weight() + 2 * step { map.weight() + step } else { map.capacity() };
+        self.resize(budget, partition.id, map, capacity, now);
+    }
+
+    /// Whether the node has evicted entries or may soon do so, in which case it matters which are in use.
+    pub(in crate::cache) fn is_filling_up(&self) -> bool {
+        self.memory().evicted > 0 || self.budget().free() < self.limit_bytes / FILLING_UP_DIVISOR
     }
 
     /// Whether more memory is free than a burst of writes would claim for ring data.
@@ -174,13 +244,14 @@ impl CacheStore {
         let required_bytes = self.reservation.required_bytes.load(Ordering::Relaxed).saturating_sub(RING_MARGIN_BYTES);
         // Replicated writes can exceed the limit on pending writes, and must not take all the memory of the entries.
         let pending_bytes = self.pending_writes.bytes().min(self.limit_bytes / 4);
-        let mut budget = self.budget();
-        let free_before = budget.free();
-        let shrunk = budget.reserve(dedup_bytes + pending_bytes + retained_bytes.max(required_bytes));
-        self.shrink(&budget, shrunk, now);
-        if budget.free() > free_before {
-            self.release_count.fetch_add(1, Ordering::SeqCst);
+        let reserved_bytes = dedup_bytes + pending_bytes + retained_bytes.max(required_bytes);
+
+        let budget = &mut *self.budget();
+        while !budget.reserve(reserved_bytes) {
+            let Some(eviction) = budget.next_eviction(None, now) else { break };
+            self.evict(budget, eviction, None, now);
         }
+
         self.reservation.set_unused(budget.free());
     }
 }

@@ -268,8 +268,7 @@ pub(super) fn modify(
     };
     let content_len = key.len() + modified.content_type.len() + modified.value.len() + NUMBER_HEADROOM_BYTES;
     store.ensure_can_ever_fit(content_len, modified.value.len())?;
-    store.ensure_capacity(&partition, max_weight(content_len), now);
-    let mut data = partition.write();
+    let mut data = store.lock_with_room(&partition, key, max_weight(content_len), now);
     let (modified, response, outcome) = match evaluate(&data)? {
         Evaluation::Write { modified, response, outcome } => (modified, response, outcome),
         Evaluation::Replayed(response, version) => return Ok((response, version)),

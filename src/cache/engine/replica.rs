@@ -4,7 +4,7 @@
 //! Writes continue during a snapshot, so an entry in it may be newer than the snapshot's start. All writes since that
 //! start are then applied in order, skipping any that are older than the stored entry. No tombstones are needed.
 
-use std::sync::{Arc, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use crate::cache::storage::bounded_map::KeyLookup;
 use crate::cache::storage::change::{ChangeDecodeError, DedupUnsupported, Effect};
 use crate::cache::storage::dedup::{DEDUP_RETENTION, DedupRecord};
 use crate::cache::storage::outbox::Outbox;
-use crate::cache::storage::partition::{Partition, PartitionData, PartitionRole, live_version};
+use crate::cache::storage::partition::{Locked, Partition, PartitionData, PartitionRole, live_version};
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::add;
 use crate::replica::ReplicatedChange;
@@ -30,9 +30,6 @@ const CHUNK_IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum changes applied per lock acquisition, which bounds how long they block reads.
 const APPLY_BATCH_CHANGES: usize = 256;
-
-/// A partition's write lock. A function that may release it for a while takes it, and returns it.
-type Locked<'a> = RwLockWriteGuard<'a, PartitionData>;
 
 /// Applies the owner's changes to a replica, in order.
 pub(in crate::cache) fn apply_changes(
@@ -135,13 +132,11 @@ fn apply_item<'a>(
         return data;
     }
     if !data.map.has_room_for(item.weight()) {
-        // Making room locks the budget and other partitions.
-        drop(data);
-        store.make_room(partition, item.weight(), now);
-        data = partition.write();
+        data = store.make_room(partition, data, item.key, item.weight(), now);
         lookup = data.map.look_up(item.key, now);
     }
     if !is_superseded(&lookup) && store.insert_at(&lookup, &mut data, item, now).is_err() {
+        data.map.evict_key(item.key, now);
         add(&store.counters.evicted, 1);
     }
     data
@@ -170,10 +165,10 @@ pub(in crate::cache) fn apply_chunk(
     }
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
-    snapshot::each_entry(chunk, now, age, |item| {
+    snapshot::each_entry_with_uses(chunk, now, age, |item, uses| {
         let mut data = partition.write();
         data.record_synced(item.version);
-        drop(apply_item(store, &partition, data, &item, now));
+        apply_item(store, &partition, data, &item, now).map.restore_uses(item.key, uses);
         Ok(())
     })
 }
@@ -194,13 +189,12 @@ pub(in crate::cache) fn restore_evicted(
     let is_wanted = |data: &PartitionData| {
         data.is_replica() && data.has_received(item.version) && live_version(data, item.key, now).is_none()
     };
-    let is_held = store.partition(partition.id).is_some_and(|current| Arc::ptr_eq(&current, partition));
+    let is_held = store.holds(partition);
     let content_len = item.content_len();
     if !is_held || !is_wanted(&partition.read()) || store.ensure_can_ever_fit(content_len, item.value.len()).is_err() {
         return true;
     }
-    store.ensure_capacity(partition, item.weight(), now);
-    let mut data = partition.write();
+    let mut data = store.lock_with_room(partition, item.key, item.weight(), now);
     let is_current = data.is_unchanged_since(item.key, version_before_fetch);
     if is_current && is_wanted(&data) {
         // An entry that does not fit stays evicted.

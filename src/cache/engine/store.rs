@@ -4,7 +4,7 @@
 //!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
@@ -22,6 +22,7 @@ use crate::cache::storage::outbox::PendingWrites;
 use crate::cache::storage::partition::{Partition, PartitionRole, ensure_serving, live_version, not_held};
 use crate::cache::storage::partition_table::PartitionTable;
 use crate::cache::storage::stats::{self, CacheStats, Counters, RepairCounters, add, read};
+use crate::cache::storage::usage::UsageRecord;
 use crate::service::{Grant, Memory, ServiceError};
 use crate::types::{Clock, PartitionId, RandomSource, Time, Version};
 
@@ -43,9 +44,8 @@ pub(in crate::cache) struct CacheStore {
     rng: RandomSource,
     table: PartitionTable,
     budget: Mutex<MemoryBudget>,
-    /// Counts the times that memory became available to other partitions. A partition that was denied memory waits for
-    /// this to change before it asks again.
-    pub(super) release_count: AtomicU64,
+    /// Set while the write-ahead log is replayed.
+    recalled_usage: Mutex<Option<Arc<UsageRecord>>>,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
     pub(in crate::cache) counters: Counters,
@@ -68,7 +68,7 @@ impl CacheStore {
             rng,
             table: PartitionTable::default(),
             budget: Mutex::new(MemoryBudget::new(limit_bytes)),
-            release_count: AtomicU64::new(0),
+            recalled_usage: Mutex::new(None),
             swept_last: Mutex::new(None),
             counters: Counters::default(),
             reservation: RingReservation::default(),
@@ -118,17 +118,21 @@ impl CacheStore {
         self.install(grant.partition, PartitionRole::Restored(grant.token.clone()))
     }
 
-    /// Inserts an entry with its existing version.
+    /// Inserts an entry with its existing version and uses.
     pub(in crate::cache) fn insert_versioned(
         &self,
         partition: &Arc<Partition>,
         item: &Item<'_>,
+        uses: u8,
     ) -> Result<(), ServiceError> {
         let content_len = item.key.len() + item.content_type.len() + item.value.len();
         self.ensure_can_ever_fit(content_len, item.value.len())?;
         let now = self.clock.now();
-        self.ensure_capacity(partition, item.weight(), now);
-        self.insert(&mut partition.write(), item, now)
+
+        let mut data = self.lock_with_room(partition, item.key, item.weight(), now);
+        self.insert(&mut data, item, now).inspect_err(|_| data.map.evict_key(item.key, now))?;
+        data.map.restore_uses(item.key, uses);
+        Ok(())
     }
 
     /// Returns the grant's partition. The caller must check under its lock that this node still serves it.
@@ -160,7 +164,7 @@ impl CacheStore {
         let mut budget = self.budget();
         if self.table.get(id).is_none() {
             budget.remove(id);
-            self.release_count.fetch_add(1, Ordering::SeqCst);
+            self.reservation.set_unused(budget.free());
         }
     }
 
@@ -227,9 +231,11 @@ impl CacheStore {
     pub(super) fn install(&self, id: PartitionId, role: PartitionRole) -> Arc<Partition> {
         self.discard(id);
         let partition = Arc::new(Partition::new(id, role, self.rng.number(), self.clock.now(), &self.pending_writes));
+        let recalled = self.recalled_usage.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        partition.write().map.recall_usage(recalled);
+
         let mut budget = self.budget();
         budget.add(id);
-        self.release_count.fetch_add(1, Ordering::SeqCst);
         self.table.insert(partition.clone());
         partition
     }
@@ -249,6 +255,20 @@ impl CacheStore {
 
     pub(in crate::cache) fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
         self.table.get(id)
+    }
+
+    /// Whether the partition has been neither dropped nor replaced.
+    pub(super) fn holds(&self, partition: &Arc<Partition>) -> bool {
+        self.partition(partition.id).is_some_and(|current| Arc::ptr_eq(&current, partition))
+    }
+
+    /// Starts or ends a replay, in which new entries get their uses from `record`.
+    pub(in crate::cache) fn recall_usage(&self, record: Option<Arc<UsageRecord>>) {
+        for partition in self.partitions() {
+            partition.write().map.recall_usage(record.clone());
+        }
+
+        *self.recalled_usage.lock().unwrap_or_else(PoisonError::into_inner) = record;
     }
 
     pub(super) fn budget(&self) -> MutexGuard<'_, MemoryBudget> {

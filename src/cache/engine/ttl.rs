@@ -5,6 +5,7 @@
 //! `model::tags`).
 
 use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use crate::cache::model::tags::{CACHE_ONLY, SLIDING, tags_of, with_tag, without_
 use crate::cache::protocol::command::{CacheResponse, Encode, found_entry};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::DedupOutcome;
-use crate::cache::storage::partition::PartitionData;
+use crate::cache::storage::partition::{Locked, Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
 use crate::types::{Capability, Time, Version};
@@ -110,10 +111,10 @@ pub(super) fn set_ttl(
 ) -> Result<(Option<Version>, Version), RejectedRequest> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    if ttl.is_some() {
-        store.ensure_capacity(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
-    }
-    let mut data = partition.write();
+    let mut data = match ttl {
+        Some(_) => lock_for_deadline(store, &partition, key, condition, now),
+        None => partition.write(),
+    };
     context.ensure_serving(&data, now)?;
     match context.recorded_outcome(&data)? {
         Some((version, DedupOutcome::Nothing { entry })) => return Ok((entry, version)),
@@ -132,6 +133,26 @@ pub(super) fn set_ttl(
     }
     let version = change_expiry(store, &mut data, context, ttl, now);
     Ok((version, version.unwrap_or(current_version)))
+}
+
+/// Locks the partition, with room for a new deadline if the key has an entry that meets the condition.
+fn lock_for_deadline<'a>(
+    store: &CacheStore,
+    partition: &'a Arc<Partition>,
+    key: &[u8],
+    condition: &Condition,
+    now: Time,
+) -> Locked<'a> {
+    let data = partition.write();
+    if data.map.has_room_for(EXPIRY_CHANGE_MAX_BYTES) {
+        return data;
+    }
+
+    let entry = data.map.peek_key(key, now).filter(|item| condition.check(Some(item.version)).is_ok());
+    match entry.map(|item| item.weight()) {
+        Some(weight) => store.make_room(partition, data, key, weight + EXPIRY_CHANGE_MAX_BYTES, now),
+        None => data,
+    }
 }
 
 /// Changes a live entry's expiry and returns the version of that write.
@@ -187,8 +208,7 @@ pub(super) fn get_and_touch(
 ) -> Result<(Bytes, Version), RejectedRequest> {
     let (CommandContext { grant, key, .. }, now) = (*context, store.now());
     let partition = store.partition_for(grant)?;
-    store.ensure_capacity(&partition, EXPIRY_CHANGE_MAX_BYTES, now);
-    let mut data = partition.write();
+    let mut data = lock_for_deadline(store, &partition, key, &Condition::default(), now);
     context.ensure_serving(&data, now)?;
     let found = data.map.get(key, now);
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);

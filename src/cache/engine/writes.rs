@@ -75,8 +75,7 @@ pub(super) fn set(
         }
         check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
     }
-    store.ensure_capacity(&partition, max_weight(content_len), now);
-    let mut data = partition.write();
+    let mut data = store.lock_with_room(&partition, key, max_weight(content_len), now);
     context.ensure_serving(&data, now)?;
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok(Stored::replayed(version, outcome));
@@ -166,13 +165,12 @@ pub(super) fn get_or_set<T>(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let first_lookup = existing_result(&partition.read(), context, now, &respond)?;
-    match first_lookup {
+    let mut data = match first_lookup {
         // A hit that needs a deduplication record continues under the write lock.
         Some((found, version)) if context.dedup_key.is_none() => return Ok(count_hit(store, found, version)),
-        Some(_) => {}
-        None => store.ensure_capacity(&partition, max_weight(content_len), now),
-    }
-    let mut data = partition.write();
+        Some(_) => partition.write(),
+        None => store.lock_with_room(&partition, key, max_weight(content_len), now),
+    };
     if let Some((found, version)) = existing_result(&data, context, now, &respond)? {
         let is_new_hit = found.is_some() && context.recorded_outcome(&data)?.is_none();
         let no_op_version = is_new_hit.then(|| context.finish_no_op(&mut data, now, Some(version))).flatten();

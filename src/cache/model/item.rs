@@ -18,10 +18,12 @@ pub(in crate::cache) const EXPIRY_CHANGE_MAX_BYTES: u64 = DEADLINE_BYTES + (HEAD
 
 /// A write time on the local clock, in nanoseconds. It is signed, because an entry can be older than this machine's
 /// uptime.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cache) struct WrittenAt(i64);
 
 impl WrittenAt {
+    pub(in crate::cache) const EARLIEST: Self = Self(i64::MIN);
+
     /// The time `age` before `now`.
     pub(in crate::cache) fn before(now: Time, age: Duration) -> Self {
         Self::nanos_before(now, nanos(age))

@@ -302,12 +302,15 @@ impl RepairHandler<'_> {
             let key = key_hash(item.key);
             let compared_version =
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
-            self.store.ensure_capacity(partition, item.weight(), now);
-            let mut data = partition.write();
+            let mut data = self.store.lock_with_room(partition, item.key, item.weight(), now);
             if data.is_replica() && data.is_unchanged_since(item.key, version_before_fetch) {
                 to_fetch.retain(|hash| *hash != key);
-                let is_unchanged = live_version(&data, item.key, now) == compared_version;
-                installed += usize::from(is_unchanged && self.store.insert(&mut data, &item, now).is_ok());
+                if live_version(&data, item.key, now) == compared_version {
+                    match self.store.insert(&mut data, &item, now) {
+                        Ok(()) => installed += 1,
+                        Err(_) => data.map.evict_key(item.key, now),
+                    }
+                }
             }
             Ok(())
         });

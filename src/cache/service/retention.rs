@@ -1,7 +1,7 @@
 //! Makes full replicas keep the entries that are read at their owners.
 //!
 //! Reads are not replicated, so a replica would take a constantly read entry for an unused one and evict it. A replica
-//! that has evicted anything therefore polls its owner for the keys that were read. It counts each as a local read, and
+//! whose node is filling up therefore polls its owner for the keys that were read. It counts each as a local read, and
 //! fetches those that it lacks. Start at `poll`. A handoff cannot wait for the next poll: see `resend_newly_read`.
 
 use std::collections::BTreeMap;
@@ -45,13 +45,11 @@ struct PollState {
     not_before: Time,
 }
 
-/// Polls for the in-sync replicas that have evicted entries, round after round. Never returns.
+/// Polls for the in-sync replicas while the node is filling up, round after round. Never returns.
 pub(super) async fn run(store: &CacheStore, client: &CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
     let mut states = BTreeMap::<PartitionId, PollState>::new();
     loop {
-        let ids = if store.memory().evicted == 0 { Vec::new() } else { replicas() };
-        let partitions = ids.into_iter().filter_map(|id| store.partition(id));
-        let ids: Vec<_> = partitions.filter(|held| held.read().map.has_evicted()).map(|held| held.id).collect();
+        let ids = if store.is_filling_up() { replicas() } else { Vec::new() };
         if ids.is_empty() {
             states.clear();
             tokio::time::sleep(ROUND_DURATION).await;

@@ -27,6 +27,7 @@ use crate::cache::storage::change::Effect;
 use crate::cache::storage::prefetch::prefetch;
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::{CacheStats, add};
+use crate::cache::storage::usage::UsageRecord;
 use crate::health::Vitals;
 use crate::replica::ReplicatedChange;
 use crate::service::{
@@ -235,6 +236,14 @@ impl Service for CacheService {
         Some(Box::new(writer.map(|chunk| chunk.map_err(BoxError::from))))
     }
 
+    fn usage_record(&self) -> Option<Vec<u8>> {
+        self.store.is_filling_up().then(|| UsageRecord::encode(&self.store.partitions()))
+    }
+
+    fn recall_usage(&self, record: Option<&[u8]>) {
+        self.store.recall_usage(record.and_then(UsageRecord::decode).map(Arc::new));
+    }
+
     fn held_bytes(&self, partition: PartitionId) -> Option<u64> {
         self.store.held_bytes(partition)
     }
@@ -308,11 +317,12 @@ fn restore(
     if let Some(records) = verified.dedup_records(received_at, chunk_age) {
         records.merge_into(&mut partition.write());
     }
-    verified.for_each(received_at, chunk_age, |item| {
+    verified.for_each(received_at, chunk_age, |item, uses| {
         // An entry that does not fit in memory counts as evicted.
-        if !item.is_expired(received_at) && store.insert_versioned(&partition, &item).is_err() {
+        if !item.is_expired(received_at) && store.insert_versioned(&partition, &item, uses).is_err() {
             add(&store.counters.evicted, 1);
         }
         Ok(())
-    })
+    })?;
+    Ok(())
 }

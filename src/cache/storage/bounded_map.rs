@@ -6,13 +6,16 @@
 
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 
+use super::budget::EvictionBounds;
 use super::deadlines::Deadlines;
-use super::entry_table::{EntryTable, SlotIndex};
+use super::entry_table::{EntryTable, MAX_USES, SlotIndex};
 use super::invalidations::Invalidations;
 use super::segment_log::{RecordLocation, SegmentLog};
+use super::usage::UsageRecord;
 use crate::cache::model::hashing::{KeyDigest, key_hash};
-use crate::cache::model::item::{Item, NEVER};
+use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::cache::model::selector::Selector;
 use crate::types::{Time, Version};
 
@@ -65,6 +68,8 @@ pub(in crate::cache) struct BoundedMap {
     sweep_not_before: Time,
     /// Whether a live entry has ever been evicted.
     has_evicted: bool,
+    /// The uses that new entries start with while the write-ahead log is replayed.
+    recalled: Option<Arc<UsageRecord>>,
 }
 
 /// The result of [`BoundedMap::look_up`], with which a write need not search for its key again. It is valid until the
@@ -75,6 +80,14 @@ pub(in crate::cache) struct KeyLookup {
     /// The key's entry, live or not.
     index: Option<SlotIndex>,
     pub(in crate::cache) live_version: Option<Version>,
+}
+
+/// The room that a write needs.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::cache) struct Growth {
+    pub(in crate::cache) bytes: u64,
+    /// The entry that the write replaces. It must not be evicted for that, because the write may depend on it or fail.
+    pub(in crate::cache) entry: Option<KeyDigest>,
 }
 
 /// An incremental pass over all entries that removes the invalidated ones.
@@ -97,6 +110,7 @@ impl BoundedMap {
             sweep_pass: None,
             sweep_not_before: Time::ZERO,
             has_evicted: false,
+            recalled: None,
         }
     }
 
@@ -107,7 +121,7 @@ impl BoundedMap {
 
     /// Whether an entry of this weight fits without more capacity and without evictions.
     pub(in crate::cache) fn has_room_for(&self, weight: u64) -> bool {
-        self.weight() + weight <= self.capacity && Self::min_capacity_for(weight) <= self.capacity
+        self.weight() + weight <= self.capacity
     }
 
     pub(in crate::cache) fn capacity(&self) -> u64 {
@@ -116,6 +130,18 @@ impl BoundedMap {
 
     pub(in crate::cache) fn weight(&self) -> u64 {
         self.entries.weight()
+    }
+
+    pub(in crate::cache) fn protected_weight(&self) -> u64 {
+        self.entries.protected_weight()
+    }
+
+    /// The room that the key's entry needs in order to have this weight.
+    pub(in crate::cache) fn growth_to(&self, key: &[u8], weight: u64) -> Growth {
+        let Some((index, _)) = self.find(key).1 else { return Growth { bytes: weight, entry: None } };
+
+        let bytes = weight.saturating_sub(self.entries.location(index).weight());
+        Growth { bytes, entry: Some(self.entries.digest(index)) }
     }
 
     pub(in crate::cache) fn len(&self) -> usize {
@@ -212,6 +238,36 @@ impl BoundedMap {
         Some(self.log.read(location)).filter(|item| !self.is_dead(item, now))
     }
 
+    /// The uses that the entry with this digest has left.
+    pub(super) fn uses(&self, digest: KeyDigest) -> u8 {
+        self.entries.find(digest).map_or(0, |(index, _)| self.entries.uses(index).min(MAX_USES))
+    }
+
+    /// Gives the key's entry the uses that it had in a snapshot, unless it has more.
+    pub(in crate::cache) fn restore_uses(&mut self, key: &[u8], uses: u8) {
+        if uses > 0
+            && let Some((index, _)) = self.find(key).1
+        {
+            self.entries.set_uses(index, uses.min(MAX_USES).max(self.entries.uses(index)));
+        }
+    }
+
+    /// The key and the uses of each entry that has any. Scans the given part of `0..len`.
+    pub(super) fn used_keys(&self, positions: Range<usize>) -> impl Iterator<Item = (&[u8], u8)> {
+        let indexes = positions.start as SlotIndex..positions.end.min(self.len()) as SlotIndex;
+        let used = indexes.filter(|index| self.entries.uses(*index) > 0);
+        used.map(|index| (self.log.read(self.entries.location(index)).key, self.entries.uses(index)))
+    }
+
+    /// Starts or ends a replay, in which new entries get their uses from `record`.
+    pub(in crate::cache) fn recall_usage(&mut self, record: Option<Arc<UsageRecord>>) {
+        self.recalled = record;
+
+        for index in 0..self.len() as SlotIndex {
+            self.entries.set_uses(index, self.entries.uses(index).min(MAX_USES));
+        }
+    }
+
     /// Whether a stored entry is expired or invalidated.
     #[inline(always)]
     fn is_dead(&self, item: &Item<'_>, now: Time) -> bool {
@@ -265,7 +321,8 @@ impl BoundedMap {
         scanned
     }
 
-    /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted.
+    /// Inserts or replaces an entry. Returns the counts of entries removed for it, and whether it was admitted. An
+    /// entry that is not admitted changes nothing.
     pub(in crate::cache) fn insert(&mut self, item: &Item<'_>, now: Time) -> (RemovalCounts, bool) {
         self.insert_at(&self.look_up(item.key, now), item, now)
     }
@@ -307,11 +364,7 @@ impl BoundedMap {
     ) -> (RemovalCounts, bool) {
         let mut removals = RemovalCounts::default();
         if item.weight() > self.capacity {
-            if let Some(index) = index {
-                removals.count(self.remove_at(index, now));
-            }
-            self.has_evicted = true;
-            return (self.evict_excess(removals, None, now), false);
+            return (removals, false);
         }
         let location = self.log.append(item);
         let digest = if let Some(index) = index {
@@ -321,7 +374,13 @@ impl BoundedMap {
             removals.expired += u64::from(self.release_entry(previous, now) == Liveness::Expired);
             self.entries.digest(index)
         } else {
-            self.entries.add(key_digest, location)
+            let new_index = self.len() as SlotIndex;
+            let digest = self.entries.add(key_digest, location);
+            if let Some(record) = &self.recalled {
+                self.entries.set_uses(new_index, record.uses_in_replay(item.key));
+            }
+
+            digest
         };
         if item.deadline != NEVER {
             self.deadlines.add(item.deadline, digest);
@@ -332,6 +391,12 @@ impl BoundedMap {
     /// Whether a live entry was ever evicted, in which case a missing key may once have been stored.
     pub(in crate::cache) fn has_evicted(&self) -> bool {
         self.has_evicted
+    }
+
+    /// Treats a replicated value that does not fit as evicted, so that the previous value is never served.
+    pub(in crate::cache) fn evict_key(&mut self, key: &[u8], now: Time) {
+        self.remove(key, now);
+        self.has_evicted = true;
     }
 
     /// Removes an entry, if stored, and returns the state it was in.
@@ -415,14 +480,68 @@ impl BoundedMap {
         self.entries.shrink();
     }
 
-    /// Evicts entries until the rest fit, `spared` last, and adds them to `removals`.
-    fn evict_excess(&mut self, mut removals: RemovalCounts, spared: Option<KeyDigest>, now: Time) -> RemovalCounts {
-        while let Some(location) = self.entries.evict(self.capacity, spared) {
-            removals.count(self.release_entry(location, now));
+    /// Evicts the unused entries that `bounds` allow, until there is room for `growth`. Also returns when the last unused
+    /// entry that it examined was written.
+    pub(in crate::cache) fn evict_unused(
+        &mut self,
+        growth: Growth,
+        bounds: EvictionBounds,
+        now: Time,
+    ) -> (RemovalCounts, Option<WrittenAt>) {
+        let mut removals = RemovalCounts::default();
+        let mut last_written = None;
+
+        while !self.has_room_for(growth.bytes) {
+            let Some(index) = self.entries.next_unused(bounds.protected_max, growth.entry) else { break };
+
+            let written = self.log.read(self.entries.location(index)).written;
+            last_written = Some(written);
+            if written > bounds.written_until {
+                break;
+            }
+
+            removals.count(self.evict_at(index, now));
         }
+
         self.compact();
-        self.has_evicted |= removals.evicted > 0;
+        (removals, last_written)
+    }
+
+    /// Ages the protected entries by one step, and evicts those that have no uses left.
+    pub(in crate::cache) fn age(&mut self, spared: Option<KeyDigest>, now: Time) -> RemovalCounts {
+        let mut removals = RemovalCounts::default();
+
+        self.entries.begin_aging_step();
+        while let Some(index) = self.entries.next_aged(spared) {
+            removals.count(self.evict_at(index, now));
+        }
+
+        self.compact();
         removals
+    }
+
+    /// Evicts entries until the rest fit, `spared` last, and adds them to `removals`. The store makes room beforehand,
+    /// so this covers only a write that turns out larger than expected.
+    fn evict_excess(&mut self, mut removals: RemovalCounts, spared: Option<KeyDigest>, now: Time) -> RemovalCounts {
+        while self.weight() > self.capacity {
+            let spared = if self.len() > 1 { spared } else { None };
+
+            match self.entries.next_unused(u64::MAX, spared).or_else(|| self.entries.next_aged(spared)) {
+                Some(index) => removals.count(self.evict_at(index, now)),
+                None => self.entries.begin_aging_step(),
+            }
+        }
+
+        self.compact();
+        removals
+    }
+
+    fn evict_at(&mut self, index: SlotIndex, now: Time) -> Liveness {
+        let location = self.entries.evict(index);
+        let liveness = self.release_entry(location, now);
+
+        self.has_evicted |= liveness == Liveness::Live;
+        liveness
     }
 
     fn remove_at(&mut self, index: SlotIndex, now: Time) -> Liveness {
@@ -478,7 +597,6 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::cache::model::item::WrittenAt;
 
     /// With seed 0, XXH3 ignores the 8 bytes that follow the start of its default secret. There are three such hashes.
     fn colliding_key(number: u8) -> Vec<u8> {

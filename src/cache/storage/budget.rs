@@ -1,20 +1,77 @@
-//! Divides a node's memory limit among its partitions.
+//! Divides a node's memory limit among its partitions, and chooses the one that evicts next. Start at
+//! `MemoryBudget::next_eviction`.
 //!
 //! Each partition has a capacity. Capacities, reserved memory and free memory always sum to the limit. A growing
-//! partition takes free memory first, then takes from the largest partition as long as that one remains the larger of
-//! the two. A busy partition can therefore use what idle ones do not need, and busy partitions converge on equal shares
-//! (max-min fairness).
+//! partition takes free memory. When none is left, the queues of all partitions (see `entry_table`) act like one pair:
+//! the oldest unused entries of the node are evicted, and protected entries are aged only while they exceed their share
+//! of the node. No partition is entitled to any capacity.
 //!
 //! The sweeper releases unused capacity. Memory for anything other than entries is reserved, at the expense of entries.
-//! This module only does the accounting; the store performs the evictions.
+//! This module only decides; the store performs the evictions.
 
 use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::types::PartitionId;
+use crate::cache::model::item::WrittenAt;
+use crate::types::{PartitionId, Time};
 
-/// Capacity moves in steps of this fraction (1/n) of a fair share, so that it moves rarely.
+/// Free memory moves in steps of this fraction (1/n) of an equal share, so that it moves rarely.
 const STEPS_PER_SHARE: u64 = 8;
+/// Memory that needs evictions moves in smaller steps, because a write waits for them.
+const EVICTION_STEPS_PER_STEP: u64 = 16;
+const EVICTION_STEP_BYTES_MAX: u64 = 64 * 1024;
+/// New entries are guaranteed this fraction (1/n) of the memory for entries.
+const PROBATION_DIVISOR: u64 = 10;
+/// Ages and sizes that differ by less than this fraction (1/n) count as equal. A partition can then evict its own
+/// entries for most writes, without locking the budget.
+const TOLERANCE_DIVISOR: u32 = 4;
+/// The other partitions that are compared for one eviction, so that its cost does not grow with their number.
+const SAMPLED_PARTITIONS: usize = 8;
+
+/// The unused entries that a partition may evict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::cache) struct EvictionBounds {
+    /// Only those written up to this time.
+    pub(in crate::cache) written_until: WrittenAt,
+    /// Only while its protected entries weigh no more than this.
+    pub(in crate::cache) protected_max: u64,
+}
+
+/// A step towards freeing memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::cache) enum Eviction {
+    Unused(PartitionId, EvictionBounds),
+    Aging(PartitionId),
+}
+
+/// The partition that needs memory.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::cache) struct Requester {
+    pub(in crate::cache) partition: PartitionId,
+    pub(in crate::cache) has_probation_entries: bool,
+    /// The weight of the entry that is being replaced, which cannot be evicted.
+    pub(in crate::cache) spared_weight: u64,
+}
+
+/// A partition's capacity, and its content as last reported.
+#[derive(Debug)]
+struct Share {
+    capacity: u64,
+    protected: u64,
+    /// When its oldest unused entry was written. An outdated value is too early, and is corrected when it is tried.
+    oldest_unused: WrittenAt,
+}
+
+impl Share {
+    fn unprotected(&self) -> u64 {
+        self.capacity.saturating_sub(self.protected)
+    }
+
+    fn tolerance(&self) -> u64 {
+        self.unprotected() / u64::from(TOLERANCE_DIVISOR)
+    }
+}
 
 /// The division of the memory limit. All amounts are in bytes.
 #[derive(Debug)]
@@ -23,61 +80,48 @@ pub(in crate::cache) struct MemoryBudget {
     free: u64,
     /// Memory used by anything other than entries.
     reserved: u64,
-    capacities: BTreeMap<PartitionId, u64>,
+    /// The protected weight of all shares.
+    protected: u64,
+    shares: BTreeMap<PartitionId, Share>,
+    aged_last: PartitionId,
+    sampled_last: PartitionId,
 }
 
 impl MemoryBudget {
     pub(in crate::cache) fn new(limit_bytes: u64) -> Self {
-        Self { limit_bytes, free: limit_bytes, reserved: 0, capacities: BTreeMap::new() }
+        Self {
+            limit_bytes,
+            free: limit_bytes,
+            reserved: 0,
+            protected: 0,
+            shares: BTreeMap::new(),
+            aged_last: PartitionId::new(0),
+            sampled_last: PartitionId::new(0),
+        }
     }
 
     /// Registers a partition with zero capacity.
     pub(in crate::cache) fn add(&mut self, partition: PartitionId) {
-        self.capacities.entry(partition).or_insert(0);
+        self.remove(partition);
+        self.shares.insert(partition, Share { capacity: 0, protected: 0, oldest_unused: WrittenAt::EARLIEST });
     }
 
     /// Removes a partition and frees its capacity.
     pub(in crate::cache) fn remove(&mut self, partition: PartitionId) {
-        self.free += self.capacities.remove(&partition).unwrap_or(0);
-    }
-
-    /// The partition's capacity in bytes.
-    pub(in crate::cache) fn capacity(&self, partition: PartitionId) -> u64 {
-        self.capacities.get(&partition).copied().unwrap_or(0)
-    }
-
-    /// A quantum of memory: an eighth of an equal share.
-    pub(super) fn step(&self) -> u64 {
-        (self.limit_bytes / (self.capacities.len().max(1) as u64) / STEPS_PER_SHARE).max(1)
-    }
-
-    /// Grows a partition towards `wanted` as far as is fair, and to `required` even at the expense of smaller
-    /// partitions. Returns the partitions that must first shrink to their new [`MemoryBudget::capacity`].
-    pub(in crate::cache) fn grow(&mut self, partition: PartitionId, wanted: u64, required: u64) -> Vec<PartitionId> {
-        let Some(&old_capacity) = self.capacities.get(&partition) else { return Vec::new() };
-        let step = self.step();
-        let from_free = self.free.min(wanted.saturating_sub(old_capacity).max(step));
-        self.free -= from_free;
-        let mut capacity = old_capacity + from_free;
-        let mut shrunk = Vec::new();
-        while capacity < wanted.max(required) {
-            let Some((victim, victim_capacity)) = self.largest_other(partition) else { break };
-            // A clearly larger partition gives up at most half the difference. Any other gives only towards `required`.
-            let taken = if victim_capacity >= capacity.saturating_add(2 * step) {
-                (wanted.max(required) - capacity).max(step).min((victim_capacity - capacity) / 2)
-            } else if capacity < required {
-                (required - capacity).max(step).min(victim_capacity)
-            } else {
-                break;
-            };
-            self.capacities.insert(victim, victim_capacity - taken);
-            capacity += taken;
-            if !shrunk.contains(&victim) {
-                shrunk.push(victim);
-            }
+        if let Some(share) = self.shares.remove(&partition) {
+            self.free += share.capacity;
+            self.protected -= share.protected;
         }
-        self.capacities.insert(partition, capacity);
-        shrunk
+    }
+
+    /// A quantum of free memory: an eighth of an equal share.
+    pub(in crate::cache) fn step(&self) -> u64 {
+        (self.limit_bytes / (self.shares.len().max(1) as u64) / STEPS_PER_SHARE).max(1)
+    }
+
+    /// The memory that one partition frees for another at a time.
+    pub(in crate::cache) fn eviction_step(&self) -> u64 {
+        (self.step() / EVICTION_STEPS_PER_STEP).clamp(1, EVICTION_STEP_BYTES_MAX)
     }
 
     /// Unassigned memory.
@@ -90,47 +134,92 @@ impl MemoryBudget {
         self.limit_bytes - self.reserved
     }
 
-    /// Sets the reservation, capped at half the limit. It comes from free memory first, then from the largest
-    /// partitions. Returns the partitions that must shrink to their new [`MemoryBudget::capacity`].
-    pub(in crate::cache) fn reserve(&mut self, bytes: u64) -> Vec<PartitionId> {
-        let (bytes, step) = (bytes.min(self.limit_bytes / 2), self.step());
-        let mut shrunk = Vec::new();
-        while self.free + self.reserved < bytes {
-            let largest = self.capacities.iter_mut().max_by_key(|(_, capacity)| **capacity);
-            let Some((partition, capacity)) = largest.filter(|(_, capacity)| **capacity > 0) else { break };
-            let taken = step.min(*capacity);
-            (*capacity, self.free) = (*capacity - taken, self.free + taken);
-            if !shrunk.contains(partition) {
-                shrunk.push(*partition);
-            }
+    /// Changes a partition's capacity as far as free memory allows, and returns the result. Also records the weight of
+    /// its protected entries.
+    pub(in crate::cache) fn resize(&mut self, partition: PartitionId, wanted: u64, protected: u64) -> u64 {
+        let Some(share) = self.shares.get_mut(&partition) else { return 0 };
+
+        self.protected = self.protected - share.protected + protected;
+        share.protected = protected;
+
+        let available = self.free + share.capacity;
+        share.capacity = wanted.min(available);
+        self.free = available - share.capacity;
+        share.capacity
+    }
+
+    pub(in crate::cache) fn record_oldest_unused(&mut self, partition: PartitionId, written: WrittenAt) {
+        if let Some(share) = self.shares.get_mut(&partition) {
+            share.oldest_unused = written;
         }
+    }
+
+    /// Sets the reservation, capped at half the limit, as far as free memory allows. Returns whether it is complete.
+    pub(in crate::cache) fn reserve(&mut self, bytes: u64) -> bool {
+        let wanted = bytes.min(self.limit_bytes / 2);
         let available = self.free + self.reserved;
-        self.reserved = bytes.min(available);
+
+        self.reserved = wanted.min(available);
         self.free = available - self.reserved;
-        shrunk
+        self.reserved == wanted
     }
 
-    /// If the capacity exceeds `weight`, the size of the partition's entries, by more than two steps, frees all but one
-    /// step of the excess. Returns whether the capacity was reduced.
-    pub(in crate::cache) fn release_unused(&mut self, partition: PartitionId, weight: u64) -> bool {
-        let step = self.step();
-        let Some(capacity) = self.capacities.get_mut(&partition) else { return false };
-        let target = weight.saturating_add(step);
-        if *capacity <= target.saturating_add(step) {
-            return false;
+    /// Chooses how to free memory, for a partition or else for the reservation. `None` if nothing can be evicted.
+    pub(in crate::cache) fn next_eviction(&mut self, requester: Option<Requester>, now: Time) -> Option<Eviction> {
+        let can_age = self.protected > requester.map_or(0, |requester| requester.spared_weight);
+        if !can_age {
+            return self.oldest_unused(requester, now);
         }
-        self.free += *capacity - target;
-        *capacity = target;
-        true
+
+        if self.protected > self.for_entries() - self.for_entries() / PROBATION_DIVISOR {
+            return self.next_to_age();
+        }
+
+        self.oldest_unused(requester, now).or_else(|| self.next_to_age())
     }
 
-    fn largest_other(&self, partition: PartitionId) -> Option<(PartitionId, u64)> {
-        self.capacities
-            .iter()
-            .filter(|(other, capacity)| **other != partition && **capacity > 0)
-            .max_by_key(|(_, capacity)| **capacity)
-            .map(|(other, capacity)| (*other, *capacity))
+    /// Compares the requester with the next few other partitions. Of those with the oldest unused entries, chooses the
+    /// one that has the most. The requester wins a tie.
+    fn oldest_unused(&mut self, requester: Option<Requester>, now: Time) -> Option<Eviction> {
+        let is_requester = |id: &PartitionId| requester.is_some_and(|requester| requester.partition == *id);
+        let own = requester
+            .filter(|requester| requester.has_probation_entries)
+            .and_then(|requester| self.shares.get_key_value(&requester.partition));
+
+        let others = in_turn(&self.shares, self.sampled_last)
+            .filter(|(id, share)| !is_requester(id) && share.unprotected() > 0)
+            .take(SAMPLED_PARTITIONS);
+        if let Some((id, _)) = others.clone().last() {
+            self.sampled_last = *id;
+        }
+
+        let candidates = others.chain(own);
+        let oldest = candidates.clone().map(|(_, share)| share.oldest_unused).min()?;
+        let age = oldest.age(now);
+        let written_until = WrittenAt::before(now, age - age / TOLERANCE_DIVISOR).max(oldest);
+
+        let (id, share) = candidates
+            .filter(|(_, share)| share.oldest_unused <= written_until)
+            .max_by_key(|(id, share)| share.unprotected() + if is_requester(id) { share.tolerance() } else { 0 })?;
+
+        let protected_max = share.protected + share.tolerance();
+        Some(Eviction::Unused(*id, EvictionBounds { written_until, protected_max }))
     }
+
+    fn next_to_age(&mut self) -> Option<Eviction> {
+        let (id, _) = in_turn(&self.shares, self.aged_last).find(|(_, share)| share.protected > 0)?;
+
+        self.aged_last = *id;
+        Some(Eviction::Aging(*id))
+    }
+}
+
+/// All shares, beginning after that of `last`.
+fn in_turn(
+    shares: &BTreeMap<PartitionId, Share>,
+    last: PartitionId,
+) -> impl Iterator<Item = (&PartitionId, &Share)> + Clone {
+    shares.range((Excluded(last), Unbounded)).chain(shares.range(..=last))
 }
 
 /// Memory shared with the ring layer, which retains data of its own, such as replication logs, within the same limit.
@@ -169,60 +258,36 @@ mod tests {
         budget
     }
 
-    fn grow_to_limit(budget: &mut MemoryBudget, partition: PartitionId) {
-        loop {
-            let old_capacity = budget.capacity(partition);
-            budget.grow(partition, old_capacity + 1, 0);
-            if budget.capacity(partition) == old_capacity {
-                return;
-            }
+    #[test]
+    fn the_oldest_unused_entries_go_first_until_protected_ones_exceed_their_share_of_the_node() {
+        let now = Time::from_nanos(1000);
+        let mut budget = budget(3);
+        for (number, capacity, protected, age_ns) in [(0, 50_000, 50_000, 900), (1, 4000, 0, 500), (2, 10_000, 0, 100)]
+        {
+            budget.resize(partition_id(number), capacity, protected);
+            budget.record_oldest_unused(partition_id(number), WrittenAt::nanos_before(now, age_ns));
+        }
+        assert!(matches!(budget.next_eviction(None, now), Some(Eviction::Unused(id, _)) if id == partition_id(1)));
+
+        budget.resize(partition_id(2), 10_000, 9000);
+        for number in [2, 0, 2] {
+            assert_eq!(budget.next_eviction(None, now), Some(Eviction::Aging(partition_id(number))));
         }
     }
 
     #[test]
-    fn one_busy_partition_may_use_everything_and_gives_up_half_to_a_second() {
-        let mut budget = budget(8);
-        grow_to_limit(&mut budget, partition_id(0));
-        assert_eq!(budget.capacity(partition_id(0)), LIMIT);
-        grow_to_limit(&mut budget, partition_id(1));
-        let difference = budget.capacity(partition_id(0)).abs_diff(budget.capacity(partition_id(1)));
-        assert!(difference <= 2 * budget.step(), "{budget:?}");
-    }
-
-    #[test]
-    fn required_capacity_is_taken_even_from_smaller_partitions() {
-        let mut budget = budget(4);
-        (0..4).for_each(|n| grow_to_limit(&mut budget, partition_id(n)));
-        let shrunk = budget.grow(partition_id(0), 0, LIMIT / 2);
-        assert!(budget.capacity(partition_id(0)) >= LIMIT / 2 && !shrunk.is_empty());
-    }
-
-    #[test]
-    fn unused_capacity_and_removed_partitions_free_memory() {
+    fn the_reservation_takes_free_memory_up_to_half_of_the_limit_and_is_reversible() {
         let mut budget = budget(2);
-        grow_to_limit(&mut budget, partition_id(0));
-        assert_eq!(budget.free, 0);
-        assert!(budget.release_unused(partition_id(0), 100));
-        assert_eq!(budget.capacity(partition_id(0)), 100 + budget.step());
+        assert!(budget.reserve(LIMIT / 4));
+        assert_eq!(budget.resize(partition_id(0), LIMIT, 0), LIMIT * 3 / 4);
+        assert!(!budget.reserve(LIMIT));
+
         budget.remove(partition_id(0));
-        assert_eq!(budget.free, LIMIT);
-    }
+        assert!(budget.reserve(LIMIT));
+        assert_eq!(budget.for_entries(), LIMIT / 2);
 
-    #[test]
-    fn reservation_takes_free_memory_then_shrinks_the_largest_and_is_reversible() {
-        let mut budget = budget(2);
-        budget.grow(partition_id(0), LIMIT / 2, 0);
-        assert!(budget.reserve(LIMIT / 4).is_empty());
-        grow_to_limit(&mut budget, partition_id(0));
-        assert_eq!((budget.capacity(partition_id(0)), budget.for_entries()), (LIMIT * 3 / 4, LIMIT * 3 / 4));
-        assert_eq!(budget.reserve(LIMIT), [partition_id(0)], "half of the limit stays available to entries");
-        assert!(
-            budget.capacity(partition_id(0)) <= LIMIT / 2
-                && budget.capacity(partition_id(0)) + budget.step() > LIMIT / 2,
-            "{budget:?}"
-        );
         budget.reserve(0);
-        assert_eq!(budget.for_entries(), LIMIT);
+        assert_eq!(budget.free(), LIMIT);
     }
 
     proptest! {
@@ -235,12 +300,13 @@ mod tests {
                 match operation {
                     0 => budget.add(partition_id(partition)),
                     1 => budget.remove(partition_id(partition)),
-                    2 => { budget.release_unused(partition_id(partition), amount); }
-                    3 => { budget.grow(partition_id(partition), amount, 0); }
-                    4 => { budget.reserve(amount); }
-                    _ => { budget.grow(partition_id(partition), 0, amount.min(LIMIT)); }
+                    2 => { budget.reserve(amount); }
+                    _ => { budget.resize(partition_id(partition), amount, amount / 3); }
                 }
-                prop_assert_eq!(budget.free + budget.reserved + budget.capacities.values().sum::<u64>(), LIMIT);
+
+                let sum = |field: fn(&Share) -> u64| budget.shares.values().map(field).sum::<u64>();
+                prop_assert_eq!(budget.free + budget.reserved + sum(|share| share.capacity), LIMIT);
+                prop_assert_eq!(budget.protected, sum(|share| share.protected));
             }
         }
     }

@@ -1,9 +1,9 @@
-//! The index and the eviction order of a partition's entries. Start at `EntryTable::evict`.
+//! The index and the eviction order of a partition's entries. Start at `EntryTable::next_unused`.
 //!
 //! The policy is a variant of S3-FIFO with two queues. A new entry joins the *probation* queue. When it reaches the
 //! front, it is evicted unless it was used meanwhile, in which case it moves to the *protected* queue. That queue gives
-//! up entries only when it exceeds its share of the capacity. Probation has all the remaining capacity, so unused
-//! entries are evicted strictly oldest first. A key that returns soon after its eviction skips probation.
+//! up entries only when it is *aged*. `budget` decides for the whole node which queue of which partition is next. A key
+//! that returns soon after its eviction skips probation.
 //!
 //! The table is not a library cache, because those fill their protected queue with whatever comes first, lose their
 //! order when they shrink, and do not report which entries were read.
@@ -14,10 +14,11 @@ use std::sync::atomic::{AtomicU8, AtomicU32};
 use super::segment_log::RecordLocation;
 use crate::cache::model::hashing::KeyDigest;
 
-/// New entries are guaranteed this fraction (1/n) of the capacity.
-const PROBATION_DIVISOR: u64 = 10;
+/// Steps of aging in which the protected queue turns once, whatever its size. The entries of all partitions therefore
+/// have the same time for their next use.
+const AGING_STEPS_PER_TURN: u64 = 128;
 /// Uses counted per entry. Each lets it pass the front of a queue once.
-const MAX_USES: u8 = 2;
+pub(super) const MAX_USES: u8 = 2;
 /// Set in `Slot::state` while the entry is in the protected queue.
 const IS_PROTECTED: u8 = 0x80;
 /// An entry that was not read for this many read periods counts as new when it is read again.
@@ -86,6 +87,8 @@ pub(super) struct EntryTable {
     ghosts: Vec<Ghost>,
     /// Wrapping count of evictions from probation.
     evictions: u32,
+    /// The weight that aging may still move past the front of the protected queue.
+    aging_credit: u64,
     /// The current *read period*. Each query for recently read entries starts a new one.
     period: AtomicU32,
     /// The last period in which any entry was read.
@@ -100,6 +103,7 @@ impl EntryTable {
             queues: [Queue::EMPTY; 2],
             ghosts: Vec::new(),
             evictions: 0,
+            aging_credit: 0,
             period: AtomicU32::new(1),
             last_read_in: AtomicU32::new(0),
         }
@@ -111,6 +115,10 @@ impl EntryTable {
 
     pub(super) fn weight(&self) -> u64 {
         self.queues[0].weight + self.queues[1].weight
+    }
+
+    pub(super) fn protected_weight(&self) -> u64 {
+        self.queues[QueueKind::Protected as usize].weight
     }
 
     /// Passes the entries whose keys have this hash to `select`, until that returns a result.
@@ -150,6 +158,16 @@ impl EntryTable {
 
     pub(super) fn location(&self, index: SlotIndex) -> RecordLocation {
         self.slots[index as usize].location
+    }
+
+    pub(super) fn uses(&self, index: SlotIndex) -> u8 {
+        self.slots[index as usize].uses()
+    }
+
+    /// Sets a count that was taken elsewhere. It may exceed `MAX_USES`.
+    pub(super) fn set_uses(&mut self, index: SlotIndex, uses: u8) {
+        let state = self.slots[index as usize].state.get_mut();
+        *state = *state & IS_PROTECTED | uses & !IS_PROTECTED;
     }
 
     /// Counts a write to an existing entry.
@@ -193,29 +211,55 @@ impl EntryTable {
         digest
     }
 
-    /// Evicts one entry if the entries weigh more than `capacity`. `spared` is evicted only if it is the last entry.
-    pub(super) fn evict(&mut self, capacity: u64, spared: Option<KeyDigest>) -> Option<RecordLocation> {
-        if self.weight() <= capacity {
-            return None;
-        }
-        let spared = spared.filter(|_| self.len() > 1);
-        loop {
-            let [probation, protected] = &self.queues;
-            let is_over_share = protected.weight > capacity - capacity / PROBATION_DIVISOR;
-            let from_protected = probation.oldest == NONE || is_over_share && protected.oldest != protected.newest;
-            let index = if from_protected { protected.oldest } else { probation.oldest };
-            let slot = &mut self.slots[index as usize];
-            let (digest, uses) = (slot.digest(), slot.uses());
-            if uses == 0 && Some(digest) != spared {
-                if !from_protected {
-                    self.remember_evicted(digest);
-                }
-                return Some(self.remove(index));
+    /// Returns the oldest unused entry in probation, and protects the used entries before it, `spared` included.
+    /// Returns `None` if there is none, or as soon as the protected entries weigh more than `protected_max`.
+    pub(super) fn next_unused(&mut self, protected_max: u64, spared: Option<KeyDigest>) -> Option<SlotIndex> {
+        while self.protected_weight() <= protected_max {
+            let index = self.queues[QueueKind::Probation as usize].oldest;
+            if self.slots.get(index as usize)?.is_evictable(spared) {
+                return Some(index);
             }
-            *slot.state.get_mut() -= u8::from(uses > 0);
-            self.dequeue(index);
-            self.enqueue(index, QueueKind::Protected);
+
+            self.spend_use(index);
         }
+
+        None
+    }
+
+    /// Lets `next_aged` pass over a further part of the protected queue.
+    pub(super) fn begin_aging_step(&mut self) {
+        let weight = self.protected_weight();
+        self.aging_credit = weight.min(self.aging_credit + weight.div_ceil(AGING_STEPS_PER_TURN));
+    }
+
+    /// Returns the next protected entry in this step of aging that has no uses left. The others each lose one.
+    pub(super) fn next_aged(&mut self, spared: Option<KeyDigest>) -> Option<SlotIndex> {
+        loop {
+            let index = self.queues[QueueKind::Protected as usize].oldest;
+            let slot = self.slots.get(index as usize)?;
+            self.aging_credit = self.aging_credit.checked_sub(slot.location.weight())?;
+            if slot.is_evictable(spared) {
+                return Some(index);
+            }
+
+            self.spend_use(index);
+        }
+    }
+
+    /// Moves an entry to the back of the protected queue, at the cost of one use.
+    fn spend_use(&mut self, index: SlotIndex) {
+        self.set_uses(index, self.uses(index).saturating_sub(1));
+        self.dequeue(index);
+        self.enqueue(index, QueueKind::Protected);
+    }
+
+    /// Like `remove`, but notices if the key returns soon.
+    pub(super) fn evict(&mut self, index: SlotIndex) -> RecordLocation {
+        if self.slots[index as usize].kind() == QueueKind::Probation {
+            self.remember_evicted(self.digest(index));
+        }
+
+        self.remove(index)
     }
 
     /// Releases table memory that far exceeds what the entries need.
@@ -240,7 +284,7 @@ impl EntryTable {
         for queue in self.queues.iter().rev() {
             let mut index = queue.newest;
             while let Some(slot) = self.slots.get(index as usize) {
-                by_uses[usize::from(MAX_USES - slot.uses())].push(slot.digest());
+                by_uses[usize::from(MAX_USES.saturating_sub(slot.uses()))].push(slot.digest());
                 index = slot.older;
             }
         }
@@ -374,6 +418,10 @@ impl Slot {
 
     fn uses(&self) -> u8 {
         self.state.load(Relaxed) & !IS_PROTECTED
+    }
+
+    fn is_evictable(&self, spared: Option<KeyDigest>) -> bool {
+        self.uses() == 0 && Some(self.digest()) != spared
     }
 
     /// Concurrent uses may count as one. A frequently read entry is not written to, so its readers do not contend.

@@ -7,7 +7,7 @@
 //!   `invalidations`. `prefetch` speeds up the lookups of several keys.
 //! - Beside the entries: `dedup` (request IDs), `permits` (loads), `outbox` (database writes), `recent_writes` (for
 //!   near caches).
-//! - Per node: `partition_table`, `budget` (memory), `listing_cache`, `stats`.
+//! - Per node: `partition_table`, `budget` (memory), `usage` (for a replay), `listing_cache`, `stats`.
 //! - Replication: `change` (one write), `snapshot` (a whole partition), `digests` (anti-entropy).
 
 pub(super) mod bounded_map;
@@ -28,3 +28,4 @@ mod recent_writes;
 mod segment_log;
 pub(super) mod snapshot;
 pub(super) mod stats;
+pub(super) mod usage;

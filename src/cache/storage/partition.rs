@@ -4,12 +4,13 @@
 //! checks under the lock that the node still serves the partition at the command's epoch (`ensure_serving`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use super::bounded_map::BoundedMap;
+use super::budget::EvictionBounds;
 use super::change::Effect;
 use super::dedup::DedupTable;
 use super::outbox::{Outbox, PendingWrites};
@@ -55,6 +56,8 @@ impl PartitionRole {
 #[derive(Debug)]
 pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) map: BoundedMap,
+    /// What a write may evict here without asking the budget.
+    pub(in crate::cache) eviction_bounds: Option<EvictionBounds>,
     role: PartitionRole,
     /// When the latest grant began.
     owned_since: Time,
@@ -220,14 +223,14 @@ impl PartitionData {
     }
 }
 
+/// A partition's write lock. A function that may release it for a while takes it, and returns it.
+pub(in crate::cache) type Locked<'a> = RwLockWriteGuard<'a, PartitionData>;
+
 /// A partition that this node holds, as owner or replica.
 #[derive(Debug)]
 pub(in crate::cache) struct Partition {
     pub(in crate::cache) id: PartitionId,
     data: RwLock<PartitionData>,
-    /// The value of `CacheStore::release_count` when this partition was last denied more memory. That count rises
-    /// whenever memory becomes available, so while it is unchanged, asking again is pointless.
-    denied_at: Mutex<Option<u64>>,
 }
 
 impl Partition {
@@ -249,6 +252,7 @@ impl Partition {
         let outbox = Outbox::new(id, Arc::clone(pending_writes));
         let data = PartitionData {
             map,
+            eviction_bounds: None,
             role,
             last_version,
             newest_synced: last_version,
@@ -260,7 +264,7 @@ impl Partition {
             synced_displaced: Arc::default(),
             log: None,
         };
-        Self { id, data: RwLock::new(data), denied_at: Mutex::new(None) }
+        Self { id, data: RwLock::new(data) }
     }
 
     pub(in crate::cache) fn read(&self) -> RwLockReadGuard<'_, PartitionData> {
@@ -274,10 +278,6 @@ impl Partition {
 
     pub(in crate::cache) fn write(&self) -> RwLockWriteGuard<'_, PartitionData> {
         self.data.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(in crate::cache) fn denied_at(&self) -> MutexGuard<'_, Option<u64>> {
-        self.denied_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

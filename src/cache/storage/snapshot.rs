@@ -3,7 +3,8 @@
 //!
 //! # Format 1
 //! - Entry chunk: `[1][0]`, then in postcard the chunk number (from 0), its age mark (nanoseconds since the snapshot
-//!   began), and entries to the end of the chunk.
+//!   began), and entries to the end of the chunk. An entry with an empty key is a *use marker*: its one byte of value is
+//!   the number of uses of the entries that follow in the chunk. It has expired, so earlier releases skip it.
 //! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only a
 //!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
@@ -46,6 +47,8 @@ const TARGET_CHUNK_BYTES: usize = 128 * 1024;
 /// Worst-case encoding overhead of an entry and of a chunk, with every integer at its longest.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 const CHUNK_OVERHEAD_BYTES: usize = 32;
+/// The size of a use marker. The first in a chunk is covered by `CHUNK_OVERHEAD_BYTES`.
+const USE_MARKER_BYTES: usize = 9;
 /// Maximum encoded size of a deduplication record.
 const WIRE_RECORD_BYTES: usize = 96;
 
@@ -156,6 +159,8 @@ pub(in crate::cache) struct SnapshotWriter {
     for_replica: bool,
     /// Whether this is a handoff, which abandons the pending database writes.
     for_handoff: bool,
+    /// Whether to write use markers. An earlier release would store one if it came among fetched entries.
+    marks_uses: bool,
     /// Pending database writes still to be sent; `None` until that phase starts.
     pending: Option<VecDeque<Vec<u8>>>,
     /// Deduplication records still to be sent, oldest first, and the time up to which records may be missing; `None`
@@ -187,6 +192,7 @@ impl SnapshotWriter {
             done,
             for_replica,
             for_handoff: false,
+            marks_uses: true,
             pending,
             dedup,
         }
@@ -199,7 +205,7 @@ impl SnapshotWriter {
         max_bytes: usize,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { pending: Some(VecDeque::new()), ..Self::of(partition, unwritten, max_bytes, clock) }
+        Self { marks_uses: false, pending: Some(VecDeque::new()), ..Self::of(partition, unwritten, max_bytes, clock) }
     }
 
     /// Makes this a snapshot for a replica's full sync.
@@ -222,6 +228,7 @@ impl SnapshotWriter {
         let now = self.clock.now();
         let mut out = start_chunk(ENTRIES, &SnapshotChunkHeader { number: self.chunks, age_ns: self.age_ns(now) });
         let empty_len = out.len();
+        let mut marked_uses = 0;
         // The lock is held for one chunk at a time.
         let data = self.partition.read();
         let is_abandoned = |item: &Item<'_>| self.for_handoff && data.outbox.pending(item.key).is_some();
@@ -232,10 +239,18 @@ impl SnapshotWriter {
                 if size + CHUNK_OVERHEAD_BYTES > self.max_bytes && !self.for_replica && !self.for_handoff {
                     return Err(SnapshotError::EntryTooLarge { size, limit: self.max_bytes });
                 }
-                let is_full = out.len() + size > self.max_bytes.min(TARGET_CHUNK_BYTES);
+                let is_full = out.len() + USE_MARKER_BYTES + size > self.max_bytes.min(TARGET_CHUNK_BYTES);
                 if is_full && out.len() > empty_len {
                     break;
                 }
+
+                let uses = if self.marks_uses { data.map.uses(*digest) } else { 0 };
+                if uses != marked_uses {
+                    out = append(out, &SnapshotEntry::use_marker(&[uses]));
+                    marked_uses = uses;
+                    self.entries += 1;
+                }
+
                 out = append(out, &SnapshotEntry::of(&item, now));
                 self.entries += 1;
             }
@@ -343,6 +358,10 @@ impl Iterator for SnapshotWriter {
 }
 
 impl<'a> SnapshotEntry<'a> {
+    fn use_marker(uses: &'a [u8; 1]) -> Self {
+        Self { version: Version::default(), age_ns: 0, remaining_ns: Some(0), content_type: b"", key: b"", value: uses }
+    }
+
     fn of(item: &Item<'a>, now: Time) -> Self {
         Self {
             version: item.version,
@@ -376,11 +395,7 @@ pub(in crate::cache) fn verify(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>,
     let Some((last_chunk, preceding)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
     let (trailer, records) = check_trailer(last_chunk, preceding)?;
     let verified = VerifiedSnapshot { chunks: preceding, age_ns: trailer.age_ns, records };
-    let mut entries = 0;
-    verified.for_each(Time::ZERO, Duration::ZERO, |_| {
-        entries += 1;
-        Ok(())
-    })?;
+    let entries = verified.for_each(Time::ZERO, Duration::ZERO, |_, _| Ok(()))?;
     if entries != trailer.entries {
         let what = format!("read {entries} entries, expected {}", trailer.entries);
         return Err(SnapshotError::Damaged { position: preceding.len(), what });
@@ -480,20 +495,21 @@ impl VerifiedSnapshot<'_> {
         self.records.take().map(|records| records.into_local_times(now, waited))
     }
 
-    /// Passes each entry to `visit`, with its times adjusted for a last chunk created `waited` before `now`. Entries
-    /// whose TTL has elapsed are passed as expired.
+    /// Passes each entry and its uses to `visit`, with its times adjusted for a last chunk created `waited` before `now`.
+    /// Entries whose TTL has elapsed are passed as expired. Returns the number of entries and use markers.
     pub(in crate::cache) fn for_each(
         &self,
         now: Time,
         waited: Duration,
-        mut visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
-    ) -> Result<(), SnapshotError> {
+        mut visit: impl FnMut(Item<'_>, u8) -> Result<(), SnapshotError>,
+    ) -> Result<u64, SnapshotError> {
+        let mut count = 0;
         for (position, chunk) in self.chunks.iter().enumerate() {
             let (header, body) = chunk_header(chunk, position)?;
             let waited_ns = self.age_ns.saturating_sub(header.age_ns).saturating_add(nanos(waited));
-            decode_entries(body, position, now, waited_ns, &mut visit)?;
+            count += decode_entries(body, position, now, waited_ns, &mut visit)?;
         }
-        Ok(())
+        Ok(count)
     }
 }
 
@@ -508,27 +524,37 @@ fn chunk_header(chunk: &Bytes, position: usize) -> Result<(SnapshotChunkHeader, 
     Ok((header, rest))
 }
 
-/// Passes each encoded entry to `visit`, aged by `waited_ns`. `position` is the chunk number, for errors.
+/// Passes each encoded entry and its uses to `visit`, aged by `waited_ns`. `position` is the chunk number, for errors.
+/// Returns the number of entries and use markers.
 fn decode_entries(
     mut rest: &[u8],
     position: usize,
     now: Time,
     waited_ns: u64,
-    mut visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
-) -> Result<(), SnapshotError> {
+    mut visit: impl FnMut(Item<'_>, u8) -> Result<(), SnapshotError>,
+) -> Result<u64, SnapshotError> {
+    let mut count = 0;
+    let mut uses = 0;
     let damaged = |what: String| SnapshotError::Damaged { position, what };
     while !rest.is_empty() {
         let (entry, tail): (SnapshotEntry<'_>, _) =
             postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
         rest = tail;
+        count += 1;
+
+        if let SnapshotEntry { key: [], value: [marked_uses], .. } = entry {
+            uses = *marked_uses;
+            continue;
+        }
+
         content_type::check_stored(entry.content_type).map_err(|error| damaged(error.message))?;
         let ttl = |remaining_ns: u64| Duration::from_nanos(remaining_ns.saturating_sub(waited_ns));
         let deadline = entry.remaining_ns.map_or(NEVER, |remaining_ns| now + ttl(remaining_ns));
         let written = WrittenAt::before(now, Duration::from_nanos(entry.age_ns.saturating_add(waited_ns)));
         let SnapshotEntry { key, value, content_type, version, .. } = entry;
-        visit(Item { key, value, content_type, version, deadline, written })?;
+        visit(Item { key, value, content_type, version, deadline, written }, uses)?;
     }
-    Ok(())
+    Ok(count)
 }
 
 /// Passes each entry of a chunk created `age` ago to `visit`. A trailer has none. For receivers that apply chunks as
@@ -537,7 +563,17 @@ pub(in crate::cache) fn each_entry(
     chunk: &Bytes,
     now: Time,
     age: Duration,
-    visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
+    mut visit: impl FnMut(Item<'_>) -> Result<(), SnapshotError>,
+) -> Result<(), SnapshotError> {
+    each_entry_with_uses(chunk, now, age, |item, _| visit(item))
+}
+
+/// Like [`each_entry`], with the uses that each entry had left.
+pub(in crate::cache) fn each_entry_with_uses(
+    chunk: &Bytes,
+    now: Time,
+    age: Duration,
+    visit: impl FnMut(Item<'_>, u8) -> Result<(), SnapshotError>,
 ) -> Result<(), SnapshotError> {
     if let [FORMAT, TRAILER, ..] = chunk.as_ref() {
         return Ok(());
@@ -545,5 +581,5 @@ pub(in crate::cache) fn each_entry(
     let body = chunk_body(chunk, ENTRIES, 0)?;
     let (header, rest): (SnapshotChunkHeader, _) = postcard::take_from_bytes(body)
         .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;
-    decode_entries(rest, header.number as usize, now, nanos(age), visit)
+    decode_entries(rest, header.number as usize, now, nanos(age), visit).map(drop)
 }

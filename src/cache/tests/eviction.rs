@@ -38,7 +38,7 @@ async fn the_limit_holds_and_evictions_are_counted() {
 }
 
 #[test]
-fn an_entry_whose_successor_was_not_admitted_counts_as_evicted() {
+fn an_entry_whose_successor_was_not_admitted_stays() {
     let now = Time::ZERO;
     let mut map = BoundedMap::new(1);
     map.resize(2000, now);
@@ -49,8 +49,8 @@ fn an_entry_whose_successor_was_not_admitted_counts_as_evicted() {
         map.insert(&item, now)
     };
     assert_eq!(put(100), (RemovalCounts::default(), true));
-    assert_eq!(put(5000), (RemovalCounts { evicted: 1, expired: 0 }, false));
-    assert!(map.peek_key(b"k", now).is_none());
+    assert_eq!(put(5000), (RemovalCounts::default(), false));
+    assert_eq!(map.peek_key(b"k", now).unwrap().value.len(), 100);
 }
 
 #[tokio::test]
@@ -196,6 +196,71 @@ async fn a_smaller_node_keeps_the_read_and_the_newest_entries_of_a_snapshot() {
 }
 
 #[tokio::test]
+async fn read_entries_from_a_handoff_or_a_full_sync_displace_newer_unread_entries_of_other_partitions() {
+    let owner = node();
+    owner.own(&grant(0, 1)).await;
+    fill(&owner, &grant(0, 1), 700, 1000).await;
+    for number in 0..700 {
+        owner.get(&grant(0, 1), format!("key:{number}").as_bytes()).await;
+    }
+    owner.clock.advance(Duration::from_secs(100));
+    let chunks: Vec<Bytes> = owner.cache.snapshot(&grant(0, 1), 100_000).await.unwrap().try_collect().await.unwrap();
+
+    for is_handoff in [true, false] {
+        let receiver = node_with_memory(BOUND_BYTES);
+        receiver.own(&grant(1, 1)).await;
+        fill(&receiver, &grant(1, 1), 1000, 1000).await;
+
+        if is_handoff {
+            receiver.cache.restore(&grant(0, 2), chunks.clone(), Duration::ZERO).await.unwrap();
+        } else {
+            for chunk in &chunks {
+                receiver.cache.copy_chunk(PartitionId::new(0), chunk.clone(), Duration::ZERO).unwrap();
+            }
+        }
+
+        assert_eq!(stored(&receiver, 0..700, &[grant(0, 2)]).len(), 700);
+    }
+}
+
+#[tokio::test]
+async fn entries_in_use_displace_those_of_other_partitions_that_are_no_longer_read() {
+    let node = node_with_memory(BOUND_BYTES);
+    let grants: Vec<_> = (0..8).map(|partition| grant(partition, 1)).collect();
+    node.cache.on_own(&grants).await.unwrap();
+    for number in 0..1000 {
+        let key = format!("old:{number}");
+        node.set(&grants[number % 8], key.as_bytes(), &json_string(1000), None).await;
+        node.get(&grants[number % 8], key.as_bytes()).await;
+    }
+
+    for newest in 0..20 {
+        node.clock.advance(Duration::from_secs(1));
+        node.set(&grants[0], format!("key:{newest}").as_bytes(), &json_string(40_000), None).await;
+
+        for number in 0..=newest {
+            assert!(node.get(&grants[0], format!("key:{number}").as_bytes()).await.is_some(), "{number} of {newest}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_finds_no_memory_leaves_every_entry_in_place() {
+    let node = node_with_memory(50_000);
+    let grants = [grant(0, 1), grant(1, 1)];
+    node.cache.on_own(&grants).await.unwrap();
+    for grant in &grants {
+        fill(&node, grant, 2, 100).await;
+    }
+    node.cache.require_memory(1 << 30);
+    node.sweep(1);
+
+    let rejected = node.try_set(&grants[0], b"key:0", &json_string(30_000), None).await.unwrap_err();
+    assert_eq!(rejected.code, "overloaded");
+    assert_eq!(stored(&node, 0..2, &grants), [0, 1]);
+}
+
+#[tokio::test]
 async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
     let log = FakeChangeLog::new(1, 3);
     let (owner, replica, epoch_1) = (node(), node(), grant(0, 1).with_log(log.clone()));
@@ -263,8 +328,10 @@ proptest::proptest! {
                     let version = version(1, 1);
                     let item = Item { key: &[key], value, content_type: b"", version, deadline: NEVER, written };
                     let (_, admitted) = map.insert(&item, now);
-                    assert_eq!(map.peek_key(&[key], now).is_some(), admitted);
-                    latest[usize::from(key)] = len;
+                    if admitted {
+                        assert!(map.peek_key(&[key], now).is_some());
+                        latest[usize::from(key)] = len;
+                    }
                 }
             }
             assert!(map.weight() <= map.capacity());

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::files::{DataFile, FileKind};
 use super::retained::RetainedReplicas;
 use super::snapshot::{FileError, SnapshotMeta, SnapshotWriter};
+use super::usage_file;
 use super::wal::{Wal, lock};
 use crate::node::base::{NodeParts, RingShape};
 use crate::types::{Epoch, PartitionId, Version};
@@ -26,12 +27,14 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// the stamp show that the files are behind (see `freshness`).
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Writes the queued records and syncs the log periodically. Neither waits for the other, or for checkpoints.
+/// Writes the queued records, and periodically syncs the log and saves the usage record. None of these waits for
+/// another, or for checkpoints.
 pub(in crate::node) async fn write_log(wal: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
     tokio::select! {
         biased;
         result = flush_continuously(&wal, &parts) => result,
         result = sync_periodically(&wal, &parts) => result,
+        result = usage_file::save_periodically(&wal.dir, &parts) => result,
     }
 }
 

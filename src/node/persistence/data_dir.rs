@@ -18,6 +18,7 @@ use super::retained::RetainedReplicas;
 use super::ring_file::RingFile;
 use super::snapshot::{SnapshotMeta, SnapshotReader, SnapshotWriter};
 use super::stamp::{Stamp, WalPosition};
+use super::usage_file;
 use super::wal::{Wal, WalStart};
 use crate::coord::Lease;
 use crate::node::base::{NodeParts, RingShape, replica_bounds};
@@ -108,7 +109,8 @@ fn recover(
 ) -> io::Result<RecoveredFiles> {
     const OUTDATED: &str = "the files lack later writes, or belong to another ring";
     let has = |kind| files.iter().any(|file| file.kind == kind);
-    let replayed = replay(reader, files, stamp, None)?.map(|state| state.check_freshness(previous, &dir.folder));
+    let replayed = usage_file::recalling(dir, reader.service, || replay(reader, files, stamp, None))?;
+    let replayed = replayed.map(|state| state.check_freshness(previous, &dir.folder));
     let (rejected, lost_log) = match replayed {
         Some(state) if state.freshness != Freshness::Outdated => {
             let rejection = has(FileKind::Snapshot).then_some("the write-ahead log takes precedence over snapshots");
@@ -201,8 +203,12 @@ fn remove_logs(dir: &DataDir) -> io::Result<()> {
 pub(in crate::node) fn remove_files(dir: &DataDir) -> io::Result<()> {
     remove_logs(dir)?;
     dir.remove(|_| true)?;
-    let ring_file = RingFile::path(dir);
-    if_present(std::fs::remove_file(&ring_file)).map(drop).map_err(at(&ring_file))
+
+    for path in [usage_file::path(dir), RingFile::path(dir)] {
+        if_present(std::fs::remove_file(&path)).map_err(at(&path))?;
+    }
+
+    Ok(())
 }
 
 /// Saves the replicas of `incarnation` for the next process, and returns the partitions for which that failed.

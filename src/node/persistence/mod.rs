@@ -20,6 +20,7 @@ mod ring_file;
 mod salvage;
 mod snapshot;
 mod stamp;
+mod usage_file;
 mod wal;
 
 pub(super) use alert::PersistenceAlert;

@@ -58,6 +58,9 @@ struct RestoreReport {
     damaged: Vec<PartitionId>,
     /// Partitions that were skipped because the ring had resumed them.
     resumed: Vec<PartitionId>,
+    /// The directory lacks the lock file, which records the length of the log.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    log_length_unknown: bool,
 }
 
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
@@ -74,7 +77,11 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let config = CacheConfig { memory_bytes: u64::MAX >> 16, max_value_bytes: MAX_VALUE_BYTES, node };
     let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
 
-    let mut report = RestoreReport { resumed: files.resumed().to_vec(), ..RestoreReport::default() };
+    let mut report = RestoreReport {
+        resumed: files.resumed().to_vec(),
+        log_length_unknown: files.is_log_length_unknown(),
+        ..RestoreReport::default()
+    };
     for pass in 0..PASSES {
         let share: BTreeSet<_> = files.partitions().iter().copied().filter(|id| id.get() % PASSES == pass).collect();
         if share.is_empty() {
@@ -86,8 +93,8 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         let salvaged = salvaged.map_err(read_error)?;
         // Every pass reads all logs, so this is known before the first write.
         if salvaged.is_log_damaged && !args.force {
-            let message = "the write-ahead log is damaged, so writes may be missing and deleted keys may come back; \
-                           to restore what can be read, repeat with --force";
+            let message = "the write-ahead log is damaged or truncated, so writes may be missing and deleted keys may \
+                           come back; to restore what can be read, repeat with --force";
             return Err(CliError::new(Code::NotSafe, message).into());
         }
         report.damaged.extend(salvaged.damaged);
@@ -101,8 +108,11 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     if output.json {
         return output.document(&report);
     }
-    let RestoreReport { restored, existing, damaged, resumed } = report;
+    let RestoreReport { restored, existing, damaged, resumed, log_length_unknown } = report;
     output.line(&format!("restored {restored} entries; skipped {existing} whose keys exist"))?;
+    if log_length_unknown {
+        output.line("the length of the write-ahead log was not checked: copy the node's .lock file with its logs")?;
+    }
     if !resumed.is_empty() {
         let count = resumed.len();
         output.line(&format!(

@@ -8,6 +8,7 @@
 //! # Format 1
 //!
 //! The file `manifest.json` in such a directory is a [`Manifest`]. Without it, all replicas count as unused.
+//! The [`Stamp`] in `<ring>.<node>.lock` says how far the logs must reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -16,7 +17,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::alert::PersistenceAlert;
-use super::files::{DataDir, at, if_present, paths_in, sync_folder};
+use super::files::{DataDir, at, create_private, if_present, lock_path, paths_in, sync_folder};
+use super::stamp::{Stamp, WalPosition};
 use crate::types::{PartitionId, Version};
 
 const LOADED: &str = "loaded";
@@ -54,8 +56,14 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// Links `files` into a new archive, atomically. `replicas` is `None` if none of them could be used.
-    pub(super) fn create(dir: &DataDir, files: &[&Path], replicas: Option<&OpenReplicas>) -> io::Result<Self> {
+    /// Links `files` into a new archive, atomically. `replicas` is `None` if none of them could be used. Logs that
+    /// end before `log_end` have been truncated.
+    pub(super) fn create(
+        dir: &DataDir,
+        files: &[&Path],
+        log_end: Option<WalPosition>,
+        replicas: Option<&OpenReplicas>,
+    ) -> io::Result<Self> {
         let mut temp = tempfile::Builder::new().prefix(&dir.temp_prefix()).tempdir_in(&dir.folder)?;
         for file in files {
             let link = temp.path().join(file.file_name().unwrap_or_default());
@@ -63,6 +71,13 @@ impl Archive {
             let copy = |_| std::fs::copy(file, &link).and_then(|_| std::fs::File::open(&link)?.sync_all());
             std::fs::hard_link(file, &link).or_else(copy).map_err(at(file))?;
         }
+
+        if log_end.is_some() {
+            let file = create_private(&lock_path(temp.path(), &dir.prefix))?;
+            Stamp { synced: log_end, ..Stamp::default() }.write(&file)?;
+            file.sync_all()?;
+        }
+
         let partitions = replicas.into_iter().flat_map(BTreeMap::keys).copied().collect();
         let staged = Self { path: temp.path().to_owned(), is_aside: false, partitions };
         staged.set_manifest(dir, replicas)?;

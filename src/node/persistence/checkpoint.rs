@@ -73,7 +73,8 @@ async fn sync_periodically(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), Stri
 }
 
 /// Writes checkpoints until the incarnation ends. Every `interval`, a *full round* checkpoints all replicas. `position`
-/// returns a replica's epoch and the version of its last write, or `None` if the replica is incomplete.
+/// returns a replica's epoch and the version of its last write, or `None` if the replica is incomplete. It must wait
+/// until a write that is being applied has been logged.
 pub(in crate::node) async fn write_checkpoints(
     wal: Arc<Wal>,
     position: impl Fn(PartitionId) -> Option<(Epoch, Version)> + Clone + Send + 'static,
@@ -236,8 +237,14 @@ impl CheckpointRound<'_> {
         let (dir, parts, shape) = (&*self.wal.dir, self.parts, self.shape);
         let writer = SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts, shape };
         let staged = writer.stage(partition, &SnapshotMeta { promised, at, replay_from: Some(replay_from) }, None);
-        // The file may contain parts of writes made meanwhile, so the log must have those first.
-        self.wal.flush();
+
+        // The file may contain parts of writes made meanwhile, so those must be durable in the log first. A follower
+        // applies a write before it logs it, under the lock that `position` waits for.
+        (self.position)(partition);
+        if !self.wal.ensure_synced() {
+            return Ok(None);
+        }
+
         // `checkpointing` is cleared if the replica is dropped or replaced. An error may then be due to that.
         let is_valid = |checkpointing| checkpointing == Some(partition);
         if !is_valid(self.wal.log().checkpointing) {

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::alert::PersistenceAlert;
 use super::archive::{Archive, OpenReplicas};
-use super::files::{DataDir, DataFile, FileKind, at, if_present};
+use super::files::{DataDir, DataFile, FileKind, at, end_of_logs, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
 use super::loaded::{LoadedFiles, doubtful_incarnations};
 use super::replay::replay;
@@ -71,7 +71,7 @@ pub(in crate::node) fn load(
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
     let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds };
     let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;
-    let archived = archive(dir, parts, &files, &recovery, &options)?;
+    let archived = archive(dir, parts, &files, stamp, &recovery, &options)?;
 
     let RecoveredFiles { state, is_from_log, .. } = recovery;
     let wal = if options.wal_enabled {
@@ -132,6 +132,7 @@ fn archive(
     dir: &DataDir,
     parts: &NodeParts,
     files: &[DataFile],
+    stamp: Stamp,
     RecoveredFiles { state, rejection, .. }: &RecoveredFiles,
     options: &DataDirOptions,
 ) -> io::Result<Option<LoadedFiles>> {
@@ -148,7 +149,8 @@ fn archive(
     let ring_file = RingFile::path(dir);
     let has_ring_file = ring_file.try_exists().map_err(at(&ring_file))?;
     let paths: Vec<&Path> = files.iter().map(|file| &*file.path).chain(has_ring_file.then_some(&*ring_file)).collect();
-    let mut archive = Archive::create(dir, &paths, open.as_ref())?;
+    let log_end = end_of_logs(files)?.max(stamp.reached());
+    let mut archive = Archive::create(dir, &paths, log_end, open.as_ref())?;
     if let Some(reason) =
         rejection.or((!state.damaged.is_empty()).then_some("some files are damaged or from another ring"))
     {

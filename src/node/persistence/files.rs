@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tempfile::NamedTempFile;
 
-use super::stamp::Stamp;
+use super::stamp::{Stamp, WalPosition};
 use crate::node::base::NodeParts;
 use crate::types::PartitionId;
 
@@ -70,6 +70,19 @@ pub(super) fn data_files_in(folder: &Path) -> io::Result<Vec<DataFile>> {
     let mut files: Vec<DataFile> = paths_in(folder)?.into_iter().filter_map(DataFile::parse).collect();
     files.sort();
     Ok(files)
+}
+
+/// The end of the last log among these sorted files.
+pub(super) fn end_of_logs(files: &[DataFile]) -> io::Result<Option<WalPosition>> {
+    let Some(last) = files.iter().rfind(|file| file.kind == FileKind::Log) else { return Ok(None) };
+
+    let metadata = std::fs::metadata(&last.path).map_err(at(&last.path))?;
+    Ok(Some(WalPosition { log: last.number, bytes: metadata.len() }))
+}
+
+/// The file that holds the lock and the [`Stamp`].
+pub(super) fn lock_path(folder: &Path, prefix: &str) -> PathBuf {
+    folder.join(format!("{prefix}.lock"))
 }
 
 /// Adds the path to an error's message.
@@ -218,7 +231,7 @@ impl DataDir {
 
 fn open_locked(folder: &Path, prefix: &str) -> io::Result<Option<File>> {
     create_folder(folder).map_err(at(folder))?;
-    let path = folder.join(format!("{prefix}.lock"));
+    let path = lock_path(folder, prefix);
     let file = File::options().read(true).write(true).create(true).truncate(false).open(&path).map_err(at(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),

@@ -76,6 +76,8 @@ pub(super) struct RecoveredState {
     pub(super) damaged: BTreeSet<PartitionId>,
     /// Whether the logs hold writes, or may do so in a part that cannot be decoded.
     pub(super) has_logged_writes: bool,
+    /// Whether the oldest log continues one that is missing and still needed.
+    pub(super) lacks_first_log: bool,
     /// A last log that was ignored, because a power failure cut off the end of the log before it.
     pub(super) detached_log: Option<u64>,
     /// The incarnation that wrote the files. Nil if the writer had not resumed or acquired any.

@@ -266,6 +266,9 @@ impl Replay<'_> {
                 let is_contiguous = header.previous_end.is_none() || header.previous_end == self.recovered.log_end;
                 self.has_gap |= log_position.log > self.first_log && !is_contiguous;
                 self.ends_corrupt &= !is_contiguous;
+
+                let is_first_unresolved = self.header.is_none() || self.recovered.lacks_first_log;
+                self.recovered.lacks_first_log = is_first_unresolved && header.previous_end.is_some();
                 self.header = Some(header);
             }
             _ if !self.is_of_this_ring() => {}

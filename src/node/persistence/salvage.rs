@@ -1,16 +1,17 @@
 //! Reads files that were moved aside, so that an operator can restore their entries.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use super::archive::read_manifest;
-use super::files::{DataFile, FileKind, data_files_in};
-use super::freshness::Freshness;
+use super::files::{DataFile, FileKind, at, data_files_in, end_of_logs, if_present, lock_path};
+use super::freshness::{Freshness, RecoveredState};
 use super::replay::replay;
 use super::snapshot::SnapshotReader;
-use super::stamp::Stamp;
+use super::stamp::{Stamp, WalPosition};
 use crate::node::base::replica_bounds;
 use crate::ring::Timing;
 use crate::service::Service;
@@ -21,6 +22,8 @@ pub(crate) struct UnusedFiles {
     files: Vec<DataFile>,
     partitions: Vec<PartitionId>,
     resumed: Vec<PartitionId>,
+    /// How far the logs must reach. `None` if the lock file was not copied with them.
+    expected_end: Option<WalPosition>,
 }
 
 /// The result of [`UnusedFiles::load`].
@@ -48,7 +51,31 @@ impl UnusedFiles {
             Some(manifest) => (manifest.partitions.into_keys().collect(), manifest.resumed.into_iter().collect()),
             None => ((0..PartitionCount::MAX).map(PartitionId::new).collect(), Vec::new()),
         };
-        Ok(Self { files, partitions, resumed })
+
+        let path = lock_path(folder, &files[0].prefix);
+        let stamp = if_present(File::open(&path).and_then(|file| Stamp::read(&file))).map_err(at(&path))?;
+        let expected_end = stamp.flatten().and_then(Stamp::reached);
+        Ok(Self { files, partitions, resumed, expected_end })
+    }
+
+    /// Whether there are logs, but no record of their length.
+    pub(crate) fn is_log_length_unknown(&self) -> bool {
+        self.expected_end.is_none() && self.has(FileKind::Log)
+    }
+
+    fn has(&self, kind: FileKind) -> bool {
+        self.files.iter().any(|file| file.kind == kind)
+    }
+
+    /// Whether the end of the logs is missing.
+    fn is_truncated(&self, logged: &RecoveredState) -> io::Result<bool> {
+        Ok(match (end_of_logs(&self.files)?, self.expected_end) {
+            // Checkpoints need a log, unless they were just being made from the snapshots of a drain.
+            (None, _) => !self.has(FileKind::Snapshot),
+            (Some(end), Some(expected)) => end < expected,
+            // Nothing shows that a partial record is due to a kill.
+            (Some(end), None) => logged.log_end < Some(end),
+        })
     }
 
     /// The partitions to restore. Not all of them need have files.
@@ -77,7 +104,8 @@ impl UnusedFiles {
         let saved = reader.read_all(&self.files.iter().filter(is_wanted).cloned().collect::<Vec<_>>())?;
         partitions.retain(|partition| !saved.followers.contains_key(partition));
         let logged = replay(&reader, &self.files, Stamp::default(), Some(&partitions))?.unwrap_or_default();
-        let is_log_damaged = logged.freshness == Freshness::Outdated;
+        let is_log_damaged =
+            logged.freshness == Freshness::Outdated || logged.lacks_first_log || self.is_truncated(&logged)?;
         let loaded: Vec<PartitionId> = saved.followers.into_keys().chain(logged.followers.into_keys()).collect();
         let damaged = saved.damaged.union(&logged.damaged).copied().filter(|id| !loaded.contains(id)).collect();
         Ok(Salvaged { loaded, damaged, is_log_damaged })

@@ -47,6 +47,11 @@ impl Stamp {
         Self { synced: Some(WalPosition::NEVER), ..self }
     }
 
+    /// The position that the logs are known to have reached.
+    pub(super) fn reached(self) -> Option<WalPosition> {
+        self.synced.filter(|synced| *synced != WalPosition::NEVER)
+    }
+
     /// Returns `None` if the file holds no intact stamp.
     pub(super) fn read(file: &File) -> io::Result<Option<Self>> {
         let mut bytes = [0; CHECKSUM_BYTES + BODY_BYTES];

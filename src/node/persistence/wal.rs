@@ -434,6 +434,15 @@ impl Wal {
         is_logging
     }
 
+    /// Like `sync`, but does no I/O if all records are durable already.
+    pub(super) fn ensure_synced(&self) -> bool {
+        let log = self.log();
+        let is_synced = log.file.is_some() && log.stamp.synced == Some(log.end);
+        drop(log);
+
+        is_synced || self.sync()
+    }
+
     /// Starts the next log and returns its number. On an error, the current log stays in use. The caller must sync
     /// before it writes a checkpoint that refers to the new log.
     pub(super) fn rotate(&self) -> io::Result<u64> {

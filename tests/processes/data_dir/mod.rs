@@ -1,6 +1,8 @@
 //! A node never throws away files that it cannot use, never restores stale ones by itself, and survives a failing disk.
 
+mod full_node;
 mod site;
+mod truncation;
 
 use std::fs::{File, TryLockError};
 

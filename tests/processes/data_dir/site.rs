@@ -1,6 +1,7 @@
 //! A NATS server, and nodes whose data directories and disk faults a test controls.
 
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::OnceLock;
@@ -20,7 +21,7 @@ pub const KEYS: Range<usize> = 0..20;
 pub const LOG: &[&str] = &["--snapshot-interval", "10s"];
 
 /// `NATS_RING_PROGRAM` runs the nodes on another build.
-fn program() -> PathBuf {
+pub fn program() -> PathBuf {
     std::env::var_os("NATS_RING_PROGRAM").map_or(env!("CARGO_BIN_EXE_nats-ring").into(), PathBuf::from)
 }
 
@@ -96,6 +97,25 @@ impl Site {
         self.faults.path().join(format!("synced-{name}")).exists()
     }
 
+    /// Waits until a node writes to a snapshot file for the first time.
+    pub async fn wait_for_snapshot(&self) {
+        let report = self.faults.path().join("snapshot-begun");
+        eventually(LIMIT, "a snapshot", || async { report.exists().then_some(()).ok_or("none") }).await;
+    }
+
+    /// The length that a file had when its last complete sync began.
+    pub fn synced_len(&self, file: &Path) -> u64 {
+        let report = self.faults.path().join(format!("length-{}", file.metadata().unwrap().ino()));
+        report.metadata().map_or(0, |report| report.len())
+    }
+
+    /// Cuts each file of a dead node to its synced length, as a power failure may.
+    pub fn lose_unsynced_data(&self, node: &str) {
+        for file in self.files(node, "").into_iter().filter(|path| path.is_file()) {
+            truncate(&file, self.synced_len(&file).min(file.metadata().unwrap().len()));
+        }
+    }
+
     /// The number of temporary files whose sync has begun.
     pub fn temp_files_synced(&self) -> usize {
         let all = std::fs::read_dir(self.faults.path()).unwrap().map(|file| file.unwrap().file_name());
@@ -123,6 +143,10 @@ impl Site {
         eventually(LIMIT, "three renewals", || async { (beat().await >= before + 3).then_some(()).ok_or(before) })
             .await;
     }
+}
+
+pub fn truncate(file: &Path, len: u64) {
+    std::fs::File::options().write(true).open(file).unwrap().set_len(len).unwrap();
 }
 
 pub async fn stop(node: &NodeProcess) {

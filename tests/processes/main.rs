@@ -49,6 +49,7 @@ mod monitoring;
 mod nats_changes;
 mod nginx;
 mod openapi;
+mod partial_results;
 mod permissions;
 mod plain_replies;
 #[cfg(feature = "postgres")]

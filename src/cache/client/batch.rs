@@ -221,7 +221,7 @@ struct BatchExecution<'a> {
     unsent: VecDeque<UnsentCommand<'a>>,
     stopped_keys: StoppedKeys,
     deadline: Instant,
-    results: BatchResults,
+    results: BatchResults<'a>,
 }
 
 impl<'a> BatchExecution<'a> {
@@ -231,7 +231,7 @@ impl<'a> BatchExecution<'a> {
         response_max_bytes: usize,
         deadline: Instant,
     ) -> Self {
-        let results = BatchResults::new(items.len(), response_max_bytes);
+        let results = BatchResults::new(items, response_max_bytes);
         Self { client, items, unsent: VecDeque::new(), stopped_keys: StoppedKeys::default(), deadline, results }
     }
 

@@ -8,9 +8,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::batch_request::BatchItem;
 use crate::cache::model::encoding::json_string;
 use crate::cache::model::limits::too_large;
 use crate::service::ServiceError;
+use crate::types::ErrorCode;
 
 /// Space that must remain in the response after each result, for an error that follows and the closing brackets.
 const RESPONSE_RESERVE_BYTES: usize = 200;
@@ -37,8 +39,8 @@ impl ResultText {
     }
 
     /// Replaces a result that does not fit in the response, unless it is shorter than any replacement. A failure keeps
-    /// its code, because `too_large` in place of a result says that the command was executed.
-    fn shorten(&mut self, local: &[u8]) {
+    /// its code. A write that succeeded must not get a code that means "not executed".
+    fn shorten(&mut self, local: &[u8], is_write: bool) {
         #[derive(serde::Deserialize)]
         struct Failure {
             error: ServiceError,
@@ -49,6 +51,9 @@ impl ResultText {
             Some(Failure { error }) if error.code != overflow().code => {
                 render_error(&error.code, "no room for the message")
             }
+            None if is_write => {
+                render_error(ErrorCode::AnswerGone.as_str(), "executed, but there is no room for the result")
+            }
             _ => render_error(&overflow().code, &overflow().message),
         };
         if replacement.len() < result.len() {
@@ -58,7 +63,8 @@ impl ResultText {
 }
 
 /// The results of a batch, by the index of their command.
-pub(super) struct BatchResults {
+pub(super) struct BatchResults<'a> {
+    items: &'a [Result<BatchItem<'a>, ServiceError>],
     results: Vec<ResultText>,
     /// `RESPONSE_START`, then each local result and a comma.
     local: Vec<u8>,
@@ -69,10 +75,17 @@ pub(super) struct BatchResults {
     response_max_bytes: usize,
 }
 
-impl BatchResults {
-    pub(super) fn new(count: usize, response_max_bytes: usize) -> Self {
-        let results = std::iter::repeat_with(|| ResultText::Missing).take(count).collect();
-        Self { results, local: RESPONSE_START.to_vec(), separate_bytes: 0, received_bytes: 0, response_max_bytes }
+impl<'a> BatchResults<'a> {
+    pub(super) fn new(items: &'a [Result<BatchItem<'a>, ServiceError>], response_max_bytes: usize) -> Self {
+        let results = std::iter::repeat_with(|| ResultText::Missing).take(items.len()).collect();
+        Self {
+            items,
+            results,
+            local: RESPONSE_START.to_vec(),
+            separate_bytes: 0,
+            received_bytes: 0,
+            response_max_bytes,
+        }
     }
 
     pub(super) fn is_missing(&self, index: usize) -> bool {
@@ -128,7 +141,7 @@ impl BatchResults {
             <= self.response_max_bytes;
         let mut result = ResultText::Separate(result);
         if !fits {
-            result.shorten(&[]);
+            result.shorten(&[], is_write(&self.items[index]));
         }
         self.separate_bytes += result.bytes(&[]).len() + ",".len();
         self.results[index] = result;
@@ -178,24 +191,28 @@ impl BatchResults {
     /// Replaces the results that do not fit, and returns the size of the response.
     fn make_room(&mut self) -> usize {
         let (local, max_bytes, mut results_bytes) = (&self.local[..], self.response_max_bytes, 0);
-        for result in &mut self.results {
+        for (result, item) in self.results.iter_mut().zip(self.items) {
             if results_bytes + result.bytes(local).len() + RESPONSE_RESERVE_BYTES > max_bytes {
-                result.shorten(local);
+                result.shorten(local, is_write(item));
             }
             results_bytes += result.bytes(local).len() + ",".len();
         }
         // The replacements need room too. Results at the end give way to them.
         let mut response_bytes = RESPONSE_START.len() + results_bytes + RESPONSE_END.len();
-        for result in self.results.iter_mut().rev() {
+        for (result, item) in self.results.iter_mut().zip(self.items).rev() {
             if response_bytes <= max_bytes {
                 break;
             }
             response_bytes -= result.bytes(local).len();
-            result.shorten(local);
+            result.shorten(local, is_write(item));
             response_bytes += result.bytes(local).len();
         }
         response_bytes
     }
+}
+
+fn is_write(item: &Result<BatchItem<'_>, ServiceError>) -> bool {
+    item.as_ref().is_ok_and(|item| !item.command.is_read_only())
 }
 
 pub(super) fn overflow() -> ServiceError {
@@ -214,8 +231,9 @@ mod tests {
     use super::*;
 
     /// Collects results that are strings of these lengths, and local if so marked.
-    fn collect(lengths: &[(usize, bool)], max_bytes: usize) -> BatchResults {
-        let mut results = BatchResults::new(lengths.len(), max_bytes);
+    fn collect(lengths: &[(usize, bool)], max_bytes: usize) -> BatchResults<'static> {
+        let items = Vec::from_iter(lengths.iter().map(|_| Err(overflow())));
+        let mut results = BatchResults::new(items.leak(), max_bytes);
         let text = |length: usize| json_string(&"x".repeat(length)).into_bytes();
         for (index, (length, _)) in lengths.iter().enumerate().filter(|(_, (_, is_local))| *is_local) {
             results.write_local(index, |buffer| std::io::Write::write_all(buffer, &text(*length))).unwrap();

@@ -62,7 +62,7 @@ pub(super) async fn run<'a>(
     client: &CacheClient,
     items: &'a [Result<BatchItem<'a>, ServiceError>],
     max_bytes: usize,
-    results: &mut BatchResults,
+    results: &mut BatchResults<'_>,
 ) -> Option<Failures<'a>> {
     let node = LocalNode::of(client)?;
     let (engine, node_name, started_at) = (node.engine()?, node.server.node_name(), node.server.now());

@@ -183,8 +183,7 @@ impl CacheClient {
     ///
     /// # Errors
     /// As [`CacheClient::keys`], or `unavailable` while a node runs a release without invalidation. If other partitions
-    /// may have applied the invalidation, the error has the code of the first failure and is [`CallError::Service`] or
-    /// [`CallError::Unknown`].
+    /// may have applied the invalidation, the error is [`CallError::Unknown`].
     pub async fn invalidate(&self, selection: &Selection) -> Result<(), CallError> {
         selection.check()?;
         if matches!(selection, Selection::Prefix(prefix) if prefix.is_empty()) {
@@ -266,29 +265,29 @@ impl CacheClient {
     }
 }
 
-/// Combines the results of all partitions. An error may say "not executed" only if every partition rejected the
-/// invalidation; otherwise it is reworded to say that some may have applied it.
+/// Combines the results of all partitions, in order. An error may mean "not executed" only if every partition rejected
+/// the invalidation. Otherwise the outcome is unknown.
 fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> Result<(), CallError> {
     const PARTLY_APPLIED: &str = "the invalidation may have been applied to some partitions and should be repeated";
     let is_rejection = |error: &CallError| {
         ErrorCode::named(error.code()).is_some_and(|code| matches!(code.executed(), Executed::No | Executed::NotNow))
     };
     let (mut first_error, mut may_be_applied) = (None, false);
-    for result in results {
+    for (result, number) in results.zip(0..) {
         may_be_applied |= !result.as_ref().is_err_and(is_rejection);
-        first_error = first_error.or(result.err());
+        first_error = first_error.or(result.err().map(|error| (PartitionId::new(number), error)));
     }
-    match first_error {
-        None => Ok(()),
-        Some(error) if !may_be_applied => Err(error),
-        Some(CallError::Unknown { partition, reason }) => {
-            Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {reason}") })
-        }
-        Some(error) => {
-            Err(ServiceError::new(error.code(), format!("{PARTLY_APPLIED}: {}", error_cause(&error.to_string())))
-                .into())
-        }
+
+    let Some((partition, error)) = first_error else { return Ok(()) };
+    if !may_be_applied {
+        return Err(error);
     }
+
+    let cause = match error {
+        CallError::Unknown { reason, .. } => reason,
+        error => error_cause(&error.to_string()).to_string(),
+    };
+    Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {cause}") })
 }
 
 /// Replaces the misleading `bad_request` of an owner that does not support the command with advice to upgrade.
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partly_applied_invalidation_keeps_its_code_and_does_not_say_not_executed() {
+    fn a_partly_applied_invalidation_has_an_unknown_outcome() {
         let (partition, reason) = (PartitionId::new(3), "no owner".to_owned());
         let unknown = CallError::Unknown { partition, reason: reason.clone() };
         let rejections = [
@@ -337,12 +336,9 @@ mod tests {
             for other in [Ok(()), Err(unknown.clone())] {
                 let error = invalidation_result([Err(rejection.clone()), other].into_iter()).unwrap_err();
                 let text = error.to_string();
-                assert_eq!(error.code(), rejection.code());
-                assert!(
-                    text.contains("some partitions and should be repeated") && text.ends_with("no owner"),
-                    "{text}"
-                );
-                assert!(!text.contains("executed"), "{text}");
+                assert_eq!(error.code(), "unknown");
+                assert!(text.contains("some partitions and should be repeated") && text.contains("no owner"), "{text}");
+                assert!(!text.contains("not executed") && !text.contains("nothing was"), "{text}");
             }
             let everywhere = [Err(rejection.clone()), Err(rejection.clone())];
             assert_eq!(invalidation_result(everywhere.into_iter()), Err(rejection));

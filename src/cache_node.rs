@@ -68,10 +68,11 @@ impl CacheNode {
         let config = CacheConfig { memory_bytes, max_value_bytes: limits.max_value_bytes, node: name };
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));
         let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_sweeper()));
-        let ring = node.start(Arc::clone(&service) as _).await?;
+        let has_data_dir = node.has_data_dir();
+        let ring = node.allow_flushing_for(service.release_time_max()).start(Arc::clone(&service) as _).await?;
         let weak_ring = ring.downgrade();
         // If no other node remains, the service flushes its pending database writes before it releases a partition.
-        service.set_others_remain(move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));
+        service.set_stop_conditions(has_data_dir, move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));
         let publishing = Arc::clone(&service).run_change_feed(ring.bus(), ring.status().ring);
         let publisher = AbortOnDropHandle::new(tokio::spawn(publishing));
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);

@@ -5,6 +5,7 @@ mod error;
 mod grant;
 mod journal_buffer;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub use journal_buffer::JournalBuffer;
 use crate::health::Vitals;
 #[doc(inline)]
 pub use crate::replica::ReplicatedChange;
-use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
+use crate::types::{Consistency, DedupInfo, ErrorCode, NodeName, PartitionId};
 
 /// Any error of a service.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -319,7 +320,8 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Announces the keys of requests that are about to be executed, so that their data can be read from memory together.
+    /// Announces the keys of requests that are about to be executed, so that their data can be read from memory
+    /// together.
     #[doc(hidden)]
     fn prefetch_keys(&self, _keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {}
 
@@ -402,6 +404,23 @@ pub trait Service: Send + Sync + 'static {
     fn waits_for_successor(&self) -> bool {
         false
     }
+
+    /// Whether `on_release` is saving state under a deadline of its own. A drain does not time out meanwhile.
+    #[doc(hidden)]
+    fn is_flushing(&self) -> bool {
+        false
+    }
+
+    /// Facts about this service that the node announces in its member record, each of letters, digits and hyphens.
+    #[doc(hidden)]
+    fn labels(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Receives everything that the other members announce, each label with one such member. Called before the first
+    /// `on_own`, and after each change. Must not block.
+    #[doc(hidden)]
+    fn set_peer_labels(&self, _labels: &BTreeMap<String, NodeName>) {}
 
     /// Exports a partition's state for a full sync, while writes continue. The chunks are passed to
     /// [`Service::copy_chunk`] in order. Calls [`Service::snapshot`] by default.

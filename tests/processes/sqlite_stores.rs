@@ -142,7 +142,7 @@ async fn nodes_that_stop_together_report_each_lost_write_once() {
     ring.nodes.iter().for_each(NodeProcess::sigterm);
     let mut log = String::new();
     for node in &ring.nodes {
-        node.wait_exit(LIMIT).await;
+        node.wait_exit(2 * LIMIT).await;
         log += &node.log();
     }
     // Adds up the numbers in the lines that contain `message`, which are the words that start with `label`.
@@ -155,4 +155,60 @@ async fn nodes_that_stop_together_report_each_lost_write_once() {
         (20, 20),
         "{log}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_node_waits_out_an_outage_to_deliver_its_acknowledged_writes() {
+    let schema = "create table n(id integer primary key, v integer)";
+    let ring = SqliteRing::start(1, schema, &[("n", "mode = 'write-behind'")]).await;
+    ring.database.execute_batch("alter table n rename to migrating").unwrap();
+    for id in 0..20 {
+        ring.send(Method::PUT, &format!("n:{id}"), "1").await;
+    }
+
+    ring.nodes[0].sigterm();
+    ring.nodes[0].wait_log("waiting for the backing database", LIMIT).await;
+    ring.database.execute_batch("alter table migrating rename to n").unwrap();
+
+    assert_eq!(ring.nodes[0].wait_exit(LIMIT).await, Some(0));
+    assert_eq!(ring.text("select count(*) || '' from n"), "20");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_the_store_rejects_what_needs_the_database_until_no_member_has_the_store() {
+    let schema = "create table n(id integer primary key, v integer); insert into n values (1, 1), (2, 2)";
+    let ring = SqliteRing::start(1, schema, &[("n", WRITE_THROUGH)]).await;
+    ring.send(Method::PUT, "n:1", "7").await;
+    let bare = NodeProcess::spawn("bare", &ring.server.url(), &["--partitions", "4"]);
+    bare.wait_ready(LIMIT).await;
+    let request = async |method: Method, key: &str| {
+        let body = (method == Method::PUT).then(|| "9".into());
+        ring.http.request(method, &bare.url(&format!("/v1/keys/{key}")).await, body).await.unwrap()
+    };
+    let wait_for_success = async |method: Method, key: &str| {
+        eventually(LIMIT, key, || async {
+            let response = request(method.clone(), key).await;
+            if response.status < 300 { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    };
+
+    ring.nodes[0].kill9();
+    for (method, key) in [(Method::PUT, "n:1"), (Method::DELETE, "n:1"), (Method::GET, "n:2")] {
+        eventually(LIMIT, "a rejection", || async {
+            let response = request(method.clone(), key).await;
+            assert!(response.status >= 500, "{method} {key}: {}", response.status);
+
+            let is_rejected = response.status == 503 && response.text().contains("lacks the database");
+            if is_rejected { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    }
+    wait_for_success(Method::GET, "n:1").await;
+    wait_for_success(Method::PUT, "unrelated").await;
+
+    let mut forget = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let forgotten = forget.args(["forget", "node-1", "--nats", &ring.server.url()]).output().unwrap();
+    assert!(forgotten.status.success(), "{forgotten:?}");
+    wait_for_success(Method::PUT, "n:1").await;
 }

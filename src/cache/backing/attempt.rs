@@ -164,6 +164,7 @@ impl FlushAttempt<'_> {
         self.backing.releases.record_flush(partition, still_pending);
         self.update_held(batching);
         if committed > 0 {
+            self.backing.releases.record_commit(partition.id);
             // Best effort: if this is lost, the next owner reads the progress from the database.
             self.unless_releasing(self.report_progress()).await;
         }

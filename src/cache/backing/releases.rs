@@ -2,6 +2,7 @@
 //! to abandon.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -11,8 +12,14 @@ use crate::cache::storage::partition::Partition;
 use crate::service::Grant;
 use crate::types::{Clock, PartitionId, Time};
 
-/// How long a partition waits for the database before it is released.
+/// How long a partition waits for the database before it is released, unless only that wait can save its writes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it then waits for a database that commits nothing. The node still exits within the time that a supervisor
+/// must allow for a stalled drain, so the loss is reported.
+const STALL_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long it waits at most for a database that keeps committing.
+pub(in crate::cache) const FLUSH_TIME_MAX: Duration = Duration::from_secs(3600);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After a release has timed out, others do not wait for this long, or until a flush succeeds. Otherwise their waits
 /// for a failing database would add up.
 const GIVE_UP_PERIOD: Duration = Duration::from_secs(60);
@@ -20,8 +27,21 @@ const GIVE_UP_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Default)]
 struct Flushing {
     grants: BTreeMap<PartitionId, Grant>,
-    /// When the latest release stops waiting.
-    deadline: Option<Time>,
+    /// Until when other partitions are likely to follow the latest release.
+    urgent_until: Option<Time>,
+}
+
+impl Flushing {
+    fn is_urgent(&self, now: Time) -> bool {
+        !self.grants.is_empty() || Some(now) < self.urgent_until
+    }
+}
+
+/// What becomes of a node's pending writes when it stops.
+pub(in crate::cache) struct StopConditions {
+    /// Reports whether another node remains to take them over.
+    pub(in crate::cache) others_remain: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(in crate::cache) has_data_dir: bool,
 }
 
 #[derive(Default)]
@@ -35,6 +55,8 @@ struct Abandoned {
 pub(in crate::cache) struct Releases {
     flushing: watch::Sender<Flushing>,
     abandoned: Mutex<Abandoned>,
+    /// Counts the commits of partitions that were being released.
+    commits: AtomicU64,
 }
 
 /// Marks a partition as being released until it is dropped.
@@ -53,7 +75,11 @@ impl Drop for ReleaseGuard<'_> {
 
 impl Releases {
     pub(super) fn new() -> Self {
-        Self { flushing: watch::Sender::new(Flushing::default()), abandoned: Mutex::default() }
+        Self {
+            flushing: watch::Sender::new(Flushing::default()),
+            abandoned: Mutex::default(),
+            commits: AtomicU64::new(0),
+        }
     }
 
     pub(super) fn begin(&self, grant: &Grant, now: Time) -> ReleaseGuard<'_> {
@@ -61,19 +87,52 @@ impl Releases {
         let has_given_up = self.abandoned().timed_out_at.is_some_and(|at| now.since(at) < GIVE_UP_PERIOD);
         self.flushing.send_modify(|flushing| {
             flushing.grants.insert(partition, grant.clone());
-            flushing.deadline = Some(now + FLUSH_TIMEOUT);
+            flushing.urgent_until = Some(now + FLUSH_TIMEOUT);
         });
         ReleaseGuard { releases: self, partition, timeout: if has_given_up { Duration::ZERO } else { FLUSH_TIMEOUT } }
     }
 
-    /// Whether a release began recently. All of the node's partitions then skip their delays, because they may be next.
+    /// Whether a release is running or began recently. All partitions then skip their delays, because they may be next.
     pub(super) fn is_urgent(&self, now: Time) -> bool {
-        Some(now) < self.flushing.borrow().deadline
+        self.flushing.borrow().is_urgent(now)
     }
 
     /// Waits until `is_urgent` holds.
     pub(super) async fn urgent(&self, clock: &dyn Clock) {
-        let _ = self.flushing.subscribe().wait_for(|flushing| Some(clock.now()) < flushing.deadline).await;
+        let _ = self.flushing.subscribe().wait_for(|flushing| flushing.is_urgent(clock.now())).await;
+    }
+
+    /// Whether any partition waits for a database before its release.
+    pub(in crate::cache) fn is_any_waiting(&self) -> bool {
+        !self.flushing.borrow().grants.is_empty()
+    }
+
+    /// Continues a wait that has lasted `FLUSH_TIMEOUT`, until the releases have stopped making progress. The commits
+    /// of all of them count, because they share the connections to the database.
+    pub(super) async fn stalled(&self) {
+        let mut commits = self.commits.load(Ordering::Relaxed);
+        let mut waited = FLUSH_TIMEOUT;
+        let mut limit = STALL_TIMEOUT;
+
+        while waited < limit {
+            tokio::time::sleep(PROGRESS_CHECK_INTERVAL).await;
+            waited += PROGRESS_CHECK_INTERVAL;
+
+            let latest_commits = self.commits.load(Ordering::Relaxed);
+            if latest_commits != commits {
+                commits = latest_commits;
+                limit = FLUSH_TIME_MAX.min(waited + STALL_TIMEOUT);
+            }
+        }
+    }
+
+    /// Records that the database has taken writes of this partition.
+    pub(super) fn record_commit(&self, partition: PartitionId) {
+        self.abandoned().timed_out_at = None;
+
+        if self.flushing.borrow().grants.contains_key(&partition) {
+            self.commits.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Waits until the partition is being released. It then executes no requests.
@@ -103,7 +162,6 @@ impl Releases {
     /// Records a successful flush, which may have delivered writes that were counted as abandoned.
     pub(super) fn record_flush(&self, partition: &Arc<Partition>, still_pending: usize) {
         let mut abandoned = self.abandoned();
-        abandoned.timed_out_at = None;
         if let Some((_, writes)) =
             abandoned.writes.iter_mut().find(|(other, _)| other.as_ptr() == Arc::as_ptr(partition))
         {

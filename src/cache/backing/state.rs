@@ -13,10 +13,11 @@ use tokio::sync::{mpsc, oneshot};
 use super::backing_store::{BackingStore, WriteMode};
 use super::batching::{MAX_BACKOFF, MIN_BACKOFF, RetryPace};
 use super::orphans::Orphans;
-use super::releases::Releases;
+use super::releases::{Releases, StopConditions};
 use super::source::{BackingSource, LoadStats};
 use super::turns::Turns;
 use super::writer::Writer;
+use crate::cache::engine::missing_stores::StoreAccess;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Time};
 
@@ -49,8 +50,8 @@ pub(in crate::cache) struct BackingState {
     pub(in crate::cache) write_failures: AtomicU64,
     /// Requests served from a stale value because the database is failing.
     pub(in crate::cache) stale_responses: AtomicU64,
-    /// Reports whether another node remains to take over this node's pending writes.
-    pub(in crate::cache) others_remain: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    /// Set if the node allows a release to take `FLUSH_TIME_MAX`.
+    pub(in crate::cache) stop_conditions: OnceLock<StopConditions>,
 }
 
 impl BackingState {
@@ -67,7 +68,7 @@ impl BackingState {
             releases: Releases::new(),
             turns: Turns::default(),
             orphans: Orphans::default(),
-            others_remain: OnceLock::new(),
+            stop_conditions: OnceLock::new(),
             write_failures: AtomicU64::new(0),
             stale_responses: AtomicU64::new(0),
             rejected_writes: AtomicU64::new(0),
@@ -81,6 +82,20 @@ impl BackingState {
 
     pub(in crate::cache) fn prefixes(&self) -> Vec<Box<[u8]>> {
         self.sources.iter().map(|source| source.settings.prefix[..].into()).collect()
+    }
+
+    /// Describes the stores to the other members.
+    pub(in crate::cache) fn labels(&self) -> Vec<String> {
+        let mut labels = Vec::new();
+
+        for source in &self.sources {
+            labels.push(StoreAccess::Loads.label(&source.settings.prefix));
+            if source.has_writer() {
+                labels.push(StoreAccess::Writes.label(&source.settings.prefix));
+            }
+        }
+
+        labels
     }
 
     /// Whether the key has a backing store.
@@ -113,7 +128,7 @@ impl BackingState {
     }
 
     /// The longest write-behind delay of any store, or `None` if no store is write-behind.
-    pub(super) fn longest_write_delay(&self) -> Option<Duration> {
+    pub(in crate::cache) fn longest_write_delay(&self) -> Option<Duration> {
         let modes = self.sources.iter().filter_map(|source| source.settings.writer.as_ref());
         modes.filter(|(_, mode)| *mode != WriteMode::Through).map(|(_, mode)| mode.delay()).max()
     }

@@ -1,5 +1,6 @@
 //! Makes new writes (backpressure), write-through callers and handoffs wait for pending writes.
 
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use crate::cache::model::condition::Condition;
 use crate::cache::model::consistency;
 use crate::cache::protocol::command::Command;
 use crate::cache::storage::outbox::{DatabaseRejection, WriteStatus};
+use crate::cache::storage::partition::Partition;
 use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{Grant, ServiceError, UNKNOWN};
 use crate::types::{ErrorCode, PartitionId, Version};
@@ -108,8 +110,8 @@ impl FlushHandler<'_> {
     /// replica will survive, and otherwise the write-through ones, whose callers only this node can answer.
     pub(in crate::cache) async fn write_before_release(&self, grant: &Grant) {
         // Other replicas do not help if all nodes are stopping together.
-        let is_last_replica = consistency::replica_status(grant).in_sync <= 1
-            || self.backing.others_remain.get().is_some_and(|others_remain| !others_remain());
+        let is_last_node = self.backing.stop_conditions.get().is_some_and(|stop| !(stop.others_remain)());
+        let is_last_replica = is_last_node || consistency::replica_status(grant).in_sync <= 1;
         let Some(partition) = self.store.partition(grant.partition) else { return };
         let is_awaited = |prefix: &[u8]| {
             self.backing.writer_of(prefix).is_some_and(|(source, _, mode)| {
@@ -152,14 +154,42 @@ impl FlushHandler<'_> {
                 let _ = replicated.await;
             }
         };
-        if tokio::time::timeout(timeout, settled).await.is_err() && is_last_replica {
-            let pending = partition.read().outbox.len();
-            let writes = self.backing.releases.abandon(&partition, pending, self.store.now());
-            if writes == 0 {
-                return;
+
+        let mut settled = pin!(settled);
+        if tokio::time::timeout(timeout, &mut settled).await.is_ok() || !is_last_replica {
+            return;
+        }
+
+        if !timeout.is_zero() && self.must_keep_waiting(&due_prefixes(), is_last_node) {
+            tracing::warn!(partition = %grant.partition, "waiting for the backing database to take pending writes");
+            tokio::select! {
+                biased;
+                () = settled => return,
+                () = self.backing.releases.stalled() => {}
             }
+        }
+
+        self.abandon_pending(&partition);
+    }
+
+    /// Whether a longer wait is the only way to save the acknowledged writes with these prefixes.
+    fn must_keep_waiting(&self, prefixes: &[Box<[u8]>], is_last_node: bool) -> bool {
+        let Some(stop) = self.backing.stop_conditions.get() else { return false };
+        if is_last_node && stop.has_data_dir {
+            return false;
+        }
+
+        let mut writers = prefixes.iter().filter_map(|prefix| self.backing.writer_of(prefix));
+        writers.any(|(source, _, mode)| mode != WriteMode::Through && !source.is_foreign.load(Ordering::Relaxed))
+    }
+
+    fn abandon_pending(&self, partition: &Arc<Partition>) {
+        let pending = partition.read().outbox.len();
+        let writes = self.backing.releases.abandon(partition, pending, self.store.now());
+
+        if writes > 0 {
             tracing::error!(
-                partition = %grant.partition,
+                partition = %partition.id,
                 writes,
                 "pending writes did not reach the backing database in time; they are lost with this node unless it \
                  runs with --data-dir or another replica sends them"

@@ -36,6 +36,11 @@ pub(in crate::cache) fn execute(
     limits: &Limits,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
+    if !store.missing_stores.is_empty() && !store.was_executed(context) {
+        let is_cached = store.local_version(context.grant.partition, context.key).is_some();
+        store.missing_stores.check(context.key, command, is_cached)?;
+    }
+
     // The other writes that use an entry renew it as they store it. With refresh-ahead (a reload shortly before
     // expiry), a renewal would keep the entry from ever becoming due for a reload.
     let renews = matches!(

@@ -155,7 +155,8 @@ impl CacheStore {
         partition.write()
     }
 
-    /// Performs one step of eviction. `request` is the partition that needs the room, if any. No partition may be locked.
+    /// Performs one step of eviction. `request` is the partition that needs the room, if any. No partition may be
+    /// locked.
     fn evict(&self, budget: &mut MemoryBudget, eviction: Eviction, request: Option<(PartitionId, Growth)>, now: Time) {
         let (Eviction::Unused(id, _) | Eviction::Aging(id)) = eviction;
         // A partition that has left the table is being freed.

@@ -7,6 +7,7 @@
 //! - State: `store`, `memory` (growth and eviction), `context` (the steps that all writes share).
 //! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `replica`.
 //! - Calls from a client in this process: `local`.
+//! - Databases that only other members have: `missing_stores`.
 //! - Retries: `final_rejection`.
 //! - Observation: `feed` (change feed), `hot_keys`, `journal`.
 
@@ -20,6 +21,7 @@ mod listing;
 pub(super) mod load;
 pub(super) mod local;
 mod memory;
+pub(super) mod missing_stores;
 mod modify;
 mod reads;
 pub(super) mod replica;

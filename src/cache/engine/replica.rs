@@ -221,6 +221,9 @@ pub(in crate::cache) fn read_replica(
         return Err(owner_only());
     }
     let item = if matches!(command, Command::Get) { data.map.get(key, now) } else { data.map.peek_key(key, now) };
+    if !store.missing_stores.is_empty() {
+        store.missing_stores.check(key, command, item.is_some())?;
+    }
     let response = match command {
         Command::Get => {
             add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);

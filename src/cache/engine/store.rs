@@ -14,6 +14,7 @@ use super::context::CommandContext;
 use super::feed::ChangeFeed;
 use super::hot_keys::HotKeys;
 use super::journal::CacheJournal;
+use super::missing_stores::MissingStores;
 use crate::cache::model::item::Item;
 use crate::cache::storage::bounded_map::SweepCounts;
 use crate::cache::storage::budget::{MemoryBudget, RingReservation};
@@ -58,6 +59,7 @@ pub(in crate::cache) struct CacheStore {
     /// Number of requests waiting for a load.
     pub(super) load_waiters: AtomicUsize,
     pub(in crate::cache) pending_writes: Arc<PendingWrites>,
+    pub(in crate::cache) missing_stores: MissingStores,
 }
 
 impl CacheStore {
@@ -79,6 +81,7 @@ impl CacheStore {
             repairs: RepairCounters::default(),
             load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
+            missing_stores: MissingStores::default(),
         }
     }
 

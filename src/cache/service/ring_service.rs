@@ -1,6 +1,7 @@
 //! The cache's implementation of [`Service`], which connects the `CacheStore` to the ring's requests, handoff and
 //! replication.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ use crate::service::{
     BoxError, Chunks, CopyChunks, ExecutedNow, Form, Grant, JournalBuffer, Memory, Preparation, Release,
     ReplicationState, Request, Service, ServiceError, UpcomingKey,
 };
-use crate::types::{Consistency, PartitionId, Time};
+use crate::types::{Consistency, NodeName, PartitionId, Time};
 
 #[async_trait]
 impl Service for CacheService {
@@ -61,6 +62,18 @@ impl Service for CacheService {
             self.drop_partitions(unreplicated.map(|grant| grant.partition).collect()).await;
         }
         Ok(())
+    }
+
+    fn is_flushing(&self) -> bool {
+        self.backing.releases.is_any_waiting()
+    }
+
+    fn labels(&self) -> Vec<String> {
+        self.backing.labels()
+    }
+
+    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
+        self.store.missing_stores.update(&self.labels(), labels);
     }
 
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {

@@ -444,7 +444,8 @@ impl BoundedMap {
         self.evict_excess(RemovalCounts::default(), Some(digest), now)
     }
 
-    /// Examines up to `max_deadlines` deadlines that are due, earliest first, and removes the entries that have expired.
+    /// Examines up to `max_deadlines` deadlines that are due, earliest first, and removes the entries that have
+    /// expired.
     pub(in crate::cache) fn sweep(&mut self, now: Time, max_deadlines: usize) -> SweepCounts {
         let mut swept = SweepCounts::default();
         while swept.examined < max_deadlines {
@@ -480,8 +481,8 @@ impl BoundedMap {
         self.entries.shrink();
     }
 
-    /// Evicts the unused entries that `bounds` allow, until there is room for `growth`. Also returns when the last unused
-    /// entry that it examined was written.
+    /// Evicts the unused entries that `bounds` allow, until there is room for `growth`. Also returns when the last
+    /// unused entry that it examined was written.
     pub(in crate::cache) fn evict_unused(
         &mut self,
         growth: Growth,

@@ -3,8 +3,8 @@
 //!
 //! # Format 1
 //! - Entry chunk: `[1][0]`, then in postcard the chunk number (from 0), its age mark (nanoseconds since the snapshot
-//!   began), and entries to the end of the chunk. An entry with an empty key is a *use marker*: its one byte of value is
-//!   the number of uses of the entries that follow in the chunk. It has expired, so earlier releases skip it.
+//!   began), and entries to the end of the chunk. An entry with an empty key is a *use marker*: its one byte of value
+//!   is the number of uses of the entries that follow in the chunk. It has expired, so earlier releases skip it.
 //! - Pending chunk, if there are writes that the backing database lacks: `[1][2]`, then each write in postcard. Only a
 //!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
@@ -495,8 +495,8 @@ impl VerifiedSnapshot<'_> {
         self.records.take().map(|records| records.into_local_times(now, waited))
     }
 
-    /// Passes each entry and its uses to `visit`, with its times adjusted for a last chunk created `waited` before `now`.
-    /// Entries whose TTL has elapsed are passed as expired. Returns the number of entries and use markers.
+    /// Passes each entry and its uses to `visit`, with its times adjusted for a last chunk created `waited` before
+    /// `now`. Entries whose TTL has elapsed are passed as expired. Returns the number of entries and use markers.
     pub(in crate::cache) fn for_each(
         &self,
         now: Time,

@@ -1,11 +1,12 @@
 //! A record of the keys that are in use, for a replay of the write-ahead log.
 //!
-//! The log holds no reads. Without this record, a replay on a full node would evict the entries that were written first,
-//! however often they were read. The record affects only the order of eviction, so a damaged or old one does no harm.
+//! The log holds no reads. Without this record, a replay on a full node would evict the entries that were written
+//! first, however often they were read. The record affects only the order of eviction, so a damaged or old one does no
+//! harm.
 //!
 //! # Format 1
-//! The byte `1`, then a little-endian `u32` for each key: the low half of its `key_hash`, with the lowest bit set if the
-//! entry has several uses left, and cleared if it has one.
+//! The byte `1`, then a little-endian `u32` for each key: the low half of its `key_hash`, with the lowest bit set if
+//! the entry has several uses left, and cleared if it has one.
 
 use std::sync::Arc;
 

@@ -70,6 +70,7 @@ impl CacheRole {
             })
             .keep_every(extended.snapshot_interval)
             .staging_bytes(staging_bytes(config.memory_bytes))
+            .allow_flushing_for(cache.release_time_max())
             .queries(queries())
             .start(cache.clone())
             .await?;
@@ -105,7 +106,8 @@ impl CacheRole {
         // If no other node remains to take over, the cache flushes its pending database writes before releasing a
         // partition.
         let weak = ring.downgrade();
-        cache.set_others_remain(move || weak.upgrade().is_none_or(|ring| ring.others_remain()));
+        cache
+            .set_stop_conditions(config.keep.is_some(), move || weak.upgrade().is_none_or(|ring| ring.others_remain()));
         tasks.spawn(stores::check_agreement(
             ring.bus(),
             config.platform.clone(),

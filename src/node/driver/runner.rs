@@ -351,7 +351,7 @@ impl NodeRunner {
                 zone: parts.zone.clone(),
                 weight: parts.weight,
                 http: parts.http.clone(),
-                version: crate::types::announced_version(),
+                version: [vec![crate::types::announced_version()], parts.service.labels()].concat().join("."),
                 replicates: parts.service.replicates(),
                 former: carried.previous_membership.clone(),
             },

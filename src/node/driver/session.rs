@@ -279,7 +279,8 @@ impl SessionLoop {
             }
             self.run_maintenance();
             let replicas = self.executor.as_ref().map(|executor| &*executor.replicas);
-            self.publisher.poll(self.session.parts.clock.now(), &self.machine, self.session.router.table(), replicas);
+            let Session { parts, router, .. } = &self.session;
+            self.publisher.poll(parts.clock.now(), &self.machine, router.table(), replicas, &*parts.service);
             // Wake the tasks waiting for readiness.
             self.session.view.send_modify(|_| {});
         }

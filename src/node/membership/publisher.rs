@@ -3,7 +3,10 @@
 //! The routing table learns which partitions have lost every replica, so that requests for them fail fast with a
 //! reason. The replica manager receives the ring-wide settings, and the gate its suspension limit. In the other
 //! direction, the machine learns that a drain is making progress.
+//!
+//! The service receives the labels that the other members announce.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ use crate::node::replication::ReplicaManager;
 use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::service::Gate;
+use crate::service::Service;
 use crate::types::{NodeName, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,6 +31,7 @@ pub(in crate::node) struct StatePublisher {
     table_has_losses: bool,
     drain: DrainProgress,
     transfers: TransferActivity,
+    peer_labels: Option<BTreeMap<String, NodeName>>,
     gates: watch::Receiver<Arc<Gate>>,
 }
 
@@ -37,6 +42,7 @@ impl StatePublisher {
             table_has_losses: true,
             drain: DrainProgress::default(),
             transfers: TransferActivity::default(),
+            peer_labels: None,
             gates,
         }
     }
@@ -52,7 +58,13 @@ impl StatePublisher {
         machine: &SharedMachine,
         table: &RouteTable,
         replicas: Option<&ReplicaManager>,
+        service: &dyn Service,
     ) {
+        // The first labels cannot wait for the interval, in which the node may begin to serve.
+        if self.peer_labels.is_none() || now >= self.next_poll_at {
+            self.publish_labels(machine, service);
+        }
+
         if now < self.next_poll_at {
             return;
         }
@@ -70,9 +82,21 @@ impl StatePublisher {
         if let Some(replicas) = replicas {
             self.extend_drain_on_progress(now, machine, replicas);
         }
+        if service.is_flushing() {
+            machine.lock().extend_drain(now);
+        }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
             table.set_lost(waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect());
+        }
+    }
+
+    fn publish_labels(&mut self, machine: &SharedMachine, service: &dyn Service) {
+        let Some(labels) = machine.lock().peer_labels() else { return };
+
+        if self.peer_labels.as_ref() != Some(&labels) {
+            service.set_peer_labels(&labels);
+            self.peer_labels = Some(labels);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Recovers replicas from disk: loads each partition's checkpoint, then replays the later log records.
 //!
-//! A replica with missing writes is left out, or reported through `Freshness` if it is not known which. Start at `replay`.
+//! A replica with missing writes is left out, or reported through `Freshness` if it is not known which. Start at
+//! `replay`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

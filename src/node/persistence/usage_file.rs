@@ -1,5 +1,5 @@
-//! Saves the service's record of the state that is in use, as `<ring>.<node>.usage`. The write-ahead log holds no reads,
-//! so a service that evicts during a replay needs this to keep the right state.
+//! Saves the service's record of the state that is in use, as `<ring>.<node>.usage`. The write-ahead log holds no
+//! reads, so a service that evicts during a replay needs this to keep the right state.
 //!
 //! The record is only advice. A file that cannot be written or read is therefore ignored.
 

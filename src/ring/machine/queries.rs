@@ -222,6 +222,25 @@ impl Machine {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)
     }
 
+    /// The capabilities and labels of the other members that have not left, each with one member that announces it. A
+    /// member that has failed still counts. `None` until a member record has been seen.
+    pub(crate) fn peer_labels(&self) -> Option<BTreeMap<String, NodeName>> {
+        let members = &self.state.view.members;
+        let mut labels = BTreeMap::new();
+
+        for (node, seen) in members {
+            if *node != self.state.identity.node
+                && seen.record.state != MemberState::Left
+                && let Some((_, announced)) = seen.record.version.split_once('+')
+            {
+                labels.extend(announced.split('.').map(|label| (label, node)));
+            }
+        }
+
+        let owned = labels.into_iter().map(|(label, node)| (label.to_owned(), node.clone()));
+        (!members.is_empty()).then(|| owned.collect())
+    }
+
     /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.state.view.config_in_force().consistency

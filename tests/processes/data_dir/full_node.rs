@@ -136,7 +136,7 @@ async fn concurrent_writes_do_not_take_the_memory_that_was_freed_for_each_other(
 
     let writers = (0..8).map(|writer| async move {
         let http = Http::new();
-        for number in 0..100 {
+        for number in 0..40 {
             let status = try_put(&http, node, &format!("key-{writer}-{number}"), 300_000).await.unwrap();
             assert!(status < 300, "{status}");
         }

@@ -1,7 +1,7 @@
 //! Detects nodes with different backing store settings. Each node broadcasts a fingerprint of its settings and logs a
 //! warning on a mismatch.
 //!
-//! Without this check, a node that lacks a store would silently neither load nor write the keys that it owns.
+//! The cache itself rejects the commands for which a node lacks a store. This check also covers tables and queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -112,8 +112,8 @@ fn warn_if_different(local: &StoreFingerprints, remote: &StoreAnnouncement) {
         tracing::warn!(
             other = %remote.node,
             prefix,
-            "another node has different database settings, so keys are loaded and written differently depending on \
-             their owner: use the same [store] settings on all nodes"
+            "another node has different database settings, so requests fail or are handled differently depending on \
+             the key's owner: use the same [store] settings on all nodes"
         );
     }
 }

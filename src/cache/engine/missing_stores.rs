@@ -1,0 +1,111 @@
+//! Keeps a node that lacks a backing store of the other members from answering as if there were no database.
+//!
+//! Each node announces its stores in its member record, as the labels `loads-<prefix>` and `writes-<prefix>` with the
+//! prefix in hexadecimal. A node rejects exactly those commands for which another member would use a database and it
+//! would not, so stores can still be added and removed in a rolling restart. Start at `MissingStores::check`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock};
+
+use crate::cache::protocol::command::Command;
+use crate::service::ServiceError;
+use crate::types::{ErrorCode, NodeName};
+
+/// What a node does with the database of a key prefix.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::cache) enum StoreAccess {
+    Loads,
+    Writes,
+}
+
+impl StoreAccess {
+    pub(in crate::cache) fn label(self, prefix: &[u8]) -> String {
+        let name = match self {
+            Self::Loads => "loads-",
+            Self::Writes => "writes-",
+        };
+
+        prefix.iter().fold(name.to_owned(), |label, byte| label + &format!("{byte:02x}"))
+    }
+
+    fn parse(label: &str) -> Option<(Self, Vec<u8>)> {
+        let (access, hex) = match label.split_once('-')? {
+            ("loads", hex) => (Self::Loads, hex),
+            ("writes", hex) => (Self::Writes, hex),
+            _ => return None,
+        };
+
+        let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
+        Some((access, bytes.collect::<Option<_>>()?))
+    }
+}
+
+/// For each access that this node lacks for a prefix, a member that has it.
+#[derive(Default)]
+struct MissingAccess {
+    loader: Option<NodeName>,
+    writer: Option<NodeName>,
+}
+
+/// The stores of the other members, compared with this node's.
+#[derive(Default)]
+pub(in crate::cache) struct MissingStores {
+    /// Spares the commands of a correctly configured node the lock.
+    is_any_missing: AtomicBool,
+    by_prefix: RwLock<BTreeMap<Vec<u8>, MissingAccess>>,
+}
+
+impl MissingStores {
+    pub(in crate::cache) fn update(&self, own_labels: &[String], peer_labels: &BTreeMap<String, NodeName>) {
+        let mut by_prefix = BTreeMap::<Vec<u8>, MissingAccess>::new();
+        let mut is_any_missing = false;
+
+        // This node's own stores are listed too, because they take keys away from a shorter prefix.
+        for (_, prefix) in own_labels.iter().filter_map(|label| StoreAccess::parse(label)) {
+            by_prefix.insert(prefix, MissingAccess::default());
+        }
+
+        for (label, node) in peer_labels.iter().filter(|(label, _)| !own_labels.contains(label)) {
+            let Some((access, prefix)) = StoreAccess::parse(label) else { continue };
+
+            let missing = by_prefix.entry(prefix).or_default();
+            match access {
+                StoreAccess::Loads => missing.loader = Some(node.clone()),
+                StoreAccess::Writes => missing.writer = Some(node.clone()),
+            }
+            is_any_missing = true;
+        }
+
+        *self.by_prefix.write().unwrap_or_else(PoisonError::into_inner) = by_prefix;
+        self.is_any_missing.store(is_any_missing, Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(in crate::cache) fn is_empty(&self) -> bool {
+        !self.is_any_missing.load(Ordering::Relaxed)
+    }
+
+    /// Rejects a command that needs a database which this node lacks.
+    #[cold]
+    pub(super) fn check(&self, key: &[u8], command: &Command<'_>, is_cached: bool) -> Result<(), ServiceError> {
+        let by_prefix = self.by_prefix.read().unwrap_or_else(PoisonError::into_inner);
+        // Of the prefixes of one key, the longest sorts last.
+        let Some((prefix, missing)) = by_prefix.iter().rfind(|(prefix, _)| key.starts_with(prefix)) else {
+            return Ok(());
+        };
+
+        let peer = match missing {
+            MissingAccess { writer: Some(peer), .. } if command.needs_backing_write() => peer,
+            MissingAccess { loader: Some(peer), .. } if command.needs_entry() && !is_cached => peer,
+            _ => return Ok(()),
+        };
+
+        let prefix = String::from_utf8_lossy(prefix);
+        let message = format!(
+            "not executed: the key's owner lacks the database that '{peer}' uses for the prefix '{prefix}'; give all \
+             nodes the same [store] settings, or run 'nats-ring forget {peer}' if that node is gone"
+        );
+        Err(ServiceError::new(ErrorCode::Unavailable, message))
+    }
+}

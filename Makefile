@@ -84,7 +84,7 @@ openapi: install clients ### check responses against /openapi.json with generate
 monitoring: ### generate the Prometheus rules and Grafana dashboard in deploy/ from docs/reference/metrics.md
 	NATS_RING_WRITE_MONITORING=1 $(TEST_CARGO) test --locked --test processes rules_and_board
 
-guards-table: ### generate the table in docs/internals/guards.md from src/types/guard.rs
+guards-table: ### generate the table in tests/sim/guards.md from src/types/guard.rs
 	NATS_RING_WRITE_GUARDS=1 $(TEST_CARGO) test --locked --test architecture table_of_guards
 
 explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 /// jemalloc keeps resident memory close to the size of the node's data. The measurements are in
-/// docs/internals/decisions/0002-memory.md.
+/// "Memory" in docs/internals/decisions.md.
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -116,7 +116,7 @@ const DOCUMENTS: &[&str] = &[
     "docs/internals/replication.md",
     "tests/failures.md",
     "docs/internals/formats.md",
-    "docs/internals/guards.md",
+    "tests/sim/guards.md",
     "docs/guides/clients.md",
     "docs/guides/security.md",
     "docs/guides/operating.md",
@@ -381,7 +381,7 @@ fn the_architecture_page_shows_every_layer_and_the_order_of_sub_layers() {
 /// `make guards-table` writes the first three columns; seeds and tests are checked by `tests/sim`.
 #[test]
 fn the_table_of_guards_is_written_from_their_comments() {
-    let file = root().join("docs/internals/guards.md");
+    let file = root().join("tests/sim/guards.md");
     let page = fs::read_to_string(&file).unwrap();
     let rows = page.lines().skip_while(|line| !line.starts_with("| guard |")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
@@ -395,7 +395,7 @@ fn the_table_of_guards_is_written_from_their_comments() {
     if std::env::var_os("NATS_RING_WRITE_GUARDS").is_some() {
         return fs::write(file, written).unwrap();
     }
-    assert!(written == page, "docs/internals/guards.md is out of date: make guards-table");
+    assert!(written == page, "tests/sim/guards.md is out of date: make guards-table");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! The code calls [`holds`] where it enforces a rule. In a normal build the call is the constant `true`. With the
 //! feature `guard-switches`, which only the crate's own tests enable, a thread can disable rules for itself
-//! (`without`), and the simulation must then detect a violation. `docs/internals/guards.md` lists the results.
+//! (`without`), and the simulation must then detect a violation. `tests/sim/guards.md` lists the results.
 
 macro_rules! guards {
     ($($(#[doc = $doc:literal])+ $name:ident = $text:literal,)+) => {
@@ -16,7 +16,7 @@ macro_rules! guards {
             /// All guards.
             pub const ALL: &[Self] = &[$(Self::$name,)+];
 
-            /// The doc comment on one line, from which `docs/internals/guards.md` is generated.
+            /// The doc comment on one line, from which `tests/sim/guards.md` is generated.
             #[cfg(feature = "guard-switches")]
             pub const fn comment(self) -> &'static str {
                 match self {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 const OUTSIDE_DOCS: &[&str] =
-    &["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benches/README.md", "tests/failures.md"];
+    &["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benches/README.md", "tests/failures.md", "tests/sim/guards.md"];
 
 /// All pages, as sorted paths from the project's root.
 pub fn documents() -> Vec<String> {

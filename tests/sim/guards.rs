@@ -224,12 +224,12 @@ fn without_any_one_guard_a_seed_breaks() {
 
 #[test]
 fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
-    let document = include_str!("../../docs/internals/guards.md");
+    let document = include_str!("guards.md");
     for guard in Guard::ALL {
         let entries: Vec<_> = SHOWN.iter().filter(|(listed, _)| listed == guard).collect();
         assert_eq!(entries.len(), 1, "{}", guard.name());
         let row = document.lines().find(|line| line.starts_with(&format!("| `{}` |", guard.name())));
-        let row = row.unwrap_or_else(|| panic!("docs/internals/guards.md has no row for {}", guard.name()));
+        let row = row.unwrap_or_else(|| panic!("tests/sim/guards.md has no row for {}", guard.name()));
         let seed = match entries[0].1 {
             By(seed) => format!("| {seed}: "),
             With(others, seed) => format!("| {seed}, with `{}`: ", names(others)),
@@ -241,7 +241,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             }
             ByTest => "| dedicated test | `".to_owned(),
         };
-        assert!(row.contains(&seed), "docs/internals/guards.md should say {seed:?} of {}: {row}", guard.name());
+        assert!(row.contains(&seed), "tests/sim/guards.md should say {seed:?} of {}: {row}", guard.name());
     }
 }
 

@@ -7,7 +7,7 @@ async fn bench(ring: &Ground, flags: &[&str]) -> Run {
     let mut run = ring.run(&[&["bench"], flags].concat()).await;
     let notice = std::mem::take(&mut run.err);
     assert_eq!(notice.lines().count(), usize::from(cfg!(debug_assertions)), "{notice} {run:?}");
-    for part in ["unoptimised build", "cargo install --path .", "cargo build --release"] {
+    for part in ["unoptimised build", "cargo install --locked --path .", "cargo build --release"] {
         assert_eq!(notice.contains(part), cfg!(debug_assertions), "{notice}");
     }
     assert!(run.code == Some(0) && !run.out.contains("unoptimised"), "{run:?}");

@@ -110,7 +110,7 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
 }
 
 /// Whether a later revision of the claim no longer names this node as its holder. If so, this node's lease has
-/// already ended and it cannot act, although it may not know that yet. See `docs/internals/guards.md`.
+/// already ended and it cannot act, although it may not know that yet. See `tests/sim/guards.md`.
 fn is_superseded(state: &MachineState, partition: PartitionId, revision: Revision) -> bool {
     let later = state.view.claims.get(&partition).filter(|seen| seen.revision > revision);
     later.is_some_and(|seen| !seen.record.holder().is_some_and(|id| state.is_me(id)))

@@ -3,7 +3,7 @@
 //! Two nodes own one partition each and a third joins, with a budget of faults: a crash, a pause and a store timeout.
 //! `transitions` enumerates the transitions, `search` follows them all, and `fingerprint` identifies equivalent states.
 //! Every state must satisfy `invariants`. From every state, the ring must converge to a live owner for each partition
-//! if no further fault occurs. `docs/internals/exploration.md` describes the scope.
+//! if no further fault occurs. `docs/internals/testing.md` describes the scope.
 //!
 //! `make explore` runs all scenarios up to a practical limit, and `EXPLORE=<name>` runs one. By default only the first
 //! states of two are explored.

@@ -1,5 +1,5 @@
 //! Crashes at each step of a handoff, takeover, join or leave. Covers the rows of the failure table in
-//! docs/internals/failures.md that can be tested with a single machine.
+//! tests/failures.md that can be tested with a single machine.
 
 use super::handoff::{idle, moving, offered, rejected, ring_of_two, transferred};
 use super::harness::{Harness, LEASE_MS, claim, id, lease, member, no_response, plan};

@@ -207,8 +207,11 @@ async fn a_node_without_the_store_rejects_what_needs_the_database_until_no_membe
     wait_for_success(Method::GET, "n:1").await;
     wait_for_success(Method::PUT, "unrelated").await;
 
-    let mut forget = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
-    let forgotten = forget.args(["forget", "node-1", "--nats", &ring.server.url()]).output().unwrap();
-    assert!(forgotten.status.success(), "{forgotten:?}");
+    eventually(LIMIT, "the dead node is evicted and forgotten", || async {
+        let mut forget = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let output = forget.args(["forget", "node-1", "--nats", &ring.server.url()]).output().unwrap();
+        if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+    .await;
     wait_for_success(Method::PUT, "n:1").await;
 }

@@ -69,7 +69,7 @@ impl CacheNode {
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));
         let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_sweeper()));
         let has_data_dir = node.has_data_dir();
-        let ring = node.allow_flushing_for(service.release_time_max()).start(Arc::clone(&service) as _).await?;
+        let ring = node.start(Arc::clone(&service) as _).await?;
         let weak_ring = ring.downgrade();
         // If no other node remains, the service flushes its pending database writes before it releases a partition.
         service.set_stop_conditions(has_data_dir, move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));

@@ -405,7 +405,7 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
-    /// Whether `on_release` is saving state under a deadline of its own. A drain does not time out meanwhile.
+    /// Whether `on_release` is saving state under a deadline of its own. Neither it nor a drain times out meanwhile.
     #[doc(hidden)]
     fn is_flushing(&self) -> bool {
         false

@@ -18,7 +18,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// must allow for a stalled drain, so the loss is reported.
 const STALL_TIMEOUT: Duration = Duration::from_secs(50);
 /// How long it waits at most for a database that keeps committing.
-pub(in crate::cache) const FLUSH_TIME_MAX: Duration = Duration::from_secs(3600);
+const FLUSH_TIME_MAX: Duration = Duration::from_secs(3600);
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After a release has timed out, others do not wait for this long, or until a flush succeeds. Otherwise their waits
 /// for a failing database would add up.
@@ -48,6 +48,8 @@ pub(in crate::cache) struct StopConditions {
 struct Abandoned {
     /// When a release last timed out, unless a flush has succeeded since.
     timed_out_at: Option<Time>,
+    /// The same for a release that had waited for `STALL_TIMEOUT`.
+    stalled_at: Option<Time>,
     /// The number of writes by partition. A partition that is released again replaces its count.
     writes: Vec<(Weak<Partition>, usize)>,
 }
@@ -107,11 +109,15 @@ impl Releases {
         !self.flushing.borrow().grants.is_empty()
     }
 
-    /// Continues a wait that has lasted `FLUSH_TIMEOUT`, until the releases have stopped making progress. The commits
+    /// Continues a wait that has lasted for `waited`, until the releases have stopped making progress. The commits
     /// of all of them count, because they share the connections to the database.
-    pub(super) async fn stalled(&self) {
+    pub(super) async fn stalled(&self, mut waited: Duration, clock: &dyn Clock) {
+        let stalled_at = self.abandoned().stalled_at;
+        if stalled_at.is_some_and(|at| clock.now().since(at) < GIVE_UP_PERIOD) {
+            return;
+        }
+
         let mut commits = self.commits.load(Ordering::Relaxed);
-        let mut waited = FLUSH_TIMEOUT;
         let mut limit = STALL_TIMEOUT;
 
         while waited < limit {
@@ -124,11 +130,14 @@ impl Releases {
                 limit = FLUSH_TIME_MAX.min(waited + STALL_TIMEOUT);
             }
         }
+
+        self.abandoned().stalled_at = Some(clock.now());
     }
 
     /// Records that the database has taken writes of this partition.
     pub(super) fn record_commit(&self, partition: PartitionId) {
         self.abandoned().timed_out_at = None;
+        self.abandoned().stalled_at = None;
 
         if self.flushing.borrow().grants.contains_key(&partition) {
             self.commits.fetch_add(1, Ordering::Relaxed);

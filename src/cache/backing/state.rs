@@ -50,7 +50,7 @@ pub(in crate::cache) struct BackingState {
     pub(in crate::cache) write_failures: AtomicU64,
     /// Requests served from a stale value because the database is failing.
     pub(in crate::cache) stale_responses: AtomicU64,
-    /// Set if the node allows a release to take `FLUSH_TIME_MAX`.
+    /// Set by the program and by `CacheNode`.
     pub(in crate::cache) stop_conditions: OnceLock<StopConditions>,
 }
 
@@ -128,7 +128,7 @@ impl BackingState {
     }
 
     /// The longest write-behind delay of any store, or `None` if no store is write-behind.
-    pub(in crate::cache) fn longest_write_delay(&self) -> Option<Duration> {
+    pub(super) fn longest_write_delay(&self) -> Option<Duration> {
         let modes = self.sources.iter().filter_map(|source| source.settings.writer.as_ref());
         modes.filter(|(_, mode)| *mode != WriteMode::Through).map(|(_, mode)| mode.delay()).max()
     }

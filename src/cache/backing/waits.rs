@@ -160,12 +160,12 @@ impl FlushHandler<'_> {
             return;
         }
 
-        if !timeout.is_zero() && self.must_keep_waiting(&due_prefixes(), is_last_node) {
+        if self.must_keep_waiting(&due_prefixes(), is_last_node) {
             tracing::warn!(partition = %grant.partition, "waiting for the backing database to take pending writes");
             tokio::select! {
                 biased;
                 () = settled => return,
-                () = self.backing.releases.stalled() => {}
+                () = self.backing.releases.stalled(timeout, &**self.store.clock()) => {}
             }
         }
 

@@ -86,6 +86,13 @@ impl MissingStores {
         !self.is_any_missing.load(Ordering::Relaxed)
     }
 
+    /// Rejects a key that has a store here, if another member has a store with a longer prefix for it. This node would
+    /// use the wrong table.
+    pub(in crate::cache) fn check_backed_key(&self, key: &[u8]) -> Result<(), ServiceError> {
+        let is_cached = false;
+        if self.is_empty() { Ok(()) } else { self.check(key, &Command::Get, is_cached) }
+    }
+
     /// Rejects a command that needs a database which this node lacks.
     #[cold]
     pub(super) fn check(&self, key: &[u8], command: &Command<'_>, is_cached: bool) -> Result<(), ServiceError> {

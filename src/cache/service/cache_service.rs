@@ -4,7 +4,6 @@ use std::fmt;
 use std::sync::Arc;
 #[cfg(feature = "http")]
 use std::sync::{OnceLock, Weak};
-use std::time::Duration;
 
 #[cfg(feature = "testing")]
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use super::sweeper;
 use crate::cache::backing::backing_store::BackingStore;
 use crate::cache::backing::flush::FlushHandler;
 use crate::cache::backing::read_through::LoadHandler;
-use crate::cache::backing::releases::{FLUSH_TIME_MAX, StopConditions};
+use crate::cache::backing::releases::StopConditions;
 use crate::cache::backing::source::LoadStats;
 use crate::cache::backing::state::BackingState;
 use crate::cache::client::cache_client::CacheClient;
@@ -170,7 +169,7 @@ impl CacheService {
     }
 
     /// Registers a callback that reports whether any other node remains when this one stops. If none does, this node
-    /// flushes its pending database writes before it releases its partitions. The node must allow `release_time_max`.
+    /// flushes its pending database writes before it releases its partitions.
     pub(crate) fn set_stop_conditions(
         &self,
         has_data_dir: bool,
@@ -179,11 +178,6 @@ impl CacheService {
         // A service belongs to one node, so the first call wins.
         let _ =
             self.backing.stop_conditions.set(StopConditions { others_remain: Box::new(others_remain), has_data_dir });
-    }
-
-    /// The extra time that `on_release` may need to flush write-behind stores.
-    pub(crate) fn release_time_max(&self) -> Duration {
-        if self.backing.longest_write_delay().is_some() { FLUSH_TIME_MAX } else { Duration::ZERO }
     }
 
     /// Returns the version and value of a local entry, owned or replicated, without counting as a read. For tests that

@@ -147,6 +147,10 @@ impl CacheService {
         request: &Request,
     ) -> Option<BoxFuture<'static, Result<(), ServiceError>>> {
         let (source, now) = (self.backing.source_of(&request.key)?, self.now());
+        if let Err(error) = self.store.missing_stores.check_backed_key(&request.key) {
+            return Some(Box::pin(std::future::ready(Err(error))));
+        }
+
         let need = self.loader().key_need(grant.partition, &request.key, source, now);
         if matches!(need, KeyNeed::Nothing) && !source.has_writer() {
             return None;

@@ -70,7 +70,6 @@ impl CacheRole {
             })
             .keep_every(extended.snapshot_interval)
             .staging_bytes(staging_bytes(config.memory_bytes))
-            .allow_flushing_for(cache.release_time_max())
             .queries(queries())
             .start(cache.clone())
             .await?;

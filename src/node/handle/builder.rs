@@ -403,12 +403,6 @@ impl NodeBuilder {
         self
     }
 
-    /// Gives each hook this much more time. A drain gets it only while the service reports `is_flushing`.
-    pub(crate) fn allow_flushing_for(mut self, extra: Duration) -> Self {
-        self.timing.hook_limit = self.timing.hook_limit.saturating_add(extra);
-        self
-    }
-
     pub(crate) fn has_data_dir(&self) -> bool {
         self.rejoin_settings.keep.is_some()
     }

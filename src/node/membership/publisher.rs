@@ -83,7 +83,7 @@ impl StatePublisher {
             self.extend_drain_on_progress(now, machine, replicas);
         }
         if service.is_flushing() {
-            machine.lock().extend_drain(now);
+            machine.lock().extend_releases(now);
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();

@@ -10,7 +10,7 @@ use super::archive::read_manifest;
 use super::files::{DataFile, FileKind, at, data_files_in, end_of_logs, if_present, lock_path};
 use super::freshness::{Freshness, RecoveredState};
 use super::replay::replay;
-use super::snapshot::SnapshotReader;
+use super::snapshot::{SnapshotReader, replay_start};
 use super::stamp::{Stamp, WalPosition};
 use crate::node::base::replica_bounds;
 use crate::ring::Timing;
@@ -67,6 +67,14 @@ impl UnusedFiles {
         self.files.iter().any(|file| file.kind == kind)
     }
 
+    /// Whether the stamp or any checkpoint is older than all logs, as when a node removed a log during the copy.
+    fn refers_to_removed_log(&self) -> bool {
+        let Some(first_log) = self.files.iter().find(|file| file.kind == FileKind::Log) else { return false };
+
+        let checkpoints = self.files.iter().filter(|file| file.kind == FileKind::Checkpoint);
+        checkpoints.filter_map(replay_start).chain(self.expected_end).any(|position| position.log < first_log.number)
+    }
+
     /// Whether the end of the logs is missing.
     fn is_truncated(&self, logged: &RecoveredState) -> io::Result<bool> {
         Ok(match (end_of_logs(&self.files)?, self.expected_end) {
@@ -104,8 +112,10 @@ impl UnusedFiles {
         let saved = reader.read_all(&self.files.iter().filter(is_wanted).cloned().collect::<Vec<_>>())?;
         partitions.retain(|partition| !saved.followers.contains_key(partition));
         let logged = replay(&reader, &self.files, Stamp::default(), Some(&partitions))?.unwrap_or_default();
-        let is_log_damaged =
-            logged.freshness == Freshness::Outdated || logged.lacks_first_log || self.is_truncated(&logged)?;
+        let is_log_damaged = logged.freshness == Freshness::Outdated
+            || logged.lacks_first_log
+            || self.refers_to_removed_log()
+            || self.is_truncated(&logged)?;
         let loaded: Vec<PartitionId> = saved.followers.into_keys().chain(logged.followers.into_keys()).collect();
         let damaged = saved.damaged.union(&logged.damaged).copied().filter(|id| !loaded.contains(id)).collect();
         Ok(Salvaged { loaded, damaged, is_log_damaged })

@@ -351,6 +351,19 @@ impl SnapshotReader<'_> {
     }
 }
 
+/// The log position that continues a checkpoint. Reads only the header, and returns `None` if that fails. Blocks.
+#[cfg(feature = "cli")]
+pub(super) fn replay_start(checkpoint: &DataFile) -> Option<WalPosition> {
+    let mut reader = Hashed::new(File::open(&checkpoint.path).ok()?);
+    if reader.read_bytes(MAGIC.len()).ok()? != MAGIC {
+        return None;
+    }
+
+    let header = reader.read_sized().ok()?;
+    let (_, _, replay_from) = postcard::from_bytes::<(SnapshotHeader, SnapshotOrigin, WalPosition)>(&header).ok()?;
+    Some(replay_from)
+}
+
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
 fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>) -> Duration {
     let boot = boot_id();

@@ -109,6 +109,12 @@ impl Machine {
         self.state.store_revision = self.state.store_revision.max(revision);
     }
 
+    /// Restarts the time limits of the handoffs' `on_release` hooks, and of a drain that waits for them.
+    pub(crate) fn extend_releases(&mut self, now: Time) {
+        self.extend_drain(now);
+        partition::hooks::extend_releases(&mut self.state);
+    }
+
     /// Loses all partitions and ends the incarnation. The next step returns the actions.
     pub(crate) fn withdraw(&mut self, now: Time, reason: String) {
         self.state.now = self.state.now.max(now);

@@ -114,6 +114,24 @@ pub(crate) fn check_time_limit(state: &mut MachineState, partition: PartitionId)
     false
 }
 
+/// Restarts the time limit of each handoff's `on_release` that has been reported as slow.
+pub(crate) fn extend_releases(state: &mut MachineState) {
+    let now = state.now;
+
+    for partition in state.identity.partitions.ids() {
+        let is_slow = state.slot(partition).hook().is_some_and(|(_, hook)| hook.reported);
+
+        if is_slow
+            && let PartitionPhase::Moving(handoff) = &mut state.slots[partition.index()].phase
+            && let HandoffStep::Releasing { hook } = &mut handoff.step
+        {
+            // Time in a hook does not count against the handoff.
+            handoff.deadline = handoff.deadline + now.since(hook.since);
+            hook.since = now;
+        }
+    }
+}
+
 fn mark_reported(slots: &mut Slots, partition: PartitionId) {
     match &mut slots[partition.index()].phase {
         PartitionPhase::Starting { hook, .. }

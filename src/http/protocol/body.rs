@@ -22,6 +22,9 @@ use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock,
 
 /// A body is held as received, as an encoded command, and as a message to its owner.
 const BODY_COPIES: usize = 3;
+/// The longest wait for memory. Under lasting overload every write waits this long, and it needs the rest of its time to
+/// reach its owner and replicas.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Limits on draining an oversized body. Closing the connection while the client is still sending would lose the
 /// response.
 const DISCARDED_BYTES_MAX: usize = 16 << 20;
@@ -73,14 +76,15 @@ impl BodyReader {
         let size = content_length.or_else(|| body.is_end_stream().then_some(0)).unwrap_or(self.body_max_bytes);
         let (body_timeout, mut reservation) = (self.body_timeout, None);
         if size > UNCOUNTED_BYTES {
+            let memory_timeout = MEMORY_TIMEOUT.min(body_timeout);
             let queued_at = BootClock.now();
-            reservation = self.budget.reserve(BudgetShare::Requests, size * BODY_COPIES, body_timeout).await;
+            reservation = self.budget.reserve(BudgetShare::Requests, size * BODY_COPIES, memory_timeout).await;
             WriteLimit::deduct(BootClock.now().since(queued_at));
 
             if reservation.is_none() {
                 discard_unread(headers, &mut body).await;
                 return Err(ApiError::overloaded(format!(
-                    "not executed: this node had no free memory for request bodies for {body_timeout:?}; retry later"
+                    "not executed: this node had no free memory for request bodies for {memory_timeout:?}; retry later"
                 )));
             }
         }

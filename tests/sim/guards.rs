@@ -15,7 +15,7 @@ use nats_ring::types::guard::{Guard, without};
 
 use crate::generator::Scenario;
 use crate::run::run_seed;
-use crate::sampled;
+use crate::{link_faults, sampled};
 
 /// Number of seeds to search before a guard is considered unnecessary.
 const SEEDS_MAX: u64 = 10_000;
@@ -50,7 +50,7 @@ const SERVERS: &str = include_str!("../../src/rpc/server/tests.rs");
 
 const SHOWN: &[(Guard, Shown)] = &[
     (Guard::GateBefore, By(22)),
-    (Guard::GateAfter, By(18)),
+    (Guard::GateAfter, By(36)),
     (Guard::SelfFence, By(10)),
     (Guard::HalfLeaseToClaim, By(789)),
     (Guard::ClaimRevision, By(23)),
@@ -60,15 +60,15 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::HopLimit, ByServer),
     (Guard::SnapshotAsUnit, With(&[Guard::PlanRevision], 116)),
     (Guard::FullLeaseSilence, By(1)),
-    (Guard::ObserverGap, By(71)),
+    (Guard::ObserverGap, By(120)),
     (Guard::ObserverReconnect, With(&[Guard::ObserverGap], 6)),
     (Guard::ObserverConflict, By(718)),
     (Guard::JudgeWhileHeard, By(225)),
     (Guard::UnsettledClaim, By(427)),
-    (Guard::ConflictOfAbandoned, By(439)),
+    (Guard::ConflictOfAbandoned, By(5209)),
     (Guard::SubscribeFirst, By(190)),
     (Guard::ForwardAfterSwitch, By(13)),
-    (Guard::LetGoWithoutLoss, By(583)),
+    (Guard::LetGoWithoutLoss, By(160)),
     (Guard::Farewell, ByTest),
     (Guard::BeatsNeedData, By(17)),
     (Guard::TakeoverByPlan, By(9)),
@@ -121,6 +121,9 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::NearSent, ByTest),
     (Guard::NearReading, By(7402)),
     (Guard::NearEpoch, ByTest),
+    (Guard::MajorityStays, By(5_000_001_022)),
+    (Guard::SlowNodeYields, By(5_000_000_291)),
+    (Guard::WriteDeadline, By(5_000_000_005)),
 ];
 
 /// A seed that fails without the guards and passes with them.
@@ -205,21 +208,22 @@ fn without_any_one_guard_a_seed_breaks() {
             };
             match shows_with(*guard, others, seed) {
                 Some(caught) => println!("{:24} seed {seed:5} {}", guard.name(), caught.broken),
-                None => stale.lock().unwrap().push((*guard, others)),
+                None => stale.lock().unwrap().push((*guard, others, seed)),
             }
         }
     });
     let stale = stale.into_inner().unwrap();
     let found: Vec<String> = stale
         .iter()
-        .map(|(guard, others)| {
-            let found = search((*guard, others), &(1..SEEDS_MAX + 1));
+        .map(|(guard, others, seed)| {
+            let first = if *seed >= link_faults::FIRST_SEED { link_faults::FIRST_SEED } else { 1 };
+            let found = search((*guard, others), &(first..first + SEEDS_MAX));
             format!("{} with {}: {found:?}", guard.name(), names(others))
         })
         .inspect(|line| println!("{line}"))
         .collect();
     let missed: Vec<_> = found.iter().filter(|line| line.ends_with("None")).collect();
-    assert!(missed.is_empty(), "no seed up to {SEEDS_MAX} breaks without: {missed:#?}");
+    assert!(missed.is_empty(), "none of {SEEDS_MAX} seeds breaks without: {missed:#?}");
 }
 
 #[test]

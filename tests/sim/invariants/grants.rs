@@ -2,12 +2,13 @@
 //! at once.
 
 use nats_ring::service::Grant;
-use nats_ring::types::PartitionId;
+use nats_ring::types::{Incarnation, PartitionId};
 
 use super::{HashMap, Held, ensure};
 use crate::history::ProcessId;
 
 const ONE_GRANT: &str = "one grant of a partition holds at a time";
+const ENDS_FIRST: &str = "a node's grants end before it releases its lease";
 
 /// Issued grants that may still be valid.
 #[derive(Default)]
@@ -26,6 +27,14 @@ impl Grants {
     /// Handles a rollback or recreation of the store.
     pub(crate) fn store_went_back(&mut self) {
         self.forgot = true;
+    }
+
+    /// Checks a node that sends the release of its lease. Another node may take over as soon as that is stored.
+    pub(crate) fn lease_released(&self, incarnation: Incarnation) -> Held {
+        let mut grants = self.given.values().flatten().map(|(_, grant)| grant);
+        let has_valid_grant = grants.any(|grant| grant.token.incarnation == incarnation && grant.is_current());
+
+        ensure(!has_valid_grant, ENDS_FIRST, || format!("incarnation {incarnation} still has a valid grant"))
     }
 
     /// Checks a new grant. Overlap is allowed only between different rings: a node that finds the bucket empty starts a

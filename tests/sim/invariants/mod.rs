@@ -279,6 +279,7 @@ impl Judge {
                 let leaves = write.key.starts_with("lease.") && write.value.windows(4).any(|part| part == b"left");
                 if leaves && let Some((Key::Lease(_), Record::Lease(lease))) = decoded(write) {
                     self.leases.sent(&write.by, &lease);
+                    self.grants.lease_released(lease.incarnation)?;
                 }
                 Ok(())
             }

@@ -257,10 +257,11 @@ pub(super) fn heartbeat_if_due(state: &mut MachineState) {
     records::write_lease(state, op, revision, incarnation, renewals, LeaseState::Live);
 }
 
-/// Whether this node's heartbeats keep it from being evicted, but take too long to let it act.
+/// Whether this node's heartbeats keep it from being evicted, but take too long to let it act. A short
+/// suspension does not count, because a burst of writes to the store causes one on all nodes.
 fn is_too_slow(state: &MachineState) -> bool {
     state.lease.as_ref().is_some_and(|lease| lease.late_writes >= SLOW_AFTER_HEARTBEATS)
-        && !state.may_act()
+        && state.suspended_at.is_some_and(|at| state.now.since(at) >= state.timing.lease / 3)
         && state.view.members.get(&state.identity.node).is_some_and(|seen| is_own_record(state, &seen.record))
         && !state.current_plan().is_some_and(|plan| plan.members.iter().all(|member| state.is_me(&member.id)))
         && guard::holds(Guard::SlowNodeYields)

@@ -166,7 +166,8 @@ async fn writes_that_wait_for_a_replica_are_bounded_and_the_rest_get_overloaded(
     replica.sigstop();
     let writes = join_all((0..60).map(|_| cache.set("k".into(), value.clone(), None)));
     let resume = async {
-        let name = "admission_rejections_total{share=\"calls\"}";
+        // The first few writes execute. The rest wait before their execution, because the replica lags.
+        let name = "admission_rejections_total{share=\"parked\"}";
         eventually(LIMIT, name, || async { (metric(&owner, name).await > 0.0).then_some(()).ok_or("none") }).await;
         replica.sigcont();
     };
@@ -228,7 +229,7 @@ async fn parked_requests_are_bounded_and_do_not_make_a_node_reject_others() {
     // A request for a later epoch is parked until its deadline.
     let head = CallHead {
         partition: PartitionId::new(0),
-        epoch: Epoch::new(1000),
+        epoch: Epoch::new(1 << 40),
         hops: 0,
         plain: false,
         remaining_ms: 600_000,

@@ -22,8 +22,8 @@ const AFTERWARDS: Duration = Duration::from_millis(50);
 
 type Counts = BTreeMap<String, usize>;
 
-/// Counts messages by the last token of their subject (`answer` for an inbox), and bucket writes by key. Heartbeats are
-/// excluded because their number depends on elapsed time.
+/// Counts messages by the last token of their subject (`answer` for an inbox, `probe` for a link probe), and bucket
+/// writes by key. Heartbeats are excluded because their number depends on elapsed time.
 #[derive(Default)]
 struct Counter(Mutex<(Counts, Counts)>);
 
@@ -45,7 +45,11 @@ impl Observer for Counter {
         match what {
             Observed::Published { message, .. } => {
                 let last = message.subject.rsplit('.').next().unwrap();
-                let name = if last.parse::<u64>().is_ok() { "answer" } else { last };
+                let name = match last.parse::<u64>() {
+                    Ok(_) => "answer",
+                    Err(_) if message.payload.windows(6).any(|part| part == b"$probe") => "probe",
+                    Err(_) => last,
+                };
                 *messages.entry(name.to_owned()).or_default() += 1;
             }
             Observed::Sent(write) if !write.heartbeat => *writes.entry(write.key.clone()).or_default() += 1,
@@ -147,6 +151,12 @@ async fn batch_takes_two_messages_per_remote_owner_regardless_of_size() {
 async fn write_takes_two_messages_per_follower_at_every_consistency_level() {
     let (ring, counter, node) = ring_of(3).await;
     let [own, far] = keys(&node);
+
+    // Only the first write to a node waits for a reading of its clock.
+    CacheClient::new(Arc::new(node.clone()), LIMITS).set(far.clone().into(), "1".into(), None).await.unwrap();
+    ring.advance(AFTERWARDS).await;
+    assert_eq!(counter.messages(), counts([("probe", 1), ("call", 1), ("copy", 2), ("answer", 4)]));
+
     for consistency in [Consistency::Eventual, Consistency::Quorum, Consistency::Strong] {
         let cache = CacheClient::new(Arc::new(node.clone()), LIMITS).with_consistency(consistency);
         let here = counts([("copy", 2), ("answer", 2)]);

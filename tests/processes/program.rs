@@ -353,6 +353,37 @@ async fn a_node_waiting_for_nats_is_live_and_serves_queued_requests_after_joinin
     assert_eq!(set.unwrap().status, 200, "{}", node.log());
 }
 
+#[tokio::test]
+async fn a_write_whose_deadline_passes_while_the_node_starts_is_not_executed() {
+    let mut server = NatsServer::start();
+    server.stop();
+    let at = format!("127.0.0.1:{}", crate::common::ports::free_ports(1)[0]);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    command.args(["--node", "node-1", "--nats", &server.url(), "--http", &at]);
+    let node = NodeProcess::spawn_command("node-1", command);
+
+    let http = crate::common::http::Http::with_limit(Duration::from_secs(30));
+    let wait_for = async |path: &str, status: u16| {
+        crate::common::eventually::eventually(Duration::from_secs(30), path, || async {
+            let response = http.get(&format!("http://{at}{path}")).await?;
+            if response.status == status { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    };
+    wait_for("/health", 200).await;
+
+    let body = serde_json::json!({"key": "k", "value": 1});
+    let url = format!("http://{at}/set");
+    let start_after_deadline = async {
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        server.start_again();
+    };
+    let (set, ()) = tokio::join!(http.post(&url, &body), start_after_deadline);
+
+    assert_eq!(set.unwrap().status, 503, "{}", node.log());
+    wait_for("/v1/keys/k", 404).await;
+}
+
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_node_whose_log_cannot_be_written_serves_and_drains() {

@@ -91,7 +91,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::RetryOnlyUnexecuted, By(1280)),
     (Guard::TransferAge, By(6639)),
     (Guard::NoHookWhileSuspended, By(134)),
-    (Guard::GateShutBeforeLeft, By(16665)),
+    (Guard::GateShutBeforeLeft, By(6195)),
     (Guard::MoveDeadline, ByMachine),
     (Guard::HookLimit, By(68)),
     (Guard::ReplicaPrev, ByCopies),

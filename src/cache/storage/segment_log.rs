@@ -281,7 +281,7 @@ mod tests {
         log.size_for(u64::MAX);
         let header_and_key_len = item(b"k", b"").record_len();
         // The first nine records fill the largest segment almost to its last offset.
-        let lens = [[32_767; 7].as_slice(), &[32_755, 20, 20, 32_768, 32_769, 1 << 20]].concat();
+        let lens = [[32_767; 7].as_slice(), &[32_753, 22, 22, 32_768, 32_769, 1 << 20]].concat();
         let items: Vec<_> = lens.iter().map(|len| item(b"k", &bytes[..len - header_and_key_len])).collect();
         let locations: Vec<_> = items.iter().map(|item| log.append(item)).collect();
         assert_eq!(locations[8].range().end as u64, MAX_SEGMENT_BYTES);

@@ -21,8 +21,8 @@ async fn fill(node: &Node, grant: &Grant) {
 #[tokio::test]
 async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() {
     let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
+    assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "free memory is unknown before the first partition");
     node.own(&grant).await;
-    assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "free memory is unknown before the first sweep");
     node.sweep(10);
     assert!(node.cache.share_memory(0) > Some(BOUND_BYTES), "an empty cache offers all its memory");
     fill(&node, &grant).await;

@@ -11,7 +11,7 @@ use super::{LEASE, MS, World, WorldEvent};
 use crate::ring::io::Input;
 use crate::ring::machine::Machine;
 use crate::ring::settings::Identity;
-use crate::types::{Generation, NodeName, Time};
+use crate::types::{Generation, Incarnation, NodeName, Time};
 
 /// Probability, in percent, that a crashed process restarts.
 pub(super) const RESTART_PERCENT: u32 = 70;
@@ -201,7 +201,7 @@ impl World {
         }
         let identity = Identity {
             node: self.processes[process].name.clone(),
-            incarnation_id: Uuid::from_u128(self.rng.random()),
+            incarnation_id: Incarnation::id_with_lease(Uuid::from_u128(self.rng.random()), self.timing.lease),
             generation: Generation::new(1),
             partitions: self.partitions,
             zone: None,

@@ -50,12 +50,12 @@ const FAILING_SEEDS: &[(Guard, u64)] = &[
 
 /// Like `FAILING_SEEDS`, with replication.
 const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
-    (Guard::TakeoverByMember, 24),
-    (Guard::MemberByIncarnation, 62),
+    (Guard::TakeoverByMember, 25),
+    (Guard::MemberByIncarnation, 122),
     (Guard::PendingBeforeChange, 1),
     (Guard::JoinedBeforeChange, 1),
-    (Guard::UnsettledSet, 18),
-    (Guard::CaughtUpFirst, 14),
+    (Guard::UnsettledSet, 12),
+    (Guard::CaughtUpFirst, 27),
     (Guard::CaughtUpSince, 112),
     (Guard::SuspendLimit, 220),
     (Guard::WaitBeforeEmptyStart, 220),

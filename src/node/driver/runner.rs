@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::node_persistence::{DataDirError, FinalState, NodePersistence};
 use super::session::{NodeCommand, Session};
-use crate::coord::end_lease;
+use crate::coord::{Member, end_lease};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
@@ -330,6 +330,17 @@ impl NodeRunner {
         }
     }
 
+    fn version_with_labels(&self) -> String {
+        let mut parts = vec![crate::types::announced_version()];
+        parts.extend(self.parts.service.labels());
+
+        if self.persistence.wal().is_some() {
+            parts.push(Member::WRITE_AHEAD_LOG_LABEL.to_owned());
+        }
+
+        parts.join(".")
+    }
+
     fn new_session(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
         let AgreedMeta { shape, identity, position, .. } = agreed;
         let parts = &self.parts;
@@ -351,7 +362,7 @@ impl NodeRunner {
                 zone: parts.zone.clone(),
                 weight: parts.weight,
                 http: parts.http.clone(),
-                version: [vec![crate::types::announced_version()], parts.service.labels()].concat().join("."),
+                version: self.version_with_labels(),
                 replicates: parts.service.replicates(),
                 former: carried.previous_membership.clone(),
             },

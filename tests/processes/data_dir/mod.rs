@@ -37,6 +37,20 @@ async fn complete_files_are_used_without_waiting_for_the_node_that_stopped_last(
 }
 
 #[tokio::test]
+async fn partitions_wait_for_a_crashed_node_whose_log_has_their_only_replica() {
+    let site = Site::new();
+    let only_replica = one_node(&site, LOG).await;
+    only_replica.kill9();
+
+    let other = site.spawn("b", LOG);
+    other.wait_log("plan written", LIMIT).await;
+    site.assert_renews("b").await;
+
+    let restarted = site.start("a", LOG).await;
+    assert_all(&restarted, KEYS, Some("first")).await;
+}
+
+#[tokio::test]
 async fn files_of_a_late_node_are_moved_aside_reported_and_restored_on_command() {
     let (site, flags) = (Site::new(), ["--return-delay", "1s", "--lease", "10s"]);
     let [a, b, c] = three_nodes(&site, &flags).await;

@@ -227,13 +227,13 @@ fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
     true
 }
 
-/// Whether the in-sync set of a departed owner can no longer be serving.
+/// Whether the in-sync set of a departed owner can no longer be serving, and has had time to restart.
 ///
 /// A set that is isolated from the store can keep serving while all its members confirm; an owner alone cannot. A
 /// recovering owner may have claimed without obtaining any promise from the previous set, so that set may still be
 /// serving too.
 fn has_set_ended(state: &mut MachineState, partition: PartitionId, claim: &Claim, revision: Revision) -> bool {
-    if cannot_serve_isolated(claim) || !guard::holds(Guard::WaitBeforeEmptyStart) {
+    if ends_with_owner(state, claim) || !guard::holds(Guard::WaitBeforeEmptyStart) {
         return true;
     }
     if !state.view.plan_says_gone(&claim.owner) {
@@ -284,7 +284,7 @@ pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Optio
         .orphaned
         .filter(|(orphaned_revision, _)| *orphaned_revision == seen.revision)?;
     let left = ends_at.since(state.now);
-    let waits = !cannot_serve_isolated(claim) && !left.is_zero();
+    let waits = !ends_with_owner(state, claim) && !left.is_zero();
     waits.then_some(WaitReport { wait: Wait::EmptyStart { left }, lost })
 }
 
@@ -398,6 +398,22 @@ fn report_loss(state: &mut MachineState, partition: PartitionId, revision: Revis
         state.slots[partition.index()].replication.loss_reported = Some(revision);
         state.emit(Event::Lost { partition, accepted: false });
     }
+}
+
+/// Whether there is nothing to wait for once the claim's owner is gone.
+fn ends_with_owner(state: &MachineState, claim: &Claim) -> bool {
+    cannot_serve_isolated(claim) && !may_restart_from_log(state, claim)
+}
+
+/// Whether the owner has crashed with a write-ahead log, and has not returned yet. If its set had shrunk to itself, that
+/// log has the only replica. A ring that is configured for one replica prefers a quick failover.
+fn may_restart_from_log(state: &MachineState, claim: &Claim) -> bool {
+    let Some(owner) = claim.holder() else { return false };
+    let member = state.view.members.get(&owner.node).map(|seen| &seen.record);
+
+    member.is_some_and(|member| member.has_write_ahead_log() && !member.is_forgotten())
+        && state.view.plan_member(&owner.node).is_none()
+        && state.current_plan().is_some_and(|plan| plan.config.factor().get() > 1)
 }
 
 /// Whether the claim's set cannot keep serving once its owner is gone: the claim was released, or the owner was its

@@ -37,7 +37,7 @@ impl Flushing {
     }
 }
 
-/// What becomes of a node's pending writes when it stops.
+/// The handling of a node's pending writes when it stops.
 pub(in crate::cache) struct StopConditions {
     /// Reports whether another node remains to take them over.
     pub(in crate::cache) others_remain: Box<dyn Fn() -> bool + Send + Sync>,

@@ -12,7 +12,7 @@ use crate::cache::protocol::command::Command;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, NodeName};
 
-/// What a node does with the database of a key prefix.
+/// A node's use of the database of a key prefix.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::cache) enum StoreAccess {
     Loads,

@@ -56,7 +56,7 @@ impl PartitionRole {
 #[derive(Debug)]
 pub(in crate::cache) struct PartitionData {
     pub(in crate::cache) map: BoundedMap,
-    /// What a write may evict here without asking the budget.
+    /// The entries that a write may evict here without asking the budget.
     pub(in crate::cache) eviction_bounds: Option<EvictionBounds>,
     role: PartitionRole,
     /// When the latest grant began.

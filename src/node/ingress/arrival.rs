@@ -1,4 +1,4 @@
-//! Derives the deadline of a plain client's write from the time that it may have waited on its way to this node.
+//! Derives the deadline of a plain client's write from the time that it may have waited in transit to this node.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ tokio::task_local! {
     static LIMIT: RefCell<WriteLimit>;
 }
 
-/// What a front end knows about the time that a request has left.
+/// A front end's knowledge of the time that a request has left.
 pub(crate) enum WriteLimit {
     /// The client has stated its timeout, which ends at this time.
     Deadline(Time),

@@ -25,7 +25,7 @@ const FAILURE_TTL: Duration = Duration::from_millis(20);
 const RESEND_BYTES_PER_SECOND: f64 = 250_000.0;
 const RESEND_BURST: Duration = Duration::from_secs(4);
 
-/// What a request needs from a link.
+/// A request's demand on a link.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::rpc) struct Demand {
     /// The size of the request and of its expected response.

@@ -144,7 +144,7 @@ impl Server {
         true
     }
 
-    /// Backdates a job that was built as if it had just arrived, if it has been on its way since an earlier time.
+    /// Backdates a job that was built as if it had just arrived, if it has been in transit since an earlier time.
     pub(crate) fn count_delay(&self, job: &mut Job, since: Option<Time>, is_batched: bool) {
         let Some(since) = since else { return };
         let waited = job.deadline.since(since + job.request.remaining);

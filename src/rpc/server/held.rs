@@ -14,7 +14,7 @@ use crate::rpc::wire::envelope::CallTiming;
 use crate::service::Grant;
 use crate::types::Time;
 
-/// What a held write waits for.
+/// The event that a held write waits for.
 pub(super) enum Obstacle {
     /// The link to its owner: a reading of the owner's clock, or room in the window.
     Link(Arc<PreparedRoute>),

@@ -303,3 +303,19 @@ async fn partitions_move_during_loads_and_the_new_owner_serves_waiting_readers()
         assert_eq!(value, &number.to_string());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_does_not_load_a_key_for_which_another_member_has_a_store_with_a_longer_prefix() {
+    let mut world = World::new(&["a"], |store| store).await;
+    world.add("b", &|store: BackingStore| store.for_keys("row:nested:")).await;
+    world.ring.settled().await;
+    world.ring.advance(2 * SECOND).await;
+
+    let mut keys = (0..1000).map(|number| format!("row:nested:{number}"));
+    let key = keys.find(|key| world.nodes[0].owns_key(key)).unwrap();
+    world.table.put(&key, "1");
+
+    let error = world.cache(0).get(Bytes::from(key)).await.unwrap_err();
+    assert_eq!(error.code(), "unavailable");
+    assert_eq!(world.table.asked(), 0);
+}

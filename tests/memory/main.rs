@@ -58,6 +58,7 @@ mod request_fields;
 mod rest;
 mod sliding;
 mod slow_drain;
+mod takeover;
 mod testing_faults;
 mod testing_kit;
 mod warm_start;

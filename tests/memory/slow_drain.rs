@@ -113,6 +113,7 @@ async fn leave_panics_if_the_node_is_frozen() {
 #[derive(Default)]
 struct SlowToMove {
     release_time: Duration,
+    is_flushing: bool,
     /// The time that `snapshot` takes to produce each chunk, and to end its stream.
     chunk_time: Duration,
     /// The chunks in the next snapshot. Each has one more than the last, as if the state were growing.
@@ -133,6 +134,10 @@ impl Service for SlowToMove {
     async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
         tokio::time::sleep(self.release_time).await;
         Ok(())
+    }
+
+    fn is_flushing(&self) -> bool {
+        self.is_flushing
     }
 
     async fn snapshot(&self, _: &Grant, _: usize) -> Result<Chunks, BoxError> {
@@ -178,6 +183,16 @@ async fn a_drain_outlasts_its_timeout_while_it_transfers_unreplicated_state() {
         });
         drain_owner(&service).await.unwrap();
         assert_eq!(service.restored_chunks.load(Ordering::SeqCst), chunks);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_may_exceed_the_hook_limit_only_while_it_flushes() {
+    let release_time = Duration::from_secs(100);
+
+    for (is_flushing, expected) in [(true, Ok(())), (false, Err(NodeError::HookHung))] {
+        let service = Arc::new(SlowToMove { release_time, is_flushing, ..SlowToMove::default() });
+        assert_eq!(drain_owner(&service).await, expected, "is_flushing: {is_flushing}");
     }
 }
 

@@ -57,6 +57,7 @@ mod postgres;
 mod program;
 mod reading;
 mod rejoin;
+mod release_flush;
 mod reply_subjects;
 mod reservations;
 mod rest_nodes;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::one_node;
 use super::site::{KEYS, LIMIT, LOG, Site, assert_all, program, set_all, stop, truncate};
+use crate::eventually::eventually;
 
 const LOG_ONLY: &[&str] = &["--snapshot-interval", "1h"];
 
@@ -82,4 +83,27 @@ async fn a_backup_that_lacks_any_part_of_its_logs_is_rejected() {
 
         assert_eq!(restore_exit_code(&site, backup.path()).await, Some(exit_code), "{copied:?} less {cut_bytes} bytes");
     }
+}
+
+#[tokio::test]
+async fn a_backup_with_a_checkpoint_that_is_older_than_all_its_logs_is_rejected() {
+    let site = Site::new();
+    let node = one_node(&site, LOG).await;
+    let checkpoint = site.wait_for_file("a", ".base").await;
+    let old_content = std::fs::read(&checkpoint).unwrap();
+    let old_logs = site.files("a", ".log");
+
+    eventually(LIMIT, "later checkpoints replace the logs", || async {
+        old_logs.iter().find(|log| log.exists()).map_or(Ok(()), Err)
+    })
+    .await;
+    stop(&node).await;
+
+    let backup = site.data_dir("a");
+    let target = Site::new();
+    let _target_node = target.start("b", &[]).await;
+    assert_eq!(restore_exit_code(&target, &backup).await, Some(0));
+
+    std::fs::write(&checkpoint, old_content).unwrap();
+    assert_eq!(restore_exit_code(&target, &backup).await, Some(11));
 }

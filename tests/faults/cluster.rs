@@ -97,6 +97,67 @@ async fn was_left() -> bool {
     log_of_any("trying another server")
 }
 
+/// Two nodes. The second is on a follower of the stream, and has failed to connect to the other servers earlier.
+struct NodeOnFollower {
+    nodes: [NodeProcess; 2],
+    follower: usize,
+    routes: Routes,
+    _proxies: Vec<Proxy>,
+    _cluster: NatsCluster,
+}
+
+impl NodeOnFollower {
+    async fn start(logs: &Path) -> Self {
+        let (mut cluster, routes) = Routes::start(logs).await;
+        let first = start(&cluster.url(), &["node-1"], &[]).await.remove(0);
+        let follower = (leader(&cluster.url(), None).await + 1) % 3;
+
+        let mut proxies = Vec::new();
+        for server in 0..3 {
+            proxies.push(Proxy::to(cluster.server(server).port()).await);
+        }
+        let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
+        let nodes = [first, NodeProcess::spawn("node-2", &urls.join(","), &[])];
+        settled(&nodes.each_ref(), ELECTION_LIMIT).await;
+
+        proxies.iter().for_each(|proxy| proxy.set(Link::Cut));
+        nodes[1].wait_log("suspended", SETTLE_LIMIT).await;
+        nodes[0].wait_log("evicted an unresponsive node", SETTLE_LIMIT).await;
+        proxies[follower].set(Link::Open);
+        nodes[1].wait_log("lease lost", SETTLE_LIMIT).await;
+        settled(&nodes.each_ref(), ELECTION_LIMIT).await;
+        proxies.iter().for_each(|proxy| proxy.set(Link::Open));
+
+        set(&nodes[0], &all(), "before").await.unwrap();
+        Self { nodes, follower, routes, _proxies: proxies, _cluster: cluster }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_leaves_an_isolated_server_for_one_that_was_down_earlier() {
+    let logs = tempfile::tempdir().unwrap();
+    let ring = NodeOnFollower::start(logs.path()).await;
+
+    ring.routes.set(ring.follower, Link::Swallowing);
+    tokio::time::sleep(DEFAULT_LEASE * 2).await;
+
+    all_read(&ring.nodes.each_ref(), &all(), "before", DEFAULT_LEASE).await;
+    assert_eq!(ring.nodes[1].log().matches("lease lost").count(), 1, "the lease was lost again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_was_evicted_on_an_isolated_server_rejoins_through_another() {
+    let logs = tempfile::tempdir().unwrap();
+    let ring = NodeOnFollower::start(logs.path()).await;
+
+    ring.nodes[1].sigstop();
+    settled(&[&ring.nodes[0]], ELECTION_LIMIT).await;
+    ring.routes.set(ring.follower, Link::Swallowing);
+    ring.nodes[1].sigcont();
+
+    settled(&ring.nodes.each_ref(), 2 * ELECTION_LIMIT).await;
+}
+
 /// Starts three servers that do not advertise each other's addresses, so a client knows only the servers it is given.
 fn unadvertised(logs: &Path) -> NatsCluster {
     let ports = free_ports(3);

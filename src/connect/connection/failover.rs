@@ -29,9 +29,9 @@ const SILENCE_LIMIT_MIN: Duration = Duration::from_millis(150);
 /// Interval and timeout of the probe from the heartbeat connection to the data connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Consecutive missed probes, each after a JetStream response, before the data connection changes server.
+/// Consecutive missed probes, each while JetStream owes no response, before the data connection changes server.
 const MISSED_PROBES_MAX: usize = 2;
-/// Reconnects per server change. The client picks a server at random, and may pick the same one again.
+/// Reconnects per server change. Several addresses, or a load balancer, may lead to the same server again.
 const RECONNECTS_MAX: usize = 4;
 /// Timeout for each step of a server change: reading the client's server pool, and each reconnect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,6 +92,9 @@ impl FailoverMonitor {
             // Only new requests count against the new server.
             let (requests, _) = heartbeat.inbox().counts();
             self.silence = SilenceTimer { requests, responses, silent_since: None };
+        } else if self.missed_probes > 0 && self.silence.silent_since.is_none() {
+            // An evicted node sends no further heartbeat until its data connection works, so none is awaited.
+            self.probe_data_connection(heartbeat, data).await;
         }
     }
 
@@ -160,7 +163,12 @@ impl Connection {
             );
         }
         events.set_failing_over(true);
-        for _ in 0..RECONNECTS_MAX {
+        for attempt in 0..RECONNECTS_MAX {
+            // The client's own choice goes first, because it spreads the nodes and avoids servers that are down.
+            if attempt > 0 {
+                events.rotation.request();
+            }
+
             let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.reconnect()).await;
             if !matches!(changed, Ok(Some(()))) || self.client().server_info().server_id != previous.server_id {
                 break;

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::lost_subscriptions::{LostSubscriptions, Resubscribe};
 use super::resubscribe::{ResubscribeRequests, RetryCounts};
+use super::server_rotation::ServerRotation;
 use crate::connect::raw::protocol::{SubscriptionError, denied_publish};
 use crate::types::{BootClock, Clock, Throttle};
 
@@ -34,6 +35,7 @@ pub(in crate::connect) struct ConnectionEvents {
     slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
     failing_over: AtomicBool,
+    pub(in crate::connect) rotation: ServerRotation,
     changed: Notify,
     /// Signalled when a subscription is lost, or the server enters lame duck mode.
     notice: Notify,
@@ -55,6 +57,7 @@ impl ConnectionEvents {
             inbox_prefix: format!("{}.", inbox_prefix.unwrap_or("_INBOX")),
             slow_consumers: AtomicU64::new(0),
             failing_over: AtomicBool::new(false),
+            rotation: ServerRotation::default(),
             changed: Notify::new(),
             notice: Notify::new(),
             is_lame_duck: AtomicBool::new(false),
@@ -75,6 +78,10 @@ impl ConnectionEvents {
         options: ConnectOptions,
         guard: impl Send + Sync + 'static,
     ) -> ConnectOptions {
+        let events = Arc::clone(self);
+        let options =
+            options.reconnect_to_server_callback(move |pool, _| std::future::ready(events.rotation.pick(pool)));
+
         let events = Arc::clone(self);
         options.event_callback(move |event| {
             let _guard = &guard;

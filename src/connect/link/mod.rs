@@ -4,12 +4,14 @@
 //! notified of every reconnect, even if the outage itself was too short to be seen. Start at `LinkMonitor`.
 //!
 //! `lost_subscriptions` schedules the retries of subscriptions that the server has rejected, and `resubscribe` passes
-//! them to their readers. `payload_limit` holds the size limit for messages.
+//! them to their readers. `payload_limit` holds the size limit for messages. `server_rotation` chooses the server for a
+//! deliberate change.
 
 mod events;
 mod lost_subscriptions;
 mod payload_limit;
 mod resubscribe;
+mod server_rotation;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -72,6 +74,11 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
         let changed = connected != *tx.borrow() || current_connects != connects;
         if !events.is_failing_over() {
             log.update(connected, changed);
+        }
+        if changed && connected {
+            // The client reports a connection before it updates `server_info`, which watchers read. It handles
+            // commands only after both.
+            let _ = tokio::time::timeout(POLL_INTERVAL, client.server_pool()).await;
         }
         if changed {
             connects = current_connects;

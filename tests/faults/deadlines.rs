@@ -14,6 +14,8 @@ use nats_ring::rpc::nats::NatsBus;
 use nats_ring::rpc::{Bus, WRITE_TIMEOUT};
 use nats_ring::types::{KeyHash, PartitionCount, RingName};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use crate::common::eventually::eventually;
@@ -286,4 +288,62 @@ async fn an_owner_executes_no_write_while_nats_is_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_executes_no_write_while_nats_is_frozen() {
     assert_isolated_owner_executes_no_write(|server| server.pause(), |server| server.resume()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_after_the_request_id_has_expired() {
+    let pair = Pair::start().await;
+    let path = [(HttpPut(FAULTY), HEALTHY)];
+    pair.wait_until_writable("before", &path).await;
+
+    let key = pair.keys("counter", HttpIncrement(FAULTY), HEALTHY).remove(0);
+    let keys = std::slice::from_ref(&key);
+    pair.proxy.set(Link::Stalled);
+    pair.write(HttpIncrement(FAULTY), keys).await;
+
+    // The frozen node cannot give up the connection on which its attempts wait.
+    pair.nodes[FAULTY].sigstop();
+    pair.write(HttpIncrement(HEALTHY), keys).await;
+    sleep(Duration::from_secs(70)).await;
+    pair.proxy.set(Link::Open);
+    pair.nodes[FAULTY].sigcont();
+
+    pair.wait_until_writable("after", &path).await;
+    assert_eq!(pair.clients[HEALTHY].get(key.into()).await.unwrap().found.unwrap().value, "1");
+}
+
+/// Reads `count` HTTP responses, and returns whether each was a success.
+async fn read_outcomes(connection: &mut TcpStream, count: usize) -> Vec<bool> {
+    let mut received = Vec::new();
+
+    loop {
+        let read = tokio::time::timeout(SETTLE_LIMIT, connection.read_buf(&mut received)).await;
+        assert_ne!(read.unwrap().unwrap(), 0, "the connection was closed");
+
+        let text = String::from_utf8_lossy(&received);
+        let responses: Vec<_> = text.split("HTTP/1.1 ").skip(1).filter(|rest| !rest.is_empty()).collect();
+        if responses.len() == count {
+            return responses.iter().map(|response| response.starts_with('2')).collect();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipelined_write_expires_behind_slow_requests_and_a_later_one_does_not() {
+    let pair = Pair::start().await;
+    let put = |key: &str| format!("PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n\r\n1");
+    let slow = put(&pair.keys("slow", HttpPut(HEALTHY), FAULTY)[0]);
+    let slow_read = slow.replace("PUT", "GET").replace("content-length: 1\r\n\r\n1", "\r\n");
+    let local = put(&pair.keys("late", HttpPut(HEALTHY), HEALTHY)[0]);
+    let mut connection = TcpStream::connect(pair.nodes[HEALTHY].address().await).await.unwrap();
+
+    // One write waits in the server's buffer, and one in the socket.
+    pair.proxy.set(Link::Stalled);
+    connection.write_all(format!("{slow}{slow_read}{local}").as_bytes()).await.unwrap();
+    sleep(Duration::from_millis(200)).await;
+    connection.write_all(local.as_bytes()).await.unwrap();
+    assert_eq!(read_outcomes(&mut connection, 4).await, [false; 4]);
+
+    connection.write_all(local.as_bytes()).await.unwrap();
+    assert_eq!(read_outcomes(&mut connection, 1).await, [true]);
 }

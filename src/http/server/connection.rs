@@ -210,13 +210,18 @@ impl HttpConnections {
         permit.map(|permit| (permit, true))
     }
 
-    /// Deducts this process's pauses from the time of a request that may write.
+    /// Deducts this process's pauses, and any wait in a pipeline, from the time of a request that may write.
     fn write_limit(&self, method: &Method, activity: &Activity, first_timer: &PauseTimer) -> Option<WriteLimit> {
         if method == Method::GET {
             return None;
         }
 
-        let timer = if activity.is_first_request() { first_timer.clone() } else { self.pauses.timer() };
+        if activity.is_first_request() {
+            return Some(WriteLimit::Paused(first_timer.clone()));
+        }
+
+        let mut timer = self.pauses.timer();
+        timer.queued = activity.pipeline_delay();
         Some(WriteLimit::Paused(timer))
     }
 
@@ -234,6 +239,7 @@ impl HttpConnections {
         // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
         let (closing, stopping) = (self.closing.child_token(), self.stopping.child_token());
         let (app, activity) = (self.app_slot.current(), Arc::new(Activity::default()));
+        activity.delay_pipeline(first_timer.queued);
         let stream =
             ObservedStream::new(idle.stream, Bytes::from(idle.unread), Arc::clone(&activity), Arc::clone(&self.budget));
         let (app, closing, observed) = (&app, &closing, &*activity);
@@ -241,11 +247,14 @@ impl HttpConnections {
             observed.record_request();
             async move {
                 let limit = self.write_limit(request.method(), observed, first_timer);
+                let started_at = self.pauses.coarse_now();
                 let handler = pin!(app.handle(request));
                 let mut response = match limit {
                     Some(limit) => limit.scope(handler).await,
                     None => handler.await,
                 };
+                observed.delay_pipeline(self.pauses.coarse_now().since(started_at));
+
                 if closing.is_cancelled() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::types::{BootClock, Clock};
+use crate::types::{BootClock, Clock, Time};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A shorter gap between ticks is ordinary scheduling delay.
@@ -58,6 +58,11 @@ impl Pauses {
         let total_nanos = self.total_nanos.load(Ordering::SeqCst);
 
         if gap_nanos < PAUSE_MIN_NANOS { total_nanos } else { total_nanos + gap_nanos }
+    }
+
+    /// The time of the last tick, which is much cheaper to read than the clock.
+    pub(crate) fn coarse_now(&self) -> Time {
+        Time::from_nanos(self.ticked_at_nanos.load(Ordering::Relaxed))
     }
 
     /// Starts the timer for a request whose first bytes have just been read.

@@ -23,6 +23,8 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 const ACK_ATTEMPTS: u32 = 3;
 /// Each repeated check means that another drain was approved, so this many can be requested at the same time.
 const CHECKS_MAX: u32 = 128;
+/// Departed nodes stay in the record, because a later check may read a lagging replica that still shows them as active.
+const DEPARTED_MAX: usize = 32;
 /// Upper bound on `DrainOptions::limit`. It keeps the deadline from overflowing.
 const WATCH_LIMIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -107,8 +109,14 @@ async fn start_with_retries(
 
 /// Adds `id` to the approved drains, if the ring can spare it as well as those nodes.
 fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: &NodeId) -> Result<(), AdminError> {
-    approved.nodes.retain(|other| other != id && view.live_incarnation(&other.node).as_ref() == Some(other));
-    for other in &approved.nodes {
+    approved.nodes.retain(|other| other != id);
+    let is_live = |other: &NodeId| view.live_incarnation(&other.node).as_ref() == Some(other);
+    let (leaving, departed): (Vec<_>, Vec<_>) = approved.nodes.drain(..).partition(is_live);
+
+    let remembered = &departed[departed.len().saturating_sub(DEPARTED_MAX)..];
+    approved.nodes = [remembered, &leaving].concat();
+
+    for other in &leaving {
         if let Some(member) = view.members.get_mut(&other.node) {
             member.state = MemberState::Draining;
         }

@@ -31,7 +31,7 @@ mod stream_client;
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
 pub use connection::Connection;
-pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription};
+pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, backlog_time_after};
 #[cfg(feature = "cli")]
 pub(crate) use options::check_version;
 pub(crate) use options::key_loss_warning;
@@ -41,7 +41,7 @@ pub(crate) use raw::protocol::RawMessage;
 pub(crate) use raw::text::{decode_text, read_headers};
 pub(crate) use request::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, NOP_HEADER,
-    Outbound, RESPONSE_MARKS, Reassembly, RequestBundle, SEND_TIMEOUT, is_standard_inbox, split_into_parts,
-    subject_of_response_parts,
+    Outbound, RESPONSE_MARKS, Reassembly, RequestBundle, SEND_TIMEOUT, add_response_marks, is_standard_inbox,
+    split_into_parts, subject_of_response_parts,
 };
 pub(crate) use stream_client::{JetStreamError, PullInbox, Pulled, StreamClient, StreamDelivery};

@@ -63,8 +63,8 @@ impl Connections {
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
 
-    /// Wraps two existing clients, which may have any options and credentials. The application may keep using `data`,
-    /// but should send nothing over `heartbeat`, so that bulk data cannot delay heartbeats.
+    /// Wraps two existing clients, which may have any credentials, and any options except `no_echo`. The application
+    /// may keep using `data`, but should send nothing over `heartbeat`, so that bulk data cannot delay heartbeats.
     ///
     /// `async_nats` drops a connection when it receives a message that it cannot parse, such as one whose subject is
     /// not UTF-8, and any client can send one. Connections from [`Self::open`] isolate other traffic from this failure.

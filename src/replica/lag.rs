@@ -3,13 +3,23 @@
 //! A write is *replicated* once it would survive a crash of the owner and no responsive member lacks it. That is the
 //! same as committed, except while a member is *stalled*: it has stopped responding, and has not been removed yet.
 
+use std::time::Duration;
+
+use super::bounds::Bounds;
 use super::leader::Leader;
 use super::peer::{Peer, PeerPosition};
 use crate::types::{NodeId, Time, Version};
 
 /// However much progress its link makes, a follower is excused for at most this many silence timeouts: one lease. A
-/// slower one would throttle all writes, and serve reads that are staler than it reports.
+/// slower one would throttle all writes.
 const MAX_EXCUSED_SILENCES: u32 = 4;
+
+impl Bounds {
+    /// The longest time for which a member can owe a reply before it is reported as silent.
+    pub(crate) fn longest_silence(&self) -> Duration {
+        self.silent_after * (MAX_EXCUSED_SILENCES + 1)
+    }
+}
 
 /// The writes of the current owner that are not replicated yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -17,7 +17,7 @@ mod report;
 mod settings;
 mod view;
 
-pub(crate) use congestion::{CongestionWindow, Priority};
+pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
 pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};

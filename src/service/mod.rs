@@ -516,6 +516,12 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
+    /// Like `renewal_after_read`, for a read that keeps the owner from evicting the entry, if it might do so.
+    #[doc(hidden)]
+    fn use_after_read(&self, _partition: PartitionId, _request: &Request) -> Option<(&'static str, Bytes)> {
+        None
+    }
+
     /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
     /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread: at shutdown, once the replica
     /// receives no more writes, and for a periodic checkpoint, while writes continue. Empty chunks are not saved.

@@ -18,12 +18,14 @@ pub enum Capability {
     Requeue,
     /// Applies the appends of several partitions from one replication message.
     GroupedAppends,
+    /// Takes reports of the entries that were read at a replica.
+    UseReports,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Tags, Self::DatabaseWrites, Self::Renewals, Self::Requeue, Self::GroupedAppends];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Tags, Self::DatabaseWrites, Self::Renewals, Self::Requeue, Self::GroupedAppends, Self::UseReports];
     /// The capabilities of release 0.2, which announces none. Release 0.1 has none.
     const OF_RELEASE_0_2: [Self; 2] = [Self::Tags, Self::DatabaseWrites];
 
@@ -35,6 +37,7 @@ impl Capability {
             Self::Renewals => "renewals",
             Self::Requeue => "db-requeue",
             Self::GroupedAppends => "grouped-appends",
+            Self::UseReports => "use-reports",
         }
     }
 

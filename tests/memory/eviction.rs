@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::testing::TestRing;
-use nats_ring::types::NodeName;
+use nats_ring::types::{NodeName, ReadFrom};
 
 const LIMITS: Limits = Limits { max_value_bytes: 64 * 1024 };
 /// Room for about 900 entries.
@@ -104,6 +104,26 @@ async fn hot_keys_survive_the_crash_of_a_full_node() {
     let hot = world.fill_while_reading().await;
     world.ring.crash("node-1").await;
     world.ring.settled().await;
+    assert_eq!(world.misses(&hot).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_keeps_the_keys_that_are_read_only_at_a_replica() {
+    let world = World::new([MEMORY_BYTES; 3]).await;
+    let hot = world.owned_by_first("hot", 100);
+    world.write(hot.clone(), None).await;
+
+    let replica = world.cache.clone().with_reads_from(ReadFrom::Nearest);
+    for round in 0..40 {
+        for key in &hot {
+            assert_eq!(replica.read(key.clone()).await.unwrap().0.node.as_str(), "node-2");
+        }
+
+        world.ring.advance(Duration::from_millis(200)).await;
+        world.write((0..50).map(|number| key("cold", round * 50 + number)), None).await;
+    }
+
+    assert!(world.services[0].stats().evicted > 1000);
     assert_eq!(world.misses(&hot).await, 0);
 }
 

@@ -175,3 +175,19 @@ async fn responses_to_another_account_reach_neither_its_imported_commands_nor_it
     assert_eq!(get(&team, "store.get", "victim").await["value"], "intact");
     rings.assert_unharmed(&orders).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_error_that_quotes_the_name_of_a_mark_is_not_stored_in_a_stream() {
+    let rings = Rings::start().await;
+    let orders = create_orders(&rings.admin).await;
+    let reader = connect(&rings.server, "reader", "_INBOX").await;
+    let responses = reader.subscribe("orders.new").await.unwrap();
+
+    for key in 0..KEYS {
+        let request = json!({ "key": key.to_string(), "consistency": "Nats-Expected-Stream".repeat(2) });
+        reader.publish_with_reply("main.get", "orders.new", request.to_string().into()).await.unwrap();
+    }
+
+    tokio::time::timeout(LIMIT, responses.take(KEYS).count()).await.unwrap();
+    rings.assert_unharmed(&orders).await;
+}

@@ -50,9 +50,9 @@ impl Write {
 
 /// The ring. Node 0 is the oldest member, and therefore the coordinator.
 pub struct ProxiedRing {
-    nodes: Vec<NodeProcess>,
+    pub nodes: Vec<NodeProcess>,
     pub links: Vec<Proxy>,
-    server: NatsServer,
+    pub server: NatsServer,
     http: Http,
 }
 

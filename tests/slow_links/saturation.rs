@@ -11,6 +11,8 @@ use crate::ring::{NODES, ProxiedRing, Write};
 
 /// The age of the oldest `eventual` write that a crash may lose: about a second.
 const LOSS_BOUND: Duration = Duration::from_millis(1500);
+/// The node that crashes.
+const OWNER: usize = 1;
 
 async fn assert_burst_is_absorbed(consistency: &str) {
     const CLIENTS: usize = 24;
@@ -63,24 +65,46 @@ async fn a_burst_of_large_quorum_writes_drops_no_replica_and_is_not_multiplied()
 }
 
 #[tokio::test]
-async fn a_crash_behind_a_saturated_link_loses_about_a_second_of_eventual_writes() {
-    const OWNER: usize = 1;
-    const CLIENTS: usize = 8;
-    let value = Bytes::from(vec![b'v'; 50_000]);
+async fn large_reads_of_plain_clients_fail_no_write_and_drop_no_replica() {
+    let ring = ProxiedRing::start("reads").await;
+    let keys = ring.key_in_each_partition().await;
+    for key in &keys {
+        assert_eq!(ring.put(0, key, vec![b'v'; 300_000].into(), "strong").await.error, None);
+    }
 
-    // Writes to the node's own keys reach it without crossing its link, so only backpressure can slow them down.
-    let ring = ProxiedRing::start("lag").await;
-    let candidates = stream::iter(0..3000).map(|number| format!("lag-{number}"));
-    let keys: Vec<_> = candidates.filter_map(async |key| ring.owns(OWNER, &key).await.then_some(key)).collect().await;
+    let dropped = ring.watch_dropped_replicas().await;
+    ring.links.iter().for_each(|link| link.set_bandwidth(Some(16 * MBIT)));
+    let client = async_nats::connect(ring.server.url()).await.unwrap();
+    let read = async |key| client.request(format!("cache-platform.key.get.{key}"), Bytes::new()).await.unwrap();
+    let reads = stream::iter(keys.iter().cycle().take(400)).map(read).buffer_unordered(128).collect::<Vec<_>>();
+    let (responses, writes) =
+        tokio::join!(reads, ring.write_new_keys(Duration::from_millis(50), Duration::from_secs(4)));
 
-    ring.links[OWNER].set_bandwidth(Some(20 * MBIT));
+    let (served, rejected): (Vec<_>, Vec<_>) = responses.iter().partition(|response| response.payload.len() >= 300_000);
+    println!("{} of 400 reads served", served.len());
+    assert_eq!(writes.iter().find_map(|write| write.error.as_ref()), None);
+    assert_eq!(dropped.lock().unwrap().len(), 0, "partitions dropped a replica");
+    assert!(served.len() >= 30, "only {} reads were served", served.len());
+    for response in rejected {
+        assert!(String::from_utf8_lossy(&response.payload).contains("overloaded"), "{response:?}");
+    }
+}
+
+/// Writes `keys` through `OWNER` for 9 s, and cuts its power. Returns the number of acknowledged writes.
+async fn assert_crash_loses_about_a_second(
+    ring: &ProxiedRing,
+    keys: Vec<String>,
+    clients: usize,
+    value_bytes: usize,
+) -> usize {
+    let value = Bytes::from(vec![b'v'; value_bytes]);
     let has_crashed = Cell::new(false);
     let put = async |key: String| {
-        // The clients offer four times what the link can replicate, and do not run out of keys.
+        // The clients offer at least four times what the link can replicate, and do not run out of keys.
         tokio::time::sleep(Duration::from_millis(80)).await;
         ring.put(OWNER, &key, value.clone(), "eventual").await
     };
-    let load = stream::iter(keys.into_iter().take_while(|_| !has_crashed.get())).map(put).buffer_unordered(CLIENTS);
+    let load = stream::iter(keys.into_iter().take_while(|_| !has_crashed.get())).map(put).buffer_unordered(clients);
     let (writes, crashed_at) = tokio::join!(load.collect::<Vec<_>>(), async {
         tokio::time::sleep(Duration::from_secs(9)).await;
         let crashed_at = Instant::now();
@@ -94,5 +118,28 @@ async fn a_crash_behind_a_saturated_link_loses_about_a_second_of_eventual_writes
     let oldest = lost.iter().map(|write| crashed_at.saturating_duration_since(write.ended)).max().unwrap_or_default();
     println!("lost {} of {stored} acknowledged writes, the oldest from {oldest:.2?} before the crash", lost.len());
     assert!(oldest <= LOSS_BOUND, "a write was lost that had been acknowledged {oldest:.2?} before the crash");
+
+    stored
+}
+
+#[tokio::test]
+async fn a_crash_behind_a_saturated_link_loses_about_a_second_of_eventual_writes() {
+    // Writes to the node's own keys reach it without crossing its link, so only backpressure can slow them down.
+    let ring = ProxiedRing::start("lag").await;
+    let candidates = stream::iter(0..3000).map(|number| format!("lag-{number}"));
+    let keys: Vec<_> = candidates.filter_map(async |key| ring.owns(OWNER, &key).await.then_some(key)).collect().await;
+
+    ring.links[OWNER].set_bandwidth(Some(20 * MBIT));
+    let stored = assert_crash_loses_about_a_second(&ring, keys, 8, 50_000).await;
     assert!(stored >= 50, "only {stored} writes were acknowledged, where the link can replicate 225");
+}
+
+#[tokio::test]
+async fn a_crash_loses_about_a_second_even_if_replication_queues_behind_routed_writes() {
+    let ring = ProxiedRing::start("queued").await;
+    let keys = (0..10_000).map(|number| format!("queued-{number}")).collect();
+
+    ring.links[OWNER].set_bandwidth_each(Some(MBIT), None);
+    let stored = assert_crash_loses_about_a_second(&ring, keys, 24, 10_000).await;
+    assert!(stored >= 20, "only {stored} writes were acknowledged, where the link can carry 84");
 }

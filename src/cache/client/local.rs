@@ -151,7 +151,7 @@ async fn run_as<T>(
     };
     let executed = match execution.confirm(started_at + timeout).await {
         Ok(()) => executed.map_err(CallError::Service),
-        Err(_) if command.is_idempotent() => return None,
+        Err(_) if command.is_read_only() => return None,
         Err(reason) => Err(CallError::Unknown { partition, reason }),
     };
     execution.observe(command.name(), executed.as_ref().err(), node.server.now().since(started_at));

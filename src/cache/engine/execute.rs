@@ -90,6 +90,10 @@ fn dispatch(
             let (exists, version) = reads::inspect(store, context, |item, _| item.is_some())?;
             Ok((encode(&CacheResponse::Exists(exists))?, version))
         }
+        Command::MarkUsed => {
+            let (exists, version) = reads::mark_used(store, context)?;
+            Ok((encode(&CacheResponse::Exists(exists))?, version))
+        }
         Command::Set { value, content_type, ttl_ms, ref condition } => {
             let content_type = &*context.stored_type(content_type, ttl_ms)?;
             let value = NewValue { bytes: value, content_type, ttl: context.ttl_or_default(ttl_duration(ttl_ms)) };

@@ -44,6 +44,16 @@ pub(super) fn inspect<T>(
     Ok((respond(found, now), version))
 }
 
+/// Delays the entry's eviction as a read does, and returns whether it exists. The replica has counted the hit.
+pub(super) fn mark_used(store: &CacheStore, context: &CommandContext<'_>) -> Result<(bool, Version), ServiceError> {
+    let now = store.now();
+    let partition = store.partition_for(context.grant)?;
+    let data = partition.read();
+    context.ensure_serving(&data, now)?;
+
+    Ok((data.map.get(context.key, now).is_some(), data.last_version()))
+}
+
 pub(super) fn hot_keys(
     store: &CacheStore,
     grant: &Grant,

@@ -176,6 +176,9 @@ pub(crate) enum Command<'a> {
     Backlog {
         upto: Option<Version>,
     },
+    // Addressed to a key, by a replica that has served a read of it.
+    /// Like [`Command::Exists`], but counts as a use of the entry, and neither loads nor renews it.
+    MarkUsed,
 }
 
 /// A pagination cursor: the last key hash returned, and the ID under which the owner has cached the sorted keys.
@@ -359,7 +362,7 @@ impl<'a> Command<'a> {
             Self::Inspect | Self::InspectWithTags => "inspect",
             Self::Increment { .. } | Self::Add { .. } => "incr",
             Self::GetOrSet { .. } => "get-or-set",
-            Self::Exists => "exists",
+            Self::Exists | Self::MarkUsed => "exists",
             Self::GetAndTouch { .. } => "get-and-touch",
             Self::GetAndSet { .. } => "get-and-set",
             Self::Take { .. } => "take",
@@ -384,7 +387,7 @@ impl<'a> Command<'a> {
     }
 
     pub(in crate::cache) fn is_read_only(&self) -> bool {
-        matches!(self, Self::Get | Self::Inspect | Self::InspectWithTags | Self::Exists)
+        matches!(self, Self::Get | Self::Inspect | Self::InspectWithTags | Self::Exists | Self::MarkUsed)
             || self.targets_partition() && !matches!(self, Self::Invalidate(_) | Self::Arrived { .. })
     }
 
@@ -511,6 +514,7 @@ impl<'a> Command<'a> {
             Self::Set { condition, .. } | Self::Delete { condition } => !condition.is_none() && !condition.has_permit(),
             Self::Inspect
             | Self::InspectWithTags
+            | Self::MarkUsed
             | Self::Evict { .. }
             | Self::GetOrLoad { .. }
             | Self::GiveUp { .. }

@@ -241,6 +241,19 @@ impl Service for CacheService {
         Some((Command::Exists.name(), native::encode_command(&Command::Exists, Some(Consistency::Eventual), 0).ok()?))
     }
 
+    fn use_after_read(&self, id: PartitionId, request: &Request) -> Option<(&'static str, Bytes)> {
+        // Nodes are sized alike, so this node's memory stands for the owner's.
+        let is_at_risk = request.operation == Command::Get.name()
+            && self.store.is_filling_up()
+            && self.store.local_version(id, &request.key).is_some();
+        if !is_at_risk {
+            return None;
+        }
+
+        let payload = native::encode_command(&Command::MarkUsed, Some(Consistency::Eventual), 0).ok()?;
+        Some((Command::MarkUsed.name(), payload))
+    }
+
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let partition = self.store.partition(partition)?;
         // Twice the value limit leaves room for the largest entry with its key and metadata.

@@ -56,14 +56,14 @@ pub(in crate::cache) struct Requester {
 
 /// A partition's capacity, and its content as last reported.
 #[derive(Debug)]
-struct Share {
+struct PartitionShare {
     capacity: u64,
     protected: u64,
     /// When its oldest unused entry was written. An outdated value is too early, and is corrected when it is tried.
     oldest_unused: WrittenAt,
 }
 
-impl Share {
+impl PartitionShare {
     fn unprotected(&self) -> u64 {
         self.capacity.saturating_sub(self.protected)
     }
@@ -82,7 +82,7 @@ pub(in crate::cache) struct MemoryBudget {
     reserved: u64,
     /// The protected weight of all shares.
     protected: u64,
-    shares: BTreeMap<PartitionId, Share>,
+    shares: BTreeMap<PartitionId, PartitionShare>,
     aged_last: PartitionId,
     sampled_last: PartitionId,
 }
@@ -103,7 +103,7 @@ impl MemoryBudget {
     /// Registers a partition with zero capacity.
     pub(in crate::cache) fn add(&mut self, partition: PartitionId) {
         self.remove(partition);
-        self.shares.insert(partition, Share { capacity: 0, protected: 0, oldest_unused: WrittenAt::EARLIEST });
+        self.shares.insert(partition, PartitionShare { capacity: 0, protected: 0, oldest_unused: WrittenAt::EARLIEST });
     }
 
     /// Removes a partition and frees its capacity.
@@ -216,9 +216,9 @@ impl MemoryBudget {
 
 /// All shares, beginning after that of `last`.
 fn in_turn(
-    shares: &BTreeMap<PartitionId, Share>,
+    shares: &BTreeMap<PartitionId, PartitionShare>,
     last: PartitionId,
-) -> impl Iterator<Item = (&PartitionId, &Share)> + Clone {
+) -> impl Iterator<Item = (&PartitionId, &PartitionShare)> + Clone {
     shares.range((Excluded(last), Unbounded)).chain(shares.range(..=last))
 }
 
@@ -304,7 +304,7 @@ mod tests {
                     _ => { budget.resize(partition_id(partition), amount, amount / 3); }
                 }
 
-                let sum = |field: fn(&Share) -> u64| budget.shares.values().map(field).sum::<u64>();
+                let sum = |field: fn(&PartitionShare) -> u64| budget.shares.values().map(field).sum::<u64>();
                 prop_assert_eq!(budget.free + budget.reserved + sum(|share| share.capacity), LIMIT);
                 prop_assert_eq!(budget.protected, sum(|share| share.protected));
             }

@@ -9,7 +9,7 @@ use crate::connect::raw::protocol::RawMessage;
 use crate::types::{AdmissionBudget, BudgetPermit, OVERLOADED_HEADER, Time};
 
 /// A message in a subscription's buffer.
-pub(super) struct QueuedMessage {
+pub(super) struct BufferedMessage {
     pub(super) message: RawMessage,
     /// The server received the message after this time.
     pub(super) sent_after: Time,

@@ -10,6 +10,7 @@
 //! a cluster, responses are sent on the listener's connection too. Start at `run`.
 
 mod admission;
+mod age_bound;
 mod subscriptions;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,6 +30,8 @@ use crate::connect::options::{self, ResolvedOptions};
 use crate::connect::raw::protocol::{self, RawMessage, ServerOp, SubscriptionError};
 use crate::connect::raw::{Dialled, dial_beside, send};
 use crate::types::{BootClock, Clock, Throttle, Time};
+use age_bound::AgeBound;
+pub(crate) use age_bound::{AGE_PROBE_INTERVAL, backlog_time_after};
 use subscriptions::ListenerSubscriptions;
 
 /// Buffer space to reserve when less than `READ_BYTES_MIN` is left. Reserving allocates a new buffer while a message
@@ -37,8 +40,6 @@ const READ_BYTES: usize = 64 * 1024;
 const READ_BYTES_MIN: usize = 16 * 1024;
 /// Maximum number of outstanding keepalive PINGs, as in the NATS client library.
 const PENDING_PINGS_MAX: usize = 3;
-/// Interval between the round trips that bound the age of plain clients' requests.
-pub(crate) const AGE_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for the round trips that only check the server.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings.
@@ -73,7 +74,7 @@ pub(crate) struct ListenerSubscription {
     listener: Listener,
     /// The subscription's ID in the NATS protocol.
     sid: u64,
-    messages: mpsc::Receiver<admission::QueuedMessage>,
+    messages: mpsc::Receiver<admission::BufferedMessage>,
     /// The server received the last message that was read after this time.
     sent_after: Time,
 }
@@ -247,7 +248,7 @@ async fn run(shared: Arc<ListenerShared>) {
             Ok(dialled) => {
                 let connected_at = Instant::now();
                 shared.data.on_announced_max_payload(dialled.max_payload);
-                shared.subscriptions().sent_after = BootClock.now();
+                shared.subscriptions().age_bound = AgeBound::new(BootClock.now());
                 shared.subscriptions().connected();
                 shared.is_rejected.send_if_modified(std::mem::take);
                 let reason = listen(&shared, dialled, &data_server_id).await;
@@ -369,7 +370,7 @@ fn process_input(shared: &ListenerShared, buffer: &mut BytesMut) -> Result<(), S
                 }
             }
             ServerOp::Ping => shared.subscriptions().queue_line("PONG\r\n"),
-            ServerOp::Pong => shared.subscriptions().on_pong(),
+            ServerOp::Pong => shared.subscriptions().on_pong(BootClock.now()),
             ServerOp::Error(error) => {
                 shared.subscriptions().on_error(&error);
                 shared.log_server_error(&error);

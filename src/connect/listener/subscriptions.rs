@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-use super::admission::{QueuedMessage, admit};
+use super::admission::{BufferedMessage, admit};
+use super::age_bound::AgeBound;
 use crate::connect::raw::protocol::{RawMessage, SubscriptionError};
-use crate::types::Time;
+use crate::types::{BootClock, Clock, Time};
 
 /// Largest message count that servers accept in `UNSUB`. A larger count unsubscribes immediately.
 const UNSUB_COUNT_MAX: u64 = 999_999_999;
@@ -35,8 +36,7 @@ pub(super) struct ListenerSubscriptions {
     unsent: Vec<u8>,
     /// Purpose of each outstanding PING, oldest first.
     round_trips: VecDeque<PingPurpose>,
-    /// Every message that is still to arrive reached the server after this time.
-    pub(super) sent_after: Time,
+    pub(super) age_bound: AgeBound,
     /// Flush requests deferred until the next connection.
     deferred_flushes: Vec<oneshot::Sender<()>>,
 }
@@ -58,7 +58,7 @@ enum PingPurpose {
 struct SubscriptionState {
     subject: String,
     queue: Option<String>,
-    sender: mpsc::Sender<QueuedMessage>,
+    sender: mpsc::Sender<BufferedMessage>,
     /// Messages received on the current connection. The server's count also restarts on each connection.
     received: u64,
     /// Whether the server has yet to accept or reject the last `SUB`.
@@ -90,7 +90,7 @@ impl ListenerSubscriptions {
         subject: &str,
         queue: Option<&str>,
         capacity: usize,
-    ) -> (u64, mpsc::Receiver<QueuedMessage>) {
+    ) -> (u64, mpsc::Receiver<BufferedMessage>) {
         self.last_sid += 1;
         let (sender, messages) = mpsc::channel(capacity);
         let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
@@ -183,7 +183,8 @@ impl ListenerSubscriptions {
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
         subscription.received += 1;
         let (message, memory) = if self.is_pulled { (message, None) } else { admit(message) };
-        let message = QueuedMessage { message, sent_after: self.sent_after, _memory: memory };
+        let sent_after = self.age_bound.sent_after(|| BootClock.now());
+        let message = BufferedMessage { message, sent_after, _memory: memory };
         let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
         self.remove_if_ended(sid);
         delivered
@@ -273,7 +274,7 @@ impl ListenerSubscriptions {
     }
 
     /// Handles a PONG, which completes the oldest round trip.
-    pub(super) fn on_pong(&mut self) {
+    pub(super) fn on_pong(&mut self, now: Time) {
         match self.round_trips.pop_front() {
             // The caller may have stopped waiting.
             Some(PingPurpose::Flush(waiter)) => _ = waiter.send(()),
@@ -290,7 +291,7 @@ impl ListenerSubscriptions {
                 }
                 self.remove_if_ended(sid);
             }
-            Some(PingPurpose::Age(queued_at)) => self.sent_after = queued_at,
+            Some(PingPurpose::Age(queued_at)) => self.age_bound.record_reply(queued_at, now),
             Some(PingPurpose::Keepalive) | None => {}
         }
     }
@@ -343,8 +344,8 @@ mod tests {
         subscriptions.disconnected();
         subscriptions.connected();
         assert_eq!(sent(&mut subscriptions), "SUB ring.get group 1\r\nPING\r\nUNSUB 1 2\r\nPING\r\n");
-        subscriptions.on_pong();
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
+        subscriptions.on_pong(Time::ZERO);
         assert!(subscriptions.deliver(sid, message()) && subscriptions.deliver(sid, message()));
         let received = std::iter::from_fn(|| messages.try_recv().ok()).count();
         assert!(received == 5 && messages.is_closed(), "{received}");
@@ -358,12 +359,12 @@ mod tests {
         let mut subscriptions = ListenerSubscriptions::default();
         let (sid, mut messages) = subscriptions.add("ring.get", Some("group"), 8);
         subscriptions.connected();
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         subscriptions.end_after(sid, 1);
         for _ in 0..4 {
             assert!(subscriptions.deliver(sid, message()));
         }
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         assert_eq!(std::iter::from_fn(|| messages.try_recv().ok()).count(), 4);
         assert!(messages.is_closed());
     }
@@ -373,11 +374,11 @@ mod tests {
         let mut subscriptions = ListenerSubscriptions::default();
         let (sid, mut messages) = subscriptions.add("ring.get", None, 8);
         subscriptions.connected();
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         subscriptions.end_after(sid, UNSUB_COUNT_MAX + 1);
         assert!(sent(&mut subscriptions).ends_with("UNSUB 1\r\nPING\r\n"));
         assert!(subscriptions.deliver(sid, message()));
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         assert!(messages.try_recv().is_ok() && messages.try_recv().is_err() && messages.is_closed());
     }
 
@@ -386,9 +387,9 @@ mod tests {
         let mut subscriptions = ListenerSubscriptions::default();
         let (sid, mut messages) = subscriptions.add("slow", None, 1);
         subscriptions.connected();
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         subscriptions.end_after(sid, 2);
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         assert!(subscriptions.deliver(sid, message()) && !subscriptions.deliver(sid, message()));
         assert!(messages.try_recv().is_ok() && messages.try_recv().is_err() && messages.is_closed());
     }
@@ -401,10 +402,10 @@ mod tests {
         let lost = |subscriptions: &ListenerSubscriptions| -> String {
             subscriptions.lost().map(|(subject, _)| subject).collect()
         };
-        subscriptions.on_pong();
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
+        subscriptions.on_pong(Time::ZERO);
         subscriptions.on_error("maximum subscriptions exceeded");
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         subscriptions.on_error(r#"Permissions Violation for Subscription to "a" (sid "1")"#);
         subscriptions.on_error(r#"Permissions Violation for Publish to "b""#);
         assert_eq!(lost(&subscriptions), "ac");
@@ -414,8 +415,8 @@ mod tests {
         subscriptions.retry_lost();
         assert_eq!(sent(&mut subscriptions), "SUB a 1\r\nPING\r\nSUB c 3\r\nPING\r\n");
         subscriptions.on_error(r#"Permissions Violation for Subscription to "a""#);
-        subscriptions.on_pong();
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
+        subscriptions.on_pong(Time::ZERO);
         assert_eq!(lost(&subscriptions), "a");
     }
 
@@ -431,7 +432,7 @@ mod tests {
         assert!(flushed.try_recv().is_err());
         subscriptions.connected();
         assert_eq!((sent(&mut subscriptions).as_str(), subscriptions.pending_keepalives()), ("PING\r\n", 0));
-        subscriptions.on_pong();
+        subscriptions.on_pong(Time::ZERO);
         assert!(flushed.try_recv().is_ok());
     }
 }

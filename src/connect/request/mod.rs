@@ -24,4 +24,4 @@ pub(crate) use bundle::{
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};
 pub(crate) use pending::{ExpectedResponder, InboxError};
-pub(crate) use response_marks::{NOP_HEADER, RESPONSE_MARKS, is_standard_inbox};
+pub(crate) use response_marks::{NOP_HEADER, RESPONSE_MARKS, add_response_marks, is_standard_inbox};

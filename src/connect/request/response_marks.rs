@@ -21,6 +21,22 @@ pub(super) const RESPONSE_MARKS_MAX_BYTES: usize = 96;
 
 const STANDARD_INBOX_PREFIX: &str = "_INBOX";
 
+/// Adds [`RESPONSE_MARKS`] to a response's headers.
+///
+/// The server finds a header by searching all of them for its name, and can miss it if the name also occurs in another
+/// header, such as an error that quotes the request. That search is case-sensitive.
+pub(crate) fn add_response_marks(headers: &mut Vec<(String, String)>) {
+    for text in headers.iter_mut().flat_map(|(name, value)| [name, value]) {
+        for (mark, _) in RESPONSE_MARKS {
+            if text.contains(mark) {
+                *text = text.replace(mark, &mark.to_ascii_lowercase());
+            }
+        }
+    }
+
+    headers.extend(RESPONSE_MARKS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+}
+
 /// Whether `subject` has the standard inbox prefix, or one such as `_INBOX_app`.
 pub(crate) fn is_standard_inbox(subject: &str) -> bool {
     subject.starts_with(STANDARD_INBOX_PREFIX)

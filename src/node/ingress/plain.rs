@@ -131,7 +131,16 @@ impl Ingress {
                 && let Some((reply, age)) =
                     failover.router.read_local_replica(job.partition, &job.request, job.deadline)
             {
-                return respond_to_read(&*self.bus, client.clone(), Ok((reply.payload, Some(age)))).await;
+                let bus = Arc::clone(&self.bus);
+                let client = client.clone();
+                let mut respond =
+                    async move { respond_to_read(&*bus, client, Ok((reply.payload, Some(age)))).await }.boxed();
+
+                // A response that waits for the link must not delay other requests.
+                if (&mut respond).now_or_never().is_none() {
+                    self.tasks.spawn(respond);
+                }
+                return;
             }
             match failover.route_read(&route.owner, &job, client) {
                 ReadRouting::Forward => {}

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::flow::backlog::ReplicationBacklog;
 use super::flow::delivery::PeerChannel;
-use super::flow::peers::{PeerLink, PeerLinks};
+use super::flow::peers::{ReplicationLink, ReplicationLinks};
 use super::leader::LeaderHandle;
 use super::log_budget::LogBudget;
 use super::rate_limit::{SyncPermits, SyncRateLimiter};
@@ -40,7 +40,7 @@ pub(super) struct ReplicationContext {
     pub(super) events: EventSender,
     /// See `Bounds::silent_after`.
     pub(super) silent_after: Duration,
-    pub(super) peers: PeerLinks,
+    pub(super) peers: ReplicationLinks,
     pub(super) backlog: Arc<ReplicationBacklog>,
     /// Limits the number of concurrent full syncs.
     pub(super) full_sync_permits: Arc<SyncPermits>,
@@ -88,7 +88,7 @@ impl ReplicationContext {
     pub(super) async fn append(
         &self,
         to: &NodeId,
-        link: &PeerLink,
+        link: &ReplicationLink,
         appends: Vec<(PartitionId, ReplicationRequest)>,
         headers: Headers,
     ) -> Result<Vec<ReplicationResponse>, ReplicationFailure> {
@@ -144,7 +144,7 @@ impl ReplicationContext {
     async fn exchange<T>(
         &self,
         to: &NodeId,
-        link: &PeerLink,
+        link: &ReplicationLink,
         message: Result<Bytes, EnvelopeError>,
         mut headers: Headers,
         decode: impl FnOnce(&Bytes) -> Result<T, EnvelopeError>,

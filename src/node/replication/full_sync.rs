@@ -16,7 +16,7 @@ use super::progress::FullSyncProgress;
 use super::wire::WireResponse;
 use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
-use crate::ring::{Event, Priority, SNAPSHOT_FAILED};
+use crate::ring::{Event, SNAPSHOT_FAILED};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, NodeId, Throttle, Time, Version};
 
@@ -201,8 +201,8 @@ pub(super) async fn full_sync(
     stream: u64,
 ) -> Result<(), ReplicationFailure> {
     let replicas = leader.committed_replicas();
-    let priority = if replicas.in_sync < replicas.factor { Priority::Repair } else { Priority::Balance };
-    let permit = context.full_sync_permits.acquire(priority).await.ok_or(ReplicationFailure::Timeout)?;
+    let in_sync = replicas.in_sync.min(replicas.factor);
+    let permit = context.full_sync_permits.acquire(in_sync).await.ok_or(ReplicationFailure::Timeout)?;
     let since = leader.begin_full_sync(to, stream).ok_or(ReplicationFailure::Timeout)?;
     let (now, partition) = (context.clock.now(), leader.partition());
     let estimated_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();

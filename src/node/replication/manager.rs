@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
-use super::flow::peers::PeerLinks;
+use super::flow::peers::ReplicationLinks;
 use super::leader::LeaderHandle;
 use super::log_budget::LogBudget;
 use super::progress::FullSyncProgress;
@@ -116,7 +116,7 @@ impl ReplicaManager {
             inputs,
             events,
             silent_after: bounds.silent_after,
-            peers: PeerLinks::new(parts.timing.lease / 2),
+            peers: ReplicationLinks::new(parts.timing.lease / 2),
             backlog: Arc::default(),
             full_sync_permits: SyncPermits::new(parts.copying.parallel, parts.timing.beat(), Arc::clone(&parts.clock)),
             rate_limiter: SyncRateLimiter::new(parts.copying.bytes_per_second, Arc::clone(&parts.clock)),

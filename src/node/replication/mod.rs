@@ -21,6 +21,7 @@ mod log_budget;
 mod manager;
 mod progress;
 mod rate_limit;
+mod read_reports;
 mod reads;
 mod replicator;
 mod ring_facts;

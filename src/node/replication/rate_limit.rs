@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::ring::{CongestionWindow, Priority};
+use crate::ring::CongestionWindow;
 use crate::types::{Clock, Time};
 
-/// A semaphore whose size follows a congestion window. Waiters are served by priority, then in order of arrival.
+/// A semaphore whose size follows a congestion window. Partitions with fewer in-sync replicas are served first.
 pub(super) struct SyncPermits {
     max: usize,
     settling_time: Duration,
@@ -21,8 +21,8 @@ pub(super) struct SyncPermits {
 struct PermitState {
     window: CongestionWindow,
     running: usize,
-    /// By priority and arrival number. There is one waiter per learner of an owned partition.
-    waiters: BTreeMap<(Priority, u64), oneshot::Sender<SyncPermit>>,
+    /// By number of in-sync replicas and arrival number. There is one waiter per learner of an owned partition.
+    waiters: BTreeMap<(usize, u64), oneshot::Sender<SyncPermit>>,
     arrivals: u64,
 }
 
@@ -40,12 +40,12 @@ impl SyncPermits {
     }
 
     /// Waits for a permit. Cancel safe.
-    pub(super) async fn acquire(self: &Arc<Self>, priority: Priority) -> Option<SyncPermit> {
+    pub(super) async fn acquire(self: &Arc<Self>, in_sync: usize) -> Option<SyncPermit> {
         let (sender, receiver) = oneshot::channel();
         {
             let mut state = self.state();
             state.arrivals += 1;
-            let key = (priority, state.arrivals);
+            let key = (in_sync, state.arrivals);
             state.waiters.insert(key, sender);
         }
         self.serve_waiters();
@@ -129,7 +129,7 @@ mod tests {
 
     /// Takes permits until there is none left.
     fn take_all(permits: &Arc<SyncPermits>) -> Vec<SyncPermit> {
-        std::iter::from_fn(|| permits.acquire(Priority::Repair).now_or_never().flatten()).collect()
+        std::iter::from_fn(|| permits.acquire(1).now_or_never().flatten()).collect()
     }
 
     #[test]
@@ -147,8 +147,7 @@ mod tests {
     fn a_missing_replica_is_synced_before_one_that_only_moves_and_a_cancelled_waiter_holds_nothing() {
         let permits = SyncPermits::new(1, Duration::ZERO, Arc::new(ManualClock::default()));
         let running = take_all(&permits);
-        let [mut balance, mut repair] =
-            [Priority::Balance, Priority::Repair].map(|priority| permits.acquire(priority).boxed());
+        let [mut balance, mut repair] = [3, 2].map(|in_sync| permits.acquire(in_sync).boxed());
         assert!((&mut balance).now_or_never().is_none() && (&mut repair).now_or_never().is_none());
         drop(running);
         assert!((&mut balance).now_or_never().is_none());

@@ -7,25 +7,20 @@
 //!   change of owner.
 //! - A lease and a third. The owner may already have been dead for that long when that heartbeat was sent: its lease
 //!   takes one lease duration to expire, and the takeover up to a third of one more.
-//! - How far the replica may lag behind a live owner. A replica that stops responding leaves the in-sync set after
-//!   `Bounds::silent_after`. One that is only slow adds the age of the newest write that it has received.
+//! - How far the replica may lag behind a live owner. A replica that stops responding leaves the in-sync set within
+//!   `Bounds::longest_silence`. One that is only slow adds the age of the newest write that it has received.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::manager::{ReplicaManager, ReplicaSlot};
+use super::read_reports::ReadReports;
 use crate::node::base::catch_panic_sync;
 use crate::ring::Timing;
 use crate::rpc::server::RequestObserver;
-use crate::rpc::{CallOptions, InSyncLookup, LocalReplicaReader, READ_TIMEOUT, ReplicaResponse, Resend, Router};
+use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse, Router};
 use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
-
-/// Maximum renewals in flight. Beyond it, a later read of the key renews its entry.
-const MAX_RENEWALS: usize = 4096;
 
 /// Serves reads from this node's replicas, each with a staleness bound. See the [module](self).
 pub(in crate::node) struct ReplicaReads {
@@ -36,10 +31,7 @@ pub(in crate::node) struct ReplicaReads {
     lease: Duration,
     /// Time from sending a heartbeat until the gate closes, after which this node may no longer act on its lease.
     gate_open_for: Duration,
-    /// Weak, because the router holds this reader.
-    router: Weak<Router>,
-    /// The keys with a renewal in flight.
-    renewing: Arc<Mutex<BTreeSet<Bytes>>>,
+    reports: ReadReports,
 }
 
 impl ReplicaReads {
@@ -58,30 +50,8 @@ impl ReplicaReads {
             observer,
             lease: timing.lease,
             gate_open_for: timing.act(),
-            router,
-            renewing: Arc::default(),
+            reports: ReadReports::new(router),
         })
-    }
-
-    /// Makes the owner renew the entry that `request` has read, if its sliding TTL is due. The read does not wait. If
-    /// the owner is down, the router takes the renewal to the next one.
-    fn renew_at_owner(&self, partition: PartitionId, request: &Request) {
-        let Some(ttl) = self.replicas.facts.sliding_ttl() else { return };
-        let renewal = catch_panic_sync(|| self.replicas.service.renewal_after_read(partition, request, ttl));
-        let (Ok(Some((operation, payload))), Some(router)) = (renewal, self.router.upgrade()) else { return };
-        let (key, renewing) = (Bytes::copy_from_slice(&request.key), Arc::clone(&self.renewing));
-        let mut keys = self.renewing.lock().unwrap_or_else(PoisonError::into_inner);
-        if keys.len() >= MAX_RENEWALS || !keys.insert(key.clone()) {
-            return;
-        }
-        drop(keys);
-        self.replicas.supervisor.spawn(async move {
-            let options = CallOptions { timeout: READ_TIMEOUT, resend: Resend::Read };
-            if let Err(error) = router.call_owner(key.clone(), operation, payload, options).await {
-                tracing::debug!(%partition, %error, "cannot renew a sliding TTL at the owner");
-            }
-            renewing.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
-        });
     }
 
     /// Staleness bound for a replica that lags by `lag`. `None` if the gate was closed explicitly or never opened. A
@@ -96,10 +66,10 @@ impl ReplicaReads {
 
     /// Maximum lag behind a live owner, or `None` if the replica is incomplete.
     fn max_lag(&self, partition: PartitionId) -> Option<Duration> {
-        let silent_after = self.replicas.bounds.silent_after;
+        let bounds = &self.replicas.bounds;
         match self.replicas.slot(partition).as_deref() {
             Some(ReplicaSlot::Follows(follower)) if follower.is_consistent() => {
-                Some(silent_after + follower.max_lag(self.replicas.clock.now(), silent_after))
+                Some(bounds.longest_silence() + follower.max_lag(self.replicas.clock.now(), bounds.silent_after))
             }
             // The owner's own replica has every write, so it does not lag. It is read this way when, for example, the
             // node is suspended because it cannot renew its lease.
@@ -131,7 +101,7 @@ impl LocalReplicaReader for ReplicaReads {
         if self.max_lag(partition).is_some() {
             // Failures are not reported, because the caller then tries another replica or the owner.
             self.observer.answered(&request.operation, "ok", self.replicas.clock.now().since(started));
-            self.renew_at_owner(partition, request);
+            self.reports.report(&self.replicas, partition, request);
             Ok(ReplicaResponse { payload, staleness: age })
         } else {
             Err(no_replica())

@@ -14,7 +14,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::context::ReplicationContext;
 use super::flow::link::{Link, split_into_messages};
-use super::flow::peers::PeerLink;
+use super::flow::peers::{ReplicationLink, SLOW_ROUND_TRIP};
 use super::full_sync::full_sync;
 use super::leader::{LeaderHandle, LeaderStep};
 use super::ring_facts::RingFacts;
@@ -223,7 +223,14 @@ impl Replicator {
         if let Some(link) = self.links.get_mut(&peer) {
             link.on_reply(sent_at);
         }
-        let (now, mut responses) = (self.context.clock.now(), responses.map(Vec::into_iter));
+
+        let now = self.context.clock.now();
+        let backlog = &self.context.backlog;
+        if responses.is_ok() && (now.since(sent_at) >= SLOW_ROUND_TRIP || backlog.are_links_slow()) {
+            backlog.set_links_slow(self.context.peers.are_all_slow(now));
+        }
+
+        let mut responses = responses.map(Vec::into_iter);
         for (leader, number) in senders {
             let response = match &mut responses {
                 Ok(responses) => responses.next().ok_or(ReplicationFailure::Timeout),
@@ -247,7 +254,7 @@ fn total_bytes(appends: &[Append]) -> usize {
 async fn exchange(
     context: Arc<ReplicationContext>,
     peer: NodeId,
-    link: Arc<PeerLink>,
+    link: Arc<ReplicationLink>,
     appends: Vec<Append>,
     sent_at: Time,
 ) -> Exchange {

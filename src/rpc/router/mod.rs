@@ -223,7 +223,7 @@ impl Router {
     ) -> CallState<'a> {
         let CallOptions { timeout, resend } = options;
         let (partition, deadline) = (self.partition(&key), now + timeout);
-        let retry = RetryState::new(resend, || RequestId::generate_at(&self.parts.chance, now));
+        let retry = RetryState::new(resend, operation, || RequestId::generate_at(&self.parts.chance, now));
         let (earlier_attempts, replica_fallback) = (EarlierAttempts::default(), false);
         CallState {
             partition,
@@ -383,7 +383,8 @@ impl Router {
         let now = self.parts.clock.now();
         let may_be_isolated = call.replica_fallback && server.is_suspended(call.partition);
         let max_wait = if may_be_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
-        let (remaining, dedup) = (call.deadline.since(now).min(max_wait), call.record_attempt(now, &self.resends));
+        let remaining = call.deadline.since(now).min(max_wait);
+        let dedup = call.record_attempt(now, &self.resends);
         let job = Job {
             partition: call.partition,
             epoch: Epoch::ZERO,

@@ -102,7 +102,8 @@ impl RemoteCaller<'_> {
 
     pub(super) async fn call_remote(self, attempt: RemoteAttempt, call: &mut CallState<'_>) -> AttemptOutcome {
         let RemoteAttempt { route: prepared, path, sent_at, response_timeout, request } = attempt;
-        let (route, remaining) = (&prepared.route, call.deadline.since(sent_at));
+        let route = &prepared.route;
+        let remaining = call.deadline.since(sent_at);
         // Jitter yields half to all of its argument, so 4/3 centres the result on the nominal timeout.
         let response_timeout = response_timeout
             .map_or(remaining, |response_timeout| self.chance.jittered(response_timeout * 4 / 3).min(remaining));
@@ -111,7 +112,8 @@ impl RemoteCaller<'_> {
                 request.into_response(prepared.call_subject.clone(), self.io.clock.now().since(sent_at), remaining)
             }
             RemoteRequest::Unsent(intent, message) => {
-                let (bus, subject) = (Arc::clone(self.io.bus), intent.at(&route.subject));
+                let bus = Arc::clone(self.io.bus);
+                let subject = intent.at(&route.subject);
                 async move { bus.request(&subject, Vec::new(), message.into(), remaining).await }.boxed()
             }
         };

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::rpc::wire::{CallError, FINAL_REJECTION_SUFFIX, Resend};
+use crate::rpc::wire::{CallError, FINAL_REJECTION_SUFFIX, Resend, may_write};
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time};
 
@@ -29,6 +29,7 @@ pub(super) struct RetryState {
     id: Option<RequestId>,
     may_resend: bool,
     is_read: bool,
+    may_write: bool,
     path: Option<AttemptPath>,
     attempts_on_path: u32,
     /// When the earliest attempt that may have been executed was sent.
@@ -43,7 +44,7 @@ pub(super) struct RetryState {
 
 impl RetryState {
     /// The state before the first attempt. The closure generates a request ID if one is needed.
-    pub(super) fn new(resend: Resend, generate_id: impl FnOnce() -> RequestId) -> Self {
+    pub(super) fn new(resend: Resend, operation: &str, generate_id: impl FnOnce() -> RequestId) -> Self {
         let id = match resend {
             Resend::Once(id) => Some(id.unwrap_or_else(generate_id)),
             Resend::Never | Resend::Read => None,
@@ -52,6 +53,7 @@ impl RetryState {
             id,
             may_resend: resend != Resend::Never,
             is_read: resend == Resend::Read,
+            may_write: may_write(resend == Resend::Read, operation),
             path: None,
             attempts_on_path: 0,
             first_sent: None,
@@ -125,7 +127,7 @@ impl RetryState {
             || error.code == ErrorCode::Loading.as_str()
             || error.code == ErrorCode::WriteRefused.as_str()
             || error.message.ends_with(FINAL_REJECTION_SUFFIX);
-        self.may_have_executed() && !self.is_read && !conclusive
+        self.may_have_executed() && self.may_write && !conclusive
     }
 
     /// How long an inconclusive rejection waits for the responses to earlier attempts, if less than the call's time.
@@ -163,7 +165,7 @@ impl RetryState {
         let last_reason = error_cause(&last_reason).to_owned();
         match self.unresolved_reason.as_deref().map(error_cause) {
             // A read has no effect, so it can be reported as not executed.
-            Some(earlier_reason) if self.is_read => {
+            Some(earlier_reason) if !self.may_write => {
                 CallError::Unavailable { partition, waited, reason: earlier_reason.to_owned() }
             }
             Some(earlier_reason) if earlier_reason == last_reason => {
@@ -201,7 +203,7 @@ mod tests {
     const PARTITION: PartitionId = PartitionId::new(0);
 
     fn retry_state(resend: Resend) -> RetryState {
-        RetryState::new(resend, || RequestId::generate(&RandomSource::seeded(1)))
+        RetryState::new(resend, "get", || RequestId::generate(&RandomSource::seeded(1)))
     }
 
     fn at(millis: u64) -> Time {
@@ -260,6 +262,14 @@ mod tests {
         reads.record_unanswered("silence".to_owned());
         assert_eq!(reads.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unavailable");
         assert_eq!(reads.rejection_error(PARTITION, rejection()).code(), "precondition_failed");
+    }
+
+    #[test]
+    fn an_unanswered_get_and_touch_has_an_unknown_outcome() {
+        let mut touches = RetryState::new(Resend::Read, "get-and-touch", || unreachable!());
+        touches.record_unanswered("silence".to_owned());
+
+        assert_eq!(touches.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unknown");
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub(super) enum Obstacle {
 }
 
 /// How a held write continues.
-pub(super) enum Release {
+pub(super) enum HoldOutcome {
     Forward(Arc<PreparedRoute>, CallTiming),
     /// To be dispatched again, because its partition's route has changed.
     Rerouted,
@@ -33,25 +33,25 @@ pub(super) enum Release {
 }
 
 /// Waits for the obstacle to clear, until the job's deadline at most.
-pub(super) async fn hold(parts: &ServerParts, job: &Job, obstacle: Obstacle) -> Result<Release, Refusal> {
+pub(super) async fn hold(parts: &ServerParts, job: &Job, obstacle: Obstacle) -> Result<HoldOutcome, Refusal> {
     let _memory = job.reserve_parked()?;
 
     match obstacle {
         Obstacle::Link(route) => wait_for_link(parts, job, route).await,
         Obstacle::Followers(grant) => {
             reach_followers(parts, &grant, job.deadline).await.map_err(Refusal::NotExecuted)?;
-            Ok(Release::FollowersReached)
+            Ok(HoldOutcome::FollowersReached)
         }
     }
 }
 
-async fn wait_for_link(parts: &ServerParts, job: &Job, route: Arc<PreparedRoute>) -> Result<Release, Refusal> {
+async fn wait_for_link(parts: &ServerParts, job: &Job, route: Arc<PreparedRoute>) -> Result<HoldOutcome, Refusal> {
     let rerouted = parts.table.rerouted(job.partition, &route.route);
     let admitted = route.link.admit(parts.link_io(), job.write_demand(), rerouted).await;
 
     match admitted {
-        Ok(timing) => Ok(Release::Forward(route, timing)),
-        Err(LinkDenial::Rerouted) => Ok(Release::Rerouted),
+        Ok(timing) => Ok(HoldOutcome::Forward(route, timing)),
+        Err(LinkDenial::Rerouted) => Ok(HoldOutcome::Rerouted),
         Err(LinkDenial::Overloaded(reason)) => Err(Refusal::Overloaded(reason)),
         Err(LinkDenial::Unavailable(reason)) => {
             let loss_reason = parts.table.loss_reason(job.partition, parts.clock.now(), Time::ZERO);

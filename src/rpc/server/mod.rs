@@ -44,7 +44,7 @@ use crate::types::guard::{self, Guard};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, NodeName, PartitionId, Time};
 
 pub(crate) use execute::CallScratch;
-use held::{Obstacle, Release};
+use held::{HoldOutcome, Obstacle};
 pub use job::Job;
 pub(crate) use local::LocalExecution;
 pub use notice::{Notice, Notices};
@@ -232,10 +232,10 @@ impl Server {
     /// Holds the first write of a `resuming` queue. Then forwards it, rejects it or returns it to the queue.
     async fn hold(&self, job: Job, obstacle: Obstacle) {
         let followers_reached_at = match held::hold(&self.parts, &job, obstacle).await {
-            Ok(Release::Forward(route, timing)) => return self.forward(job, &route.route, timing).await,
+            Ok(HoldOutcome::Forward(route, timing)) => return self.forward(job, &route.route, timing).await,
             Err(rejection) => return self.reject(job, rejection).await,
-            Ok(Release::Rerouted) => None,
-            Ok(Release::FollowersReached) => Some(self.now()),
+            Ok(HoldOutcome::Rerouted) => None,
+            Ok(HoldOutcome::FollowersReached) => Some(self.now()),
         };
 
         if let Some(mut slot) = self.slot(job.partition) {

@@ -8,6 +8,9 @@ use crate::rpc::wire::{Bus, BusError, Headers, Message, Reply, reply_relay};
 use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
 
+/// A smaller response to a plain client never waits for the link.
+const LARGE_RESPONSE_BYTES: usize = 4 * 1024;
+
 /// Why a node rejected or failed a request. Passed to [`RequestObserver::refused`](super::RequestObserver::refused).
 ///
 /// ```
@@ -111,24 +114,39 @@ impl ResponseTarget {
 
 /// Sends a response to a plain client, or an error if the response exceeds `max_payload`. Failures are only logged.
 ///
-/// `is_read` tells whether the request certainly changed nothing. Only then is the error `too_large`, which clients
-/// take to mean "not executed".
+/// `is_read` tells whether the request certainly changed nothing. Only then may the response be replaced by `too_large`
+/// or `overloaded`, which clients take to mean "not executed". A large response to a read can wait for the link.
 pub(crate) async fn respond_plain(bus: &dyn Bus, response: Message, is_read: impl FnOnce() -> bool) {
-    // Ordinary responses are spared the allocation. The margin leaves room for headers.
-    let subject = (response.payload.len() > bus.max_payload() / 4).then(|| response.subject.clone());
-    let mut sent = bus.answer(response).await;
-    if let (Err(BusError::TooLarge { size, limit }), Some(subject)) = (&sent, subject) {
-        let reason = format!("the response of {size} bytes exceeds the NATS max_payload of {limit} bytes");
-        let rejection = if is_read() {
-            Refusal::Service(ServiceError::new(ErrorCode::TooLarge, format!("{reason}; raise that limit")))
-        } else {
-            Refusal::Unknown(reason)
-        };
-        sent = bus.answer(plain_message(subject, Err(rejection))).await;
-    }
+    // The margin leaves room for headers.
+    let sent = if response.payload.len() < LARGE_RESPONSE_BYTES.min(bus.max_payload() / 4) {
+        bus.answer(response).await
+    } else {
+        Box::pin(send_large(bus, response, is_read())).await
+    };
+
     if let Err(error) = sent {
         tracing::debug!(%error, "failed to send a response");
     }
+}
+
+async fn send_large(bus: &dyn Bus, response: Message, is_read: bool) -> Result<(), BusError> {
+    let subject = response.subject.clone();
+    let sent = if is_read { bus.answer_if_room(response).await } else { Some(bus.answer(response).await) };
+
+    let rejection = match sent {
+        None => Refusal::Overloaded("the node's network link is saturated".to_owned()),
+        Some(Err(BusError::TooLarge { size, limit })) => {
+            let reason = format!("the response of {size} bytes exceeds the NATS max_payload of {limit} bytes");
+            if is_read {
+                Refusal::Service(ServiceError::new(ErrorCode::TooLarge, format!("{reason}; raise that limit")))
+            } else {
+                Refusal::Unknown(reason)
+            }
+        }
+        Some(sent) => return sent,
+    };
+
+    bus.answer(plain_message(subject, Err(rejection))).await
 }
 
 /// Builds the response to a router, in an envelope.

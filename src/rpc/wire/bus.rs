@@ -151,6 +151,13 @@ pub trait Bus: Send + Sync + 'static {
         self.publish(message).await
     }
 
+    /// Like `answer`, but first waits for room on a saturated link. Returns `None`, and sends nothing, if there is none
+    /// in time.
+    #[doc(hidden)]
+    async fn answer_if_room(&self, message: Message) -> Option<Result<(), BusError>> {
+        Some(self.answer(message).await)
+    }
+
     /// Queues the response to the bundled request with this token, in order with published messages. Returns false if
     /// the caller must publish it instead.
     #[doc(hidden)]

@@ -6,8 +6,8 @@ use crate::types::Time;
 
 /// The period over which the rate is averaged. A link that is idle for this long starts again from the minimum window.
 const RATE_PERIOD: Duration = Duration::from_secs(1);
-/// A tenth of a second at 20 Mbit/s.
-const WINDOW_MIN_BYTES: usize = 256 * 1024;
+/// A tenth of a second at 5 Mbit/s.
+const WINDOW_MIN_BYTES: usize = 64 * 1024;
 /// Well below the 64 MiB at which a NATS server disconnects a slow consumer.
 const WINDOW_MAX_BYTES: usize = 8 * 1024 * 1024;
 

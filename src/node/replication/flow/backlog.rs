@@ -3,8 +3,11 @@
 //! The limits follow the rate at which followers have recently acknowledged writes, so they are limits in time. Above
 //! the first, an `eventual` write is acknowledged only once it is replicated, which bounds what a crash can lose. Above
 //! the second, writes wait before they execute, so that those that do execute are replicated before their deadlines.
+//!
+//! Size says nothing about a write that queues behind other traffic. While all links are slow, every write is therefore
+//! treated as above the first limit.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
@@ -21,7 +24,7 @@ struct BacklogLimit {
 const TO_ACKNOWLEDGE: BacklogLimit =
     BacklogLimit { duration: Duration::from_millis(250), min_bytes: 256 * 1024, max_bytes: 4 * 1024 * 1024 };
 const TO_EXECUTE: BacklogLimit =
-    BacklogLimit { duration: Duration::from_millis(750), min_bytes: 768 * 1024, max_bytes: 32 * 1024 * 1024 };
+    BacklogLimit { duration: Duration::from_millis(750), min_bytes: 384 * 1024, max_bytes: 32 * 1024 * 1024 };
 /// The time that admitted writes get to execute before their room is offered again. Some of them change nothing.
 const EXECUTION_PAUSE: Duration = Duration::from_millis(2);
 
@@ -38,6 +41,7 @@ pub(in crate::node::replication) struct ReplicationBacklog {
     replicated_bytes: AtomicUsize,
     acknowledge_limit_bytes: AtomicUsize,
     execute_limit_bytes: AtomicUsize,
+    are_links_slow: AtomicBool,
     /// Bytes of admitted writes that may not have executed yet. The first waiting write holds the lock.
     admitted_bytes: Mutex<usize>,
     has_room: Notify,
@@ -50,6 +54,7 @@ impl Default for ReplicationBacklog {
             replicated_bytes: AtomicUsize::new(0),
             acknowledge_limit_bytes: AtomicUsize::new(TO_ACKNOWLEDGE.min_bytes),
             execute_limit_bytes: AtomicUsize::new(TO_EXECUTE.min_bytes),
+            are_links_slow: AtomicBool::new(false),
             admitted_bytes: Mutex::new(0),
             has_room: Notify::new(),
         }
@@ -80,8 +85,17 @@ impl ReplicationBacklog {
         }
     }
 
+    pub(in crate::node::replication) fn are_links_slow(&self) -> bool {
+        self.are_links_slow.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::node::replication) fn set_links_slow(&self, are_slow: bool) {
+        self.are_links_slow.store(are_slow, Ordering::Relaxed);
+    }
+
     pub(in crate::node::replication) fn delays_acknowledgement(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > self.acknowledge_limit_bytes.load(Ordering::Relaxed)
+        self.are_links_slow()
+            || self.bytes.load(Ordering::Relaxed) > self.acknowledge_limit_bytes.load(Ordering::Relaxed)
     }
 
     pub(in crate::node::replication) fn delays_execution(&self) -> bool {
@@ -142,7 +156,7 @@ mod tests {
         let mut second = pin!(backlog.admit(500_000));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
 
-        backlog.replace(1_000_000, 500_000);
+        backlog.replace(1_000_000, 250_000);
         backlog.update_limits(&mut DeliveryRate::default(), Time::ZERO);
 
         assert!(first.now_or_never().is_some() && second.as_mut().now_or_never().is_none());

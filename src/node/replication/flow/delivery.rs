@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use super::peers::{PeerLink, Transmission};
+use super::peers::{ReplicationLink, Transmission};
 use crate::node::replication::wire::encode_probe;
 use crate::replica::ReplicationFailure;
 use crate::rpc::{Bus, Headers, RequestError};
@@ -25,7 +25,7 @@ const CHECKS_PER_PROBE: u32 = 8;
 pub(in crate::node::replication) struct PeerChannel<'a> {
     pub(in crate::node::replication) bus: &'a dyn Bus,
     pub(in crate::node::replication) clock: &'a dyn Clock,
-    pub(in crate::node::replication) link: &'a PeerLink,
+    pub(in crate::node::replication) link: &'a ReplicationLink,
     pub(in crate::node::replication) subject: &'a str,
     /// The time until the first probe, and between probes.
     pub(in crate::node::replication) probe_interval: Duration,

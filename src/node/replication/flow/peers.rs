@@ -10,12 +10,14 @@ use crate::types::{ChunkWindow, NodeId, SendWindow, Time};
 const QUEUE_DELAY: Duration = Duration::from_millis(200);
 /// The rate that is assumed for messages in flight. A message crosses two links, and shares both with other traffic.
 const ASSUMED_BYTES_PER_SECOND: f64 = 500_000.0;
+/// A write can wait for one round trip before it is sent, so with a longer one it is at risk for over a second.
+pub(in crate::node::replication) const SLOW_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// How long a slow reply counts.
 const ROUND_TRIP_MEMORY: Duration = Duration::from_secs(3);
 /// An unused link is forgotten after this long, since its peer has usually ended.
 const IDLE_LINK_MEMORY: Duration = Duration::from_secs(60);
 
-struct LinkState {
+struct LinkMeasurements {
     appends: SendWindow,
     /// Bytes of unanswered messages of all kinds.
     in_flight_bytes: usize,
@@ -28,21 +30,21 @@ struct LinkState {
     longest_round_trip_at: Time,
 }
 
-impl LinkState {
+impl LinkMeasurements {
     fn recent_round_trip(&self, now: Time) -> Duration {
         if now.since(self.longest_round_trip_at) < ROUND_TRIP_MEMORY { self.longest_round_trip } else { Duration::ZERO }
     }
 }
 
 /// The link to one peer.
-pub(in crate::node::replication) struct PeerLink {
-    state: Mutex<LinkState>,
+pub(in crate::node::replication) struct ReplicationLink {
+    state: Mutex<LinkMeasurements>,
     pub(in crate::node::replication) chunks: Arc<ChunkWindow>,
 }
 
-impl PeerLink {
+impl ReplicationLink {
     fn new() -> Self {
-        let state = LinkState {
+        let state = LinkMeasurements {
             appends: SendWindow::new(QUEUE_DELAY),
             in_flight_bytes: 0,
             last_sent: 0,
@@ -56,7 +58,7 @@ impl PeerLink {
         Self { state: Mutex::new(state), chunks: Arc::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, LinkState> {
+    fn state(&self) -> MutexGuard<'_, LinkMeasurements> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -101,7 +103,7 @@ impl PeerLink {
 
 /// A message that counts as in flight until this is dropped.
 pub(super) struct Transmission<'a> {
-    link: &'a PeerLink,
+    link: &'a ReplicationLink,
     number: u64,
     sent_at: Time,
     bytes: usize,
@@ -134,18 +136,18 @@ impl Drop for Transmission<'_> {
 
 /// The links to all peers. The map is locked before a link.
 #[derive(Default)]
-pub(in crate::node::replication) struct PeerLinks {
-    links: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
+pub(in crate::node::replication) struct ReplicationLinks {
+    links: Mutex<BTreeMap<NodeId, Arc<ReplicationLink>>>,
     /// The longest delay that a slow link can excuse.
     max_grace: Duration,
 }
 
-impl PeerLinks {
+impl ReplicationLinks {
     pub(in crate::node::replication) fn new(max_grace: Duration) -> Self {
         Self { links: Mutex::default(), max_grace }
     }
 
-    pub(in crate::node::replication) fn to(&self, peer: &NodeId, now: Time) -> Arc<PeerLink> {
+    pub(in crate::node::replication) fn to(&self, peer: &NodeId, now: Time) -> Arc<ReplicationLink> {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(peer) {
             return Arc::clone(link);
@@ -153,9 +155,19 @@ impl PeerLinks {
 
         links.retain(|_, link| Arc::strong_count(link) > 1 || now.since(link.state().heard_at) < IDLE_LINK_MEMORY);
 
-        let link = Arc::new(PeerLink::new());
+        let link = Arc::new(ReplicationLink::new());
         links.insert(peer.clone(), Arc::clone(&link));
         link
+    }
+
+    /// Whether every peer that has replied recently has been slow to do so.
+    pub(in crate::node::replication) fn are_all_slow(&self, now: Time) -> bool {
+        let links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+
+        links.values().all(|link| {
+            let state = link.state();
+            now.since(state.heard_at) >= ROUND_TRIP_MEMORY || state.longest_round_trip >= SLOW_ROUND_TRIP
+        })
     }
 
     /// When the silence of a peer begins, if it has owed a reply since `awaited_since`. Any reply restarts the wait,
@@ -197,7 +209,7 @@ mod tests {
 
     #[test]
     fn replies_and_bytes_in_flight_postpone_a_peers_silence_up_to_a_limit() {
-        let links = PeerLinks::new(Duration::from_secs(2));
+        let links = ReplicationLinks::new(Duration::from_secs(2));
         let link = links.to(&id("a"), at(0));
 
         let first = link.transmit(at(0), 250_000);
@@ -214,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_node_that_hears_none_of_its_peers_suspects_its_own_link() {
-        let links = PeerLinks::new(Duration::from_secs(2));
+        let links = ReplicationLinks::new(Duration::from_secs(2));
         let peers = ["a", "b"].map(|name| links.to(&id(name), at(0)));
         let messages = peers.each_ref().map(|link| link.transmit(at(10), 500));
         assert_eq!(links.silence_begins_at(&id("a"), at(10)), at(2010));

@@ -90,7 +90,9 @@ impl ChangeLog for LeaderChangeLog {
     }
 
     fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
-        let (wal, handle) = (Arc::clone(self.0.wal.get()?), Arc::clone(&self.0));
+        let wal = Arc::clone(self.0.wal.get()?);
+        let handle = Arc::clone(&self.0);
+
         Some(Box::pin(async move {
             let synced = handle.ended.run_until_cancelled(join(wal.synced(), handle.sync_members())).await;
             synced.ok_or(NotCommitted)?.1

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::flow::backlog::ReplicationBacklog;
-use super::flow::peers::PeerLinks;
+use super::flow::peers::ReplicationLinks;
 use super::progress::{FullSyncProgress, MemoryShortage};
 use super::ring_facts::RingFacts;
 use super::step_queue::StepQueue;
@@ -374,7 +374,7 @@ impl LeaderHandle {
     }
 
     /// Passes each peer that has become due a message to `queue`. Returns `None` once ownership has ended.
-    pub(super) fn step(&self, now: Time, peers: &PeerLinks, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
+    pub(super) fn step(&self, now: Time, peers: &ReplicationLinks, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
         let state = &mut *self.state();
         state.is_scheduled = false;
         let leader = state.leader.as_mut().filter(|_| !state.is_stopped)?;

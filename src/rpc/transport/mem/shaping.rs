@@ -71,10 +71,10 @@ pub struct ShapedLink {
 
 /// One direction of a link. It delays nothing until it is given a shape.
 #[derive(Debug, Default)]
-pub struct Pipe(Mutex<Option<Queue>>);
+pub struct Pipe(Mutex<Option<LinkQueue>>);
 
 #[derive(Debug)]
-struct Queue {
+struct LinkQueue {
     shape: LinkShape,
     stalled_until: Instant,
     /// When the last message will have been transmitted.
@@ -84,7 +84,7 @@ struct Queue {
     in_flight_bytes: usize,
 }
 
-impl Queue {
+impl LinkQueue {
     fn forget_arrived(&mut self, now: Instant) {
         while let Some(&(arrival, bytes)) = self.in_flight.front()
             && arrival <= now
@@ -102,7 +102,7 @@ impl Queue {
 }
 
 impl Pipe {
-    fn queue(&self) -> MutexGuard<'_, Option<Queue>> {
+    fn queue(&self) -> MutexGuard<'_, Option<LinkQueue>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -110,7 +110,7 @@ impl Pipe {
     pub fn set_shape(&self, shape: LinkShape) {
         let now = now();
         let empty =
-            Queue { shape, stalled_until: now, busy_until: now, in_flight: VecDeque::new(), in_flight_bytes: 0 };
+            LinkQueue { shape, stalled_until: now, busy_until: now, in_flight: VecDeque::new(), in_flight_bytes: 0 };
         let mut queue = self.queue();
         let queue = queue.get_or_insert(empty);
 
@@ -150,7 +150,7 @@ impl Pipe {
 
     /// The delay of a small message on another connection. Connections share the link fairly, so it skips the queue.
     pub fn delay_beside_queue(&self) -> Duration {
-        let delay = |queue: &Queue| queue.stalled_until.saturating_duration_since(now()) + queue.shape.latency;
+        let delay = |queue: &LinkQueue| queue.stalled_until.saturating_duration_since(now()) + queue.shape.latency;
         self.queue().as_ref().map_or(Duration::ZERO, delay)
     }
 }

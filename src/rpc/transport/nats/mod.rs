@@ -9,6 +9,7 @@
 mod listener_source;
 mod parts;
 mod renewing_source;
+mod response_window;
 mod round_trips;
 mod subscription;
 
@@ -24,7 +25,7 @@ use futures::future::BoxFuture;
 
 use crate::connect::{
     BundledRequest, Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound,
-    RESPONSE_MARKS, SEND_TIMEOUT, split_into_parts, subject_of_response_parts,
+    RESPONSE_MARKS, SEND_TIMEOUT, add_response_marks, split_into_parts, subject_of_response_parts,
 };
 use crate::rpc::wire::{
     Bus, BusError, Headers, Message, QueuedRequest, RequestError, Subscription, reply_relay, subject,
@@ -33,6 +34,7 @@ use crate::types::{AdmissionBudget, BudgetShare};
 use listener_source::ListenerSource;
 use parts::{JoiningSource, subject_of_parts};
 use renewing_source::Interest;
+use response_window::ResponseWindow;
 use round_trips::RoundTrips;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
@@ -49,12 +51,19 @@ pub struct NatsBus {
     listener: Option<Listener>,
     dropped: Arc<AtomicU64>,
     round_trips: Arc<RoundTrips>,
+    responses: Arc<ResponseWindow>,
 }
 
 impl NatsBus {
     /// Creates a bus over this connection.
     pub fn new(connection: Connection) -> Self {
-        Self { connection, listener: None, dropped: Arc::default(), round_trips: Arc::default() }
+        Self {
+            connection,
+            listener: None,
+            dropped: Arc::default(),
+            round_trips: Arc::default(),
+            responses: Arc::default(),
+        }
     }
 
     /// Number of requests awaiting a response.
@@ -92,7 +101,7 @@ impl NatsBus {
             return;
         }
 
-        response.headers.extend(RESPONSE_MARKS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        add_response_marks(&mut response.headers);
     }
 
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
@@ -298,6 +307,10 @@ impl Bus for NatsBus {
             return Ok(());
         }
         self.publish(message).await
+    }
+
+    async fn answer_if_room(&self, message: Message) -> Option<Result<(), BusError>> {
+        response_window::send(self, message).await
     }
 
     fn queue_bundled_response(&self, inbox: &str, token: u64, payload: &[u8]) -> bool {

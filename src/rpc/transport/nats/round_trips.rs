@@ -11,7 +11,7 @@ use futures::stream::{self, BoxStream};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::connect::{AGE_PROBE_INTERVAL, Connection};
+use crate::connect::{AGE_PROBE_INTERVAL, Connection, backlog_time_after};
 use crate::types::{BootClock, Clock, Time};
 
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,9 +46,16 @@ impl RoundTrips {
 }
 
 async fn run(connection: Connection, completed: watch::Sender<Time>) {
+    let mut answered_at = BootClock.now();
+
     loop {
         let started_at = BootClock.now();
         if connection.inbox().round_trip(ROUND_TRIP_TIMEOUT).await.is_ok() {
+            if let Some(backlog_time) = backlog_time_after(BootClock.now().since(answered_at)) {
+                tokio::time::sleep(backlog_time).await;
+            }
+
+            answered_at = BootClock.now();
             completed.send_replace(started_at);
         }
 

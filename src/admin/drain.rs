@@ -108,7 +108,7 @@ async fn start_with_retries(
 }
 
 /// Adds `id` to the approved drains, if the ring can spare it as well as those nodes.
-fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: &NodeId) -> Result<(), AdminError> {
+pub(super) fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: &NodeId) -> Result<(), AdminError> {
     approved.nodes.retain(|other| other != id);
     let is_live = |other: &NodeId| view.live_incarnation(&other.node).as_ref() == Some(other);
     let (leaving, departed): (Vec<_>, Vec<_>) = approved.nodes.drain(..).partition(is_live);

@@ -202,6 +202,27 @@ mod tests {
     }
 
     #[test]
+    fn a_drain_is_not_approved_on_a_lagging_view_that_still_shows_a_departed_node() {
+        let mut approved = crate::coord::ApprovedDrains { revision: Revision(1), nodes: vec![id("a")] };
+        let mut current = two_nodes(&["b"], true);
+        current.leases.get_mut(&id("a").node).unwrap().state = LeaseState::Left;
+        let meta = Meta {
+            nonce: Uuid::nil(),
+            generation: Generation::new(1),
+            partitions: PartitionCount::new(1).unwrap(),
+            key_hash: KeyHash::default(),
+        };
+        current.meta = Some(meta.clone());
+        crate::admin::drain::approve(&mut approved, &mut current, &id("c")).unwrap();
+
+        let mut lagging = two_nodes(&["b", "a"], true);
+        lagging.meta = Some(meta);
+        let result = crate::admin::drain::approve(&mut approved, &mut lagging, &id("b"));
+
+        assert!(matches!(result, Err(AdminError::NobodyElse { .. })), "{result:?}");
+    }
+
+    #[test]
     fn consistency_level_limits_stops_only_in_a_replicated_ring() {
         let is_blocked = |replicates, consistency| {
             let mut view = two_nodes(&["a", "b"], replicates);

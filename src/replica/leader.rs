@@ -307,7 +307,9 @@ impl Leader {
             Ok(ReplicationResponse::Stale { promised }) if promised > self.epoch => self.mark_replaced(promised),
             Ok(_) | Err(_) => {
                 peer.not_before = now + self.bounds.resend_after;
-                peer.has_failed = true;
+                let is_lost = response == Err(ReplicationFailure::Timeout);
+                peer.has_failed |= !is_lost || peer.has_lost_message;
+                peer.has_lost_message |= is_lost;
                 peer.stalled |= response == Err(ReplicationFailure::NoResponders);
             }
         }

@@ -65,7 +65,9 @@ pub(super) struct Peer {
     pub(super) silent: bool,
     /// Overdue or not subscribed, with no acknowledgement since.
     pub(super) stalled: bool,
-    /// A message was lost or rejected since the last acknowledgement, so a slow link is no excuse.
+    /// A message has been lost since the last acknowledgement. A reply that was merely overtaken looks the same.
+    pub(super) has_lost_message: bool,
+    /// A message was rejected, or a second one lost, since the last acknowledgement, so a slow link is no excuse.
     pub(super) has_failed: bool,
     /// The time before this does not count as silence, because the link was slow or busy.
     pub(super) excused_until: Time,
@@ -88,6 +90,7 @@ impl Peer {
             added_after_number: None,
             silent: false,
             stalled: false,
+            has_lost_message: false,
             has_failed: false,
             excused_until: Time::ZERO,
         }
@@ -174,6 +177,7 @@ impl Peer {
     pub(super) fn end_silence(&mut self) {
         self.unacked_since = None;
         self.excused_until = Time::ZERO;
+        self.has_lost_message = false;
         self.has_failed = false;
         self.stalled = false;
         self.silent = false;

@@ -243,4 +243,10 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (4_000_000_170, "a withdrawn incarnation that could not end its lease was still expected to serve"),
     (4_000_000_647, "a late heartbeat of a withdrawn incarnation made the checker expect its data again"),
     (4_000_000_762, "the same"),
+    // No dedicated test: it takes two reordered replies with a large message between them.
+    (5_000_003_172, "an overtaken reply counted as lost, and its sender was dropped from the in-sync set at once"),
+    (5_000_003_581, "the same"),
+    (5_000_003_601, "the same"),
+    (5_000_004_279, "the same"),
+    (5_000_004_294, "the same"),
 ];

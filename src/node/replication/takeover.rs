@@ -3,7 +3,8 @@
 //! The surviving members promise to reject the previous owner. This node fetches the writes that it lacks from the most
 //! advanced survivor. The survivors that then reach this node's position form the new in-sync set.
 //!
-//! A silent survivor is left out, unless it still has its lease and the set needs it for a majority.
+//! A silent survivor is left out. If it still has its lease and the set needs it for a majority, it first gets three
+//! leases to promise, and stays in the set once it has.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

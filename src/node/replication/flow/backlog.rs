@@ -25,6 +25,8 @@ const TO_ACKNOWLEDGE: BacklogLimit =
     BacklogLimit { duration: Duration::from_millis(250), min_bytes: 256 * 1024, max_bytes: 4 * 1024 * 1024 };
 const TO_EXECUTE: BacklogLimit =
     BacklogLimit { duration: Duration::from_millis(750), min_bytes: 384 * 1024, max_bytes: 32 * 1024 * 1024 };
+/// A slow link has been measured, and would need seconds for the usual minimum.
+const TO_EXECUTE_ON_SLOW_LINKS: BacklogLimit = BacklogLimit { min_bytes: 64 * 1024, ..TO_EXECUTE };
 /// The time that admitted writes get to execute before their room is offered again. Some of them change nothing.
 const EXECUTION_PAUSE: Duration = Duration::from_millis(2);
 
@@ -77,8 +79,9 @@ impl ReplicationBacklog {
     pub(in crate::node::replication) fn update_limits(&self, rate: &mut DeliveryRate, now: Time) {
         rate.record(now, self.replicated_bytes.swap(0, Ordering::Relaxed));
 
+        let to_execute = if self.are_links_slow() { TO_EXECUTE_ON_SLOW_LINKS } else { TO_EXECUTE };
         self.acknowledge_limit_bytes.store(TO_ACKNOWLEDGE.bytes_at(rate, now), Ordering::Relaxed);
-        self.execute_limit_bytes.store(TO_EXECUTE.bytes_at(rate, now), Ordering::Relaxed);
+        self.execute_limit_bytes.store(to_execute.bytes_at(rate, now), Ordering::Relaxed);
 
         if !self.delays_execution() {
             self.has_room.notify_one();

@@ -84,8 +84,10 @@ impl PeerChannel<'_> {
             }
         }
 
-        // Replies that wait for the peer's write-ahead log leave from separate tasks, slightly out of order.
-        tokio::time::sleep(check_interval).await;
+        // Replies that wait for the peer's write-ahead log leave from separate tasks, slightly out of order. On a
+        // busy link, a large message can get between them.
+        let round_trip = self.link.recent_round_trip(self.clock.now());
+        tokio::time::sleep(round_trip.clamp(check_interval, self.probe_interval)).await;
         ReplicationFailure::Timeout
     }
 

@@ -80,6 +80,10 @@ impl ReplicationLink {
         }
     }
 
+    pub(super) fn recent_round_trip(&self, now: Time) -> Duration {
+        self.state().recent_round_trip(now)
+    }
+
     /// Registers a message of any kind that is sent now.
     pub(super) fn transmit(&self, now: Time, bytes: usize) -> Transmission<'_> {
         let mut state = self.state();

@@ -249,4 +249,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (5_000_003_601, "the same"),
     (5_000_004_279, "the same"),
     (5_000_004_294, "the same"),
+    (5_000_004_353, "the same"),
+    (5_000_004_414, "the same"),
+    // No dedicated test: it takes a first attempt that is rejected just before its deadline.
+    (5_000_004_422, "a retry that ran out of time on a saturated link reported its owner as unresponsive"),
 ];

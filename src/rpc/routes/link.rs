@@ -152,12 +152,16 @@ impl PeerLink {
         tokio::time::sleep(patience).await;
 
         loop {
-            let remaining = demand.deadline.since(io.clock.now());
+            let now = io.clock.now();
+            let remaining = demand.deadline.since(now);
+
+            let is_window_full = demand.is_counted() && self.state().has_answered_since(started_at + patience);
+            // A retry may have had less time than one probe takes.
+            if is_window_full || remaining.is_zero() && self.state().is_congested(now) {
+                return LinkDenial::Overloaded(format!("the network path to owner {} is saturated", self.node));
+            }
             if remaining.is_zero() {
                 return LinkDenial::Unavailable(format!("owner {} did not respond", self.node));
-            }
-            if demand.is_counted() && self.state().has_answered_since(started_at + patience) {
-                return LinkDenial::Overloaded(format!("the network path to owner {} is saturated", self.node));
             }
 
             tokio::time::sleep(POLL_INTERVAL.min(remaining)).await;

@@ -203,6 +203,15 @@ impl LinkState {
         self.answered.is_some_and(|answered| answered.answered_at >= time)
     }
 
+    /// Whether the last probe was slow, and the node has not been silent for much longer than that probe took.
+    pub(super) fn is_congested(&self, now: Time) -> bool {
+        self.answered.is_some_and(|answered| {
+            let round_trip = answered.answered_at.since(answered.sent_at);
+
+            round_trip > QUEUE_DELAY && now.since(answered.answered_at) < PROBE_RETRY + 2 * round_trip
+        })
+    }
+
     /// Whether a request sent at `sent_at` has left all queues on the path. If that is unknown, asks for a probe.
     pub(super) fn check_passed(&mut self, sent_at: Time) -> bool {
         let has_passed = self.answered.is_some_and(|answered| answered.sent_at > sent_at);

@@ -24,10 +24,10 @@ pub(crate) mod trace;
 mod transport;
 mod wire;
 
+#[cfg(feature = "http")]
+pub(crate) use router::Pauses;
 pub use router::RoutedCall;
 pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit, error_cause};
-#[cfg(feature = "http")]
-pub(crate) use router::{PauseTimer, Pauses};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;

@@ -312,7 +312,7 @@ async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_after_the_
     assert_eq!(pair.clients[HEALTHY].get(key.into()).await.unwrap().found.unwrap().value, "1");
 }
 
-/// Reads `count` HTTP responses, and returns whether each was a success.
+/// Reads at least `count` HTTP responses, and returns whether each was a success.
 async fn read_outcomes(connection: &mut TcpStream, count: usize) -> Vec<bool> {
     let mut received = Vec::new();
 
@@ -322,7 +322,7 @@ async fn read_outcomes(connection: &mut TcpStream, count: usize) -> Vec<bool> {
 
         let text = String::from_utf8_lossy(&received);
         let responses: Vec<_> = text.split("HTTP/1.1 ").skip(1).filter(|rest| !rest.is_empty()).collect();
-        if responses.len() == count {
+        if responses.len() >= count {
             return responses.iter().map(|response| response.starts_with('2')).collect();
         }
     }
@@ -346,4 +346,36 @@ async fn a_pipelined_write_expires_behind_slow_requests_and_a_later_one_does_not
 
     connection.write_all(local.as_bytes()).await.unwrap();
     assert_eq!(read_outcomes(&mut connection, 1).await, [true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pipelined_writes_expire_by_their_own_age() {
+    let pair = Pair::start().await;
+    let key = pair.keys("distant", HttpPut(HEALTHY), FAULTY).remove(0);
+    let put = format!("PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n\r\n1");
+    let address = pair.nodes[HEALTHY].address().await;
+    pair.proxy.set(Link::Slow(Duration::from_millis(50)));
+
+    let deep = async {
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        connection.write_all(put.repeat(60).as_bytes()).await.unwrap();
+
+        let outcomes = read_outcomes(&mut connection, 60).await;
+        assert!(outcomes[0] && !outcomes[55..].contains(&true), "{outcomes:?}");
+    };
+    let never_empty = async {
+        let mut connection = TcpStream::connect(address).await.unwrap();
+        let mut answered = 0;
+        let mut missing = 3;
+
+        while answered < 65 {
+            connection.write_all(put.repeat(missing).as_bytes()).await.unwrap();
+
+            let outcomes = read_outcomes(&mut connection, 1).await;
+            assert!(!outcomes.contains(&false), "after {answered} writes");
+            missing = outcomes.len();
+            answered += missing;
+        }
+    };
+    tokio::join!(deep, never_empty);
 }

@@ -1,13 +1,13 @@
 //! Observes what hyper is waiting for on a connection, which hyper itself does not report.
 //!
 //! hyper starts its header timer exactly when it begins to wait for a request, so `HeadSignal` poses as that timer.
-//! `ObservedStream` sees the writes that cannot complete, and whether pipelined requests may be waiting.
+//! `ObservedStream` sees the writes that cannot complete.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes};
@@ -20,8 +20,6 @@ use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare};
 const COVERED_HEAD_BYTES: usize = 16 * 1024;
 /// The size to which hyper's buffer can grow for a larger head.
 const LARGE_HEAD_BYTES: usize = 512 * 1024;
-/// Faster requests do not count as a delay. Their times would add up for ever on a pipeline that is never empty.
-const PIPELINE_DELAY_MIN: Duration = Duration::from_millis(150);
 
 /// The event that a connection is waiting for. The counts change whenever it makes progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,8 +46,6 @@ pub(super) struct Activity {
     writes: AtomicUsize,
     /// Bytes read since hyper began to wait for the current head.
     head_bytes: AtomicUsize,
-    /// The time that slow requests have taken since the input was last empty.
-    pipeline_delay_ms: AtomicUsize,
 }
 
 /// Adds to a counter that has one writer, without a locked instruction. Returns the sum.
@@ -69,26 +65,6 @@ impl Activity {
         self.awaits_head.store(false, Ordering::Relaxed);
         self.head_bytes.store(0, Ordering::Relaxed);
         add(&self.requests, 1);
-    }
-
-    pub(super) fn is_first_request(&self) -> bool {
-        self.requests.load(Ordering::Relaxed) == 1
-    }
-
-    /// Records the time for which a request has kept any that follow it waiting.
-    pub(super) fn delay_pipeline(&self, delay: Duration) {
-        if delay >= PIPELINE_DELAY_MIN {
-            add(&self.pipeline_delay_ms, delay.as_millis() as usize);
-        }
-    }
-
-    /// How long the current request may have waited behind earlier ones.
-    pub(super) fn pipeline_delay(&self) -> Duration {
-        Duration::from_millis(self.pipeline_delay_ms.load(Ordering::Relaxed) as u64)
-    }
-
-    fn is_pipeline_delayed(&self) -> bool {
-        self.pipeline_delay_ms.load(Ordering::Relaxed) > 0
     }
 
     pub(super) fn record_event_stream(&self) {
@@ -167,13 +143,11 @@ pub(super) struct ObservedStream<S> {
     budget: Arc<AdmissionBudget>,
     /// Set after a large head, because hyper keeps its enlarged buffer.
     large_head: Option<BudgetPermit>,
-    /// Whether the socket had no input when a delayed pipeline's last response was written.
-    was_input_empty: bool,
 }
 
 impl<S> ObservedStream<S> {
     pub(super) fn new(stream: S, unread: Bytes, activity: Arc<Activity>, budget: Arc<AdmissionBudget>) -> Self {
-        Self { stream, unread, activity, budget, large_head: None, was_input_empty: false }
+        Self { stream, unread, activity, budget, large_head: None }
     }
 
     /// Returns the stream and the input that has not been replayed.
@@ -198,45 +172,21 @@ impl<S: AsyncRead + Unpin> ObservedStream<S> {
     /// Fails at the end of input. hyper allows a half-close, so it would notice that the client of a quiet event stream
     /// has gone only when a keep-alive fails, and the client would count against the limits until then.
     fn check_client_is_present(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.poll_peek(cx) {
-            Poll::Ready(result) => result,
-            Poll::Pending => Ok(()),
-        }
-    }
-
-    /// Must precede the write of a response. Afterwards, input may be the next request of a client that has waited.
-    fn check_pipeline(&mut self, cx: &mut Context<'_>) {
-        if self.activity.is_pipeline_delayed() {
-            self.was_input_empty = self.poll_peek(cx).is_pending() && tokio::task::coop::has_budget_remaining();
-        }
-    }
-
-    /// Waits for input without consuming it. Fails at the end of input.
-    fn poll_peek(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.unread.is_empty() {
-            return Poll::Ready(Ok(()));
-        }
-
         let mut byte = [0];
         let mut input = ReadBuf::new(&mut byte);
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut input))?;
-        if input.filled().is_empty() {
-            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        if self.unread.is_empty() && Pin::new(&mut self.stream).poll_read(cx, &mut input)?.is_ready() {
+            if input.filled().is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.unread = Bytes::copy_from_slice(input.filled());
+            cx.waker().wake_by_ref();
         }
-
-        self.unread = Bytes::copy_from_slice(input.filled());
-        cx.waker().wake_by_ref();
-        Poll::Ready(Ok(()))
+        Ok(())
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // hyper reads only once it has handled the requests in its buffer.
-        if std::mem::take(&mut self.was_input_empty) {
-            self.activity.pipeline_delay_ms.store(0, Ordering::Relaxed);
-        }
-
         let filled_before = buffer.filled().len();
         if self.unread.is_empty() {
             // hyper tries twice after each response. The first attempt has already arranged for the task to be woken.
@@ -260,7 +210,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.check_pipeline(cx);
         let poll = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.activity.observe_write(poll)
     }
@@ -270,7 +219,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_pipeline(cx);
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.activity.observe_write(poll)
     }

@@ -27,6 +27,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, Awaited, HeadSignal, ObservedStream};
+use super::arrival::{ArrivalTime, DatedStream};
 use super::error_body_stream::ErrorBodyStream;
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tls::TlsFiles;
@@ -34,7 +35,7 @@ use crate::http::protocol::ACTIVE_CONNECTION_BYTES;
 use crate::http::router::{AppSlot, PROBE_PATHS};
 use crate::metrics::traffic::{self, CloseReason};
 use crate::rpc::server::error_body;
-use crate::rpc::{PauseTimer, Pauses, WriteLimit};
+use crate::rpc::{Pauses, WriteLimit};
 use crate::types::{AdmissionBudget, BootClock, BudgetPermit, BudgetShare, Clock, ErrorCode, Throttle};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,30 +99,40 @@ impl HttpConnections {
         if let Err(error) = set_socket_options(&stream) {
             tracing::debug!(%error, "cannot set the socket options of an HTTP connection");
         }
+
+        let stream = DatedStream::new(stream, Arc::clone(&self.pauses));
+        let arrival = Arc::clone(&stream.arrival);
+
         self.slots.promote(&mut slot).await;
         match &self.tls {
-            None => self.serve_requests(stream, &mut slot).await,
+            None => self.serve_requests(stream, &arrival, &mut slot).await,
             // Large futures are boxed throughout, because this task's size is the cost of an idle connection.
-            Some(tls) => Box::pin(self.serve_tls(tls, stream, &mut slot)).await,
+            Some(tls) => Box::pin(self.serve_tls(tls, stream, &arrival, &mut slot)).await,
         }
     }
 
-    async fn serve_tls(&self, tls: &Arc<TlsFiles>, stream: TcpStream, slot: &mut ConnectionSlot) {
+    async fn serve_tls(
+        &self,
+        tls: &Arc<TlsFiles>,
+        stream: DatedStream,
+        arrival: &ArrivalTime,
+        slot: &mut ConnectionSlot,
+    ) {
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        if self.wait_idle(slot, deadline, pin!(stream.readable())).await.is_none() {
+        if self.wait_idle(slot, deadline, pin!(stream.socket.readable())).await.is_none() {
             return;
         }
         let limit = if slot.is_spare { SPARE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
         let handshake = async { tls.acceptor().await.accept(stream).await.map(Box::new) };
         let outcome = Box::pin(timeout(limit, handshake)).await;
         match outcome {
-            Ok(Ok(stream)) => self.serve_requests(stream, slot).await,
+            Ok(Ok(stream)) => self.serve_requests(stream, arrival, slot).await,
             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
             Err(_) => tracing::debug!("TLS handshake timed out"),
         }
     }
 
-    async fn serve_requests<S>(&self, stream: S, slot: &mut ConnectionSlot)
+    async fn serve_requests<S>(&self, stream: S, arrival: &ArrivalTime, slot: &mut ConnectionSlot)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -134,16 +145,12 @@ impl HttpConnections {
                 return;
             }
 
-            // Started here, because the request may wait for its buffers.
-            let mut first_timer = self.pauses.timer();
-            let arrived_at = BootClock.now();
             let Some((_buffers, keep_alive)) = Box::pin(self.admit(slot, &idle.unread)).await else {
                 return Box::pin(reject(idle.stream)).await;
             };
-            first_timer.queued = BootClock.now().since(arrived_at);
 
             drop(partial_head);
-            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, &first_timer)).await else { return };
+            let Some(next) = Box::pin(self.serve_active(idle, keep_alive, arrival)).await else { return };
             // A spare slot must be free again soon.
             if slot.is_spare {
                 return;
@@ -210,19 +217,9 @@ impl HttpConnections {
         permit.map(|permit| (permit, true))
     }
 
-    /// Deducts this process's pauses, and any wait in a pipeline, from the time of a request that may write.
-    fn write_limit(&self, method: &Method, activity: &Activity, first_timer: &PauseTimer) -> Option<WriteLimit> {
-        if method == Method::GET {
-            return None;
-        }
-
-        if activity.is_first_request() {
-            return Some(WriteLimit::Paused(first_timer.clone()));
-        }
-
-        let mut timer = self.pauses.timer();
-        timer.queued = activity.pipeline_delay();
-        Some(WriteLimit::Paused(timer))
+    /// Deducts its wait so far, and this process's pauses, from the time of a request that may write.
+    fn write_limit(&self, method: &Method, arrival: &ArrivalTime) -> Option<WriteLimit> {
+        (method != Method::GET).then(|| WriteLimit::Paused(self.pauses.timer(arrival.get())))
     }
 
     /// Runs hyper on the connection. Returns the connection if it has become idle, and `None` if it has closed.
@@ -230,7 +227,7 @@ impl HttpConnections {
         &self,
         idle: IdleStream<S>,
         keep_alive: bool,
-        first_timer: &PauseTimer,
+        arrival: &ArrivalTime,
     ) -> Option<IdleStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -239,22 +236,18 @@ impl HttpConnections {
         // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
         let (closing, stopping) = (self.closing.child_token(), self.stopping.child_token());
         let (app, activity) = (self.app_slot.current(), Arc::new(Activity::default()));
-        activity.delay_pipeline(first_timer.queued);
         let stream =
             ObservedStream::new(idle.stream, Bytes::from(idle.unread), Arc::clone(&activity), Arc::clone(&self.budget));
         let (app, closing, observed) = (&app, &closing, &*activity);
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();
             async move {
-                let limit = self.write_limit(request.method(), observed, first_timer);
-                let started_at = self.pauses.coarse_now();
+                let limit = self.write_limit(request.method(), arrival);
                 let handler = pin!(app.handle(request));
                 let mut response = match limit {
                     Some(limit) => limit.scope(handler).await,
                     None => handler.await,
                 };
-                observed.delay_pipeline(self.pauses.coarse_now().since(started_at));
-
                 if closing.is_cancelled() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
@@ -454,7 +447,7 @@ mod tests {
         let serving = tokio::spawn(async move {
             let mut slot = connections.slots.spare().await;
             connections.slots.promote(&mut slot).await;
-            connections.serve_requests(server, &mut slot).await;
+            connections.serve_requests(server, &ArrivalTime::default(), &mut slot).await;
         });
         client.write_all(request.as_bytes()).await.unwrap();
         (client, serving)

@@ -49,7 +49,7 @@ use crate::types::{
 use attempt::{AttemptOutcome, EarlierAttempts, StartedAttempt, outcome_of_rejection, unknown_error};
 use call_state::{CallState, UnreachableCount};
 #[cfg(feature = "http")]
-pub(crate) use pauses::{PauseTimer, Pauses};
+pub(crate) use pauses::Pauses;
 pub(crate) use queued::{QueuedCall, RouterRef};
 use remote::RemoteCaller;
 use replica_read::ReplicaSources;

@@ -23,6 +23,7 @@ pub(crate) struct Pauses {
     total_nanos: AtomicU64,
     /// The part of that total whose backlog has been read.
     settled_nanos: AtomicU64,
+    input_time_nanos: AtomicU64,
 }
 
 impl Pauses {
@@ -31,6 +32,7 @@ impl Pauses {
             ticked_at_nanos: AtomicU64::new(BootClock.now().as_nanos()),
             total_nanos: AtomicU64::new(0),
             settled_nanos: AtomicU64::new(0),
+            input_time_nanos: AtomicU64::new(BootClock.now().as_nanos()),
         })
     }
 
@@ -49,6 +51,7 @@ impl Pauses {
 
             let settled_nanos = std::mem::replace(&mut recent_totals[index], total_nanos);
             self.settled_nanos.store(settled_nanos, Ordering::SeqCst);
+            self.input_time_nanos.store(now_nanos - (total_nanos - settled_nanos), Ordering::SeqCst);
         }
     }
 
@@ -60,17 +63,17 @@ impl Pauses {
         if gap_nanos < PAUSE_MIN_NANOS { total_nanos } else { total_nanos + gap_nanos }
     }
 
-    /// The time of the last tick, which is much cheaper to read than the clock.
-    pub(crate) fn coarse_now(&self) -> Time {
-        Time::from_nanos(self.ticked_at_nanos.load(Ordering::Relaxed))
+    /// When input that has just become readable may have arrived: at the last tick, less any recent pause.
+    pub(crate) fn input_time(&self) -> Time {
+        Time::from_nanos(self.input_time_nanos.load(Ordering::SeqCst))
     }
 
-    /// Starts the timer for a request whose first bytes have just been read.
-    pub(crate) fn timer(self: &Arc<Self>) -> PauseTimer {
+    /// Starts the timer for a request that arrived at this [`Self::input_time`].
+    pub(crate) fn timer(self: &Arc<Self>, arrived_at: Time) -> PauseTimer {
         PauseTimer {
             pauses: Arc::clone(self),
             earlier_nanos: self.settled_nanos.load(Ordering::SeqCst),
-            queued: Duration::ZERO,
+            queued: self.input_time().since(arrived_at),
         }
     }
 }

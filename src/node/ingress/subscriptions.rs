@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -25,13 +25,15 @@ use crate::types::{PartitionId, Process, RingName, Time};
 
 /// Time limit for ending all subscriptions.
 const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// No-op messages per subject and round. The pause between rounds grows, so that a slow link is not flooded.
+/// No-op messages per subject and round. A round lasts for a growing pause, and until it has reached the server.
 const NOPS_PER_ROUND: u64 = 128;
 const NOP_PAUSE: Duration = Duration::from_millis(1);
 const NOP_PAUSE_MAX: Duration = Duration::from_millis(32);
 /// Maximum rounds of no-ops for a partition's subject. Its queue group may have many members, each of which receives a
 /// share of them.
 const NOP_ROUNDS_MAX: usize = 64;
+/// Partitions for which no-ops are sent at once, so that they make only a short queue on a slow link.
+const NOP_PARTITIONS_MAX: usize = 4;
 /// How long a former owner keeps reading a partition's subject before it sends no-ops.
 const PARTITION_GRACE: Duration = Duration::from_secs(2);
 /// Delay before retrying a failed subscription.
@@ -46,6 +48,7 @@ pub(in crate::node) struct Subscriptions {
     partitions: Mutex<BTreeMap<PartitionId, UnsubscribeSignal>>,
     /// Number of active subscriptions per subject, including those that are ending.
     open: Mutex<BTreeMap<String, usize>>,
+    nop_permits: Semaphore,
     tracker: TaskTracker,
     process: Process,
     stop: CancellationToken,
@@ -87,6 +90,7 @@ impl Subscriptions {
             plain: Mutex::default(),
             partitions: Mutex::default(),
             open: Mutex::default(),
+            nop_permits: Semaphore::new(NOP_PARTITIONS_MAX),
             tracker: TaskTracker::new(),
             process,
             stop: CancellationToken::new(),
@@ -168,6 +172,8 @@ impl Subscriptions {
         let (subscriptions, subject) = (Arc::clone(self), subject::partition(ring, partition));
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
+            let _permit = subscriptions.nop_permits.acquire().await;
+
             let mut pause = NOP_PAUSE;
             // If this node has resubscribed meanwhile, the new subscription stays open and takes a share of the no-ops.
             // Stop once no other subscription remains.
@@ -188,7 +194,7 @@ impl Subscriptions {
             send_nops(&*self.ingress.bus, &subject::matching_subject(subject), NOPS_PER_ROUND).await;
         }
         // Sleep even if nothing could be sent, so that other tasks can run.
-        tokio::time::sleep(*pause).await;
+        let _ = futures::future::join(tokio::time::sleep(*pause), self.ingress.bus.flush()).await;
         *pause = (*pause * 2).min(NOP_PAUSE_MAX);
     }
 

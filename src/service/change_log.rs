@@ -103,6 +103,12 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         false
     }
 
+    /// The time that a write must have left when it executes, so that it is replicated before its deadline.
+    #[doc(hidden)]
+    fn replication_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// The wait before a write of this size may execute, if the replicas lag too far. There is no timeout. It may fail
     /// if the grant ends.
     #[doc(hidden)]

@@ -1,6 +1,7 @@
 //! Wraps an owner's change log for one request, reporting each change and commit to the checker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -68,6 +69,10 @@ impl ChangeLog for Told {
 
     fn is_far_ahead(&self) -> bool {
         self.grant.log().is_some_and(ChangeLog::is_far_ahead)
+    }
+
+    fn replication_time(&self) -> Duration {
+        self.grant.log().map(ChangeLog::replication_time).unwrap_or_default()
     }
 
     fn before_write(&self, bytes: usize) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {

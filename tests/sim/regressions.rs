@@ -253,4 +253,16 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     (5_000_004_414, "the same"),
     // No dedicated test: it takes a first attempt that is rejected just before its deadline.
     (5_000_004_422, "a retry that ran out of time on a saturated link reported its owner as unresponsive"),
+    (5_000_005_242, "a write was executed with less time left than its replication needed"),
+    (5_000_005_590, "the same"),
+    (5_000_005_701, "the same"),
+    (5_000_010_260, "a write on a saturated link ended with an unknown outcome"),
+    (5_000_010_277, "the same"),
+    (5_000_010_754, "the same"),
+    (5_000_011_083, "the same"),
+    // No dedicated test: it takes an owner with only small writes, whose followers send large ones.
+    (5_000_010_747, "a follower was dropped because its reply queued behind its own large messages"),
+    // A bug in the simulation.
+    (5_000_010_409, "a takeover kept a lagging survivor for a majority, and the writes it lacked counted as committed"),
+    (5_000_010_658, "the same"),
 ];

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 
-use crate::common::proxy::MBIT;
+use crate::common::proxy::{Link, MBIT};
 use crate::ring::{NODES, ProxiedRing, Write};
 
 /// The age of the oldest `eventual` write that a crash may lose: about a second.
 const LOSS_BOUND: Duration = Duration::from_millis(1500);
-/// The node that crashes.
+/// The node whose link is slow.
 const OWNER: usize = 1;
 
 async fn assert_burst_is_absorbed(consistency: &str) {
@@ -64,9 +64,8 @@ async fn a_burst_of_large_quorum_writes_drops_no_replica_and_is_not_multiplied()
     assert_burst_is_absorbed("quorum").await;
 }
 
-#[tokio::test]
-async fn large_reads_of_plain_clients_fail_no_write_and_drop_no_replica() {
-    let ring = ProxiedRing::start("reads").await;
+async fn assert_large_responses_harm_no_write(command: &str) {
+    let ring = ProxiedRing::start(command).await;
     let keys = ring.key_in_each_partition().await;
     for key in &keys {
         assert_eq!(ring.put(0, key, vec![b'v'; 300_000].into(), "strong").await.error, None);
@@ -74,8 +73,12 @@ async fn large_reads_of_plain_clients_fail_no_write_and_drop_no_replica() {
 
     let dropped = ring.watch_dropped_replicas().await;
     ring.links.iter().for_each(|link| link.set_bandwidth(Some(16 * MBIT)));
-    let client = async_nats::connect(ring.server.url()).await.unwrap();
-    let read = async |key| client.request(format!("cache-platform.key.get.{key}"), Bytes::new()).await.unwrap();
+    let client = async_nats::ConnectOptions::new()
+        .request_timeout(Some(Duration::from_secs(60)))
+        .connect(ring.server.url())
+        .await
+        .unwrap();
+    let read = async |key| client.request(format!("cache-platform.key.{command}.{key}"), Bytes::new()).await.unwrap();
     let reads = stream::iter(keys.iter().cycle().take(400)).map(read).buffer_unordered(128).collect::<Vec<_>>();
     let (responses, writes) =
         tokio::join!(reads, ring.write_new_keys(Duration::from_millis(50), Duration::from_secs(4)));
@@ -88,6 +91,36 @@ async fn large_reads_of_plain_clients_fail_no_write_and_drop_no_replica() {
     for response in rejected {
         assert!(String::from_utf8_lossy(&response.payload).contains("overloaded"), "{response:?}");
     }
+}
+
+#[tokio::test]
+async fn large_reads_of_plain_clients_fail_no_write_and_drop_no_replica() {
+    assert_large_responses_harm_no_write("get").await;
+}
+
+#[tokio::test]
+async fn large_responses_that_cannot_be_dropped_fail_no_write_and_drop_no_replica() {
+    assert_large_responses_harm_no_write("get-or-set").await;
+}
+
+#[tokio::test]
+async fn the_first_burst_of_large_routed_reads_does_not_block_the_owners_writes() {
+    let ring = ProxiedRing::start("routed").await;
+    let candidates = stream::iter(ring.key_in_each_partition().await);
+    let keys: Vec<_> = candidates.filter_map(async |key| ring.owns(OWNER, &key).await.then_some(key)).collect().await;
+    assert_eq!(ring.put(0, &keys[0], vec![b'v'; 500_000].into(), "strong").await.error, None);
+
+    // All responses together would take 13 s.
+    ring.links[OWNER].set_bandwidth(Some(20 * MBIT));
+    let path = format!("/v1/keys/{}?consistency=quorum", keys[0]);
+    let reads = futures::future::join_all((0..64).map(|_| ring.endpoint_passes(0, &path)));
+    let (served, write) = tokio::join!(reads, async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        ring.put(0, &keys[1], "small".into(), "quorum").await
+    });
+
+    assert_eq!(write.error, None);
+    assert!(served.contains(&true));
 }
 
 /// Writes `keys` through `OWNER` for 9 s, and cuts its power. Returns the number of acknowledged writes.
@@ -142,4 +175,19 @@ async fn a_crash_loses_about_a_second_even_if_replication_queues_behind_routed_w
     ring.links[OWNER].set_bandwidth_each(Some(MBIT), None);
     let stored = assert_crash_loses_about_a_second(&ring, keys, 24, 10_000).await;
     assert!(stored >= 20, "only {stored} writes were acknowledged, where the link can carry 84");
+}
+
+#[tokio::test]
+async fn a_draining_node_does_not_flood_its_link_to_end_its_subscriptions() {
+    let ring = ProxiedRing::start("drain").await;
+    ring.links[OWNER].set_bandwidth(Some(20 * MBIT));
+    ring.links[OWNER].set(Link::Slow(Duration::from_millis(100)));
+    let sent_before = ring.links[OWNER].bytes_to_server();
+
+    ring.nodes[OWNER].sigterm();
+    assert_eq!(ring.nodes[OWNER].wait_exit(Duration::from_secs(60)).await, Some(0));
+
+    let sent_bytes = ring.links[OWNER].bytes_to_server() - sent_before;
+    println!("sent {sent_bytes} bytes");
+    assert!(sent_bytes < 4_000_000, "an empty node sent {sent_bytes} bytes");
 }

@@ -8,7 +8,7 @@ use crate::rpc::trace::{Span, SpanRole};
 use crate::service::{
     Grant, NOT_ENOUGH_REPLICAS, NotCommitted, Preparation, ReplicationState, Request, ServiceError, UNKNOWN,
 };
-use crate::types::{Consistency, ErrorCode, Version, lazy_timeout};
+use crate::types::{Consistency, ErrorCode, PartitionId, Version, lazy_timeout};
 
 /// The partition's replica counts and the ring's default consistency level.
 pub(in crate::cache) fn replica_status(grant: &Grant) -> ReplicationState {
@@ -37,22 +37,31 @@ pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> 
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns the wait before a write may execute, if the replicas lag too far. It fails with `overloaded` after half of
-/// the request's time, because the write needs the other half to be replicated.
+/// the request's time, or sooner if the write needs more than the other half to be replicated.
 pub(in crate::cache) fn await_admission(grant: &Grant, request: &Request) -> Option<Preparation> {
-    let admitted = grant.log()?.before_write(request.payload.len())?;
-    let limit = request.remaining / 2;
+    let log = grant.log()?;
     let partition = grant.partition;
 
+    let Some(spare_time) = request.remaining.checked_sub(log.replication_time()) else {
+        return Some(Box::pin(async move { Err(replicas_overloaded(partition)) }));
+    };
+
+    let admitted = log.before_write(request.payload.len())?;
+    let limit = spare_time.min(request.remaining / 2);
+
+    // If the grant has ended, the request continues at the new owner.
     Some(Box::pin(async move {
-        // If the grant has ended, the request continues at the new owner.
-        lazy_timeout(limit, admitted).await.map(drop).ok_or_else(|| {
-            let message = format!(
-                "not executed: the replicas of partition {partition} cannot keep up with the writes; retry later, and \
-                 check the network between the nodes and NATS"
-            );
-            ServiceError::new(ErrorCode::Overloaded, message)
-        })
+        lazy_timeout(limit, admitted).await.map(drop).ok_or_else(|| replicas_overloaded(partition))
     }))
+}
+
+fn replicas_overloaded(partition: PartitionId) -> ServiceError {
+    let message = format!(
+        "not executed: the replicas of partition {partition} cannot keep up with the writes; retry later, and check \
+         the network between the nodes and NATS"
+    );
+
+    ServiceError::new(ErrorCode::Overloaded, message)
 }
 
 /// Delays the response to a write while the replicas lag, or while unreplicated writes use too much memory.

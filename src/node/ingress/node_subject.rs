@@ -252,6 +252,8 @@ impl Ingress {
         let _spans = replica_spans(&message);
         let Some(subject) = message.reply else { return };
         let now = self.clock.now();
+        self.replica_manager.record_received(now, message.payload.len());
+
         let mut wants_disk_sync = false;
         let response = match decode_message(&message.payload, now) {
             Ok(ReplicationMessage::Group(appends)) => {

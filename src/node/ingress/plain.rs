@@ -69,7 +69,7 @@ impl Ingress {
         message: Message,
         arrival: Arrival,
     ) -> Option<ServiceError> {
-        if let Err(rejection) = admit(&message).await {
+        if let Err(rejection) = admit(&*self.bus, &message).await {
             let error = ServiceError::new(rejection.code(), rejection.message());
             if let Some(reply) = message.reply {
                 self.respond(plain_message(reply, Err(rejection))).await;
@@ -133,14 +133,8 @@ impl Ingress {
             {
                 let bus = Arc::clone(&self.bus);
                 let client = client.clone();
-                let mut respond =
-                    async move { respond_to_read(&*bus, client, Ok((reply.payload, Some(age)))).await }.boxed();
-
-                // A response that waits for the link must not delay other requests.
-                if (&mut respond).now_or_never().is_none() {
-                    self.tasks.spawn(respond);
-                }
-                return;
+                let send = async move { respond_to_read(&*bus, client, Ok((reply.payload, Some(age)))).await };
+                return self.poll_or_spawn(send.boxed());
             }
             match failover.route_read(&route.owner, &job, client) {
                 ReadRouting::Forward => {}

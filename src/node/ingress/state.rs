@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -15,7 +16,7 @@ use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
-use crate::rpc::server::{Refusal, Server, respond_plain};
+use crate::rpc::server::{LARGE_RESPONSE_BYTES, Refusal, Server, respond_plain};
 use crate::rpc::{Bus, Message, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
 use crate::types::{AdmissionBudget, BudgetShare, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Throttle};
@@ -32,7 +33,11 @@ const RESPONSE_ROOM_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// The size of a response is unknown until it exists, so the reader pauses while earlier responses fill the budget.
 /// Requests wait in the subscription meanwhile, where they take far less memory.
-pub(super) async fn admit(message: &Message) -> Result<(), Refusal> {
+pub(super) async fn admit(bus: &dyn Bus, message: &Message) -> Result<(), Refusal> {
+    if bus.has_overdue_responses() {
+        return Err(Refusal::link_saturated());
+    }
+
     let budget = AdmissionBudget::process();
     if !is_marked_overloaded(message) && (has_response_room(budget) || wait_for_response_room(budget).await) {
         return Ok(());
@@ -125,7 +130,19 @@ impl Ingress {
 
     /// Sends a response to a plain client.
     pub(super) async fn respond(&self, message: Message) {
-        respond_plain(&*self.bus, message, || false).await;
+        if message.payload.len() < LARGE_RESPONSE_BYTES {
+            return respond_plain(&*self.bus, message, || false).await;
+        }
+
+        let bus = Arc::clone(&self.bus);
+        self.poll_or_spawn(async move { respond_plain(&*bus, message, || false).await }.boxed());
+    }
+
+    /// Sends a response that may have to wait for the link, without delaying other messages.
+    pub(super) fn poll_or_spawn(&self, mut send: BoxFuture<'static, ()>) {
+        if (&mut send).now_or_never().is_none() {
+            self.tasks.spawn(send);
+        }
     }
 
     /// Sends a response to another node or a native client.

@@ -12,9 +12,14 @@ use super::wire::{WireResponse, changes_in};
 use crate::node::base::catch_panic_sync;
 use crate::replica::{Apply, ReplicationRequest, ReplicationResponse};
 use crate::service::{BoxError, Memory};
-use crate::types::PartitionId;
+use crate::types::{PartitionId, Time};
 
 impl ReplicaManager {
+    /// Records the size of a replication message, which shows how busy the other nodes' links are.
+    pub(in crate::node) fn record_received(&self, now: Time, bytes: usize) {
+        self.context.peers.record_received(now, bytes);
+    }
+
     /// Handles a replication request from another node. The service has applied the request when this returns.
     pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: ReplicationRequest) -> WireResponse {
         let (is_sync_start, is_sync_end) = (

@@ -125,10 +125,12 @@ impl RemoteCaller<'_> {
         match response {
             Ok(message) => {
                 self.latencies.record(&route.owner, sent_at, self.io.clock.now());
-                if call.retry.is_read() {
+
+                let outcome = read_reply(call.partition, &message.payload);
+                if call.retry.is_read() && matches!(outcome, AttemptOutcome::Done(Ok(_))) {
                     prepared.link.record_read_response(message.payload.len());
                 }
-                read_reply(call.partition, &message.payload)
+                outcome
             }
             Err(RequestError::NoResponders(_)) => {
                 call.record_unreachable(route.epoch);

@@ -79,6 +79,8 @@ pub(super) struct LinkState {
     failure: Option<(Time, String)>,
     /// Requests that were sent before this time may have been lost.
     loss_seen_at: Time,
+    /// When a slow probe was last answered.
+    queued_at: Time,
     resend_budget_full_at: Time,
 }
 
@@ -95,6 +97,7 @@ impl LinkState {
             answered: None,
             failure: None,
             loss_seen_at: Time::ZERO,
+            queued_at: Time::ZERO,
             resend_budget_full_at: Time::ZERO,
         }
     }
@@ -156,6 +159,9 @@ impl LinkState {
         let bytes = self.release(probe);
         self.window.record_delivery(now, probe.sent_at, bytes);
         self.failure = None;
+        if now.since(probe.sent_at) > 2 * QUEUE_DELAY {
+            self.queued_at = now;
+        }
         if probe == self.last_probe {
             self.next_probe_at = now;
         }
@@ -228,9 +234,10 @@ impl LinkState {
         }
 
         // An owner applies backpressure for up to half of a request's time. A longer silence suggests a loss that
-        // neither end has seen, such as one between two NATS servers.
+        // neither end has seen, such as one between two NATS servers. On a congested link, a second copy would come too
+        // late, and turn a rejection of the first into an unknown outcome.
         let may_be_held = now.since(sent_at) < demand.deadline.since(sent_at) * 2 / 3;
-        if demand.bytes >= LARGE_MIN_BYTES && may_be_held {
+        if demand.bytes >= LARGE_MIN_BYTES && (may_be_held || self.queued_at > sent_at) {
             self.check_passed(now - PROBE_RETRY);
             return false;
         }

@@ -21,7 +21,7 @@ use super::confirm::{Confirmation, await_confirmation, premature_confirmation, u
 use super::delay::CallDelay;
 use super::job::{Job, charge_waiting, waiting_bytes};
 use super::notice::Notice;
-use super::response::{Refusal, ResponseTarget};
+use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget};
 use super::waiting::{drive_responses, until_swept};
 use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
@@ -126,12 +126,13 @@ impl Server {
         let step = self.execute_now(&grant, &request, &mut scratch.response);
         scratch.operation = request.operation;
         let now = self.parts.clock.now();
+        let is_small = scratch.response.len() < LARGE_ROUTED_RESPONSE_BYTES;
         match step {
             None => {
                 self.execution_ended(partition);
                 return false;
             }
-            Some(FirstStep::Finished(Ok(()))) if log_wait(&grant).is_none() && grant.is_current_at(now) => {
+            Some(FirstStep::Finished(Ok(()))) if is_small && log_wait(&grant).is_none() && grant.is_current_at(now) => {
                 self.respond_in_bundle(head, bytes, reply, started, now, scratch);
             }
             Some(step) => {

@@ -50,8 +50,8 @@ pub(crate) use local::LocalExecution;
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub use parts::{ServerLimits, ServerParts};
+pub(crate) use response::{LARGE_RESPONSE_BYTES, relayed_response, respond_plain};
 pub use response::{Refusal, ResponseTarget, error_body, plain_message};
-pub(crate) use response::{relayed_response, respond_plain};
 use waiting::WaitingResponse;
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};
 
@@ -212,6 +212,10 @@ impl Server {
     /// Runs or parks the job, or returns a future that forwards or rejects it. Not `async`, because the job would
     /// enlarge every enclosing future.
     fn admit(self: &Arc<Self>, job: Job) -> Option<BoxFuture<'_, ()>> {
+        if matches!(job.answer, ResponseTarget::Plain(_)) && self.parts.bus.has_overdue_responses() {
+            return self.act(DispatchDecision::Reject(job, Refusal::link_saturated()));
+        }
+
         let decision = self.decide(job);
         self.act(decision)
     }

@@ -9,7 +9,9 @@ use crate::service::ServiceError;
 use crate::types::{Epoch, ErrorCode, NodeId, PartitionId, http_status_of};
 
 /// A smaller response to a plain client never waits for the link.
-const LARGE_RESPONSE_BYTES: usize = 4 * 1024;
+pub(crate) const LARGE_RESPONSE_BYTES: usize = 4 * 1024;
+/// The same for a response to a router.
+pub(super) const LARGE_ROUTED_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// Why a node rejected or failed a request. Passed to [`RequestObserver::refused`](super::RequestObserver::refused).
 ///
@@ -36,6 +38,10 @@ impl Refusal {
     /// The rejection of a request that does not fit in the admission budget.
     pub(crate) fn no_memory() -> Self {
         Self::Overloaded("the node has no free memory for further requests".to_owned())
+    }
+
+    pub(crate) fn link_saturated() -> Self {
+        Self::Overloaded("the node's network link is saturated".to_owned())
     }
 
     /// A short, stable, machine-readable error code.
@@ -103,7 +109,14 @@ impl ResponseTarget {
                 return;
             }
             Self::Nobody => return,
-            Self::Native(subject) => bus.reply(native_message(subject, me, epoch, result)).await,
+            Self::Native(subject) => {
+                let response = native_message(subject, me, epoch, result);
+                if response.payload.len() >= LARGE_ROUTED_RESPONSE_BYTES && is_read() {
+                    Box::pin(send_large_routed(bus, me, response)).await
+                } else {
+                    bus.reply(response).await
+                }
+            }
             Self::Plain(subject) => return respond_plain(bus, plain_message(subject, result), is_read).await,
         };
         if let Err(error) = sent {
@@ -112,10 +125,21 @@ impl ResponseTarget {
     }
 }
 
+/// Sends the response to a router's read. If the link has no room, the router retries within its own send window.
+async fn send_large_routed(bus: &dyn Bus, me: &NodeId, response: Message) -> Result<(), BusError> {
+    let subject = response.subject.clone();
+    if let Some(sent) = bus.reply_to_large_read(response).await {
+        return sent;
+    }
+
+    let rejection = Refusal::NotExecuted("the owner's network link is saturated".to_owned());
+    bus.reply(native_message(subject, me, Epoch::ZERO, Err(rejection))).await
+}
+
 /// Sends a response to a plain client, or an error if the response exceeds `max_payload`. Failures are only logged.
 ///
 /// `is_read` tells whether the request certainly changed nothing. Only then may the response be replaced by `too_large`
-/// or `overloaded`, which clients take to mean "not executed". A large response to a read can wait for the link.
+/// or `overloaded`, which clients take to mean "not executed". A large response can wait for the link.
 pub(crate) async fn respond_plain(bus: &dyn Bus, response: Message, is_read: impl FnOnce() -> bool) {
     // The margin leaves room for headers.
     let sent = if response.payload.len() < LARGE_RESPONSE_BYTES.min(bus.max_payload() / 4) {
@@ -131,10 +155,9 @@ pub(crate) async fn respond_plain(bus: &dyn Bus, response: Message, is_read: imp
 
 async fn send_large(bus: &dyn Bus, response: Message, is_read: bool) -> Result<(), BusError> {
     let subject = response.subject.clone();
-    let sent = if is_read { bus.answer_if_room(response).await } else { Some(bus.answer(response).await) };
 
-    let rejection = match sent {
-        None => Refusal::Overloaded("the node's network link is saturated".to_owned()),
+    let rejection = match bus.answer_large(response, is_read).await {
+        None => Refusal::link_saturated(),
         Some(Err(BusError::TooLarge { size, limit })) => {
             let reason = format!("the response of {size} bytes exceeds the NATS max_payload of {limit} bytes");
             if is_read {

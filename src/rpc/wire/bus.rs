@@ -151,11 +151,23 @@ pub trait Bus: Send + Sync + 'static {
         self.publish(message).await
     }
 
-    /// Like `answer`, but first waits for room on a saturated link. Returns `None`, and sends nothing, if there is none
-    /// in time.
+    /// Like `answer`, but first waits for room on a saturated link. Returns `None`, and sends nothing, if the response
+    /// to a read finds none in time.
     #[doc(hidden)]
-    async fn answer_if_room(&self, message: Message) -> Option<Result<(), BusError>> {
+    async fn answer_large(&self, message: Message, _is_read: bool) -> Option<Result<(), BusError>> {
         Some(self.answer(message).await)
+    }
+
+    /// Like `reply`, with the wait and the result of `answer_large`.
+    #[doc(hidden)]
+    async fn reply_to_large_read(&self, message: Message) -> Option<Result<(), BusError>> {
+        Some(self.reply(message).await)
+    }
+
+    /// Whether responses that cannot be dropped are piling up in `answer_large`, so that plain requests must be rejected.
+    #[doc(hidden)]
+    fn has_overdue_responses(&self) -> bool {
+        false
     }
 
     /// Queues the response to the bundled request with this token, in order with published messages. Returns false if

@@ -10,6 +10,8 @@ const RATE_PERIOD: Duration = Duration::from_secs(1);
 const WINDOW_MIN_BYTES: usize = 64 * 1024;
 /// Well below the 64 MiB at which a NATS server disconnects a slow consumer.
 const WINDOW_MAX_BYTES: usize = 8 * 1024 * 1024;
+/// If round trips stay long for this long, even under a light load, the link's latency has risen.
+const ROUND_TRIP_MEMORY: Duration = Duration::from_secs(30);
 
 /// A moving average of acknowledged bytes. It never extrapolates from a fast reply, so it does not overestimate a link.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,23 +42,48 @@ impl DeliveryRate {
 #[derive(Debug, Clone)]
 pub(crate) struct SendWindow {
     queue_delay: Duration,
+    initial_bytes: usize,
     in_flight_bytes: usize,
     rate: DeliveryRate,
     shortest_round_trip: Option<Duration>,
+    /// When a round trip last showed no queue.
+    unqueued_at: Time,
+    /// The average rate rises too slowly for a burst. Like TCP's slow start, this limit doubles with each round trip
+    /// that shows no queue. It lapses after `RATE_PERIOD` without growth.
+    burst_bytes: usize,
+    burst_ends_at: Time,
 }
 
 impl SendWindow {
     pub(crate) fn new(queue_delay: Duration) -> Self {
-        Self { queue_delay, in_flight_bytes: 0, rate: DeliveryRate::default(), shortest_round_trip: None }
+        Self {
+            queue_delay,
+            initial_bytes: WINDOW_MIN_BYTES,
+            in_flight_bytes: 0,
+            rate: DeliveryRate::default(),
+            shortest_round_trip: None,
+            unqueued_at: Time::ZERO,
+            burst_bytes: 0,
+            burst_ends_at: Time::ZERO,
+        }
+    }
+
+    /// Sets the limit of an idle or very slow link.
+    pub(crate) fn starting_at(self, initial_bytes: usize) -> Self {
+        Self { initial_bytes, ..self }
     }
 
     /// The bytes that may be sent now. While this is not zero, one message of any size may be sent.
     pub(crate) fn room_bytes(&self, now: Time) -> usize {
         // Twice the round trip lets the window of a distant peer grow quickly.
         let covered = self.queue_delay + 2 * self.shortest_round_trip.unwrap_or_default();
-        let limit_bytes = self.rate.bytes_in(now, covered).clamp(WINDOW_MIN_BYTES, WINDOW_MAX_BYTES);
+        let limit_bytes = self.rate.bytes_in(now, covered).clamp(self.min_bytes(now), WINDOW_MAX_BYTES);
 
         limit_bytes.saturating_sub(self.in_flight_bytes)
+    }
+
+    fn min_bytes(&self, now: Time) -> usize {
+        if now < self.burst_ends_at { self.burst_bytes } else { self.initial_bytes }
     }
 
     pub(crate) fn occupy(&mut self, bytes: usize) {
@@ -68,9 +95,32 @@ impl SendWindow {
         self.in_flight_bytes -= bytes;
     }
 
+    /// Makes the next delivery the measure of the link's latency, which may have risen.
+    pub(crate) fn forget_round_trip(&mut self) {
+        self.shortest_round_trip = None;
+    }
+
     pub(crate) fn record_delivery(&mut self, now: Time, sent_at: Time, bytes: usize) {
+        let is_light = self.in_flight_bytes + bytes + self.rate.bytes_in(now, RATE_PERIOD) < WINDOW_MIN_BYTES;
+        if is_light && now.since(self.unqueued_at) > ROUND_TRIP_MEMORY {
+            self.forget_round_trip();
+        }
+
         let round_trip = now.since(sent_at);
-        self.shortest_round_trip = Some(self.shortest_round_trip.map_or(round_trip, |known| known.min(round_trip)));
+        let shortest = self.shortest_round_trip.map_or(round_trip, |known| known.min(round_trip));
+        self.shortest_round_trip = Some(shortest);
+
+        let is_unqueued = round_trip <= shortest + self.queue_delay / 2;
+        if is_unqueued {
+            self.unqueued_at = now;
+        }
+
+        let min_bytes = self.min_bytes(now);
+        let is_in_use = self.in_flight_bytes + bytes >= min_bytes / 4;
+        if is_in_use && is_unqueued {
+            self.burst_bytes = (min_bytes + bytes).min(WINDOW_MAX_BYTES);
+            self.burst_ends_at = now + RATE_PERIOD;
+        }
 
         self.rate.record(now, bytes);
     }
@@ -121,6 +171,21 @@ mod tests {
             assert!(used > 0.9, "{bytes_per_second} bytes/s, {latency_ms} ms: {used}");
             assert!(round_trip < Duration::from_millis(350 + 2 * latency_ms), "{bytes_per_second}: {round_trip:?}");
         }
+    }
+
+    #[test]
+    fn a_burst_on_a_distant_idle_link_needs_few_round_trips() {
+        let mut window = SendWindow::new(Duration::from_millis(100));
+        let mut now = Time::ZERO;
+
+        for _ in 0..7 {
+            let sent_at = now;
+            let bytes = window.room_bytes(now);
+            now = now + Duration::from_millis(50);
+            window.record_delivery(now, sent_at, bytes);
+        }
+
+        assert_eq!(window.room_bytes(now), WINDOW_MAX_BYTES);
     }
 
     #[test]

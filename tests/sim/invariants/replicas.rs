@@ -12,7 +12,7 @@ use bytes::Bytes;
 use nats_ring::cache::{CacheService, Version};
 use nats_ring::coord::{Claim, ClaimState, OnLoss, PlanRecord, Revision};
 use nats_ring::testing::NodeProcess;
-use nats_ring::types::{Epoch, Generation, NodeId, PartitionId};
+use nats_ring::types::{Consistency, Epoch, Generation, NodeId, PartitionId};
 
 use super::leases::Leases;
 use super::metadata_loss::Recalled;
@@ -84,6 +84,8 @@ pub(crate) struct Copies {
     void: Option<Generation>,
     newest: Generation,
     recalled: Recalled,
+    /// A majority of the configured replicas.
+    majority: usize,
     /// Number of takeovers by a member. `lost` counts those with no surviving member.
     pub(crate) takeovers: u32,
     pub(crate) lost: u32,
@@ -115,6 +117,7 @@ impl Copies {
             void: None,
             newest: Generation::default(),
             recalled: Recalled::default(),
+            majority: 1,
             takeovers: 0,
             lost: 0,
             chunks: 0,
@@ -190,6 +193,8 @@ impl Copies {
         written: &Written<'_>,
         (leases, plan): (&Leases, Option<&PlanRecord>),
     ) -> Result<Came, super::Broken> {
+        self.majority = plan.map_or(1, |plan| Consistency::Quorum.replicas_needed(plan.config.factor().get()));
+
         let claim = written.claim;
         let replaced = self.recorded.get(&(partition, written.expected));
         let replaced = replaced.filter(|before| before.generation == claim.generation).cloned();
@@ -273,8 +278,9 @@ impl Copies {
 
     /// Checks that a new owner holds all committed writes.
     ///
-    /// After a takeover, its other writes are on every member too, and the version up to which it is complete is
-    /// returned. An owner that aborted a move continues as before, with writes still in flight to some members.
+    /// After a takeover, its other writes are on every member too, unless a majority needs a member that lacks them.
+    /// The version up to which it is complete is returned. An owner that aborted a move continues as before, with
+    /// writes still in flight to some members.
     pub(crate) fn owned(
         &mut self,
         partition: PartitionId,
@@ -295,12 +301,21 @@ impl Copies {
             place.taken_over = None;
             kept = Some(place.kept(held));
             let (former, later): (VecDeque<_>, _) = place.tail.drain(..).partition(|wrote| wrote.version.epoch < epoch);
-            place.tail = later;
             for wrote in former {
-                if !wrote.deletes && held(&wrote.key).is_some_and(|held| held >= wrote.version) {
+                if wrote.deletes || held(&wrote.key).is_none_or(|held| held < wrote.version) {
+                    continue;
+                }
+
+                let caches = claim.replicas.iter().filter_map(|id| self.caches.get(self.processes.get(id)?));
+                let entries = caches.filter_map(|cache| cache.local_entry(partition, &wrote.key));
+                let holders = entries.filter(|(version, _)| *version >= wrote.version).count();
+                if holders >= self.majority.min(claim.replicas.len()) {
                     place.note(wrote);
+                } else {
+                    place.tail.push_back(wrote);
                 }
             }
+            place.tail.extend(later);
         }
         self.has_all(partition, &claim.owner, &claim)?;
         Ok(kept)

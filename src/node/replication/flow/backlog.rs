@@ -7,7 +7,7 @@
 //! Size says nothing about a write that queues behind other traffic. While all links are slow, every write is therefore
 //! treated as above the first limit.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
@@ -27,6 +27,10 @@ const TO_EXECUTE: BacklogLimit =
     BacklogLimit { duration: Duration::from_millis(750), min_bytes: 384 * 1024, max_bytes: 32 * 1024 * 1024 };
 /// A slow link has been measured, and would need seconds for the usual minimum.
 const TO_EXECUTE_ON_SLOW_LINKS: BacklogLimit = BacklogLimit { min_bytes: 64 * 1024, ..TO_EXECUTE };
+/// A peak in lag decays over this many times its length.
+const PEAK_LAG_DECAY: u64 = 8;
+/// Low enough that a new write with the default timeout is never too late.
+const PEAK_LAG_MAX_NANOS: u64 = 2_000_000_000;
 /// The time that admitted writes get to execute before their room is offered again. Some of them change nothing.
 const EXECUTION_PAUSE: Duration = Duration::from_millis(2);
 
@@ -44,6 +48,9 @@ pub(in crate::node::replication) struct ReplicationBacklog {
     acknowledge_limit_bytes: AtomicUsize,
     execute_limit_bytes: AtomicUsize,
     are_links_slow: AtomicBool,
+    /// The longest time that a write has recently taken to be replicated, and when that will have decayed to zero.
+    peak_lag_nanos: AtomicU64,
+    peak_lag_ends_at_nanos: AtomicU64,
     /// Bytes of admitted writes that may not have executed yet. The first waiting write holds the lock.
     admitted_bytes: Mutex<usize>,
     has_room: Notify,
@@ -57,6 +64,8 @@ impl Default for ReplicationBacklog {
             acknowledge_limit_bytes: AtomicUsize::new(TO_ACKNOWLEDGE.min_bytes),
             execute_limit_bytes: AtomicUsize::new(TO_EXECUTE.min_bytes),
             are_links_slow: AtomicBool::new(false),
+            peak_lag_nanos: AtomicU64::new(0),
+            peak_lag_ends_at_nanos: AtomicU64::new(0),
             admitted_bytes: Mutex::new(0),
             has_room: Notify::new(),
         }
@@ -71,13 +80,30 @@ impl ReplicationBacklog {
         }
     }
 
-    pub(in crate::node::replication) fn record_replicated(&self, bytes: usize) {
+    /// Records the replication of writes, the oldest of which was executed at `since`.
+    pub(in crate::node::replication) fn record_replicated(&self, bytes: usize, since: Time, now: Time) {
         self.replicated_bytes.fetch_add(bytes, Ordering::Relaxed);
+
+        let lag_nanos = now.as_nanos().saturating_sub(since.as_nanos()).min(PEAK_LAG_MAX_NANOS);
+        self.peak_lag_ends_at_nanos.fetch_max(now.as_nanos() + PEAK_LAG_DECAY * lag_nanos, Ordering::Relaxed);
+    }
+
+    /// A generous estimate of the time that a new write needs behind the backlog. Zero if that is small.
+    pub(in crate::node::replication) fn replication_time(&self) -> Duration {
+        // Without a backlog, nothing would update the peak.
+        if !self.delays_acknowledgement() || self.bytes.load(Ordering::Relaxed) == 0 {
+            return Duration::ZERO;
+        }
+
+        Duration::from_nanos(self.peak_lag_nanos.load(Ordering::Relaxed) * 3 / 2)
     }
 
     /// Updates `rate` and the limits, and wakes the first waiting write if there is room.
     pub(in crate::node::replication) fn update_limits(&self, rate: &mut DeliveryRate, now: Time) {
         rate.record(now, self.replicated_bytes.swap(0, Ordering::Relaxed));
+
+        let decay_nanos = self.peak_lag_ends_at_nanos.load(Ordering::Relaxed).saturating_sub(now.as_nanos());
+        self.peak_lag_nanos.store(decay_nanos / PEAK_LAG_DECAY, Ordering::Relaxed);
 
         let to_execute = if self.are_links_slow() { TO_EXECUTE_ON_SLOW_LINKS } else { TO_EXECUTE };
         self.acknowledge_limit_bytes.store(TO_ACKNOWLEDGE.bytes_at(rate, now), Ordering::Relaxed);
@@ -141,7 +167,7 @@ mod tests {
         backlog.replace(0, 2_000_000);
 
         let mut delays_at = |second, replicated_bytes| {
-            backlog.record_replicated(replicated_bytes);
+            backlog.record_replicated(replicated_bytes, Time::ZERO, Time::ZERO);
             backlog.update_limits(&mut rate, Time::ZERO + Duration::from_secs(second));
             [backlog.delays_acknowledgement(), backlog.delays_execution()]
         };

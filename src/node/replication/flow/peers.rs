@@ -1,6 +1,7 @@
 //! Measures the link to each peer, over all partitions: its send windows, its round trip and its progress. Does no I/O.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ const ASSUMED_BYTES_PER_SECOND: f64 = 500_000.0;
 pub(in crate::node::replication) const SLOW_ROUND_TRIP: Duration = Duration::from_millis(500);
 /// How long a slow reply counts.
 const ROUND_TRIP_MEMORY: Duration = Duration::from_secs(3);
+/// A few messages of this size can delay a reply beyond the silence timeout, before any round trip has shown it.
+const BULK_MIN_BYTES: usize = 192 * 1024;
+const BULK_MEMORY: Duration = Duration::from_secs(1);
 /// An unused link is forgotten after this long, since its peer has usually ended.
 const IDLE_LINK_MEMORY: Duration = Duration::from_secs(60);
 
@@ -144,11 +148,20 @@ pub(in crate::node::replication) struct ReplicationLinks {
     links: Mutex<BTreeMap<NodeId, Arc<ReplicationLink>>>,
     /// The longest delay that a slow link can excuse.
     max_grace: Duration,
+    /// Until this time, the peers count as busy with large values.
+    bulk_until_nanos: AtomicU64,
 }
 
 impl ReplicationLinks {
     pub(in crate::node::replication) fn new(max_grace: Duration) -> Self {
-        Self { links: Mutex::default(), max_grace }
+        Self { links: Mutex::default(), max_grace, bulk_until_nanos: AtomicU64::new(0) }
+    }
+
+    /// Records a replication message from any peer.
+    pub(in crate::node::replication) fn record_received(&self, now: Time, bytes: usize) {
+        if bytes >= BULK_MIN_BYTES {
+            self.bulk_until_nanos.store((now + BULK_MEMORY).as_nanos(), Ordering::Relaxed);
+        }
     }
 
     pub(in crate::node::replication) fn to(&self, peer: &NodeId, now: Time) -> Arc<ReplicationLink> {
@@ -189,7 +202,8 @@ impl ReplicationLinks {
         // If several peers owe a reply and none responds, the fault is more likely in this node's own link.
         let awaited_peers = links.values().filter(|link| link.state().in_flight_bytes > 0).count();
         let has_heard_any = links.values().any(|link| link.state().heard_at > since);
-        if awaited_peers > 1 && !has_heard_any {
+        let are_peers_busy = since.as_nanos() < self.bulk_until_nanos.load(Ordering::Relaxed);
+        if (awaited_peers > 1 && !has_heard_any) || are_peers_busy {
             return since + self.max_grace;
         }
 

@@ -111,6 +111,10 @@ impl ChangeLog for LeaderChangeLog {
         self.0.is_far_ahead() || self.delays_acknowledgement()
     }
 
+    fn replication_time(&self) -> Duration {
+        self.0.backlog.replication_time()
+    }
+
     fn before_write(&self, bytes: usize) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         if !self.is_lagging() && !self.0.backlog.delays_execution() {
             return None;

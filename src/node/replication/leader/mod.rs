@@ -415,7 +415,7 @@ impl LeaderHandle {
         self.is_lagging.store(is_lagging, Ordering::Relaxed);
 
         if lag.bytes < state.lag.bytes {
-            self.backlog.record_replicated(state.lag.bytes - lag.bytes);
+            self.backlog.record_replicated(state.lag.bytes - lag.bytes, state.lag.since.unwrap_or(now), now);
         }
 
         let old_bytes = state.backlog_bytes();

@@ -51,7 +51,8 @@ pub struct NatsBus {
     listener: Option<Listener>,
     dropped: Arc<AtomicU64>,
     round_trips: Arc<RoundTrips>,
-    responses: Arc<ResponseWindow>,
+    plain_responses: Arc<ResponseWindow>,
+    routed_responses: Arc<ResponseWindow>,
 }
 
 impl NatsBus {
@@ -62,7 +63,8 @@ impl NatsBus {
             listener: None,
             dropped: Arc::default(),
             round_trips: Arc::default(),
-            responses: Arc::default(),
+            plain_responses: ResponseWindow::for_plain_clients(),
+            routed_responses: ResponseWindow::for_routers(),
         }
     }
 
@@ -132,6 +134,14 @@ impl NatsBus {
                 .await?;
         }
         Ok(Message { subject, reply: None, headers, payload: last })
+    }
+
+    async fn round_trip(&self) -> Result<(), BusError> {
+        if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
+            // If the server is down, the round trip below reports it.
+            listener.flush(LISTENER_FLUSH_WAIT).await;
+        }
+        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
     }
 
     fn to_bus_error(&self, error: InboxError) -> BusError {
@@ -309,8 +319,16 @@ impl Bus for NatsBus {
         self.publish(message).await
     }
 
-    async fn answer_if_room(&self, message: Message) -> Option<Result<(), BusError>> {
-        response_window::send(self, message).await
+    async fn answer_large(&self, message: Message, is_read: bool) -> Option<Result<(), BusError>> {
+        self.plain_responses.send_plain(self, message, is_read).await
+    }
+
+    async fn reply_to_large_read(&self, message: Message) -> Option<Result<(), BusError>> {
+        self.routed_responses.send_routed(self, message).await
+    }
+
+    fn has_overdue_responses(&self) -> bool {
+        self.plain_responses.has_overdue()
     }
 
     fn queue_bundled_response(&self, inbox: &str, token: u64, payload: &[u8]) -> bool {
@@ -319,11 +337,8 @@ impl Bus for NatsBus {
     }
 
     async fn flush(&self) -> Result<(), BusError> {
-        if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
-            // If the server is down, the round trip below reports it.
-            listener.flush(LISTENER_FLUSH_WAIT).await;
-        }
-        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
+        self.plain_responses.flush(FLUSH_TIMEOUT).await;
+        self.round_trip().await
     }
 
     fn is_connected(&self) -> bool {

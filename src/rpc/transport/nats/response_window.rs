@@ -1,35 +1,45 @@
-//! Flow control for large responses to plain clients' reads.
+//! Flow control for large responses.
 //!
-//! Those clients have no send window, and their small requests can fill this node's link with seconds of responses.
-//! Replication would wait behind them. They acknowledge nothing either, so a round trip to the server does it instead.
+//! Small requests can fill this node's link with seconds of responses, and replication would wait behind them. Callers
+//! do not acknowledge responses, so a round trip to the server does it instead.
+//!
+//! The response to a read is dropped if it waits too long. Any other must be sent, so while one of those is *overdue*,
+//! the node takes no further plain requests.
+//!
+//! Routers have their own send windows, but cannot know the size of their first responses. Their reads therefore get a
+//! separate, wider window.
 
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::sync::Notify;
 
 use super::NatsBus;
 use crate::rpc::wire::{Bus, BusError, Message};
-use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, SendWindow, lazy_timeout};
+use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, SendWindow, Time, lazy_timeout};
 
 const QUEUE_DELAY: Duration = Duration::from_millis(100);
 /// Shorter than the 2 s after which common clients give up, and than a handoff waits for running requests.
-const WAIT_MAX: Duration = Duration::from_millis(1500);
+const READ_WAIT_MAX: Duration = Duration::from_millis(1500);
+const OVERDUE_AFTER: Duration = Duration::from_millis(750);
+/// After this long, an overdue response is sent without room.
+const OVERDUE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Shorter than the time after which a router sends a read again.
+const ROUTED_WAIT_MAX: Duration = Duration::from_millis(150);
+const ROUTED_INITIAL_BYTES: usize = 1024 * 1024;
+/// After this long without a response, the latency of the link is measured again.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+/// Less than the smallest window, so that a full one always has a probe due or in flight.
+const PROBED_MIN_BYTES: usize = 32 * 1024;
 
 #[derive(Debug)]
 struct WindowState {
     window: SendWindow,
-    /// Bytes admitted since the last round trip began.
+    /// Bytes sent since the last round trip began.
     unprobed_bytes: usize,
-    is_probing: bool,
-}
-
-impl WindowState {
-    /// Whether half of the room is used. The other half keeps the link busy during the round trip.
-    fn needs_probe(&self) -> bool {
-        self.unprobed_bytes >= self.window.room_bytes(BootClock.now())
-    }
+    used_at: Time,
 }
 
 #[derive(Debug)]
@@ -38,72 +48,137 @@ pub(super) struct ResponseWindow {
     /// Held by the first waiting response, so that responses leave in order.
     turn: tokio::sync::Mutex<()>,
     released: Notify,
-}
-
-impl Default for ResponseWindow {
-    fn default() -> Self {
-        let state = WindowState { window: SendWindow::new(QUEUE_DELAY), unprobed_bytes: 0, is_probing: false };
-
-        Self { state: Mutex::new(state), turn: Default::default(), released: Notify::new() }
-    }
+    /// Each overdue response holds a reference.
+    overdue: Arc<()>,
 }
 
 impl ResponseWindow {
+    pub(super) fn for_plain_clients() -> Arc<Self> {
+        Self::new(SendWindow::new(QUEUE_DELAY))
+    }
+
+    pub(super) fn for_routers() -> Arc<Self> {
+        Self::new(SendWindow::new(QUEUE_DELAY).starting_at(ROUTED_INITIAL_BYTES))
+    }
+
+    fn new(window: SendWindow) -> Arc<Self> {
+        let state = Mutex::new(WindowState { window, unprobed_bytes: 0, used_at: Time::ZERO });
+
+        Arc::new(Self { state, turn: Default::default(), released: Notify::new(), overdue: Arc::default() })
+    }
+
     fn state(&self) -> MutexGuard<'_, WindowState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// Sends a response once the window has room. Returns `None` if it has none in time.
-pub(super) async fn send(bus: &NatsBus, response: Message) -> Option<Result<(), BusError>> {
-    let bytes = response.payload.len();
-
-    let memory = AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes);
-    let _turn = lazy_timeout(WAIT_MAX, pin!(wait_for_room(bus))).await?;
-    drop(memory);
-
-    // Counted only afterwards, so that the round trip that acknowledges the response cannot overtake it.
-    let sent = bus.answer(response).await;
-
-    let mut state = bus.responses.state();
-    state.window.occupy(bytes);
-    state.unprobed_bytes += bytes;
-    probe_if_due(bus, &mut state);
-
-    Some(sent)
-}
-
-async fn wait_for_room(bus: &NatsBus) -> tokio::sync::MutexGuard<'_, ()> {
-    let turn = bus.responses.turn.lock().await;
-
-    while bus.responses.state().window.room_bytes(BootClock.now()) == 0 {
-        // The window shrinks while it is idle.
-        probe_if_due(bus, &mut bus.responses.state());
-        bus.responses.released.notified().await;
+    pub(super) fn has_overdue(&self) -> bool {
+        Arc::strong_count(&self.overdue) > 1
     }
 
-    turn
-}
-
-fn probe_if_due(bus: &NatsBus, state: &mut WindowState) {
-    if !state.is_probing && state.needs_probe() {
-        state.is_probing = true;
-        tokio::spawn(probe(bus.clone(), std::mem::take(&mut state.unprobed_bytes)));
-    }
-}
-
-/// Frees the room of the `bytes` that were sent before it. Ends within the timeout of a flush.
-async fn probe(bus: NatsBus, bytes: usize) {
-    let sent_at = BootClock.now();
-    let flushed = bus.flush().await;
-
-    let mut state = bus.responses.state();
-    state.is_probing = false;
-    state.window.release(bytes);
-    if flushed.is_ok() {
-        state.window.record_delivery(BootClock.now(), sent_at, bytes);
+    /// Waits until the responses that are waiting now have left, for at most `timeout`.
+    pub(super) async fn flush(&self, timeout: Duration) {
+        drop(lazy_timeout(timeout, pin!(self.turn.lock())).await);
     }
 
-    probe_if_due(&bus, &mut state);
-    bus.responses.released.notify_one();
+    /// Sends a response to a plain client once there is room. Returns `None` if it was dropped.
+    pub(super) async fn send_plain(
+        self: &Arc<Self>,
+        bus: &NatsBus,
+        response: Message,
+        is_read: bool,
+    ) -> Option<Result<(), BusError>> {
+        let bytes = response.payload.len();
+        let mut room = pin!(self.wait_for_room(bus, bytes));
+
+        let patience = if is_read { READ_WAIT_MAX } else { OVERDUE_AFTER };
+        let _turn = match lazy_timeout(patience, &mut room).await {
+            None if is_read => return None,
+            None => {
+                let _overdue = Arc::clone(&self.overdue);
+                lazy_timeout(OVERDUE_WAIT_MAX, room).await
+            }
+            turn => turn,
+        };
+
+        let sent = bus.answer(response).await;
+        self.record_sent(bus, bytes);
+        Some(sent)
+    }
+
+    /// Like `send_plain`, for a router's read.
+    pub(super) async fn send_routed(
+        self: &Arc<Self>,
+        bus: &NatsBus,
+        response: Message,
+    ) -> Option<Result<(), BusError>> {
+        let bytes = response.payload.len();
+        let _turn = lazy_timeout(ROUTED_WAIT_MAX, pin!(self.wait_for_room(bus, bytes))).await?;
+
+        let sent = bus.reply(response).await;
+        self.record_sent(bus, bytes);
+        Some(sent)
+    }
+
+    async fn wait_for_room(self: &Arc<Self>, bus: &NatsBus, bytes: usize) -> tokio::sync::MutexGuard<'_, ()> {
+        let _memory = AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes);
+        let turn = self.turn.lock().await;
+        self.measure_if_idle(bus);
+
+        while self.state().window.room_bytes(BootClock.now()) == 0 {
+            // The window shrinks while it is idle.
+            self.probe_if_due(bus, &mut self.state());
+            self.released.notified().await;
+        }
+
+        turn
+    }
+
+    /// Sends a probe ahead of a burst. Those behind a large response cannot tell its transfer from the link's latency.
+    fn measure_if_idle(self: &Arc<Self>, bus: &NatsBus) {
+        let now = BootClock.now();
+        let mut state = self.state();
+        if now.since(std::mem::replace(&mut state.used_at, now)) < IDLE_AFTER {
+            return;
+        }
+
+        state.window.forget_round_trip();
+        drop(state);
+
+        // The first poll sends the probe.
+        let mut probe = Arc::clone(self).probe(bus.clone(), 0).boxed();
+        if (&mut probe).now_or_never().is_none() {
+            tokio::spawn(probe);
+        }
+    }
+
+    /// Must follow the send, so that the round trip that acknowledges the response cannot overtake it.
+    fn record_sent(self: &Arc<Self>, bus: &NatsBus, bytes: usize) {
+        let mut state = self.state();
+        state.window.occupy(bytes);
+        state.unprobed_bytes += bytes;
+
+        self.probe_if_due(bus, &mut state);
+    }
+
+    /// Probes when half of the room is used, so that the other half keeps the link busy meanwhile.
+    fn probe_if_due(self: &Arc<Self>, bus: &NatsBus, state: &mut WindowState) {
+        if state.unprobed_bytes >= state.window.room_bytes(BootClock.now()).max(PROBED_MIN_BYTES) {
+            tokio::spawn(Arc::clone(self).probe(bus.clone(), std::mem::take(&mut state.unprobed_bytes)));
+        }
+    }
+
+    /// Frees the room of the `bytes` that were sent before it. Ends within the timeout of a round trip.
+    async fn probe(self: Arc<Self>, bus: NatsBus, bytes: usize) {
+        let sent_at = BootClock.now();
+        let answered = bus.round_trip().await;
+
+        let mut state = self.state();
+        state.used_at = BootClock.now();
+        state.window.release(bytes);
+        if answered.is_ok() {
+            state.window.record_delivery(BootClock.now(), sent_at, bytes);
+        }
+
+        self.released.notify_one();
+    }
 }

@@ -27,7 +27,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, Awaited, HeadSignal, ObservedStream};
-use super::arrival::{ArrivalTime, DatedStream};
+use super::arrival::{ArrivalTime, DatedStream, NoReadAhead};
 use super::error_body_stream::ErrorBodyStream;
 use super::slots::{ConnectionSlot, ConnectionSlots};
 use super::tls::TlsFiles;
@@ -126,7 +126,7 @@ impl HttpConnections {
         let handshake = async { tls.acceptor().await.accept(stream).await.map(Box::new) };
         let outcome = Box::pin(timeout(limit, handshake)).await;
         match outcome {
-            Ok(Ok(stream)) => self.serve_requests(stream, arrival, slot).await,
+            Ok(Ok(stream)) => self.serve_requests(NoReadAhead(stream), arrival, slot).await,
             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
             Err(_) => tracing::debug!("TLS handshake timed out"),
         }

@@ -8,6 +8,8 @@
 //!   servers. No server can respond during a leader election, so the attempts back off.
 //! - The data connection stays as long as it receives probes from the heartbeat connection. Requests between nodes do
 //!   not need JetStream, and reconnecting would lose those in flight.
+//! - A node without a lease sends no heartbeats until its data connection reaches JetStream. While there are none, that
+//!   connection is therefore checked directly.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -31,6 +33,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Consecutive missed probes, each while JetStream owes no response, before the data connection changes server.
 const MISSED_PROBES_MAX: usize = 2;
+/// Without a heartbeat for this long, and for twice the silence limit, no node is taken to hold a lease.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// Reconnects per server change. Several addresses, or a load balancer, may lead to the same server again.
 const RECONNECTS_MAX: usize = 4;
 /// Timeout for each step of a server change: reading the client's server pool, and each reconnect.
@@ -88,6 +92,8 @@ impl FailoverMonitor {
         } else if silent_for >= self.current_silence_limit() && events.permissions_violation().is_none() {
             let reason = (self.tries == 0).then_some("JetStream is not responding through this server");
             self.tries += 1;
+            // Heartbeats are being sent, so the data connection is not suspected.
+            self.healthy_at = Instant::now();
             heartbeat.change_server(reason).await;
             // Only new requests count against the new server.
             let (requests, _) = heartbeat.inbox().counts();
@@ -95,7 +101,23 @@ impl FailoverMonitor {
         } else if self.missed_probes > 0 && self.silence.silent_since.is_none() {
             // An evicted node sends no further heartbeat until its data connection works, so none is awaited.
             self.probe_data_connection(heartbeat, data).await;
+        } else if self.is_idle() && data.is_clustered() && data.is_connected() {
+            self.check_jetstream(data).await;
         }
+    }
+
+    fn is_idle(&self) -> bool {
+        let limit = IDLE_AFTER.max(self.silence_limit.saturating_mul(2));
+
+        self.silence.silent_since.is_none() && self.healthy_at.elapsed() >= limit
+    }
+
+    async fn check_jetstream(&mut self, data: &Connection) {
+        if data.jetstream(CHANGE_TIMEOUT).query_account().await.is_err() {
+            data.change_server(Some("JetStream is not responding through this server")).await;
+        }
+
+        self.healthy_at = Instant::now();
     }
 
     fn current_silence_limit(&self) -> Duration {

@@ -34,7 +34,7 @@ use crate::types::{AdmissionBudget, BudgetShare};
 use listener_source::ListenerSource;
 use parts::{JoiningSource, subject_of_parts};
 use renewing_source::Interest;
-use response_window::ResponseWindow;
+use response_window::{ProbedBus, ResponseWindow};
 use round_trips::RoundTrips;
 
 /// How long to wait for the listener's round trip before treating the link as slow.
@@ -136,14 +136,6 @@ impl NatsBus {
         Ok(Message { subject, reply: None, headers, payload: last })
     }
 
-    async fn round_trip(&self) -> Result<(), BusError> {
-        if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
-            // If the server is down, the round trip below reports it.
-            listener.flush(LISTENER_FLUSH_WAIT).await;
-        }
-        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
-    }
-
     fn to_bus_error(&self, error: InboxError) -> BusError {
         match error {
             InboxError::Disconnected => BusError::Disconnected,
@@ -152,6 +144,16 @@ impl NatsBus {
             InboxError::Timeout if !self.connection.is_connected() => BusError::Disconnected,
             InboxError::Timeout => BusError::Client("the server did not respond in time".to_owned()),
         }
+    }
+}
+
+impl ProbedBus for NatsBus {
+    async fn round_trip(&self) -> Result<(), BusError> {
+        if let Some(listener) = self.response_listener().filter(|listener| listener.is_connected()) {
+            // If the server is down, the round trip below reports it.
+            listener.flush(LISTENER_FLUSH_WAIT).await;
+        }
+        self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
     }
 }
 

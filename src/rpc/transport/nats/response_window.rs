@@ -16,7 +16,6 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::sync::Notify;
 
-use super::NatsBus;
 use crate::rpc::wire::{Bus, BusError, Message};
 use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, SendWindow, Time, lazy_timeout};
 
@@ -33,6 +32,12 @@ const ROUTED_INITIAL_BYTES: usize = 1024 * 1024;
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 /// Less than the smallest window, so that a full one always has a probe due or in flight.
 const PROBED_MIN_BYTES: usize = 32 * 1024;
+
+/// The bus whose responses a window paces.
+pub(super) trait ProbedBus: Bus + Clone {
+    /// Like `flush`, but does not wait for the responses that a window holds back.
+    fn round_trip(&self) -> impl Future<Output = Result<(), BusError>> + Send;
+}
 
 #[derive(Debug)]
 struct WindowState {
@@ -83,7 +88,7 @@ impl ResponseWindow {
     /// Sends a response to a plain client once there is room. Returns `None` if it was dropped.
     pub(super) async fn send_plain(
         self: &Arc<Self>,
-        bus: &NatsBus,
+        bus: &impl ProbedBus,
         response: Message,
         is_read: bool,
     ) -> Option<Result<(), BusError>> {
@@ -108,7 +113,7 @@ impl ResponseWindow {
     /// Like `send_plain`, for a router's read.
     pub(super) async fn send_routed(
         self: &Arc<Self>,
-        bus: &NatsBus,
+        bus: &impl ProbedBus,
         response: Message,
     ) -> Option<Result<(), BusError>> {
         let bytes = response.payload.len();
@@ -119,7 +124,7 @@ impl ResponseWindow {
         Some(sent)
     }
 
-    async fn wait_for_room(self: &Arc<Self>, bus: &NatsBus, bytes: usize) -> tokio::sync::MutexGuard<'_, ()> {
+    async fn wait_for_room(self: &Arc<Self>, bus: &impl ProbedBus, bytes: usize) -> tokio::sync::MutexGuard<'_, ()> {
         let _memory = AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes);
         let turn = self.turn.lock().await;
         self.measure_if_idle(bus);
@@ -134,7 +139,7 @@ impl ResponseWindow {
     }
 
     /// Sends a probe ahead of a burst. Those behind a large response cannot tell its transfer from the link's latency.
-    fn measure_if_idle(self: &Arc<Self>, bus: &NatsBus) {
+    fn measure_if_idle(self: &Arc<Self>, bus: &impl ProbedBus) {
         let now = BootClock.now();
         let mut state = self.state();
         if now.since(std::mem::replace(&mut state.used_at, now)) < IDLE_AFTER {
@@ -152,7 +157,7 @@ impl ResponseWindow {
     }
 
     /// Must follow the send, so that the round trip that acknowledges the response cannot overtake it.
-    fn record_sent(self: &Arc<Self>, bus: &NatsBus, bytes: usize) {
+    fn record_sent(self: &Arc<Self>, bus: &impl ProbedBus, bytes: usize) {
         let mut state = self.state();
         state.window.occupy(bytes);
         state.unprobed_bytes += bytes;
@@ -161,14 +166,14 @@ impl ResponseWindow {
     }
 
     /// Probes when half of the room is used, so that the other half keeps the link busy meanwhile.
-    fn probe_if_due(self: &Arc<Self>, bus: &NatsBus, state: &mut WindowState) {
+    fn probe_if_due(self: &Arc<Self>, bus: &impl ProbedBus, state: &mut WindowState) {
         if state.unprobed_bytes >= state.window.room_bytes(BootClock.now()).max(PROBED_MIN_BYTES) {
             tokio::spawn(Arc::clone(self).probe(bus.clone(), std::mem::take(&mut state.unprobed_bytes)));
         }
     }
 
     /// Frees the room of the `bytes` that were sent before it. Ends within the timeout of a round trip.
-    async fn probe(self: Arc<Self>, bus: NatsBus, bytes: usize) {
+    async fn probe(self: Arc<Self>, bus: impl ProbedBus, bytes: usize) {
         let sent_at = BootClock.now();
         let answered = bus.round_trip().await;
 

@@ -5,18 +5,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
+use nats_ring::rpc::WRITE_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
+use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(30);
+/// More than the socket and TLS buffers of a connection hold.
+const LARGE_VALUE_BYTES: usize = 700_000;
 
 /// Writes a certificate and key for `localhost`, and returns a connector that trusts the certificate.
 fn certificate(folder: &Path) -> TlsConnector {
@@ -61,6 +68,93 @@ async fn requests_over_tls_need_the_token_but_probes_do_not() {
         assert!(entry.starts_with(&format!("HTTP/1.1 {status}")), "{shown}: {entry}");
     }
     assert!(Http::with_limit(LIMIT).get(&node.url("/health").await).await.is_err(), "not encrypted");
+}
+
+/// Connects with a small receive buffer, so that a large unread response blocks the requests behind it.
+async fn connect_with_small_buffer(node: &NodeProcess, tls: &TlsConnector) -> TlsStream<TcpStream> {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(64 << 10).unwrap();
+
+    let stream = socket.connect(node.address().await).await.unwrap();
+    stream.set_nodelay(true).unwrap();
+
+    let name = ServerName::try_from("localhost").unwrap();
+    tls.connect(name, stream).await.unwrap()
+}
+
+async fn send(stream: &mut TlsStream<TcpStream>, requests: &str) {
+    stream.write_all(requests.as_bytes()).await.unwrap();
+    stream.flush().await.unwrap();
+}
+
+fn get_request(key: &str, padding_bytes: usize) -> String {
+    let padding = "a".repeat(padding_bytes);
+    format!("GET /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\npadding: {padding}\r\n\r\n")
+}
+
+fn put_request(key: &str, value: &str) -> String {
+    format!("PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{value}", value.len())
+}
+
+/// Stores a key that must not exist yet.
+async fn create(node: &NodeProcess, tls: &TlsConnector, key: &str, value: &str) {
+    let mut stream = connect_with_small_buffer(node, tls).await;
+    send(&mut stream, &put_request(key, value)).await;
+
+    let mut status = [0_u8; "HTTP/1.1 201".len()];
+    stream.read_exact(&mut status).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 201", "{key}");
+}
+
+/// Lets a write expire behind unread responses for the key `large`, and then sends one more request after it.
+async fn assert_pipelined_write_expires(node: &NodeProcess, tls: &TlsConnector, padding_bytes: usize) {
+    let key = format!("key-{padding_bytes}");
+    let mut stream = connect_with_small_buffer(node, tls).await;
+
+    // Two TLS records. The padding puts the write beyond hyper's first read, where it would wait already decrypted.
+    let first_record = [get_request("large", 0).repeat(3), get_request("missing", 4_000)].concat();
+    let second_record = [get_request("missing", padding_bytes), put_request(&key, "old")].concat();
+    send(&mut stream, &first_record).await;
+    send(&mut stream, &second_record).await;
+
+    sleep(WRITE_TIMEOUT + Duration::from_secs(1)).await;
+    create(node, tls, &key, "new").await;
+
+    // The node resumes sending, and notes that any further input is recent. The second response blocks it again.
+    let mut received = vec![0_u8; LARGE_VALUE_BYTES];
+    stream.read_exact(&mut received).await.unwrap();
+    sleep(Duration::from_millis(300)).await;
+
+    let last_request = format!("GET /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+    send(&mut stream, &last_request).await;
+    stream.read_to_end(&mut received).await.unwrap();
+
+    let text = String::from_utf8(received).unwrap();
+    let responses: Vec<&str> = text.split("HTTP/1.1 ").skip(1).collect();
+    let statuses: Vec<&str> = responses.iter().map(|response| &response[..3]).collect();
+    assert_eq!(statuses, ["200", "200", "200", "404", "404", "503", "200"], "{key}");
+    assert!(responses[6].ends_with("\r\n\r\nnew"), "{key}: {}", responses[6]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pipelined_write_over_tls_expires_even_if_a_new_request_follows_it() {
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let tls = certificate(folder.path());
+    let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let flags = ["--http-cert", &file("cert.pem"), "--http-key", &file("key.pem")];
+    let node = NodeProcess::spawn("node-1", &server.url(), &flags);
+
+    eventually(LIMIT, "the node is ready", || async {
+        let response = get(&node, &tls, "/ready", "").await;
+        if response.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(response) }
+    })
+    .await;
+    create(&node, &tls, "large", &"x".repeat(LARGE_VALUE_BYTES)).await;
+
+    // Several sizes, because hyper adapts the size of its reads.
+    let cases = [6_000, 13_000, 15_000].map(|padding_bytes| assert_pipelined_write_expires(&node, &tls, padding_bytes));
+    tokio::time::timeout(LIMIT, join_all(cases)).await.unwrap();
 }
 
 #[tokio::test]

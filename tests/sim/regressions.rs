@@ -265,4 +265,8 @@ pub(crate) const SEEDS: &[(u64, &str)] = &[
     // A bug in the simulation.
     (5_000_010_409, "a takeover kept a lagging survivor for a majority, and the writes it lacked counted as committed"),
     (5_000_010_658, "the same"),
+    (
+        5_000_021_455,
+        "a ring that took its bucket back from a separate ring, which had stopped, counted as a second owner",
+    ),
 ];

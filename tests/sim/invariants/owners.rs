@@ -14,6 +14,8 @@ pub(crate) struct Owners {
     highest: Vec<Option<FencingToken>>,
     /// Per partition, whether its metadata was lost. Its terms restart if no live node knew them.
     forgotten: Vec<bool>,
+    /// Per partition, the last token of a ring that a separate, new ring has displaced.
+    displaced: Vec<Option<FencingToken>>,
     /// How long former owners may act after a rollback, until all their gates have closed.
     grace: Duration,
     excused_until: Duration,
@@ -27,8 +29,17 @@ pub(crate) struct Owners {
 impl Owners {
     pub(crate) fn new(partitions: u16, grace: Duration) -> Self {
         let count = usize::from(partitions);
-        let (highest, forgotten) = (vec![None; count], vec![false; count]);
-        Self { highest, forgotten, grace, excused_until: Duration::ZERO, made_anew: false, excused: 0, changes: 0 }
+
+        Self {
+            highest: vec![None; count],
+            forgotten: vec![false; count],
+            displaced: vec![None; count],
+            grace,
+            excused_until: Duration::ZERO,
+            made_anew: false,
+            excused: 0,
+            changes: 0,
+        }
     }
 
     /// Handles metadata loss. Single ownership is best effort until every earlier gate has closed.
@@ -67,7 +78,15 @@ impl Owners {
         let excused = at < self.excused_until && !outlived;
         // Terms may restart only once. No former owner may execute after that.
         let forgotten = !excused && std::mem::take(&mut self.forgotten[partition.index()]);
-        if before.admits(token) || forgotten {
+
+        // When two rings meet, the old one can take the bucket back. It does so once, and under a new generation.
+        let displaced = &mut self.displaced[partition.index()];
+        let resumed = displaced.take_if(|old| old.ring == token.ring && old.generation < token.generation).is_some();
+        if forgotten && !resumed && before.ring != token.ring {
+            *displaced = Some(before.clone());
+        }
+
+        if before.admits(token) || forgotten || resumed {
             self.changes += u32::from(before.incarnation != token.incarnation);
             *highest = Some(token.clone());
             return Ok(());
@@ -98,6 +117,20 @@ mod tests {
             epoch: Epoch::new(epoch),
             incarnation,
         }
+    }
+
+    #[test]
+    fn a_displaced_ring_resumes_only_under_a_new_generation_and_ends_the_other_ring() {
+        let partition = PartitionId::new(0);
+        let mut owners = Owners::new(1, SECOND);
+        owners.executed(partition, &token(1, 2), Duration::ZERO).unwrap();
+        owners.store_went_back(true, SECOND);
+        let mut is_accepted = |token: FencingToken| owners.executed(partition, &token, SECOND * 5).is_ok();
+
+        assert!(is_accepted(token(2, 1)));
+        assert!(!is_accepted(token(1, 3)));
+        assert!(is_accepted(FencingToken { generation: Generation::new(2), ..token(1, 3) }));
+        assert!(!is_accepted(token(2, 1)));
     }
 
     #[test]

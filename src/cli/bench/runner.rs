@@ -110,8 +110,8 @@ async fn send_until_end(run: Arc<BenchRun>) {
             Some(rate) => {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
                 let due = *started + Duration::from_secs_f64(number as f64 / f64::from(rate));
+                // `now` keeps its value, so that a late timer delays a scheduled request instead of dropping it.
                 tokio::time::sleep_until(due.min(end)).await;
-                now = Instant::now();
                 due
             }
             None => now,

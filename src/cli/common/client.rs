@@ -156,7 +156,7 @@ impl ClientArgs {
             RequestError::Timeout(_, timeout) if is_read_only => {
                 CliError::new(Code::Unknown, format!("no response within {timeout:?}: retry with a longer --timeout"))
             }
-            // A frozen node forwards the request when it resumes, so reading the key now proves nothing.
+            // The deadline counts from the request's arrival at NATS, and this client's own link may have delayed it.
             RequestError::Timeout(_, timeout) => CliError::new(
                 Code::Unknown,
                 format!(

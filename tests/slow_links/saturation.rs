@@ -113,14 +113,12 @@ async fn the_first_burst_of_large_routed_reads_does_not_block_the_owners_writes(
     // All responses together would take 13 s.
     ring.links[OWNER].set_bandwidth(Some(20 * MBIT));
     let path = format!("/v1/keys/{}?consistency=quorum", keys[0]);
-    let reads = futures::future::join_all((0..64).map(|_| ring.endpoint_passes(0, &path)));
-    let (served, write) = tokio::join!(reads, async {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        ring.put(0, &keys[1], "small".into(), "quorum").await
-    });
+    let mut reads = stream::iter(0..64).map(|_| ring.endpoint_passes(0, &path)).buffer_unordered(64);
+    let is_served = reads.by_ref().any(std::future::ready).await;
+    assert!(is_served);
 
+    let (_, write) = tokio::join!(reads.count(), ring.put(0, &keys[1], "small".into(), "quorum"));
     assert_eq!(write.error, None);
-    assert!(served.contains(&true));
 }
 
 /// Writes `keys` through `OWNER` for 9 s, and cuts its power. Returns the number of acknowledged writes.

@@ -22,7 +22,7 @@ pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use event::{RESTORE_FAILED, SNAPSHOT_FAILED};
 pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
 pub use machine::Machine;
-pub(crate) use machine::StaleRecords;
+pub(crate) use machine::{ExpiredFailure, GcRound, StaleRecords};
 pub(crate) use metadata_backup::MetadataBackup;
 pub use report::{
     CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, ReservationReport, Wait, WaitReport,

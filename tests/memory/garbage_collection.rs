@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nats_ring::cache::{CacheConfig, CacheService};
 use nats_ring::testing::TestRing;
 
 use crate::recording_service::{Counter, History};
@@ -37,6 +38,29 @@ async fn records_are_removed_an_hour_after_a_node_leaves_or_crashes() {
     assert_eq!(left(), 0);
     assert!(of("node-1").iter().all(|key| has(&ring, key)));
     ring.settled().await;
+}
+
+#[tokio::test]
+async fn after_an_hour_every_node_counts_only_the_failures_that_leave_the_ring_short_of_replicas() {
+    let ring = TestRing::builder().partitions(1).build();
+    for node in ["node-1", "node-2", "node-3", "node-4"] {
+        let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: 1024, node: node.parse().unwrap() };
+        ring.add_node(node, Arc::new(CacheService::new(config, ring.clock()))).await;
+        ring.settled().await;
+    }
+    for node in ["node-3", "node-4"] {
+        ring.crash(node).await;
+        ring.settled().await;
+    }
+
+    ring.advance(HOUR + HOUR / 4).await;
+
+    assert!(!has(&ring, "lease.node-3") && has(&ring, "lease.node-4"));
+    for node in ["node-1", "node-2"] {
+        let members = ring.node(node).status().members;
+        let failed = members.iter().filter(|member| member.state == "unreachable").map(|member| member.node.as_str());
+        assert_eq!(Vec::from_iter(failed), ["node-4"], "at {node}");
+    }
 }
 
 #[tokio::test]

@@ -303,10 +303,9 @@ impl SessionLoop {
         let parts = &self.session.parts;
         let operations = parts.service.operations().into_iter().chain(parts.queries.iter().copied()).collect();
         self.supervisor.spawn(stream_check::log_if_present(Arc::clone(&parts.store), parts.ring.clone(), operations));
-        let stale = self.machine.lock().take_stale(retention);
-        if !stale.is_empty() {
-            self.supervisor.spawn(gc::remove(Arc::clone(&self.session.parts.store), stale));
-        }
+
+        let round = self.machine.lock().begin_gc_round(retention);
+        self.supervisor.spawn(gc::run_round(Arc::clone(&self.session.parts.store), round));
     }
 
     /// Stops dropping unassigned replicas if the node has a data directory (`returning.keep`), where it will save them

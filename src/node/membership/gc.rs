@@ -7,13 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::coord::{Key, Store, StoreError};
-use crate::ring::StaleRecords;
+use crate::coord::{Key, Record, Store, StoreError};
+use crate::ring::{ExpiredFailure, GcRound, StaleRecords};
 use crate::types::Time;
 
 /// How long records stay after their node has ended. Longer than any message from that node can be in flight.
 const RETENTION: Duration = Duration::from_secs(3600);
 const GC_INTERVAL: Duration = Duration::from_secs(300);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(in crate::node) struct GcSchedule {
@@ -34,10 +35,26 @@ impl GcSchedule {
     }
 }
 
+pub(in crate::node) async fn run_round(store: Arc<dyn Store>, round: GcRound) {
+    mark_as_left(&*store, round.to_mark).await;
+    remove(&*store, round.to_delete).await;
+}
+
+/// Stops at the first failure. A conflict means that the node has just restarted.
+async fn mark_as_left(store: &dyn Store, failures: Vec<ExpiredFailure>) {
+    for ExpiredFailure { node, revision, left } in failures {
+        let key = Key::Member(node.clone()).text();
+
+        if let Err(error) = store.cas(&key, revision, Record::Member(left).encode(), WRITE_TIMEOUT).await {
+            return tracing::debug!(%node, %error, "cannot mark a node that failed long ago as left");
+        }
+    }
+}
+
 /// Removes the records. Logs a warning and stops at the first failure.
-pub(in crate::node) async fn remove(store: Arc<dyn Store>, stale: Vec<StaleRecords>) {
+async fn remove(store: &dyn Store, stale: Vec<StaleRecords>) {
     for record in stale {
-        match remove_one(&*store, &record).await {
+        match remove_one(store, &record).await {
             Ok(()) => tracing::debug!(node = %record.node, "removed the records of a node that stopped long ago"),
             Err(error) => {
                 // A missing permission looks like any other timeout here. The connection logs it by name.

@@ -44,7 +44,7 @@ use coordinator::{gc, planning};
 use generation::{fencing, restore};
 use state::MachineState;
 
-pub(crate) use coordinator::gc::StaleRecords;
+pub(crate) use coordinator::gc::{ExpiredFailure, GcRound, StaleRecords};
 
 /// The ring state machine of one incarnation of a node.
 #[derive(Debug, Clone)]
@@ -142,9 +142,13 @@ impl Machine {
         planning::set_degraded(&mut self.state, degraded);
     }
 
-    /// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. The
-    /// caller deletes them from the store. If that fails, the next watch delivers the record again and its timer
-    /// restarts.
+    /// See [`gc::begin_round`].
+    pub(crate) fn begin_gc_round(&mut self, retention: Duration) -> GcRound {
+        gc::begin_round(&mut self.state, retention)
+    }
+
+    /// See [`gc::take_stale`].
+    #[cfg(feature = "testing")]
     pub(crate) fn take_stale(&mut self, retention: Duration) -> Vec<StaleRecords> {
         gc::take_stale(&mut self.state, retention)
     }

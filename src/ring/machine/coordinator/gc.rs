@@ -3,11 +3,15 @@
 //!
 //! An ended lease proves that its holder will never act again, so it is retained while the plan or any claim names that
 //! node. If a deleted name is reused, its start number (`Incarnation::start`) is still above that of its deleted lease.
+//!
+//! No watch reports a deletion, so a failed node is first marked as left, and deleted in a later round. Otherwise the
+//! other nodes would count it as failed for ever.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::failure_detector;
-use crate::coord::{LeaseState, PlanRecord, Revision};
+use crate::coord::{LeaseState, Member, MemberState, PlanRecord, Revision};
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
 use crate::types::NodeName;
@@ -23,16 +27,69 @@ pub(crate) struct StaleRecords {
     pub(crate) member: Option<Revision>,
 }
 
-/// Removes from the view, and returns, the records of ended leases that have not been written for `retention`. The
-/// caller deletes them from the store. If that fails, the next watch delivers the record again and its timer restarts.
+/// A node that failed long ago, and the member record that marks it as left.
+pub(crate) struct ExpiredFailure {
+    pub(crate) node: NodeName,
+    /// The revision of its current member record.
+    pub(crate) revision: Revision,
+    pub(crate) left: Member,
+}
+
+/// The changes that the caller must make in the store.
+pub(crate) struct GcRound {
+    pub(crate) to_mark: Vec<ExpiredFailure>,
+    pub(crate) to_delete: Vec<StaleRecords>,
+}
+
+/// Selects among the ended leases that have not been written for `retention`, and removes the records to delete from
+/// the view. If a deletion fails, the next watch delivers the record again and its timer restarts.
+pub(crate) fn begin_round(state: &mut MachineState, retention: Duration) -> GcRound {
+    let missed = missed_nodes(&state.view);
+    let mut round = GcRound { to_mark: Vec::new(), to_delete: Vec::new() };
+
+    for stale in find_stale(state, retention).into_iter().filter(|stale| !missed.contains(&stale.node)) {
+        match state.view.members.get(&stale.node) {
+            Some(seen) if seen.record.state != MemberState::Left => {
+                let left = Member { state: MemberState::Left, return_ms: 0, ..seen.record.clone() };
+                round.to_mark.push(ExpiredFailure { node: stale.node, revision: seen.revision, left });
+            }
+            _ => round.to_delete.push(stale),
+        }
+    }
+
+    remove_from_view(state, &round.to_delete);
+    round
+}
+
+/// Takes all records that can safely be deleted, in one step, as the coordinators of releases up to 0.3 do.
+#[cfg(feature = "testing")]
 pub(crate) fn take_stale(state: &mut MachineState, retention: Duration) -> Vec<StaleRecords> {
     let stale = find_stale(state, retention);
-    for StaleRecords { node, .. } in &stale {
+
+    remove_from_view(state, &stale);
+    stale
+}
+
+fn remove_from_view(state: &mut MachineState, stale: &[StaleRecords]) {
+    for StaleRecords { node, .. } in stale {
         state.view.leases.remove(node);
         state.view.members.remove(node);
         state.observer.forget(node);
     }
-    stale
+}
+
+/// The youngest failed nodes, as many as the ring lacks for its replicas. Without their records, it would look like a
+/// ring that was meant to be small.
+fn missed_nodes(view: &View) -> Vec<NodeName> {
+    let Some(plan) = &view.plan else { return Vec::new() };
+    let lacking = plan.record.config.factor().get().saturating_sub(plan.record.members.len());
+
+    let mut failed = Vec::from_iter(view.members.iter().filter(|(node, seen)| {
+        seen.record.replicates && seen.record.state != MemberState::Left && view.plan_member(node).is_none()
+    }));
+    failed.sort_by_key(|(_, seen)| Reverse(seen.record.since));
+
+    failed.into_iter().take(lacking).map(|(node, _)| node.clone()).collect()
 }
 
 fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {

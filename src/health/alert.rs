@@ -146,9 +146,9 @@ impl AlertKind {
 
     const fn hint(self) -> &'static str {
         match self {
-            Self::ClusterUnhealthy => "find the unreachable nodes with 'nats-ring nodes --all' and restart them",
+            Self::ClusterUnhealthy => "find the unreachable nodes with 'nats-ring nodes' and restart them",
             Self::SplitBrainRisk => {
-                "add a node in a third zone; if the two zones are disconnected, neither has a quorum"
+                "restart any failed node, or add one in a third zone; if two zones are disconnected, neither has a quorum"
             }
             Self::UnderReplicated => {
                 "check sync progress with 'nats-ring status'; if it is slow, check --copy-rate and the nodes' load"

@@ -6,6 +6,7 @@
 //! `meter` samples resource usage and `degradation` evaluates it. `rules` determines which conditions hold, and `alert`
 //! turns persistent ones into alerts. `reports` stores the reports of all nodes. `activity` computes the rates in a
 //! report, and `history` keeps their sums. All but `meter` are pure, and the node's monitor drives them once a second.
+//! `verdict` judges the ring as a whole.
 
 mod activity;
 mod alert;
@@ -15,6 +16,8 @@ mod history;
 mod meter;
 mod reports;
 mod rules;
+#[cfg(feature = "http")]
+mod verdict;
 
 pub(crate) use activity::{ActivityReading, NodeActivity};
 pub use alert::{Alert, AlertKind};
@@ -29,3 +32,5 @@ pub use reports::{Health, NodeLoad};
 pub(crate) use reports::{HealthBoard, HealthReport, LOAD_STEPS};
 pub use rules::Vitals;
 pub(crate) use rules::{AlertRules, RingSignals};
+#[cfg(feature = "http")]
+pub(crate) use verdict::{HealthEvidence, HealthStatus, HealthVerdict, expected_replicas};

@@ -152,10 +152,10 @@ impl HealthBoard {
         Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
     }
 
-    /// The age of a node's last report, and the report unless it has expired.
+    /// A node's last report, unless it has expired.
     #[cfg(feature = "http")]
-    pub(crate) fn last_report(&self, node: &NodeName, now: Time) -> Option<(Duration, Option<HealthReport>)> {
-        self.reports().get(node).map(|entry| (entry.age(now), entry.fresh_load(now).map(|_| entry.report.clone())))
+    pub(crate) fn fresh_report(&self, node: &NodeName, now: Time) -> Option<HealthReport> {
+        self.reports().get(node).filter(|entry| entry.fresh_load(now).is_some()).map(|entry| entry.report.clone())
     }
 
     /// Adds to the history. Counts `serving` and the withdrawn nodes, which still route calls. The report of a node that

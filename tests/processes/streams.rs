@@ -64,5 +64,5 @@ async fn acks_from_a_later_stream_are_not_mistaken_for_responses() {
     let told = status.output().await.unwrap();
     let (out, err) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
     assert_eq!(told.status.code(), Some(11), "{out}{err}");
-    assert!(out.contains("not healthy") && out.contains("'ORDERS'"), "{out}");
+    assert!(out.contains(": unavailable: ") && out.contains("'ORDERS'"), "{out}");
 }

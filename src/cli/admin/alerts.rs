@@ -17,9 +17,6 @@ Examples:
   nats-ring alerts --check || page                # exit code 11 if an alert is active
   nats-ring alerts --json | jq '.alerts[].name'";
 
-/// Timeout for commands that show alerts only as an extra.
-const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
-
 #[derive(Args)]
 pub(in crate::cli) struct AlertsArgs {
     /// Exit with code 11 if an alert is active
@@ -34,10 +31,9 @@ async fn health(client: &ClientArgs) -> Result<Health, CliError> {
     serde_json::from_str(response.get()).map_err(|error| CliError::internal("cannot parse the response", error))
 }
 
-/// Returns no alerts unless a node responds quickly. The nodes may be down, or run an earlier release or another
-/// service.
+/// Returns no alerts unless a node responds. The nodes may be down, or run an earlier release or another service.
 pub(super) async fn health_or_default(client: &ClientArgs) -> Health {
-    tokio::time::timeout(OPTIONAL_HEALTH_TIMEOUT, health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
+    tokio::time::timeout(client.timeout(), health(client)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {

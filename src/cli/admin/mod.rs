@@ -3,8 +3,8 @@
 //! Most call [`crate::admin`], which holds the logic; these files only define flags and format results. Start at
 //! `placement` for a small example.
 //!
-//! - Showing the ring: `overview` (with `partition_map` and `reachability`), `owner`, `plan`, `watch`, `alerts` and
-//!   `journal`.
+//! - Showing the ring: `overview` (with `survey`, `reachability` and `partition_map`), `owner`, `plan`, `watch`,
+//!   `alerts` and `journal`.
 //! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
 //! - `ready`: one node's readiness, over HTTP.
 //! - `store`: the backing databases.
@@ -27,4 +27,5 @@ pub(super) mod ready;
 pub(super) mod restore;
 pub(super) mod ring_settings;
 pub(super) mod store;
+mod survey;
 pub(super) mod watch;

@@ -1,7 +1,6 @@
 //! The `status`, `nodes` and `ring` commands: the state of the ring as a summary, per node and per partition.
 //!
-//! `status` combines three sources: the [`Overview`] read from the ring's bucket, the nodes' own reports, and their
-//! alerts. `nodes` adds only the nodes' load to the overview, and `ring` nothing. Start at `status` and `StatusReport`.
+//! `status` and `nodes` show a [`RingSurvey`], and `ring` only the [`Overview`] of the bucket. Start at `status`.
 
 use std::time::Duration;
 
@@ -9,32 +8,30 @@ use anstyle::{AnsiColor, Style};
 use clap::Args;
 use serde::Serialize;
 
-use super::alerts;
 use super::lag::StreamLag;
 use super::partition_map;
-use super::reachability::unreachable_nodes;
+use super::survey::RingSurvey;
 use crate::admin::{
     ConfigView, NodeOverview, NodeReports, NodeState, Overview, PartitionMove, PartitionOverview, ReservationOverview,
 };
-use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
-use crate::health::NodeLoad;
-use crate::http::front::queries;
-use crate::types::{Consistency, NodeName};
+use crate::health::{HealthStatus, HealthVerdict, NodeLoad};
+use crate::types::NodeName;
 
 pub(in crate::cli) const STATUS_EXAMPLES: &str = "\
-The ring is healthy when every partition has a live owner that responds over NATS, and enough
-in-sync replicas for the ring's consistency level. It is at rest when no partitions or replicas are
-moving. A crashed node is listed as live until its lease expires; --observe detects the crash sooner.
+The ring is unavailable if some requests fail. It is degraded if it serves all requests, but a node
+has failed, replicas are missing or an alert is active. Otherwise it is healthy. A crashed node is
+listed as live until its lease expires; --observe detects the crash sooner.
 
 Examples:
   nats-ring status
   nats-ring status --observe 3s                   # also check that all nodes renew their leases
-  nats-ring status --check || alert               # exit code 11 if the ring is not healthy
-  nats-ring status --json | jq .healthy
+  nats-ring status --check || alert               # exit code 11 if the ring is unavailable
+  nats-ring status --check --strict               # also if it is degraded
+  nats-ring status --json | jq .health
   nats-ring status --platform sessions --nats nats://nats-1:4222";
 pub(in crate::cli) const NODES_EXAMPLES: &str = "\
 Examples:
@@ -64,16 +61,19 @@ pub(in crate::cli) struct OverviewArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct StatusArgs {
-    /// Exit with code 11 if the ring is not healthy
+    /// Exit with code 11 if the ring is unavailable
     #[arg(long)]
     check: bool,
+    /// Exit with code 11 if the ring is degraded, too; implies --check
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     overview: OverviewArgs,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct NodesArgs {
-    /// Include nodes that have left or were evicted (--json always includes them)
+    /// Include nodes that have left (--json always includes them)
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -93,7 +93,9 @@ pub(in crate::cli) struct RingArgs {
 #[derive(Serialize)]
 struct StatusReport<'a> {
     ring: &'a str,
+    /// Whether all requests are served, which a degraded ring does too.
     healthy: bool,
+    health: HealthVerdict,
     /// Whether the plan is current and no partitions or replicas are moving.
     at_rest: bool,
     partitions: u16,
@@ -133,30 +135,30 @@ struct StatusReport<'a> {
 #[derive(Serialize)]
 struct NodesReport<'a> {
     ring: &'a str,
+    health: HealthVerdict,
     nodes: &'a [NodeOverview],
     load: &'a [NodeLoad],
 }
 
 impl<'a> StatusReport<'a> {
-    /// `nodes_respond` is false if a JetStream stream captures the ring's subjects, or an owner is unreachable.
-    fn new(overview: &'a Overview, reports: &'a NodeReports, below_consistency: usize, nodes_respond: bool) -> Self {
-        let (unowned, orphaned) = (overview.unowned.len(), overview.orphaned.len());
-        let suspects: Vec<_> = overview.nodes.iter().filter(|node| node.state == NodeState::Suspect).collect();
-        let serves = |node: &NodeName| {
-            !reports.suspended.iter().any(|entry| entry.node == *node && !entry.suspended.serves_with_copies)
-        };
-        // A suspect's partitions are counted in `suspect` instead.
-        let not_serving = overview.nodes.iter().filter(|node| !serves(&node.node) && node.state != NodeState::Suspect);
-        let not_served = not_serving.map(|node| node.owned).sum();
+    fn new(survey: &'a RingSurvey) -> Self {
+        let RingSurvey { overview, reports, .. } = survey;
+        let health = survey.verdict();
+
+        let (suspects, others): (Vec<_>, Vec<_>) =
+            overview.nodes.iter().partition(|node| node.state == NodeState::Suspect);
+        let not_serving = others.iter().filter(|node| survey.has_stopped_serving(&node.node));
+
         Self {
             ring: overview.ring.as_str(),
-            healthy: nodes_respond && unowned + orphaned + not_served + below_consistency == 0 && suspects.is_empty(),
-            not_served,
-            below_consistency,
+            healthy: health.status != HealthStatus::Unavailable && suspects.is_empty(),
+            health,
+            not_served: not_serving.map(|node| node.owned).sum(),
+            below_consistency: survey.below_consistency,
             at_rest: overview.plan_current && overview.moves.is_empty() && overview.copying.is_empty(),
             partitions: overview.partition_count.get(),
-            unowned,
-            orphaned,
+unowned: overview.unowned.len(),
+orphaned: overview.orphaned.len(),
             suspect: suspects.iter().map(|node| node.owned).sum(),
             moving: overview.moves.len(),
             under_replicated: overview.under_replicated.len(),
@@ -168,72 +170,41 @@ impl<'a> StatusReport<'a> {
             config: &overview.config,
             nodes: &overview.nodes,
             warnings: &overview.warnings,
-            consumer: None,
+            consumer: StreamLag::new(overview, &survey.health.load),
             reports,
         }
     }
 }
 
-impl OverviewArgs {
-    async fn fetch(&self) -> Result<Overview, CliError> {
-        Ok(self.client.admin().await?.overview(self.observe).await?)
-    }
-}
-
-/// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
-/// this suffices for leases of up to twice this duration.
-const UNRESPONSIVE_OBSERVE_TIME: Duration = Duration::from_secs(5);
-
 pub(in crate::cli) async fn status(args: StatusArgs) -> CommandResult {
-    let OverviewArgs { client, observe } = &args.overview;
-    let mut output = client.output();
-    let fetched = async {
-        let admin = client.admin().await?;
-        let mut overview = admin.overview(*observe).await?;
-        let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
-        let (reports, capturing_stream, unreachable, health) = tokio::join!(
-            admin.query_nodes(&overview),
-            admin.answering_stream(&operations),
-            unreachable_nodes(client, &overview),
-            alerts::health_or_default(client)
-        );
-        // If all nodes have crashed, none is left to evict them, so observe the leases directly.
-        let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || reports.silent.contains(&node.node));
-        if observe.is_zero() && !reports.silent.is_empty() && all_silent {
-            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
-        }
-        overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
-        let nats_problems: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
-        overview.warnings.extend(nats_problems.clone());
-        let below_consistency = match overview.config.consistency {
-            Consistency::Eventual => 0,
-            Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
-        };
-        Ok((overview, reports, below_consistency, nats_problems, health.load))
-    };
-    let (overview, reports, below_consistency, nats_problems, loads) = match fetched.await {
-        Ok(fetched) => fetched,
-        Err(failure) => return Err(client.with_node_status(failure).await.into()),
-    };
-    let mut summary = StatusReport::new(&overview, &reports, below_consistency, nats_problems.is_empty());
-    summary.consumer = StreamLag::new(&overview, &loads);
+    let survey = RingSurvey::take(&args.overview.client, args.overview.observe).await?;
+    let summary = StatusReport::new(&survey);
+
+    let mut output = args.overview.client.output();
     if output.json { output.document(&summary) } else { write_status(&summary, &mut output) }?;
-    if args.check && !summary.healthy {
-        let problem =
-            [describe_partitions(&summary)].iter().chain(nats_problems.first()).cloned().collect::<Vec<_>>().join("; ");
-        let message = format!("ring '{}' is not healthy: {problem}", summary.ring);
-        return Err(CliError::new(Code::NotSafe, message).into());
+
+    let passes = if args.strict { summary.health.status == HealthStatus::Healthy } else { summary.healthy };
+    if (args.check || args.strict) && !passes {
+        return Err(CliError::new(Code::NotSafe, format!("ring '{}' is {}", summary.ring, summary.health)).into());
     }
+
     Ok(())
 }
 
-fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResult {
-    let (style, verdict) = match (summary.healthy, summary.at_rest) {
-        (true, true) => (AnsiColor::Green.on_default().bold(), "healthy"),
-        (true, false) => (AnsiColor::Yellow.on_default().bold(), "healthy, rebalancing"),
-        (false, _) => (partition_map::alarm(), "not healthy"),
+/// `note` follows the verdict of a healthy ring, in place of the reasons.
+fn write_verdict(ring: &str, verdict: &HealthVerdict, note: &str, output: &mut Output) -> CommandResult {
+    let text = match verdict.status {
+        HealthStatus::Healthy => output.paint(AnsiColor::Green.on_default().bold(), &format!("healthy{note}")),
+        HealthStatus::Degraded => output.paint(AnsiColor::Yellow.on_default().bold(), &verdict.to_string()),
+        HealthStatus::Unavailable => output.paint(partition_map::alarm(), &verdict.to_string()),
     };
-    output.line(&format!("{}: {}", summary.ring, output.paint(style, verdict)))?;
+
+    output.line(&format!("{ring}: {text}"))
+}
+
+fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResult {
+    write_verdict(summary.ring, &summary.health, if summary.at_rest { "" } else { ", rebalancing" }, output)?;
+
     let mut table = Table::default();
     table.row(vec!["partitions".into(), describe_partitions(summary).into()]);
     table.row(vec!["replicas".into(), describe_replicas(summary).into()]);
@@ -330,6 +301,9 @@ fn describe_node_counts(nodes: &[NodeOverview]) -> String {
     if states.is_empty() {
         return "none alive".to_owned();
     }
+    if let evicted @ 1.. = nodes.iter().filter(|node| node.state == NodeState::Evicted).count() {
+        states.push((NodeState::Evicted.as_str(), evicted));
+    }
     let states: Vec<String> = states.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
     let mut zones: Vec<&str> = live.iter().filter_map(|node| node.zone.as_deref()).collect();
     zones.sort_unstable();
@@ -360,14 +334,23 @@ fn operator_overrides(config: &ConfigView) -> Vec<(&'static str, String)> {
 }
 
 pub(in crate::cli) async fn nodes(args: NodesArgs) -> CommandResult {
-    let overview = args.overview.fetch().await?;
-    let load = alerts::health_or_default(&args.overview.client).await.load;
+    let survey = RingSurvey::take(&args.overview.client, args.overview.observe).await?;
+    let report = NodesReport {
+        ring: survey.overview.ring.as_str(),
+        health: survey.verdict(),
+        nodes: &survey.overview.nodes,
+        load: &survey.health.load,
+    };
+
     let mut output = args.overview.client.output();
     if output.json {
-        return output.document(&NodesReport { ring: overview.ring.as_str(), nodes: &overview.nodes, load: &load });
+        return output.document(&report);
     }
-    let shown = overview.nodes.iter().filter(|node| args.all || node.state.is_live() || node.owned > 0);
-    output.table(&nodes_table(shown, &load))
+
+    let shown = report.nodes.iter().filter(|node| args.all || node.state != NodeState::Left || node.owned > 0);
+    output.table(&nodes_table(shown, report.load))?;
+    output.line("")?;
+    write_verdict(report.ring, &report.health, "", &mut output)
 }
 
 fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLoad]) -> Table {
@@ -415,7 +398,7 @@ fn state_style(state: NodeState) -> Style {
 }
 
 pub(in crate::cli) async fn ring(args: RingArgs) -> CommandResult {
-    let overview = args.overview.fetch().await?;
+    let overview = args.overview.client.admin().await?.overview(args.overview.observe).await.map_err(CliError::from)?;
     let mut output = args.overview.client.output();
     match (output.json, args.partitions) {
         (true, _) => output.document(&overview),
@@ -510,7 +493,7 @@ mod tests {
     use super::*;
     use crate::admin::{OwnershipState, PartitionOverview};
     use crate::cli::common::output::tests::CapturedOutput;
-    use crate::types::{Epoch, Generation, PartitionCount, PartitionId, RingName};
+    use crate::types::{Consistency, Epoch, Generation, PartitionCount, PartitionId, RingName};
 
     fn name(text: &str) -> NodeName {
         NodeName::new(text).unwrap()
@@ -583,12 +566,23 @@ mod tests {
         }
     }
 
+    fn survey() -> RingSurvey {
+        RingSurvey {
+            overview: overview(),
+            reports: NodeReports::default(),
+            health: crate::health::Health::default(),
+            below_consistency: 0,
+            request_failures: Vec::new(),
+        }
+    }
+
     #[test]
     fn status_shows_problems_and_operator_overrides() {
         let captured = CapturedOutput::default();
-        write_status(&StatusReport::new(&overview(), &NodeReports::default(), 0, true), &mut captured.plain_output())
+        write_status(&StatusReport::new(&survey()), &mut captured.plain_output())
             .unwrap();
-        let expected = "r: not healthy\n\
+        let expected = "r: unavailable: 1 of 4 partitions have no serving owner; 2 of 4 partitions are missing replicas; \
+                        rebalancing is paused\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
                         replicas    2 per partition (3 configured, too few nodes), 2 under-replicated, 1 syncing; \
                         consistency quorum, on-loss accept\n\
@@ -605,20 +599,23 @@ mod tests {
 
     #[test]
     fn a_suspect_or_a_move_shows_in_the_summary() {
-        let (mut overview, reports) = (overview(), NodeReports::default());
-        overview.unowned.clear();
-        let summary = StatusReport::new(&overview, &reports, 0, true);
+        let mut survey = survey();
+        survey.overview.unowned.clear();
+        survey.overview.partitions[3].owner = Some(name("a"));
+        let summary = StatusReport::new(&survey);
         assert_eq!((summary.healthy, summary.at_rest), (true, false));
-        overview.nodes[1].state = NodeState::Suspect;
-        let summary = StatusReport::new(&overview, &reports, 0, true);
+
+        survey.overview.nodes[1].state = NodeState::Suspect;
+        let summary = StatusReport::new(&survey);
         assert_eq!((summary.healthy, summary.suspect), (false, 1));
         assert!(describe_partitions(&summary).starts_with("3 of 4 have a live owner, 1 whose owner is not renewing"));
-        overview.moves.clear();
-        assert!(!StatusReport::new(&overview, &reports, 0, true).at_rest, "a replica is still syncing");
-        overview.copying.clear();
-        assert!(StatusReport::new(&overview, &reports, 0, true).at_rest);
-        overview.plan_current = false;
-        assert!(!StatusReport::new(&overview, &reports, 0, true).at_rest);
+
+        survey.overview.moves.clear();
+        assert!(!StatusReport::new(&survey).at_rest, "a replica is still syncing");
+        survey.overview.copying.clear();
+        assert!(StatusReport::new(&survey).at_rest);
+        survey.overview.plan_current = false;
+        assert!(!StatusReport::new(&survey).at_rest);
     }
 
     #[test]

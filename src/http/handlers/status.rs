@@ -11,12 +11,13 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use crate::http::introspection::verdict::Unavailability;
-use crate::http::introspection::{NodeView, bodies, negotiate_format, overview};
+use crate::health::HealthStatus;
+use crate::http::introspection::ring_health::{RingHealth, below_consistency};
+use crate::http::introspection::{NodeView, bodies, negotiate_format, overview, verdict_metric};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
 use crate::journal::JournalQuery;
-use crate::node::{Phase, Ring, Status};
+use crate::node::{Ring, Status};
 use crate::rpc::status::SHUTTING_DOWN;
 use crate::service::ServiceError;
 use crate::types::ErrorCode;
@@ -40,11 +41,9 @@ impl StatusState {
 }
 
 pub(in crate::http) async fn overview(State(state): State<StatusState>) -> Result<Response, ApiError> {
-    let (ring, status) = (state.ring()?, state.view.status());
-    // A half-open connection looks like a working one, but it lets the lease run out.
-    let reaches_nats =
-        ring.bus().is_connected() && (status.suspended.is_none() || ring.reaches_itself(LOOPBACK_TIMEOUT).await);
-    Ok(json_text(overview::overview(ring, status, state.service, reaches_nats)))
+    let health = RingHealth::observe(state.view.as_ref(), state.view.status()).await;
+
+    Ok(json_text(overview::overview(state.ring()?, health, state.service)))
 }
 
 pub(in crate::http) async fn history(State(state): State<StatusState>) -> Result<Response, ApiError> {
@@ -84,7 +83,10 @@ fn json_text(body: String) -> Response {
 }
 
 pub(in crate::http) async fn metrics(State(state): State<StatusState>, headers: HeaderMap) -> Response {
-    let (content_type, text) = negotiate_format(&headers, state.view.metrics_text());
+    let health = RingHealth::observe(state.view.as_ref(), state.view.status()).await;
+    let open_metrics = verdict_metric(health.verdict.status) + &state.view.metrics_text();
+
+    let (content_type, text) = negotiate_format(&headers, open_metrics);
     ([(CONTENT_TYPE, content_type), (VARY, "Accept")], text).into_response()
 }
 
@@ -117,13 +119,7 @@ pub(in crate::http) async fn health(State(state): State<StatusState>, uri: Uri) 
             let Status { node, phase, suspended, .. } = state.view.status();
             Ok(Json(json!({ "status": "ok", "node": node, "phase": phase, "suspended": suspended })))
         }
-        Some("ring") => {
-            let status = state.view.status();
-            let health = ring_health(&status)?;
-            check_view_is_current(&state, &status).await?;
-
-            Ok(health)
-        }
+        Some("ring") => ring_health(state.view.as_ref()).await,
         Some(other) => {
             let message = format!("parameter \"scope\": expected 'node' or 'ring', got '{}'", other.escape_debug());
             Err(ApiError::bad_request(message))
@@ -131,41 +127,22 @@ pub(in crate::http) async fn health(State(state): State<StatusState>, uri: Uri) 
     }
 }
 
-/// Fails if this node has no valid lease and a slow or broken link. It then sees an old state of the ring, and the
-/// requests that it routes time out.
-async fn check_view_is_current(state: &StatusState, status: &Status) -> Result<(), ApiError> {
-    let Some(ring) = state.view.ring_handle() else { return Ok(()) };
-    if matches!(status.phase, Phase::Active | Phase::Draining) {
-        return Ok(());
-    }
+async fn ring_health(view: &dyn NodeView) -> Result<Json<Value>, ApiError> {
+    let status = view.status();
+    let verdict = RingHealth::observe(view, status.clone()).await.verdict;
 
-    if let Ok(Ok(())) = tokio::time::timeout(LOOPBACK_TIMEOUT, ring.bus().flush()).await {
-        return Ok(());
-    }
-
-    let reason =
-        format!("this node gets no response from NATS within {LOOPBACK_TIMEOUT:?}, so it cannot reach the ring");
-    Err(ApiError::unavailable(reason).with("missing", json!([])).with("suspended", json!(status.suspended)))
-}
-
-fn ring_health(status: &Status) -> Result<Json<Value>, ApiError> {
-    let unserved_partitions: Vec<_> = bodies::unserved(status).collect();
-    let (partitions, suspended) = (status.partitions.len(), json!(status.suspended));
-    if partitions == 0 {
-        return Err(
-            ApiError::unavailable("this node does not know the ring's partitions yet").with("missing", json!([]))
-        );
-    }
-    let Some(Unavailability { below_consistency, reason }) = Unavailability::of(status) else {
-        let under_replicated = status.under_replicated();
+    if verdict.status != HealthStatus::Unavailable {
         return Ok(Json(json!({
-            "status": "ok", "partitions": partitions, "not_served": 0, "under_replicated": under_replicated,
-            "suspended": suspended,
+            "status": "ok", "health": verdict, "partitions": status.partitions.len(), "not_served": 0,
+            "under_replicated": status.under_replicated(), "suspended": status.suspended,
         })));
-    };
-    Err(ApiError::unavailable(reason)
-        .with("not_served", json!(unserved_partitions.len()))
-        .with("below_consistency", json!(below_consistency))
-        .with("missing", json!(unserved_partitions))
-        .with("suspended", suspended))
+    }
+
+    let unserved = Vec::from_iter(bodies::unserved(&status));
+    Err(ApiError::unavailable(verdict.reasons.first().cloned().unwrap_or_default())
+        .with("health", json!(verdict))
+        .with("not_served", json!(unserved.len()))
+        .with("below_consistency", json!(below_consistency(&status)))
+        .with("missing", json!(unserved))
+        .with("suspended", json!(status.suspended)))
 }

@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;
 
 use crate::cache::{CacheService, CacheStats, EntryTotals, LoadStats, NearStats, RepairStats};
-use crate::health::{AlertKind, ConsumerReport, Health};
+use crate::health::{AlertKind, ConsumerReport, Health, HealthStatus};
 use crate::metrics::{CONTENT_TYPE, Gauges, SampledMetric};
 use crate::node::{LossWaitKind, PartitionState, Status};
 
@@ -119,6 +119,16 @@ pub(super) fn health_metrics(health: &Health, Status { node, rules, .. }: &Statu
             rules.consistency.replicas_needed(replicas) as f64,
         ),
     ]
+}
+
+/// The ring's health verdict as OpenMetrics text. It can need a probe of NATS, so it is not among the node's own metrics.
+pub(in crate::http) fn verdict_metric(verdict: HealthStatus) -> String {
+    const NAME: &str = "nats_ring_health";
+
+    let sample = |status: HealthStatus| format!("{NAME}{{status=\"{}\"}} {}\n", status.name(), u8::from(status == verdict));
+    let samples = HealthStatus::ALL.map(sample).concat();
+
+    format!("# HELP {NAME} 1 for the ring's current health, as this node sees it.\n# TYPE {NAME} gauge\n{samples}")
 }
 
 /// Metrics for the stream that this node consumes.

@@ -3,7 +3,7 @@
 //! HTTP and plain NATS queries share this code, so they return the same JSON. Start at [`NodeView`]. [`bodies`] renders
 //! a view as JSON, `metrics` converts its contents to metrics, and [`front`] implements it for a cache node.
 //! `sidecar` does that for a sidecar, and `any_service` has what the two share. `overview` combines the reports of
-//! all nodes for the web UI, and `verdict` judges the ring's health.
+//! all nodes for the web UI, and `ring_health` supplies the health verdict.
 
 mod any_service;
 #[doc(hidden)]
@@ -11,11 +11,11 @@ pub mod bodies;
 pub mod front;
 mod metrics;
 pub(super) mod overview;
+pub(super) mod ring_health;
 #[cfg(feature = "cli")]
 pub(super) mod sidecar;
-pub(super) mod verdict;
 mod view;
 
-pub(in crate::http) use metrics::negotiate_format;
+pub(in crate::http) use metrics::{negotiate_format, verdict_metric};
 pub use metrics::{cache_metrics, node_gauges};
 pub use view::{NodeView, OwnerView};

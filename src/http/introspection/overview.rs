@@ -3,13 +3,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::Serialize;
 
 use super::bodies::to_json;
-use super::verdict::{HealthEvidence, HealthVerdict};
-use crate::health::{Alert, HealthReport, NodeLoad};
+use super::ring_health::RingHealth;
+use crate::health::{Alert, HealthReport, HealthVerdict, NodeLoad};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
 use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
 
@@ -90,7 +89,6 @@ impl<'a> PartitionOverview<'a> {
 
 struct ReportingMember<'a> {
     member: &'a MemberStatus,
-    report_age: Option<Duration>,
     /// `None` if it has expired or the node has gone.
     report: Option<HealthReport>,
 }
@@ -98,12 +96,10 @@ struct ReportingMember<'a> {
 impl<'a> ReportingMember<'a> {
     fn new(ring: &Ring, member: &'a MemberStatus) -> Self {
         let (board, now) = ring.health_board();
-        let (report_age, report) = board.last_report(&member.node, now).unzip();
-        Self {
-            member,
-            report_age,
-            report: report.flatten().filter(|_| !matches!(member.state, "left" | "unreachable")),
-        }
+        let has_gone = matches!(member.state, "left" | "unreachable");
+        let report = if has_gone { None } else { board.fresh_report(&member.node, now) };
+
+        Self { member, report }
     }
 
     fn overview(&self, cordoned: bool) -> NodeOverview<'_> {
@@ -129,40 +125,11 @@ impl<'a> ReportingMember<'a> {
     }
 }
 
-/// Makes two distinctions that an operator needs and `/ring` does not make.
-fn refine(ring: &Ring, mut status: Status) -> Status {
-    let (board, now) = ring.health_board();
-    for member in status.members.iter_mut().filter(|member| matches!(member.state, "unreachable" | "joining")) {
-        if board.last_report(&member.node, now).and_then(|(_, report)| report).is_some_and(|report| report.is_withdrawn)
-        {
-            member.state = "withdrawn";
-        }
-    }
-    // A small ring expects one replica per serving node. Here, the replica of a failed node counts as missing.
-    let expected_nodes =
-        status.members.iter().filter(|member| matches!(member.state, "active" | "unreachable")).count();
-    let wanted = status.rules.replicas.get().min(expected_nodes);
-    for partition in &mut status.partitions {
-        partition.under_replicated = wanted > 1 && (partition.under_replicated || partition.replicas.len() < wanted);
-    }
-    status
-}
-
-pub(in crate::http) fn overview(ring: &Ring, status: Status, service: &'static str, reaches_nats: bool) -> String {
-    let status = &refine(ring, status);
+pub(in crate::http) fn overview(ring: &Ring, health: RingHealth, service: &'static str) -> String {
+    let status = &health.status;
     let (moves, config, mut alerts) = (ring.planned_moves(status), ring.config(), ring.health().alerts);
     alerts.retain(Alert::is_active);
     let members = Vec::from_iter(status.members.iter().map(|member| ReportingMember::new(ring, member)));
-    let unreachable = members.iter().filter(|node| node.member.state == "unreachable");
-    let unreachable = unreachable.map(|node| (&node.member.node, node.report_age)).collect();
-    let evidence = HealthEvidence {
-        status,
-        reaches_nats,
-        active_alerts: &alerts,
-        unreachable,
-        moves: moves.len(),
-        is_paused: config.paused,
-    };
     let mut hot_keys = Vec::from_iter(members.iter().flat_map(ReportingMember::hot_keys));
     hot_keys.sort_by_key(|hot| Reverse(hot.per_second));
     hot_keys.truncate(HOT_KEYS_MAX);
@@ -170,8 +137,8 @@ pub(in crate::http) fn overview(ring: &Ring, status: Status, service: &'static s
         ring: status.ring.as_str(),
         node: &status.node,
         service,
-        health: evidence.verdict(),
-        stale: evidence.staleness(),
+        health: health.verdict,
+        stale: health.staleness,
         replication: status.rules,
         default_ttl: config.default_ttl_ms.map(|ms| ms as f64 / 1000.0),
         sliding: config.sliding && config.default_ttl_ms.is_some(),

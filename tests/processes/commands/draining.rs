@@ -57,9 +57,9 @@ async fn the_last_one_is_not_safe_to_stop(ring: &Ground) {
     let status = ring.json(&["status"]).await;
     assert_eq!((&status["healthy"], &status["unowned"]), (&false.into(), &64.into()), "{status}");
     let text = ring.run(&["status"]).await;
-    text.assert_says(&["not healthy", "0 of 64", "none alive"]);
+    text.assert_says(&[": unavailable: ", "0 of 64", "none alive"]);
     assert!(!text.out.contains("syncing"), "{text:?}");
-    ring.run(&["status", "--check"]).await.assert_failed(11, &["not healthy", "64 without an owner"]);
+    ring.run(&["status", "--check"]).await.assert_failed(11, &["is unavailable", "64 of 64 partitions have no serving owner"]);
 }
 
 #[tokio::test]

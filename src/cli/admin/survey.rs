@@ -1,0 +1,136 @@
+//! Collects the state of the ring for `status` and `nodes`: the bucket's records, the nodes' own reports and their
+//! alerts. This works even if no node responds.
+
+use std::time::Duration;
+
+use super::alerts;
+use super::reachability::unreachable_nodes;
+use crate::admin::{Admin, NodeOverview, NodeReports, NodeState, Overview, OwnershipState, PartitionOverview};
+use crate::cache::CacheService;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::CliError;
+use crate::connect::{ConnectError, Connection};
+use crate::health::{AlertKind, Health, HealthEvidence, HealthVerdict, expected_replicas};
+use crate::http::front::queries;
+use crate::types::{Consistency, NodeName};
+
+/// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
+/// this suffices for leases of up to twice this duration.
+const UNRESPONSIVE_OBSERVE_TIME: Duration = Duration::from_secs(5);
+
+pub(super) struct RingSurvey {
+    pub(super) overview: Overview,
+    pub(super) reports: NodeReports,
+    pub(super) health: Health,
+    /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
+    pub(super) below_consistency: usize,
+    /// A stream that captures the ring's subjects, and the owners that do not respond.
+    pub(super) request_failures: Vec<String>,
+}
+
+impl RingSurvey {
+    /// Watches lease renewals for up to `observe`.
+    pub(super) async fn take(client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
+        let surveyed = match Connection::open(&client.connect_options()?).await {
+            Ok(connection) => Self::query(&connection, client, observe).await,
+            // Querying a node would only wait for NATS a second time.
+            Err(error @ ConnectError::Unreachable { .. }) => return Err(error.into()),
+            Err(error) => Err(error.into()),
+        };
+
+        match surveyed {
+            Ok(survey) => Ok(survey),
+            Err(failure) => Err(client.with_node_status(failure).await),
+        }
+    }
+
+    async fn query(connection: &Connection, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
+        let admin = Admin::open(connection, &client.platform).await?.with_timeout(client.timeout());
+        let mut overview = admin.overview(observe).await?;
+
+        let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
+        let (reports, capturing_stream, unreachable, health) = tokio::join!(
+            admin.query_nodes(&overview),
+            admin.answering_stream(&operations),
+            unreachable_nodes(client, &overview),
+            alerts::health_or_default(client)
+        );
+
+        // If all nodes have crashed, none is left to evict them, so observe the leases directly.
+        let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || reports.silent.contains(&node.node));
+        if observe.is_zero() && !reports.silent.is_empty() && all_silent {
+            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME.min(client.timeout())).await?;
+        }
+
+        let request_failures: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
+        overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
+        overview.warnings.extend_from_slice(&request_failures);
+
+        let below_consistency = match overview.config.consistency {
+            Consistency::Eventual => 0,
+            Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
+        };
+
+        Ok(Self { overview, reports, health, below_consistency, request_failures })
+    }
+
+    pub(super) fn verdict(&self) -> HealthVerdict {
+        let overview = &self.overview;
+        let failed = self.names(|node| self.has_failed(node));
+
+        let evidence = HealthEvidence {
+            partitions: overview.partitions.len(),
+            unserved: overview.partitions.iter().filter(|partition| !self.is_served(partition)).count(),
+            below_consistency: self.below_consistency,
+            missing_replicas: self.missing_replicas(failed.len()),
+            moving: overview.partitions.iter().filter(|partition| partition.state == OwnershipState::Moving).count(),
+            consistency: overview.config.consistency,
+            configured_replicas: overview.config.replicas.get(),
+            is_paused: overview.config.paused,
+            serving: self.names(|node| matches!(node.state, NodeState::Active | NodeState::Draining)),
+            failed,
+            suspended: self.reports.suspended.iter().map(|entry| &entry.node).collect(),
+            alerts: &self.health.alerts,
+            request_failures: self.request_failures.clone(),
+        };
+
+        evidence.verdict()
+    }
+
+    /// Whether the node is suspended, and does not serve with its replicas' confirmation either.
+    pub(super) fn has_stopped_serving(&self, node: &NodeName) -> bool {
+        self.reports.suspended.iter().any(|entry| entry.node == *node && !entry.suspended.serves_with_copies)
+    }
+
+    fn names(&self, is_selected: impl Fn(&NodeOverview) -> bool) -> Vec<&NodeName> {
+        self.overview.nodes.iter().filter(|node| is_selected(node)).map(|node| &node.node).collect()
+    }
+
+    fn has_failed(&self, node: &NodeOverview) -> bool {
+        let mut own_alerts = self.health.alerts.iter().filter(|alert| alert.node.as_ref() == Some(&node.node));
+        let is_withdrawn = own_alerts.any(|alert| alert.is_active() && alert.name == AlertKind::ServiceDown.name());
+
+        matches!(node.state, NodeState::Evicted | NodeState::Suspect) && !is_withdrawn
+    }
+
+    fn is_served(&self, partition: &PartitionOverview) -> bool {
+        let owner = self.overview.nodes.iter().find(|node| Some(&node.node) == partition.owner.as_ref());
+
+        matches!(partition.state, OwnershipState::Owned | OwnershipState::Moving)
+            && owner.is_some_and(|owner| owner.state != NodeState::Suspect && !self.has_stopped_serving(&owner.node))
+    }
+
+    fn missing_replicas(&self, failed_nodes: usize) -> usize {
+        let configured = self.overview.config.replicas.get();
+        let active_nodes = self.names(|node| node.state == NodeState::Active).len();
+        let expected = expected_replicas(configured, active_nodes, failed_nodes);
+
+        let service_replicates = self.overview.copies_wanted >= configured.min(active_nodes);
+        if expected <= 1 || !service_replicates {
+            return 0;
+        }
+
+        let partitions = self.overview.partitions.iter();
+        partitions.filter(|partition| partition.under_replicated || partition.replicas.len() < expected).count()
+    }
+}

@@ -1,0 +1,106 @@
+//! Collects the evidence for the ring's health verdict from one node's view.
+
+use std::time::Duration;
+
+use super::bodies;
+use super::view::NodeView;
+use crate::health::{HealthEvidence, HealthVerdict, expected_replicas};
+use crate::node::{Phase, Ring, Status};
+use crate::types::NodeName;
+
+const NATS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(in crate::http) struct RingHealth {
+    pub(in crate::http) verdict: HealthVerdict,
+    /// With two distinctions that `/ring` does not make: a withdrawn node has not failed, and the replica of a failed
+    /// node is missing even in a small ring.
+    pub(super) status: Status,
+    /// Why this node's view may be out of date, if it may be.
+    pub(super) staleness: Option<String>,
+}
+
+impl RingHealth {
+    pub(in crate::http) async fn observe(view: &dyn NodeView, mut status: Status) -> Self {
+        if let Some(ring) = view.ring_handle() {
+            mark_withdrawn_nodes(ring, &mut status);
+        }
+        mark_missing_replicas(&mut status);
+
+        if !reaches_nats(view, &status).await {
+            let reason = format!("{} cannot reach NATS", status.node);
+            return Self { verdict: HealthVerdict::unavailable(reason.clone()), status, staleness: Some(reason) };
+        }
+
+        let staleness = status.suspended.map(|_| format!("{} cannot renew its lease in JetStream", status.node));
+        Self { verdict: judge(view, &status), status, staleness }
+    }
+}
+
+/// The number of served partitions that reject requests at the ring's consistency level.
+pub(in crate::http) fn below_consistency(status: &Status) -> usize {
+    let needed = status.rules.consistency.replicas_needed(status.rules.replicas.get());
+    let served = status.partitions.iter().filter(|partition| status.is_served(partition));
+
+    // A served partition has at least its owner's replica.
+    served.filter(|partition| partition.replicas.len().max(1) < needed).count()
+}
+
+fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
+    if status.partitions.is_empty() {
+        return HealthVerdict::unavailable("this node does not know the ring's partitions yet".to_owned());
+    }
+
+    let ring = view.ring_handle();
+    let evidence = HealthEvidence {
+        partitions: status.partitions.len(),
+        unserved: bodies::unserved(status).count(),
+        below_consistency: below_consistency(status),
+        missing_replicas: status.under_replicated(),
+        moving: ring.map_or(0, |ring| ring.planned_moves(status).len()),
+        consistency: status.rules.consistency,
+        configured_replicas: status.rules.replicas.get(),
+        is_paused: ring.is_some_and(|ring| ring.config().paused),
+        serving: nodes_in(status, &["active", "draining"]),
+        failed: nodes_in(status, &["unreachable"]),
+        suspended: Vec::from_iter(status.suspended.map(|_| &status.node)),
+        alerts: &view.health().alerts,
+        request_failures: Vec::new(),
+    };
+
+    evidence.verdict()
+}
+
+/// A half-open or very slow connection looks like a working one, so a node without a valid lease probes it.
+async fn reaches_nats(view: &dyn NodeView, status: &Status) -> bool {
+    let Some(bus) = view.ring_handle().map(Ring::bus) else { return true };
+    if !bus.is_connected() {
+        return false;
+    }
+
+    let has_lease = matches!(status.phase, Phase::Active | Phase::Draining);
+    has_lease || matches!(tokio::time::timeout(NATS_PROBE_TIMEOUT, bus.flush()).await, Ok(Ok(())))
+}
+
+fn nodes_in<'a>(status: &'a Status, states: &[&str]) -> Vec<&'a NodeName> {
+    status.members.iter().filter(|member| states.contains(&member.state)).map(|member| &member.node).collect()
+}
+
+fn mark_withdrawn_nodes(ring: &Ring, status: &mut Status) {
+    let (board, now) = ring.health_board();
+
+    for member in status.members.iter_mut().filter(|member| matches!(member.state, "unreachable" | "joining")) {
+        if board.fresh_report(&member.node, now).is_some_and(|report| report.is_withdrawn) {
+            member.state = "withdrawn";
+        }
+    }
+}
+
+fn mark_missing_replicas(status: &mut Status) {
+    let active = nodes_in(status, &["active"]).len();
+    let failed = nodes_in(status, &["unreachable"]).len();
+    let expected = expected_replicas(status.rules.replicas.get(), active, failed);
+
+    for partition in &mut status.partitions {
+        partition.under_replicated = expected > 1 && (partition.under_replicated || partition.replicas.len() < expected);
+    }
+}

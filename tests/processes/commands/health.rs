@@ -1,0 +1,77 @@
+//! Every interface shows the same health verdict.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::common::eventually::eventually;
+use super::common::http::Http;
+use super::common::nats_server::free_ports;
+use super::fixture::{Ground, READY, finish, program};
+
+/// Waits until all interfaces agree on a verdict with this status and first reason.
+async fn assert_verdict(ring: &Ground, status: &str, reason: &str) {
+    let get = async |path| Http::new().get(&ring.nodes[0].url(path).await).await.unwrap();
+
+    eventually(READY, reason, || async {
+        let verdicts = [
+            get("/v1/overview").await.json(),
+            get("/health?scope=ring").await.json(),
+            ring.json(&["status"]).await,
+            ring.json(&["nodes"]).await,
+        ]
+        .map(|mut body| body["health"].take());
+
+        let is_expected = verdicts[0]["status"] == status && verdicts[0]["reasons"][0] == reason;
+        let is_at_rest = !verdicts[0].to_string().contains("moving");
+        let all_agree = verdicts.iter().all(|verdict| *verdict == verdicts[0]);
+        if is_expected && is_at_rest && all_agree { Ok(()) } else { Err(Value::from_iter(verdicts).to_string()) }
+    })
+    .await;
+
+    let metrics = String::from_utf8(get("/metrics").await.body.to_vec()).unwrap();
+    let current = metrics.lines().filter(|line| line.starts_with("nats_ring_health{") && line.ends_with(" 1"));
+    assert_eq!(Vec::from_iter(current), [format!("nats_ring_health{{status=\"{status}\"}} 1")]);
+
+    for command in ["status", "nodes"] {
+        ring.run(&[command]).await.assert_says(&[&format!("cache-platform: {status}")]);
+    }
+
+    let serves = status != "unavailable";
+    let code = |passes| Some(if passes { 0 } else { 11 });
+    assert_eq!(get("/health?scope=ring").await.status, if serves { 200 } else { 503 });
+    assert_eq!(ring.json(&["status"]).await["healthy"], json!(serves));
+    assert_eq!(ring.run(&["status", "--check"]).await.code, code(serves));
+    assert_eq!(ring.run(&["status", "--check", "--strict"]).await.code, code(status == "healthy"));
+}
+
+#[tokio::test]
+async fn all_interfaces_show_one_verdict_that_names_the_dead_nodes() {
+    let ring = Ground::start().await;
+    assert_verdict(&ring, "healthy", "64 partitions served by 3 nodes").await;
+
+    ring.nodes[2].kill9();
+    assert_verdict(&ring, "degraded", "b-1 is unreachable").await;
+
+    ring.nodes[1].kill9();
+    assert_verdict(&ring, "degraded", "a-2 and b-1 are unreachable").await;
+    ring.run(&["nodes"]).await.assert_says(&["a-2   evicted", "b-1   evicted"]);
+
+    ring.json(&["consistency", "quorum"]).await;
+    let reason = "64 of 64 partitions have fewer than the 2 in-sync replicas that consistency quorum needs";
+    assert_verdict(&ring, "unavailable", reason).await;
+
+    for command in [["consistency", "eventual"], ["forget", "a-2"], ["forget", "b-1"]] {
+        ring.json(&command).await;
+    }
+    assert_verdict(&ring, "healthy", "64 partitions served by 1 node").await;
+}
+
+#[tokio::test]
+async fn status_waits_only_once_for_a_closed_port() {
+    let closed = format!("nats://127.0.0.1:{}", free_ports(1)[0]);
+    let started = Instant::now();
+
+    finish(program(&["status", "--nats", &closed]), "").await.assert_failed(3, &["within 5s"]);
+    assert!(started.elapsed() < Duration::from_secs(9), "{:?}", started.elapsed());
+}

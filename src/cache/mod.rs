@@ -43,7 +43,7 @@ pub use client::watch::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
 pub use model::condition::{Condition, MAX_VERSIONS, Matching, PRECONDITION_FAILED};
 pub use model::content_type::{ContentType, MAX_CONTENT_TYPE_BYTES};
 #[cfg(feature = "http")]
-pub(crate) use model::limits::named_ttl_from_seconds;
+pub(crate) use model::limits::named_ttl_from_text;
 pub use model::limits::{
     Limits, MAX_BATCH, MAX_KEY_BYTES, MAX_TTL_SECONDS, MAX_VALUE_BYTES, check_key, check_ttl, ttl_from_seconds,
 };
@@ -80,7 +80,7 @@ pub(crate) use model::limits::MAX_PERMIT;
 #[cfg(feature = "http")]
 pub(crate) use model::{content_type, merge, number, tags};
 #[cfg(feature = "http")]
-pub(crate) use protocol::{command, fields, json, misnamed_fields, table};
+pub(crate) use protocol::{command, fields, json, misnamed_fields, misspellings, table};
 #[cfg(feature = "cli")]
 pub(crate) use service::export::export_entries;
 

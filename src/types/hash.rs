@@ -92,7 +92,7 @@ pub struct UnknownKeyHash(pub String);
 impl FromStr for KeyHash {
     type Err = UnknownKeyHash;
     fn from_str(text: &str) -> Result<Self, UnknownKeyHash> {
-        let found = Self::ALL.into_iter().find(|hash| hash.name() == text);
+        let found = Self::ALL.into_iter().find(|hash| hash.name().eq_ignore_ascii_case(text));
         found.ok_or_else(|| UnknownKeyHash(text.to_owned()))
     }
 }

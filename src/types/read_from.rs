@@ -64,7 +64,7 @@ impl FromStr for ReadFrom {
     type Err = UnknownReadFrom;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let found = Self::ALL.into_iter().find(|preference| preference.as_str() == text);
+        let found = Self::ALL.into_iter().find(|preference| preference.as_str().eq_ignore_ascii_case(text));
         found.ok_or_else(|| UnknownReadFrom { given: text.escape_debug().to_string() })
     }
 }
@@ -74,10 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_preferences_round_trip_and_are_case_sensitive() {
+    fn read_preferences_round_trip_and_ignore_case() {
         for preference in ReadFrom::ALL {
             assert_eq!(preference.to_string().parse(), Ok(preference));
         }
-        assert!("Owner".parse::<ReadFrom>().is_err());
+        assert_eq!("Owner".parse(), Ok(ReadFrom::Owner));
+        assert!("leader".parse::<ReadFrom>().is_err());
     }
 }

@@ -146,7 +146,7 @@ impl FromStr for Consistency {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let levels = [Self::Eventual, Self::Quorum, Self::Strong];
-        let found = levels.into_iter().find(|level| level.as_str() == text);
+        let found = levels.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(text));
         found.ok_or_else(|| UnknownConsistency { given: text.to_owned() })
     }
 }
@@ -200,7 +200,7 @@ impl FromStr for OnLoss {
     type Err = UnknownOnLoss;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let found = [Self::Accept, Self::Wait].into_iter().find(|policy| policy.as_str() == text);
+        let found = [Self::Accept, Self::Wait].into_iter().find(|policy| policy.as_str().eq_ignore_ascii_case(text));
         found.ok_or_else(|| UnknownOnLoss { given: text.to_owned() })
     }
 }
@@ -257,7 +257,8 @@ mod tests {
             assert_eq!(level.as_str().parse(), Ok(level));
             assert_eq!(serde_json::to_string(&level).unwrap(), format!("\"{level}\""));
         }
-        assert!("Strong".parse::<Consistency>().unwrap_err().to_string().contains("'Strong'"));
+        assert_eq!("QUORUM".parse(), Ok(Consistency::Quorum));
+        assert!("Most".parse::<Consistency>().unwrap_err().to_string().contains("'Most'"));
         let needed = |level: Consistency| [1, 2, 3, 4, 5].map(|factor| level.replicas_needed(factor));
         assert_eq!(needed(Consistency::Eventual), [1, 1, 1, 1, 1]);
         assert_eq!(needed(Consistency::Quorum), [1, 2, 2, 3, 3]);
@@ -270,6 +271,7 @@ mod tests {
             assert_eq!(policy.as_str().parse(), Ok(policy));
             assert_eq!(serde_json::to_string(&policy).unwrap(), format!("\"{policy}\""));
         }
+        assert_eq!("Wait".parse(), Ok(OnLoss::Wait));
         let message = "no".parse::<OnLoss>().unwrap_err().to_string();
         assert!(message.contains("'no'") && message.contains("accept or wait"), "{message}");
     }

@@ -280,10 +280,22 @@ async fn wrong_method_response_names_the_allowed_method() {
 }
 
 #[tokio::test]
-async fn unknown_path_response_lists_the_endpoints() {
+async fn an_unknown_path_gets_the_nearest_route_or_else_all_endpoints() {
     let fake = Fake::new().await;
-    for line in ["GET /", "POST /sett", "GET /get/key", "DELETE /"] {
-        let body = ask(&fake, line).await.refused(404, "not_found", "POST /set");
+    for (line, nearest) in [
+        ("GET /healthz", "GET /health"),
+        ("GET /v1/ready/", "GET /ready"),
+        ("POST /sett", "POST /set"),
+        ("POST /batch", "POST /v1/batch"),
+        ("GET /get/key", "GET /get?key="),
+    ] {
+        let body = ask(&fake, line).await.refused(404, "not_found", nearest);
+        assert_eq!(body["endpoints"], json!([nearest]));
+        assert!(body.to_string().len() < 200, "{body}");
+    }
+
+    for line in ["GET /", "DELETE /", "GET /something"] {
+        let body = ask(&fake, line).await.refused(404, "not_found", "/openapi.json");
         assert_eq!(body["endpoints"].as_array().unwrap().len(), 38, "{body}");
     }
 }

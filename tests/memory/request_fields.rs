@@ -251,3 +251,117 @@ async fn an_invalidation_runs_once_per_request_id_and_rejects_a_pattern_that_rem
     assert_eq!(invalidate("prefix=user:*", "literal").await.0, 200);
     assert!(exists("user:1").await && !exists("user:*").await);
 }
+
+#[tokio::test]
+async fn a_misspelled_option_is_rejected_with_the_name_that_the_route_takes() {
+    let (fake, _) = fake().await;
+    for (line, header, body, right) in [
+        ("POST /v1/keys/k/incr?amount=10", "x: y", "", "by"),
+        ("POST /v1/keys/k/incr", "x: y", r#"{"delta":10}"#, "by"),
+        ("PUT /v1/keys/k?tll=5m", "x: y", "1", "ttl"),
+        ("PUT /v1/keys/k?if_absnet=true", "x: y", "1", "If-None-Match"),
+        ("PUT /v1/keys/k", "consistancy: quorum", "1", "consistency"),
+        ("GET /v1/keys/k?consistancy=quorum", "x: y", "", "consistency"),
+        ("DELETE /v1/keys/k", "x: y", r#"{"if_verison":"4.17"}"#, "if_version"),
+        ("DELETE /delete?key=k&if_verison=4.17", "x: y", "", "if_version"),
+        ("POST /set", "x: y", r#"{"key":"k","value":1,"tll":60}"#, "ttl"),
+        ("POST /set?tll=60", "x: y", r#"{"key":"k","value":1}"#, "ttl"),
+        ("POST /v1/batch", "x: y", r#"{"commands":[],"reqest_id":"a"}"#, "request_id"),
+        ("GET /v1/count?prefx=a", "x: y", "", "prefix"),
+        ("GET /v1/count", "consistancy: quorum", "", "consistency"),
+    ] {
+        ask(&fake, line, &[header], body).await.refused(400, "bad_request", &format!("\"{right}\"?"));
+    }
+
+    let batch = ask(&fake, "POST /v1/batch", &[], r#"[{"command":"incr","key":"k","amount":10}]"#).await;
+    assert_eq!(json_of(&batch)["answers"][0]["error"]["code"], "bad_request");
+    ask(&fake, "GET /v1/keys/k", &[], "").await.status_is(404);
+}
+
+#[tokio::test]
+async fn a_similar_name_is_ignored_if_the_option_is_given_or_the_value_does_not_fit() {
+    let (fake, _) = fake().await;
+    for (query, header, body, sum) in [
+        ("amount=10&by=2", "x: y", "", "2"),
+        ("amount=10", "x: y", "2", "4"),
+        ("step=checkout&tel=5", "request-id: 7f3a", "", "5"),
+        ("tll=5", "cache-control: max-age=60", "", "6"),
+    ] {
+        ask(&fake, &format!("POST /v1/keys/n/incr?{query}"), &[header], body).await.is(200, &[], sum.as_bytes());
+    }
+}
+
+#[tokio::test]
+async fn a_ttl_may_have_units() {
+    let (fake, _) = fake().await;
+    for (line, body, seconds) in [
+        ("POST /v1/keys/k/incr?new_ttl=90s", "", 90.0),
+        ("PUT /v1/keys/k?ttl=5m", "1", 300.0),
+        ("PUT /v1/keys/k?ttl=10y", "1", 315_360_000.0),
+        ("POST /set", r#"{"key":"k","value":1,"ttl":"1h30m"}"#, 5400.0),
+        ("POST /v1/keys/k/touch", r#"{"ttl":"500ms"}"#, 0.5),
+    ] {
+        ask(&fake, line, &[], body).await;
+        assert_eq!(json_of(&ask(&fake, "POST /v1/keys/k/inspect", &[], "").await)["ttl"], seconds, "{line}");
+    }
+
+    for ttl in ["5M", "-5m", "11y", "5parsecs", "18446744073709551615s1000ms"] {
+        ask(&fake, &format!("PUT /v1/keys/k?ttl={ttl}"), &[], "1").await.refused(400, "bad_request", "\"ttl\"");
+    }
+}
+
+#[tokio::test]
+async fn incr_takes_its_json_fields_as_the_body() {
+    let (fake, _) = fake().await;
+    let line = "POST /v1/keys/n/incr";
+
+    let created = ask(&fake, line, &[], r#"{"by":10,"new_ttl":60}"#).await;
+    created.is(200, &[("cache-control", Some("max-age=60, no-cache"))], b"10");
+
+    for (body, says) in [(r#"{"value":5}"#, "value"), (r#"{"by":5,}"#, "trailing comma"), (r#"{"ex":5}"#, "ttl")] {
+        ask(&fake, line, &[], body).await.refused(400, "bad_request", says);
+    }
+    ask(&fake, &format!("{line}?by=1"), &[], r#"{"by":2}"#).await.refused(400, "bad_request", "not both");
+    ask(&fake, line, &[], r#"{"by":0}"#).await.is(200, &[], b"10");
+}
+
+#[tokio::test]
+async fn text_with_curls_default_content_type_can_be_appended_to_any_text() {
+    let (fake, _) = fake().await;
+    let form = ["content-type: application/x-www-form-urlencoded"];
+
+    ask(&fake, "PUT /v1/keys/name", &["content-type: text/plain"], "Alice").await;
+    ask(&fake, "POST /v1/keys/name/append", &form, " Jr").await.status_is(204);
+    ask(&fake, "GET /v1/keys/name", &[], "").await.is(200, &[("content-type", Some("text/plain"))], b"Alice Jr");
+
+    ask(&fake, "PUT /v1/keys/logo", &["content-type: image/png"], "PNG").await;
+    ask(&fake, "POST /v1/keys/logo/append", &form, " Jr").await.refused(400, "bad_request", "cannot append");
+}
+
+#[tokio::test]
+async fn commands_and_levels_are_accepted_in_any_case() {
+    let (fake, _) = fake().await;
+
+    let batch = r#"[{"command":"SET","key":"n","value":1,"consistency":"EVENTUAL"}]"#;
+    assert_eq!(json_of(&ask(&fake, "POST /v1/batch", &[], batch).await)["answers"][0]["success"], true);
+
+    ask(&fake, "POST /v1/keys/n/INCR", &["consistency: Eventual"], "").await.is(200, &[], b"2");
+    ask(&fake, "POST /v1/keys/?key=n&command=INCR", &[], "").await.is(200, &[], b"3");
+}
+
+#[tokio::test]
+async fn invalid_json_is_rejected_with_its_cause() {
+    let (fake, _) = fake().await;
+    for line in ["POST /set", "POST /v1/batch", "PUT /v1/keys/k"] {
+        for (body, cause) in [
+            ("// note\n{}", "a comment at line 1 column 1"),
+            ("```json\n{}\n```", "a Markdown code fence"),
+            (r#"{"key":"k",}"#, "a trailing comma at line 1 column 11"),
+            (r#"{"commands":[{},]}"#, "a trailing comma"),
+            ("{\"key\":\u{a0}1}", "a no-break space"),
+            ("", "the input is empty"),
+        ] {
+            ask(&fake, line, &["content-type: application/json"], body).await.refused(400, "bad_request", cause);
+        }
+    }
+}

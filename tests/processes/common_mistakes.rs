@@ -81,6 +81,9 @@ async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
         ("p.0.invalidate", r#"{"all":true}"#),
         ("key.invalidate.x", r#"{"all":true}"#),
         ("p.0.batch", r#"[{"command":"delete","key":"kept"}]"#),
+        ("incr", r#"{"key":"rl","amount":10}"#),
+        ("key.incr.rl", r#"{"delta":10}"#),
+        ("set", r#"{"key":"kept","value":2,"if_absnet":true}"#),
         ("merge", r#"{"key":"kept","value":"{}"}"#),
     ] {
         assert_eq!(node.over_nats(subject, body).await["error"]["code"], "bad_request", "{subject} {body}");
@@ -152,6 +155,31 @@ async fn a_retried_batch_executes_once_and_a_discarded_response_fails_fast() {
     let again = node.ask("POST /v1/keys/code/take", &name, "").await;
     assert_eq!((again.status, &again.json()["error"]["code"]), (409, &json!("answer_gone")));
     assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pattern_that_matches_nothing_gets_a_hint() {
+    let node = Node::start().await;
+    node.ask("PUT /v1/keys/user:1", &[], "1").await;
+    node.ask("PUT /v1/keys/star*", &[], "1").await;
+
+    for (line, has_hint) in [
+        ("GET /v1/keys?prefix=user:*", true),
+        ("GET /v1/count?prefix=user:*", true),
+        ("GET /v1/count?tag=a,b", true),
+        ("DELETE /v1/keys?prefix=user:*:cart", true),
+        ("GET /v1/keys?prefix=star*", false),
+        ("GET /v1/count?prefix=star*", false),
+        ("GET /v1/keys?prefix=none", false),
+        ("DELETE /v1/keys?prefix=none", false),
+    ] {
+        let answer = node.ask(line, &[], "").await;
+        assert_eq!(answer.status, 200, "{line}");
+        assert_eq!(answer.json().get("hint").is_some(), has_hint, "{line}");
+    }
+
+    let counted = node.over_nats("count", r#"{"prefix":"user:*"}"#).await;
+    assert!(counted["hint"].as_str().unwrap().contains("use 'user:'"), "{counted}");
 }
 
 /// Requests wait until the frozen node's lease expires and another node takes over.

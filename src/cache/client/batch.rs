@@ -28,6 +28,7 @@ use crate::cache::protocol::command::Command;
 use crate::cache::protocol::json::{self, ResponseOrigin};
 use crate::cache::protocol::keyed::CONSISTENCY_HEADER;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
+use crate::cache::protocol::misspellings::Misspelling;
 use crate::cache::protocol::table;
 use crate::rpc::{CallError, OneCall, REQUEST_ID_HEADER, Reply};
 use crate::service::{ReplicationState, ServiceError};
@@ -67,7 +68,12 @@ pub(crate) fn client_for_headers(
         headers.iter().filter(|(name, _)| !consistency_headers.iter().any(|known| name.eq_ignore_ascii_case(known)));
     // Reject headers for options, such as a TTL, that belong in a command and would be ignored here. The check needs a
     // command, and `set` stands for any.
-    reject_options_outside_body(table::find("set")?, b"", other_headers.map(|(name, _)| ("header", name.as_str())))?;
+    let spec = table::find("set")?;
+    reject_options_outside_body(spec, b"", other_headers.map(|(name, _)| ("header", name.as_str())))?;
+    if let Some(misspelling) = Misspelling::in_headers(spec, headers, b"") {
+        return Err(misspelling.suggest_field());
+    }
+
     let client = match consistency_headers.into_iter().find_map(header) {
         Some(text) => {
             client.with_consistency(consistency::parse(&format!("header \"{CONSISTENCY_HEADER}\""), text.trim())?)

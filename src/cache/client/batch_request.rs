@@ -6,11 +6,13 @@ use serde::de::Error as _;
 use serde_json::Error;
 
 use super::cache_client::CacheClient;
-use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
+use crate::cache::model::encoding::{json_error_cause, strip_bom};
 use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
 use crate::cache::protocol::command::Command;
-use crate::cache::protocol::json::{RequestFields, Scanner};
+use crate::cache::protocol::fields::Field;
+use crate::cache::protocol::json::{RequestFields, Scanner, scan_unknown_value};
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
+use crate::cache::protocol::misspellings::Misspelling;
 use crate::cache::protocol::table;
 use crate::service::ServiceError;
 use crate::types::RequestId;
@@ -22,6 +24,13 @@ pub(super) struct BatchRequest<'a> {
     /// A malformed command fails alone.
     pub(super) commands: Vec<Result<RequestFields<'a>, ServiceError>>,
     pub(super) request_id: Option<String>,
+}
+
+/// A field of the batch itself, other than `commands` and `request_id`.
+struct OtherField {
+    name: String,
+    /// The field that the name resembles and the value fits.
+    resembled: Option<&'static Field>,
 }
 
 impl<'a> BatchRequest<'a> {
@@ -36,13 +45,10 @@ impl<'a> BatchRequest<'a> {
         let mut request = Self { commands: Vec::with_capacity(capacity), request_id: None };
         let mut other_fields = Vec::new();
         let count = request.scan_body(&mut Scanner::new(body), &mut other_fields).map_err(|error| {
-            let reason = wrong_encoding_hint(body).map_or_else(|| error.to_string(), str::to_owned);
+            let reason = json_error_cause(body, &error);
             bad_request(format!("batch: expected {EXPECTED}: {reason}"))
         })?;
-        // Reject options, such as a TTL, that are set on the batch instead of in a command and would be ignored. The
-        // check needs a command, and `set` stands for any.
-        let other_fields = other_fields.iter().map(|name| ("batch: field", name.as_str()));
-        reject_options_outside_body(table::find("set")?, b"", other_fields)?;
+        request.reject_options(&other_fields)?;
         if count > MAX_BATCH {
             return Err(too_large(format!("batch: {count} commands are over the limit of {MAX_BATCH}")));
         }
@@ -54,8 +60,25 @@ impl<'a> BatchRequest<'a> {
         Ok(request)
     }
 
+    /// Rejects options, such as a TTL, that are set on the batch instead of in a command and would be ignored.
+    fn reject_options(&self, other_fields: &[OtherField]) -> Result<(), ServiceError> {
+        // The checks need a command, and `set` stands for any.
+        let spec = table::find("set")?;
+        reject_options_outside_body(spec, b"", other_fields.iter().map(|other| ("batch: field", other.name.as_str())))?;
+
+        for other in other_fields {
+            let Some(field) = other.resembled else { continue };
+
+            let is_given = field.name == "request_id" && self.request_id.is_some();
+            if field.is_taken_by(spec) && !is_given {
+                return Err(Misspelling::in_json(&other.name, field).suggest_field());
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the number of commands.
-    fn scan_body(&mut self, scanner: &mut Scanner<'a>, other_fields: &mut Vec<String>) -> Result<usize, Error> {
+    fn scan_body(&mut self, scanner: &mut Scanner<'a>, other_fields: &mut Vec<OtherField>) -> Result<usize, Error> {
         let mut count = None;
         if scanner.peek() == Some(b'{') {
             scanner.object(|scanner, name| {
@@ -67,7 +90,10 @@ impl<'a> BatchRequest<'a> {
                         let id = serde_json::from_str(scanner.value()?);
                         self.request_id = id.map_err(|_| Error::custom("field \"request_id\" must be a string"))?;
                     }
-                    _ => scanner.skip_value().map(|_| other_fields.push(name.to_owned()))?,
+                    _ => {
+                        let resembled = scan_unknown_value(name, scanner)?;
+                        other_fields.push(OtherField { name: name.to_owned(), resembled });
+                    }
                 }
                 Ok(())
             })?;
@@ -120,7 +146,7 @@ pub(super) fn parse_items<'a>(
     let limits = batch_client.limits();
     let parse = |(index, fields): (usize, &'a Result<RequestFields<'a>, ServiceError>)| {
         let fields = fields.as_ref().map_err(Clone::clone)?;
-        let spec = table::find(&fields.command()?)?;
+        let spec = table::find_in_any_case(&fields.command()?)?;
         if !spec.is_batchable {
             return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
         }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::cache_client::CacheClient;
 use super::selection::{HotKey, KeysPage, MAX_HOT_KEYS, MAX_PAGE_KEYS, Selection};
-use crate::cache::model::encoding::strip_bom;
+use crate::cache::model::encoding::{json_error_cause, non_object_cause, strip_bom};
 use crate::cache::model::limits::bad_request;
 use crate::cache::model::tags::{MAX_TAGS, split_tags};
 use crate::rpc::CallError;
@@ -64,6 +64,27 @@ async fn reject_pattern(client: &CacheClient, selection: &Selection) -> Result<(
     Ok(())
 }
 
+/// Advice for a prefix or tag that looks like a pattern or a list. It is no error, since keys and tags may contain any
+/// of these characters.
+pub(crate) fn pattern_hint(prefix: Option<&str>, tag: Option<&str>) -> Option<String> {
+    // Within a key, `?` and `[` are usually part of a URL.
+    let is_pattern = |text: &str| text.contains('*') || text.ends_with(['?', ']']);
+
+    match (prefix, tag) {
+        (Some(prefix), _) if is_pattern(prefix) => {
+            let advice = match prefix.split(['*', '?', '[']).next().unwrap_or_default() {
+                "" => "it matches only the start of a key".to_owned(),
+                start => format!("use '{}' for all keys that start with that text", start.escape_debug()),
+            };
+            Some(format!("a prefix is literal text, not a pattern; {advice}"))
+        }
+        (_, Some(tag)) if is_pattern(tag) || tag.contains(',') => {
+            Some("a tag is literal text, not a pattern or a list; send one request for each tag".to_owned())
+        }
+        _ => None,
+    }
+}
+
 /// The names of the whole-cache operations in plain (JSON over NATS) requests.
 pub(crate) const SELECTION_OPERATIONS: [&str; 4] = ["keys", "count", "invalidate", "hot"];
 
@@ -76,13 +97,13 @@ impl SelectionParams {
         let body = strip_bom(body);
         let is_object = body.trim_ascii_start().starts_with(b"{");
         let parsed = if is_object {
-            serde_json::from_slice(body)
+            serde_json::from_slice(body).map_err(|error| json_error_cause(body, &error))
         } else {
-            Err(serde_json::Error::custom("the body is not an object"))
+            Err(non_object_cause(body))
         };
-        parsed.map_err(|error| {
+        parsed.map_err(|cause| {
             let fields = if operation == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
-            bad_request(format!("{operation}: expected a JSON object with {fields}: {error}"))
+            bad_request(format!("{operation}: expected a JSON object with {fields}: {cause}"))
         })
     }
 
@@ -98,6 +119,22 @@ impl SelectionParams {
 
     /// Executes the operation and returns its JSON response. Invalidation requires an explicit selection.
     pub(crate) async fn execute(self, client: &CacheClient, operation: &str) -> Result<serde_json::Value, CallError> {
+        let mut response = self.run(client, operation).await?;
+
+        // An invalidation does not learn how many entries it matched, and a later page may be empty despite matches.
+        let may_match_nothing = match operation {
+            "keys" => self.cursor.is_none() && response["keys"].as_array().is_some_and(Vec::is_empty),
+            "count" => response["count"] == 0,
+            _ => true,
+        };
+        if may_match_nothing && let Some(hint) = pattern_hint(self.prefix.as_deref(), self.tag.as_deref()) {
+            response["hint"] = hint.into();
+        }
+
+        Ok(response)
+    }
+
+    async fn run(&self, client: &CacheClient, operation: &str) -> Result<serde_json::Value, CallError> {
         let selection = self.selection()?;
         // Each option's name, whether it was given, and whether this operation accepts it.
         let options = [

@@ -385,6 +385,14 @@ fn appended(item: &Item<'_>, operand: &NewValue<'_>) -> Result<Vec<u8>, ServiceE
         if let Some(text) = append_mixed_text(item, operand) {
             return Ok(text);
         }
+
+        // `curl -d` labels any text as a form, so that type is compatible with every type of text.
+        let types = [item.content_type, operand.content_type];
+        let is_text = is_json == [false; 2] && types.into_iter().all(content_type::is_text);
+        if is_text && types.into_iter().any(content_type::is_form) {
+            return Ok([item.value, operand.bytes].concat());
+        }
+
         let (entry_type, operand_type) =
             (content_type::as_str(item.content_type), content_type::as_str(operand.content_type));
         return Err(bad_request(format!(

@@ -124,8 +124,12 @@ pub(in crate::cache) fn is_json(stored: &[u8]) -> bool {
 /// default, and no real form starts like a JSON object, array or string.
 pub(crate) fn is_json_text(stored: &[u8], value: &[u8]) -> bool {
     let starts_like_json = matches!(value.trim_ascii_start().first(), Some(b'{' | b'[' | b'"'));
-    is_json(stored)
-        || starts_like_json && essence(as_str(stored)).eq_ignore_ascii_case(FORM) && check_json(value).is_ok()
+    is_json(stored) || starts_like_json && is_form(stored) && check_json(value).is_ok()
+}
+
+/// Whether the type is that of a URL-encoded form, which `curl -d` gives to any text.
+pub(in crate::cache) fn is_form(stored: &[u8]) -> bool {
+    essence(as_str(stored)).eq_ignore_ascii_case(FORM)
 }
 
 /// Whether two stored types are equal apart from their parameters.

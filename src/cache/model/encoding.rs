@@ -7,6 +7,7 @@ use serde_json::value::RawValue;
 
 use super::limits::bad_request;
 use crate::service::ServiceError;
+use crate::types::describe_json_error;
 
 /// Serialises a byte slice as one block instead of as a sequence of `u8`.
 pub(in crate::cache) fn as_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -48,6 +49,24 @@ pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
+/// Why a request's JSON was rejected. The client may see its own data, so an error about a field is passed on as it is.
+pub(in crate::cache) fn json_error_cause(text: &[u8], error: &serde_json::Error) -> String {
+    match wrong_encoding_hint(text) {
+        Some(hint) => hint.to_owned(),
+        None if error.is_data() => error.to_string(),
+        None => describe_json_error(text, error),
+    }
+}
+
+/// Why a body that does not start with `{` was rejected.
+#[cold]
+pub(in crate::cache) fn non_object_cause(body: &[u8]) -> String {
+    match serde_json::from_slice::<&RawValue>(body) {
+        Ok(_) => "the body is not an object".to_owned(),
+        Err(error) => json_error_cause(body, &error),
+    }
+}
+
 /// Checks that the bytes are exactly one JSON value.
 ///
 /// # Errors
@@ -55,7 +74,7 @@ pub(crate) fn wrong_encoding_hint(bytes: &[u8]) -> Option<&'static str> {
 pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
     let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
     parsed.map(|_| ()).map_err(|error| {
-        let reason = wrong_encoding_hint(value).map_or_else(|| error.to_string(), str::to_owned);
+        let reason = json_error_cause(value, &error);
         bad_request(format!("field \"value\" is not JSON: {reason}"))
     })
 }

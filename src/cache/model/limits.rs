@@ -14,6 +14,8 @@ pub const MAX_VALUE_BYTES: usize = 768 * 1024;
 pub const MAX_BATCH: usize = 10_000;
 /// Longest accepted time to live, in seconds: ten years.
 pub const MAX_TTL_SECONDS: u64 = 10 * 365 * 24 * 3600;
+/// The forms of a TTL, worded to follow "expected".
+pub(in crate::cache) const EXPECTED_TTL: &str = "a number of seconds or a duration such as 90s, 5m or 1h30m";
 
 /// Default duration of a load permit, which is one caller's exclusive right to load a missing key.
 pub(crate) const DEFAULT_PERMIT_TTL: Duration = Duration::from_secs(10);
@@ -128,6 +130,33 @@ pub(crate) fn named_ttl_from_seconds(kind: &str, name: &str, seconds: f64) -> Re
     // Round up, so that a tiny TTL does not turn into no TTL.
     let ttl = Duration::from_millis((seconds * 1000.0).ceil() as u64);
     Ok((!ttl.is_zero()).then_some(ttl))
+}
+
+/// Parses a TTL in a header or parameter (`kind`): a number of seconds, or a duration with units.
+pub(crate) fn named_ttl_from_text(kind: &str, name: &str, text: &str) -> Result<Option<Duration>, ServiceError> {
+    let text = text.trim();
+    let Some(seconds) = text.parse().ok().or_else(|| duration_seconds(text)) else {
+        return Err(bad_request(format!("{kind} \"{name}\": expected {EXPECTED_TTL}, got '{}'", text.escape_debug())));
+    };
+
+    named_ttl_from_seconds(kind, name, seconds)
+}
+
+/// Converts a duration with units, such as `5m` or `1h30m`, to seconds.
+pub(in crate::cache) fn duration_seconds(text: &str) -> Option<f64> {
+    /// Enough for any TTL in microseconds. `humantime` can panic on a sum at the very limit of a `Duration`.
+    const DIGITS_MAX: usize = 16;
+    /// `10y` to `humantime`, whose years have 365.25 days.
+    const TEN_YEARS: Duration = Duration::from_secs(315_576_000);
+
+    // `humantime` reads `M` as months, which users rarely mean.
+    let has_clear_unit = text.ends_with(char::is_alphabetic) && !text.contains('M');
+    if !has_clear_unit || text.bytes().filter(u8::is_ascii_digit).count() > DIGITS_MAX {
+        return None;
+    }
+
+    let duration = humantime::parse_duration(text).ok()?;
+    Some(if duration == TEN_YEARS { MAX_TTL_SECONDS as f64 } else { duration.as_secs_f64() })
 }
 
 /// Validates a TTL.

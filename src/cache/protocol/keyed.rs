@@ -9,16 +9,17 @@ use bytes::Bytes;
 
 use super::fields::{Field, is_unset};
 use super::misnamed_fields::IntendedOption;
+use super::misspellings::Misspelling;
 use super::table::{Spec, Takes, TakesTtl, find};
 use crate::cache::model::consistency;
 use crate::cache::model::encoding::{check_json, json_string, strip_bom};
-use crate::cache::model::limits::{Limits, bad_request, named_ttl_from_seconds};
+use crate::cache::model::limits::{Limits, bad_request, named_ttl_from_text};
 use crate::cache::model::number::{expected_number, parse_number};
 use crate::cache::model::tags::split_tags;
 use crate::service::ServiceError;
 use crate::types::Decimal;
 
-/// The TTL in seconds; fractions are allowed.
+/// The TTL in seconds, or with units.
 const TTL_HEADER: &str = "Nats-Ring-Ttl";
 /// The TTL that applies only if the entry is created.
 const NEW_TTL_HEADER: &str = "Nats-Ring-New-Ttl";
@@ -44,6 +45,8 @@ pub(in crate::cache) fn body(
 ) -> Result<Bytes, ServiceError> {
     let spec = find(operation)?;
     headers.iter().try_for_each(|(name, value)| check_header(spec, name, value, headers))?;
+    reject_misspelled_header(spec, headers, &payload)?;
+
     let Spec { takes, ttl: takes_ttl, .. } = spec;
     let takes_ttl = *takes_ttl != TakesTtl::No;
     let consistency = header(headers, CONSISTENCY_HEADER).map(consistency_field).transpose()?.unwrap_or_default();
@@ -152,13 +155,24 @@ fn check_header(spec: &Spec, name: &str, value: &str, headers: &[(String, String
     Err(bad_request(format!("unsupported header \"{}\"; {advice}", name.escape_debug())))
 }
 
+fn reject_misspelled_header(spec: &Spec, headers: &[(String, String)], payload: &[u8]) -> Result<(), ServiceError> {
+    // The fields of a value are not options.
+    let json: &[u8] = if spec.takes == Takes::Value { &[] } else { payload };
+    let Some(misspelling) = Misspelling::in_headers(spec, headers, json) else { return Ok(()) };
+
+    match misspelling.field.headers.iter().find(|header| header.starts_with("Nats-")) {
+        Some(header) => Err(misspelling.suggest("header", header)),
+        None => Err(misspelling.suggest_field()),
+    }
+}
+
 /// Converts the TTL header `name` to the JSON fragment `,"<field>":<seconds>`.
 fn ttl_field(name: &str, field: &str, text: &str) -> Result<String, ServiceError> {
-    let seconds: f64 = text
-        .trim()
-        .parse()
-        .map_err(|_| bad_request(format!("header \"{name}\": expected a number of seconds, got '{text}'")))?;
-    named_ttl_from_seconds("header", name, seconds)?;
+    let ttl = named_ttl_from_text("header", name, text)?;
+
+    // A number is passed on as given, so that it is not rounded up twice.
+    let seconds: f64 = text.trim().parse().unwrap_or_else(|_| ttl.unwrap_or_default().as_secs_f64());
+
     // The value is finite and prints without an exponent, so it is a valid JSON number.
     Ok(format!(r#","{field}":{seconds}"#))
 }
@@ -216,10 +230,11 @@ mod tests {
     }
 
     #[test]
-    fn ttl_header_is_in_seconds_and_invalid_values_are_rejected() {
+    fn ttl_header_takes_seconds_or_units_and_invalid_values_are_rejected() {
         let set_with = |ttl: &str| set(b"1", &[(TTL_HEADER, ttl)]).map(|(_, ttl)| ttl);
         assert_eq!(set_with("1.5").unwrap(), Some(Duration::from_millis(1500)));
         assert_eq!(set_with("1e2").unwrap(), Some(Duration::from_secs(100)));
+        assert_eq!(set_with("5m").unwrap(), Some(Duration::from_secs(300)));
         assert_eq!(set_with("0").unwrap(), None);
         for bad in ["soon", "-1", "nan", "inf", "1e300", ""] {
             let rejected = set_with(bad).unwrap_err();
@@ -227,6 +242,17 @@ mod tests {
                 rejected.code == "bad_request" && rejected.message.to_lowercase().contains("ttl"),
                 "{bad}: {rejected}"
             );
+        }
+    }
+
+    #[test]
+    fn a_misspelled_header_is_rejected_with_the_right_name() {
+        for (name, right, value) in [("Nats-Ring-Tll", TTL_HEADER, "60"), ("Consistancy", CONSISTENCY_HEADER, "quorum")]
+        {
+            assert!(set(b"1", &[(name, value)]).unwrap_err().message.contains(right), "{name}");
+
+            set(b"1", &[(name, value), (right, value)]).unwrap();
+            set(b"1", &[(name, "other"), ("Request-Id", "7f3a")]).unwrap();
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Such a name is rejected if the option would affect the command. Ignoring the option could leave an entry without its
 //! TTL, overwrite an entry that a condition should protect, let an entry escape invalidation by tag, or lose a write in
-//! a crash.
+//! a crash. The names here are rejected whatever their value; `misspellings` handles those that need more evidence.
 
 use std::collections::BTreeMap;
 
@@ -59,14 +59,9 @@ const TAGS: &[&str] = &["tag", "tags", "cachetag", "cachetags", "surrogatekey", 
 impl IntendedOption {
     /// Classifies a name, ignoring case and punctuation.
     pub(crate) fn from_name(name: &str) -> Option<Self> {
-        // Runs for every header of every write, so it does not allocate. No known name exceeds the buffer.
-        let (mut letters, mut length) = ([0; 32], 0);
-        for letter in name.bytes().filter(u8::is_ascii_alphanumeric) {
-            *letters.get_mut(length)? = letter.to_ascii_lowercase();
-            length += 1;
-        }
-        let letters = std::str::from_utf8(&letters[..length]).ok()?;
-        let letters = letters.strip_prefix("natsring").or_else(|| letters.strip_prefix("nats")).unwrap_or(letters);
+        let mut buffer = [0; 32];
+        let letters = letters_of(name, &mut buffer)?;
+
         let names =
             [(Self::Ttl, TTL), (Self::Condition, CONDITION), (Self::Tags, TAGS), (Self::Consistency, CONSISTENCY)];
         names.into_iter().find(|(_, names)| names.contains(&letters)).map(|(intended, _)| intended)
@@ -81,6 +76,26 @@ impl IntendedOption {
             Self::Consistency => true,
         }
     }
+}
+
+/// The name in lower case, without punctuation or the prefix of a NATS header. `None` if it is longer than any option.
+///
+/// This runs for every header of every write, so it does not allocate.
+pub(super) fn letters_of<'b>(name: &str, buffer: &'b mut [u8; 32]) -> Option<&'b str> {
+    let mut length = 0;
+    for letter in name.bytes().filter(u8::is_ascii_alphanumeric) {
+        *buffer.get_mut(length)? = letter.to_ascii_lowercase();
+        length += 1;
+    }
+
+    let letters = std::str::from_utf8(&buffer[..length]).ok()?;
+    Some(letters.strip_prefix("natsring").or_else(|| letters.strip_prefix("nats")).unwrap_or(letters))
+}
+
+/// Whether `json` is an object in which this field is present and not null.
+pub(crate) fn has_field(json: &[u8], name: &str) -> bool {
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).unwrap_or_default();
+    fields.get(name).is_some_and(|raw| raw.get() != "null")
 }
 
 /// Rejects a parameter or header that accompanies a JSON body and names an option that only a field can set. It is
@@ -109,8 +124,7 @@ pub(crate) fn reject_options_outside_body<'n>(
             (None, Some(IntendedOption::Consistency)) => &["consistency"],
             (None, None) => continue,
         };
-        let body_fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json).unwrap_or_default();
-        if !fields.iter().any(|field| body_fields.get(*field).is_some_and(|raw| raw.get() != "null")) {
+        if !fields.iter().any(|field| has_field(json, field)) {
             let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
             return Err(ServiceError::bad_request(format!(
                 "{kind} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"

@@ -4,7 +4,7 @@
 //! extended but not changed; golden tests check that. Start at `command`.
 //!
 //! - Commands: `command`, `table` (names and arguments), `summary` (replica comparison).
-//! - Arguments: `fields` (which command takes which), `misnamed_fields`.
+//! - Arguments: `fields` (which command takes which), `misnamed_fields` (other systems' names), `misspellings`.
 //! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (the first release's API).
 //! - The change feed: `subjects`.
 
@@ -13,6 +13,7 @@ pub(crate) mod fields;
 pub(crate) mod json;
 pub(super) mod keyed;
 pub(crate) mod misnamed_fields;
+pub(crate) mod misspellings;
 pub(super) mod native;
 #[doc(hidden)]
 pub mod plain;

@@ -346,6 +346,16 @@ pub(crate) fn find(name: &str) -> Result<&'static Spec, ServiceError> {
     })
 }
 
+/// Like [`find`], but ignores case. Only a name in a NATS subject has to match exactly.
+#[cfg(feature = "http")]
+#[inline]
+pub(in crate::cache) fn find_in_any_case(name: &str) -> Result<&'static Spec, ServiceError> {
+    match COMMANDS.iter().find(|spec| spec.name == name) {
+        Some(spec) => Ok(spec),
+        None => find(&name.to_ascii_lowercase()),
+    }
+}
+
 /// The names of all commands.
 pub(crate) fn names() -> Vec<&'static str> {
     COMMANDS.iter().map(|spec| spec.name).collect()

@@ -22,6 +22,7 @@ use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
+use crate::cache::protocol::misspellings::Misspelling;
 use crate::cache::protocol::native;
 use crate::cache::protocol::table;
 use crate::cache::storage::change::Effect;
@@ -137,11 +138,10 @@ impl Service for CacheService {
     }
 
     fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
-        reject_options_outside_body(
-            table::find(operation)?,
-            payload,
-            headers.iter().map(|(name, _)| ("header", name.as_str())),
-        )
+        let spec = table::find(operation)?;
+        reject_options_outside_body(spec, payload, headers.iter().map(|(name, _)| ("header", name.as_str())))?;
+
+        Misspelling::in_headers(spec, headers, payload).map_or(Ok(()), |misspelling| Err(misspelling.suggest_field()))
     }
 
     fn keyed_payload(

@@ -19,7 +19,7 @@ use serde_json::json;
 use super::state::AppState;
 use crate::cache::batch::is_write_with_value;
 use crate::cache::command::{CacheResponse, Command, EntryMetadata, FoundEntry};
-use crate::cache::json::{BodyOptions, parse_number};
+use crate::cache::json::{BodyOptions, parse_number, strip_bom};
 use crate::cache::merge::ensure_object;
 use crate::cache::number::expected_number;
 use crate::cache::table::{COMMANDS, CommandInput, Spec, Takes, TakesTtl};
@@ -57,8 +57,10 @@ pub(super) async fn run_action(
     if !spec.condition {
         reject_preconditions(spec.name, headers)?;
     }
-    reject_unsupported(spec, uri, headers, &[])?;
-    let in_body = if spec.takes == Takes::Nothing { BodyOptions::parse(spec, body)? } else { BodyOptions::default() };
+
+    let in_body = body_options(spec, body)?;
+    reject_unsupported(spec, uri, headers, &[], &in_body)?;
+
     let takes_value = spec.takes == Takes::Value;
     let (value, request_type) =
         if takes_value { value(uri, headers, body)? } else { (Bytes::new(), ContentType::JSON) };
@@ -79,9 +81,9 @@ pub(super) async fn run_action(
     let command = spec.command(CommandInput {
         value: takes_value.then_some(&value[..]),
         content_type: &stored_type,
-        by: if spec.takes == Takes::Number { increment(uri, body)? } else { None },
+        by: if spec.takes == Takes::Number { increment(uri, &in_body)? } else { None },
         ttl,
-        new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")? } else { None },
+        new_ttl: if spec.new_ttl { seconds_parameter(uri, "new_ttl")?.or(in_body.new_ttl) } else { None },
         refresh: if spec.refresh {
             seconds_parameter(uri, "refresh")?.or(stale_window).or(in_body.refresh)
         } else {
@@ -123,19 +125,33 @@ fn action_ttl(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<Option<Dura
     }
 }
 
-/// The increment, from the `by` parameter or the body.
-fn increment(uri: &Uri, body: &[u8]) -> Result<Option<Decimal>, ApiError> {
-    let by_parameter = parameter(uri.query().unwrap_or(""), "by")?;
-    let text = String::from_utf8_lossy(body.trim_ascii());
-    let (source, text) = match (&by_parameter, &text[..]) {
-        (None, "") => return Ok(None),
-        (Some(by), "") => ("parameter \"by\"", by.trim()),
-        (None, body) => ("body", body),
-        (Some(_), _) => {
-            return Err(ApiError::bad_request("incr: pass the amount as parameter \"by\" or as the body, not both"));
+/// The options in the body, unless the body is the command's value. An amount may also be a bare number.
+fn body_options(spec: &Spec, body: &[u8]) -> Result<BodyOptions, ApiError> {
+    let body = strip_bom(body);
+
+    match (spec.takes, body.trim_ascii()) {
+        (Takes::Value, _) | (_, []) => Ok(BodyOptions::default()),
+        (Takes::Nothing, _) => Ok(BodyOptions::parse(spec, body)?),
+        (Takes::Number, [b'{', ..]) => Ok(BodyOptions::parse_strictly(spec, body)?),
+        (Takes::Number, number) => {
+            let by = parse_amount("body", &String::from_utf8_lossy(number))?;
+            Ok(BodyOptions { by: Some(by), ..BodyOptions::default() })
         }
-    };
-    parse_number(text).map(Some).ok_or_else(|| {
+    }
+}
+
+/// The increment, from the `by` parameter or the body.
+fn increment(uri: &Uri, in_body: &BodyOptions) -> Result<Option<Decimal>, ApiError> {
+    let Some(text) = parameter(uri.query().unwrap_or(""), "by")? else { return Ok(in_body.by) };
+    if in_body.by.is_some() {
+        return Err(ApiError::bad_request("incr: pass the amount as parameter \"by\" or as the body, not both"));
+    }
+
+    parse_amount("parameter \"by\"", text.trim()).map(Some)
+}
+
+fn parse_amount(source: &str, text: &str) -> Result<Decimal, ApiError> {
+    parse_number(text).ok_or_else(|| {
         let excerpt: String = text.chars().take(40).collect();
         ApiError::bad_request(format!("{source}: expected {}, got '{}'", expected_number(text), excerpt.escape_debug()))
     })

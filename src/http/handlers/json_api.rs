@@ -18,7 +18,7 @@ use super::state::{AdmittedRead, AppState};
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::fields::Field;
 use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, wrong_encoding_hint};
-use crate::cache::misnamed_fields::reject_options_outside_body;
+use crate::cache::misnamed_fields::{has_field, reject_options_outside_body};
 use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
 use crate::cache::table::find;
@@ -26,8 +26,8 @@ use crate::cache::{self, decode_response};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{self, CACHE_TAG, reject_encoded, reject_preconditions};
 use crate::http::protocol::parameters::{
-    KeyParam, bool_parameter, condition, consistency, parameter, parameter_names, reject_unknown, reject_unsupported,
-    seconds_parameter,
+    KeyParam, bool_parameter, condition, consistency, find_misspelling, parameter, parameter_names, reject_unknown,
+    reject_unsupported, seconds_parameter,
 };
 use crate::http::protocol::response::with_permit;
 use crate::rpc::{Reply, with_stale};
@@ -89,7 +89,11 @@ fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]
     let is_read =
         |name: &str| REQUEST_OPTIONS.contains(&name) || operation == "set" && VALUE_PARAMETERS.contains(&name);
     let options = options.filter(|(_, name)| !is_read(name));
-    Ok(reject_options_outside_body(find("set")?, json, options)?)
+    let spec = find("set")?;
+    reject_options_outside_body(spec, json, options)?;
+
+    let misspelling = find_misspelling(spec, uri, headers, |name| has_field(json, name));
+    misspelling.map_or(Ok(()), |misspelling| Err(misspelling.suggest_field().into()))
 }
 
 pub(in crate::http) async fn get(
@@ -99,7 +103,7 @@ pub(in crate::http) async fn get(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    reject_unsupported(find("get")?, &uri, &headers, &["key", "cacheable", "if_version"])?;
+    reject_unsupported(find("get")?, &uri, &headers, &["key", "cacheable", "if_version"], &BodyOptions::default())?;
     let (condition, cacheable_for) = (condition(&uri, &headers)?, seconds_parameter(&uri, "cacheable")?);
     let AdmittedRead { reply, staleness, permit } =
         state.read(Some(&state.reader(&uri, &headers)?), key.as_bytes()).await?;
@@ -131,7 +135,7 @@ pub(in crate::http) async fn delete(
     let spec = find("delete")?;
     let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_preconditions("delete", &headers)?;
-    reject_unsupported(spec, &uri, &headers, &["key", "if_version"])?;
+    reject_unsupported(spec, &uri, &headers, &["key", "if_version"], &in_body)?;
     let command = Command::Delete { condition: in_body.add_conditions_to(condition(&uri, &headers)?) };
     json_response(&command, &state.writer(&uri, &headers, &in_body)?.run(Bytes::from(key), &command).await?)
 }
@@ -207,6 +211,12 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
     if let Some(name) = options.find(|name| !REQUEST_OPTIONS.contains(name)) {
         return Err(ApiError::bad_request(format!("{operation}: header {name} is not supported here")));
     }
+
+    // Like `get`, these operations have one option in the headers: the consistency level.
+    if let Some(misspelling) = find_misspelling(find("get")?, uri, headers, |_| false) {
+        return Err(misspelling.suggest("parameter", misspelling.field.name).into());
+    }
+
     let cache = if operation == "invalidate" {
         state.writer(uri, headers, &BodyOptions::default())?
     } else {

@@ -91,7 +91,7 @@ fn schemas() -> Value {
         },
         "Seconds": {
             "type": "number", "minimum": 0, "maximum": MAX_TTL_SECONDS,
-            "description": "0 is the same as omitting the value",
+            "description": "0 is the same as omitting the value. A duration such as 5m is also accepted",
         },
         "Tag": { "type": "string", "minLength": 1, "maxLength": MAX_TAG_BYTES, "pattern": TAG_PATTERN },
         "ReadFrom": { "type": "string", "enum": ReadFrom::ALL.map(ReadFrom::as_str) },
@@ -282,7 +282,8 @@ fn json_operation(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode
 }
 
 fn multi_key_paths() -> Map<String, Value> {
-    let prefix = query("prefix", json!({ "type": "string", "maxLength": MAX_KEY_BYTES }));
+    let description = "Literal text. If it looks like a pattern and matches nothing, the response has a field hint";
+    let prefix = query("prefix", json!({ "type": "string", "maxLength": MAX_KEY_BYTES, "description": description }));
     let page_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
     let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
     let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);

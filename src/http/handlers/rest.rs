@@ -88,7 +88,7 @@ pub(in crate::http) async fn head(
 
 /// Checks the options of a `GET` or `HEAD`, and returns its `?cacheable=`.
 fn check_read(uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    reject_unsupported(find("get")?, uri, headers, &["cacheable", "if_version"])?;
+    reject_unsupported(find("get")?, uri, headers, &["cacheable", "if_version"], &BodyOptions::default())?;
     uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))
 }
 
@@ -126,7 +126,7 @@ pub(in crate::http) async fn put_entry(
     let (mut condition, mut entry_ttl, mut writer) = (Condition::NONE, None, None);
     if has_options {
         condition = preconditions(headers)?;
-        reject_unsupported(find("set")?, uri, headers, &[])?;
+        reject_unsupported(find("set")?, uri, headers, &[], &BodyOptions::default())?;
     }
     let (value, content_type) = value(uri, headers, &body.bytes)?;
     if has_options {
@@ -157,7 +157,7 @@ pub(in crate::http) async fn delete(
 ) -> Result<StatusCode, ApiError> {
     let spec = find("delete")?;
     let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
-    reject_unsupported(spec, &uri, &headers, &[])?;
+    reject_unsupported(spec, &uri, &headers, &[], &in_body)?;
     let cache = state.writer(&uri, &headers, &in_body)?;
     let reply = cache.delete_if(owned(key_of(&uri)?), in_body.add_conditions_to(preconditions(&headers)?)).await?;
     if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(key_not_found()) }
@@ -174,13 +174,15 @@ pub(in crate::http) async fn post(
     let path = uri.path();
     if path == KEYS_PREFIX
         && let Some(name) = parameter(uri.query().unwrap_or_default(), "command")?
-        && let Some(spec) = actions().find(|spec| spec.name == name)
+        && let Some(spec) = actions().find(|spec| spec.name.eq_ignore_ascii_case(&name))
     {
         return run_action(&state, spec, key_in_query(&uri)?.into(), &uri, &headers, &body.bytes).await;
     }
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
     // The length check excludes `/v1/keys/touch`, which names the key `touch` and no command.
-    let Some(spec) = actions().find(|spec| spec.name == action && resource.len() >= KEYS_PREFIX.len()) else {
+    let Some(spec) =
+        actions().find(|spec| spec.name.eq_ignore_ascii_case(action) && resource.len() >= KEYS_PREFIX.len())
+    else {
         return Ok(post_not_allowed(path));
     };
     let key = key_in_path(&resource[KEYS_PREFIX.len()..])?;

@@ -15,6 +15,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::state::AppState;
 use super::watch_hub::{EventId, SerialisedEvent, WatchSubscription};
+use crate::cache::selection_params::pattern_hint;
 use crate::cache::{EntryEvent, WatchFilter};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{parameter, reject_unknown};
@@ -48,6 +49,11 @@ pub(in crate::http) async fn watch(
 fn client_events(subscription: WatchSubscription, filter: WatchFilter) -> impl Stream<Item = Event> {
     let WatchSubscription { stream_id, last_number, replay, receiver } = subscription;
     let id = move |number| EventId { stream_id, number };
+
+    // A comment is visible with `curl`, and ignored by programs.
+    let hint = pattern_hint(filter.prefix.as_deref(), filter.tag.as_deref());
+    let hint = hint.map(|hint| Event::default().comment(hint));
+
     let replay_filter = filter.clone();
     let replay = replay.into_iter().filter_map(move |(number, event)| to_sse(&replay_filter, &event, id(number)));
     let mut keep_alive = tokio::time::interval(KEEP_ALIVE_INTERVAL);
@@ -77,7 +83,7 @@ fn client_events(subscription: WatchSubscription, filter: WatchFilter) -> impl S
         let event = event.unwrap_or_else(|| with_id(Event::default().comment(""), id(number)));
         Some((event, (receiver, filter, keep_alive, number)))
     });
-    stream::iter(replay).chain(live)
+    stream::iter(hint.into_iter().chain(replay)).chain(live)
 }
 
 fn sse_response(events: SseEvents) -> Response {
@@ -130,6 +136,17 @@ mod tests {
     #[test]
     fn the_data_of_a_gap_names_its_event() {
         assert_eq!(SerialisedEvent::from(EntryEvent::Missed).json, r#"{"event":"missed"}"#);
+    }
+
+    #[tokio::test]
+    async fn a_watch_of_a_pattern_starts_with_a_hint() {
+        let (_sender, receiver) = tokio::sync::broadcast::channel(1);
+        let subscription = WatchSubscription { stream_id: 1, last_number: 0, replay: Vec::new(), receiver };
+        let events = client_events(subscription, parse_filter("prefix=user%0A*").unwrap());
+        let mut body = sse_response(events.map(Ok).boxed()).into_body().into_data_stream();
+
+        let first = body.next().await.unwrap().unwrap();
+        assert!(first.starts_with(b": a prefix is literal text"), "{first:?}");
     }
 
     #[tokio::test(start_paused = true)]

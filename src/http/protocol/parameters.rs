@@ -17,9 +17,10 @@ use super::headers;
 use crate::cache::fields::{Field, is_unset};
 use crate::cache::json::{BodyOptions, parse_version};
 use crate::cache::misnamed_fields::IntendedOption;
+use crate::cache::misspellings::{Argument, Misspelling};
 use crate::cache::table::{Spec, find};
-use crate::cache::{Condition, ContentType, check_key, named_ttl_from_seconds};
-use crate::types::{Consistency, ReadFrom, UnknownConsistency};
+use crate::cache::{Condition, ContentType, check_key, named_ttl_from_text};
+use crate::types::{Consistency, ReadFrom, UnknownConsistency, nearest_name};
 
 /// Extractor for the `key` query parameter, validated against the cache's limits.
 #[derive(Debug)]
@@ -86,7 +87,7 @@ pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<Strin
     value.map(|value| decode(value).ok_or_else(invalid)).transpose()
 }
 
-/// Parses a query parameter as a number of seconds.
+/// Parses a query parameter as a number of seconds, or a duration with units.
 pub(in crate::http) fn seconds_parameter(uri: &Uri, parameter: &str) -> Result<Option<Duration>, ApiError> {
     ttl(uri, &HeaderMap::new(), parameter)
 }
@@ -120,8 +121,11 @@ fn nonempty_parameter(uri: &Uri, name: &str) -> Result<Option<String>, ApiError>
 /// Rejects unknown parameters, because ignoring a mistyped filter would select too many keys.
 pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(), ApiError> {
     if let Some(name) = parameter_names(query).find(|name| !name.is_empty() && !known.contains(name)) {
-        let (name, known) = (name.escape_debug(), known.join(", "));
-        return Err(ApiError::bad_request(format!("unknown parameter \"{name}\"; expected one of: {known}")));
+        let advice = match nearest_name(name, known.iter().copied()) {
+            Some(nearest) => format!("did you mean \"{nearest}\"?"),
+            None => format!("expected one of: {}", known.join(", ")),
+        };
+        return Err(ApiError::bad_request(format!("unknown parameter \"{}\"; {advice}", name.escape_debug())));
     }
     Ok(())
 }
@@ -138,11 +142,12 @@ pub(in crate::http) fn reject_unsupported(
     uri: &Uri,
     headers: &HeaderMap,
     own_parameters: &[&str],
+    in_body: &BodyOptions,
 ) -> Result<(), ApiError> {
     for (name, text) in pairs(uri.query().unwrap_or("")).filter(|(name, _)| !own_parameters.contains(name)) {
         // With the key in the path, existing clients may use this name for something else.
         let is_command = name == "command" && (uri.path() == KEYS_PREFIX || !spec.is_read_only && find(text).is_ok());
-        if is_command && text != spec.name {
+        if is_command && !text.eq_ignore_ascii_case(spec.name) {
             return Err(ApiError::bad_request(format!(
                 "parameter \"command\": use POST {KEYS_PREFIX}?key=KEY&command=NAME"
             )));
@@ -176,7 +181,40 @@ pub(in crate::http) fn reject_unsupported(
             reject_option(spec, "header", name.as_str(), field)?;
         }
     }
-    Ok(())
+
+    let Some(misspelling) = find_misspelling(spec, uri, headers, |name| in_body.has(name)) else { return Ok(()) };
+    let field = misspelling.field;
+    let is_parameter = COMMAND_PARAMETERS.contains(&field.name) || own_parameters.contains(&field.name);
+
+    match field.headers.last() {
+        Some(header) if !is_parameter => Err(misspelling.suggest("header", header).into()),
+        _ => Err(misspelling.suggest("parameter", field.name).into()),
+    }
+}
+
+/// The first parameter or header that is evidently meant as an option that the request lacks.
+pub(in crate::http) fn find_misspelling<'r>(
+    spec: &Spec,
+    uri: &'r Uri,
+    headers: &'r HeaderMap,
+    is_in_body: impl Fn(&str) -> bool,
+) -> Option<Misspelling<'r>> {
+    let arguments = move || {
+        let in_query = pairs(uri.query().unwrap_or(""))
+            .map(|(name, text)| Argument::parameter(name, percent_decode(text.as_bytes()).decode_utf8_lossy()));
+        let in_headers = headers
+            .iter()
+            .filter(|(name, _)| !headers::is_common(name))
+            .map(|(name, value)| Argument::header(name.as_str(), value.to_str().unwrap_or_default()));
+
+        in_query.chain(in_headers)
+    };
+
+    Misspelling::find(spec, arguments, |name| match name {
+        "ttl" if headers::has_max_age(headers) => true,
+        "request_id" if matches!(headers::idempotency_key(headers), Ok(Some(_))) => true,
+        _ => is_in_body(name),
+    })
 }
 
 /// Rejects a name that is not read where it was sent, unless it is unknown. `field` is the field that it stands for.
@@ -254,21 +292,13 @@ pub(in crate::http) fn consistency(uri: &Uri, headers: &HeaderMap) -> Result<Opt
     Ok(level.map_err(invalid)?.or(headers::consistency(headers)?))
 }
 
-/// The request's TTL, from the parameter `name` in seconds or from `Cache-Control: max-age`.
+/// The request's TTL, from the parameter `name` or from `Cache-Control: max-age`.
 pub(in crate::http) fn ttl(uri: &Uri, headers: &HeaderMap, name: &str) -> Result<Option<Duration>, ApiError> {
     let query = uri.query().unwrap_or("");
     match (parameter(query, name)?, headers::max_age(headers)?) {
         (None, max_age) => Ok(max_age),
         (Some(_), Some(_)) => Err(ApiError::bad_request("specify the TTL as ?ttl= or as max-age, not both")),
-        (Some(text), None) => {
-            let invalid = || {
-                let text = text.escape_debug();
-                ApiError::bad_request(format!(
-                    "parameter \"{name}\": expected a number of seconds, such as 60, got '{text}'"
-                ))
-            };
-            Ok(named_ttl_from_seconds("parameter", name, text.trim().parse().map_err(|_| invalid())?)?)
-        }
+        (Some(text), None) => Ok(named_ttl_from_text("parameter", name, &text)?),
     }
 }
 

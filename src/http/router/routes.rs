@@ -14,7 +14,7 @@ use super::guard::GuardedRoute;
 use crate::http::handlers::actions::actions;
 use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
 use crate::http::protocol::ApiError;
-use crate::types::ErrorCode;
+use crate::types::{ErrorCode, nearest_name};
 #[cfg(feature = "cli")]
 use crate::{http::handlers::sidecar, http::protocol::RequestLimits, types::AdmissionBudget};
 
@@ -160,8 +160,23 @@ fn wrong_method(endpoints: &[String], method: &Method, uri: &Uri) -> ApiError {
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }
 
+/// Suggests the nearest route. The field `endpoints` has that route's endpoints, or all of them if no route is near.
 fn unknown_path(endpoints: &[String], uri: &Uri) -> ApiError {
     let path: String = uri.path().chars().take(100).collect();
-    let message = format!("no endpoint at {path}; available endpoints: {}", endpoints.join(", "));
-    ApiError::new(ErrorCode::NotFound, message).with("endpoints", json!(endpoints))
+    let nearest = nearest_name(route_name(&path), endpoints.iter().map(|endpoint| route_name(endpoint)));
+
+    let mut listed: Vec<&str> = endpoints.iter().map(String::as_str).collect();
+    listed.retain(|endpoint| nearest.is_none_or(|name| route_name(endpoint) == name));
+
+    let message = match nearest.and(listed.first()) {
+        Some(endpoint) => format!("no endpoint at {path}; the nearest is {endpoint}"),
+        None => format!("no endpoint at {path}; GET /openapi.json describes the endpoints"),
+    };
+    ApiError::new(ErrorCode::NotFound, message).with("endpoints", json!(listed))
+}
+
+/// The first segment of a path or endpoint, apart from a prefix that is easily added or forgotten.
+fn route_name(path: &str) -> &str {
+    let mut segments = path.split(['/', '?']).skip(1);
+    segments.find(|segment| !matches!(*segment, "" | "api" | "v1")).unwrap_or_default()
 }

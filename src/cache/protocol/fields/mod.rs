@@ -10,8 +10,9 @@ use crate::service::ServiceError;
 pub(crate) struct Field {
     /// The name in JSON and in a query string.
     pub(crate) name: &'static str,
-    /// The NATS and HTTP headers with the same meaning. Headers that every front end satisfies are not listed.
-    pub(super) headers: &'static [&'static str],
+    /// The headers with the same meaning, that of NATS before that of HTTP. Headers that every front end satisfies are
+    /// not listed.
+    pub(crate) headers: &'static [&'static str],
     is_taken_by: fn(&Spec) -> bool,
 }
 

@@ -3,7 +3,7 @@
 //! A request body is split into [`RequestFields`], and [`RequestFields::parse_command`] builds the command.
 //! `response` renders the response. JSON values are kept verbatim, so numbers keep their precision; values of
 //! other content types are rendered as strings. A field that the command does not take is rejected (see `fields`).
-//! Unknown fields are ignored unless they look like a misnamed option that affects the command.
+//! Unknown fields are ignored unless they are evidently meant as an option (see `misnamed_fields` and `misspellings`).
 
 mod response;
 mod scanner;
@@ -20,11 +20,15 @@ use serde::Deserialize;
 use super::command::Command;
 use super::fields::{Field, is_unset};
 use super::misnamed_fields::IntendedOption;
+use super::misspellings::{Argument, Misspelling, affects, resembled_field};
 use super::table::{CommandInput, Spec, Takes, TakesTtl};
 use crate::cache::model::condition::{Condition, Matching};
 use crate::cache::model::consistency;
 use crate::cache::model::content_type::{ContentType, is_json};
-use crate::cache::model::limits::{Limits, bad_request, check_key, named_ttl_from_seconds};
+use crate::cache::model::encoding::{json_error_cause, non_object_cause};
+use crate::cache::model::limits::{
+    EXPECTED_TTL, Limits, bad_request, check_key, duration_seconds, named_ttl_from_seconds,
+};
 use crate::cache::model::merge::ensure_object;
 use crate::cache::model::number::expected_number;
 use crate::cache::model::tags;
@@ -35,7 +39,9 @@ use crate::types::{Consistency, Decimal, Version};
 pub(in crate::cache) use self::response::write_response;
 pub(crate) use self::response::{ResponseOrigin, render_response};
 pub(in crate::cache) use self::scanner::Scanner;
-pub(crate) use crate::cache::model::encoding::{strip_bom, wrong_encoding_hint};
+pub(crate) use crate::cache::model::encoding::strip_bom;
+#[cfg(feature = "http")]
+pub(crate) use crate::cache::model::encoding::wrong_encoding_hint;
 pub(crate) use crate::cache::model::number::parse_number;
 
 /// Maximum number of misnamed fields recorded. One is enough to reject the request.
@@ -55,7 +61,16 @@ pub(crate) struct RequestFields<'a> {
     /// Built on first use, and kept here so that the command can borrow it.
     stored_form: OnceLock<Box<StoredForm>>,
     /// Unknown fields that look like misnamed options.
-    misnamed: Vec<(String, IntendedOption)>,
+    misnamed: Vec<MisnamedField>,
+}
+
+/// An unknown field that may be meant as an option, depending on the command and the other fields.
+struct MisnamedField {
+    name: String,
+    /// The option that has this name in other systems.
+    option: Option<IntendedOption>,
+    /// The field that the name resembles and the value fits.
+    resembled: Option<&'static Field>,
 }
 
 /// The parts of a value that cannot be borrowed from the request.
@@ -74,11 +89,14 @@ pub(crate) struct ParsedRequest<'a> {
     pub(crate) request_id: Option<Bytes>,
 }
 
-/// The options in the body of an HTTP request whose command reads no body, such as `{"if_version":"4.17"}` on `DELETE`.
+/// The options in the body of an HTTP request whose command takes no value, such as `{"if_version":"4.17"}` on
+/// `DELETE`.
 #[cfg(feature = "http")]
 #[derive(Default)]
 pub(crate) struct BodyOptions {
+    pub(crate) by: Option<Decimal>,
     pub(crate) ttl: Option<Duration>,
+    pub(crate) new_ttl: Option<Duration>,
     pub(crate) refresh: Option<Duration>,
     pub(crate) condition: Condition,
     pub(crate) consistency: Option<Consistency>,
@@ -97,17 +115,59 @@ impl BodyOptions {
             return Ok(Self::default());
         }
         // Some clients send the entry along with the request to delete it.
-        let mut fields = RequestFields { command: None, value: None, ..RequestFields::read(spec.name, body)? };
+        let fields = RequestFields { command: None, value: None, ..RequestFields::read(spec.name, body)? };
+        fields.reject_misspelled(spec)?;
         fields.reject_inapplicable(spec)?;
+
+        Self::from_fields(fields)
+    }
+
+    /// Like `parse`, but the body must be valid as the command's JSON request, apart from the key.
+    pub(crate) fn parse_strictly(spec: &Spec, body: &[u8]) -> Result<Self, ServiceError> {
+        if let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(body) {
+            return Err(bad_request(format!(
+                "{}: the body is not JSON: {}",
+                spec.name,
+                json_error_cause(body, &error)
+            )));
+        }
+
+        let fields = RequestFields::read(spec.name, body)?;
+        fields.parse_command(spec, &Limits::default())?;
+
+        // Unlike the other zero values, an amount of 0 differs from none.
+        let by = fields.rare("by").map_or(Ok(None), parse_amount)?;
+        Ok(Self { by, ..Self::from_fields(fields)? })
+    }
+
+    fn from_fields(mut fields: RequestFields<'_>) -> Result<Self, ServiceError> {
         fields.ttl.take_if(|raw| is_unset(raw));
         fields.rare.retain(|(_, raw)| !is_unset(raw));
+
         Ok(Self {
+            by: None,
             ttl: fields.ttl.map_or(Ok(None), |raw| parse_ttl("ttl", raw))?,
+            new_ttl: fields.rare("new_ttl").map_or(Ok(None), |raw| parse_ttl("new_ttl", raw))?,
             refresh: fields.rare("refresh").map_or(Ok(None), |raw| parse_ttl("refresh", raw))?,
             condition: fields.condition()?,
             consistency: fields.consistency()?,
             request_id: fields.request_id()?,
         })
+    }
+
+    /// Whether the body sets the field of this name.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        match name {
+            "by" => self.by.is_some(),
+            "ttl" => self.ttl.is_some(),
+            "new_ttl" => self.new_ttl.is_some(),
+            "refresh" => self.refresh.is_some(),
+            "if_version" => self.condition.if_match.is_some(),
+            "if_absent" => self.condition.if_none_match.is_some(),
+            "consistency" => self.consistency.is_some(),
+            "request_id" => self.request_id.is_some(),
+            _ => false,
+        }
     }
 
     /// Adds the body's conditions to those in the rest of the request, which take precedence.
@@ -128,12 +188,12 @@ impl<'a> RequestFields<'a> {
         let body = strip_bom(body);
         // Only objects are accepted, never a positional array.
         if !body.trim_ascii_start().starts_with(b"{") {
-            let hint = wrong_encoding_hint(body).map_or(String::new(), |hint| format!(": {hint}"));
-            return Err(malformed(operation, &hint));
+            return Err(malformed(operation, &format!(": {}", non_object_cause(body))));
         }
         let (mut fields, mut scanner) = (Self::default(), Scanner::new(body));
         let scanned = fields.scan(operation, &mut scanner).and_then(|accepted| scanner.end().map(|()| accepted));
-        scanned.map_err(|error| malformed(operation, &format!(": {error}")))?.map(|()| fields)
+        scanned.map_err(|error| malformed(operation, &format!(": {}", json_error_cause(body, &error))))??;
+        Ok(fields)
     }
 
     /// Takes the fields from the scanner's next value. After the inner error, which rejects only this request, the
@@ -174,12 +234,19 @@ impl<'a> RequestFields<'a> {
         match Field::named(name) {
             Some(field) if self.rare(name).is_none() => return scanner.value().map(|raw| self.rare.push((field, raw))),
             Some(_) => _ = duplicate.get_or_insert_with(|| name.to_owned()),
-            None => {
-                let intended = IntendedOption::from_name(name).filter(|_| self.misnamed.len() < MISNAMED_MAX);
-                self.misnamed.extend(intended.map(|intended| (name.to_owned(), intended)));
-            }
+            None => return self.scan_unknown(name, scanner),
         }
         scanner.skip_value().map(drop)
+    }
+
+    fn scan_unknown(&mut self, name: &str, scanner: &mut Scanner<'a>) -> serde_json::Result<()> {
+        let option = IntendedOption::from_name(name);
+        let resembled = scan_unknown_value(name, scanner)?;
+
+        if (option.is_some() || resembled.is_some()) && self.misnamed.len() < MISNAMED_MAX {
+            self.misnamed.push(MisnamedField { name: name.to_owned(), option, resembled });
+        }
+        Ok(())
     }
 
     /// Like `read`, for a request whose key is given elsewhere. The body may be empty.
@@ -263,6 +330,7 @@ impl<'a> RequestFields<'a> {
 
     #[inline(never)]
     fn parse_with_options(&self, spec: &Spec, limits: &Limits) -> Result<Command<'_>, ServiceError> {
+        self.reject_misspelled(spec)?;
         self.reject_misnamed(spec)?;
         self.reject_inapplicable(spec)?;
         // Only validates the field; the read preference is applied elsewhere.
@@ -304,8 +372,21 @@ impl<'a> RequestFields<'a> {
             .try_for_each(|(field, _)| field.check(spec, "field", field.name))
     }
 
+    fn reject_misspelled(&self, spec: &Spec) -> Result<(), ServiceError> {
+        for misnamed in &self.misnamed {
+            let Some(field) = misnamed.resembled else { continue };
+
+            let given = if field.name == "ttl" { self.ttl } else { self.rare(field.name) };
+            if affects(field, spec) && matches!(given, None | Some("null")) {
+                return Err(Misspelling::in_json(&misnamed.name, field).suggest_field());
+            }
+        }
+        Ok(())
+    }
+
     fn reject_misnamed(&self, spec: &Spec) -> Result<(), ServiceError> {
-        let Some((name, intended)) = self.misnamed.iter().find(|(_, intended)| intended.affects(spec)) else {
+        let mut options = self.misnamed.iter().filter_map(|misnamed| Some((&misnamed.name, misnamed.option?)));
+        let Some((name, intended)) = options.find(|(_, intended)| intended.affects(spec)) else {
             return Ok(());
         };
         let advice = match intended {
@@ -409,7 +490,7 @@ impl<'a> RequestFields<'a> {
     pub(in crate::cache) fn reads_from_nearest(&self) -> Result<bool, ServiceError> {
         match self.rare("read_from") {
             None | Some("null") => Ok(false),
-            Some("\"nearest\"") => Ok(true),
+            Some(raw) if raw.eq_ignore_ascii_case("\"nearest\"") => Ok(true),
             Some(_) => Err(bad_request("field \"read_from\": expected \"nearest\", or omit the field")),
         }
     }
@@ -418,6 +499,17 @@ impl<'a> RequestFields<'a> {
         let raw_id = self.rare("request_id").filter(|raw| *raw != "null");
         raw_id.map(|raw| parse_string("request_id", raw).map(Bytes::from)).transpose()
     }
+}
+
+/// Consumes the value of an unknown field. Returns the field that the name resembles, if the value fits it.
+pub(in crate::cache) fn scan_unknown_value(
+    name: &str,
+    scanner: &mut Scanner<'_>,
+) -> serde_json::Result<Option<&'static Field>> {
+    let Some(field) = resembled_field(name) else { return scanner.skip_value().map(|_| None) };
+
+    let argument = Argument::field(name, scanner.value()?);
+    Ok(argument.fits(field).then_some(field))
 }
 
 fn malformed(operation: &str, detail: &str) -> ServiceError {
@@ -456,9 +548,9 @@ fn parse_ttl(field: &str, raw: &str) -> Result<Option<Duration>, ServiceError> {
         return Ok(None);
     }
     // Every JSON number parses as an `f64`; out-of-range ones become infinite.
-    match raw.parse::<f64>() {
-        Ok(seconds) => named_ttl_from_seconds("field", field, seconds),
-        Err(_) => Err(bad_request(format!("field \"{field}\": expected a number of seconds, got {}", describe(raw)))),
+    match raw.parse::<f64>().ok().or_else(|| duration_seconds(&borrow_string(field, raw).ok()?)) {
+        Some(seconds) => named_ttl_from_seconds("field", field, seconds),
+        None => Err(bad_request(format!("field \"{field}\": expected {EXPECTED_TTL}, got {}", describe(raw)))),
     }
 }
 

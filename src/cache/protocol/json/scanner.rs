@@ -94,9 +94,6 @@ impl<'a> Scanner<'a> {
         while has_more {
             element(self)?;
             has_more = self.consume(b',');
-            if has_more && self.peek() == Some(close) {
-                return Err(Error::custom(format_args!("trailing comma before byte {}", self.position + 1)));
-            }
         }
         self.expect(close)
     }
@@ -217,7 +214,7 @@ mod tests {
     #[test]
     fn an_error_gives_its_reason_and_its_place_in_the_whole_body() {
         for (body, expected) in [
-            (r#"[{"a":1,}]"#, "trailing comma before byte 9"),
+            (r#"[{"a":1,}]"#, "key must be a string at line 1 column 9"),
             ("[{\"a\":1},\n{\"b\":[1 2]}]", "expected `,` or `]` at line 2 column 9"),
             ("[7]", "unexpected value at byte 2"),
         ] {

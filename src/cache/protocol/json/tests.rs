@@ -111,7 +111,7 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
         (r#"{"key":null,"value":1}"#, "bad_request", "\"key\": expected a string, got null"),
         (r#"{"key":"\ud83d","value":1}"#, "bad_request", "surrogate"),
         (r#"{"key":"k","key":"l","value":1}"#, "bad_request", "duplicate field `key`"),
-        (r#"{"key":"k","value":1,"ttl":"60"}"#, "bad_request", "\"ttl\": expected a number of seconds, got a string"),
+        (r#"{"key":"k","value":1,"ttl":"60"}"#, "bad_request", "\"ttl\": expected a number of seconds or a duration"),
         (r#"{"key":"k","value":1,"ttl":true}"#, "bad_request", "got a boolean (true)"),
         (r#"{"key":"k","value":1,"ttl":-1}"#, "bad_request", "\"ttl\": -1.0 s is outside"),
         (r#"{"key":"k","value":1,"ttl":1e300}"#, "bad_request", "\"ttl\": 1e300 s"),
@@ -180,5 +180,49 @@ fn responses_have_the_documented_json_fields() {
             !matches!(response, CacheResponse::Changed(None) | CacheResponse::Got(_) | CacheResponse::Exists(_));
         let version = if has_version { r#","version":"3.9""# } else { "" };
         assert_eq!(encode(&command, &response), format!(r#"{{{expected},"node":"node-2"{version}}}"#));
+    }
+}
+
+#[test]
+fn a_misspelling_is_rejected_only_if_the_field_is_absent_and_the_value_fits() {
+    for (operation, names, right, value) in [
+        ("incr", &["amount", "delta", "increment", "step", "By"][..], "by", "10"),
+        ("incr", &["new_tll"], "new_ttl", "60"),
+        ("incr", &["requestId", "reqeust_id", "idempotency_key"], "request_id", r#""7f3a""#),
+        ("set", &["tll", "ttl_secs"], "ttl", "60"),
+        ("set", &["tll"], "ttl", r#""5m""#),
+        ("set", &["if_absnet"], "if_absent", "true"),
+        ("set", &["if_verison"], "if_version", r#""4.17""#),
+        ("set", &["tgas"], "tags", r#"["a"]"#),
+        ("set", &["contentType"], "content_type", r#""text/html""#),
+        ("set", &["encodng"], "encoding", r#""base64""#),
+        ("get", &["consistancy"], "consistency", r#""quorum""#),
+        ("get-or-load", &["refesh"], "refresh", "5"),
+    ] {
+        let required = if operation == "set" { r#""key":"k","value":"e30=""# } else { r#""key":"k""# };
+        let send = |fields: String| parse(operation, &format!("{{{required},{fields}}}"), |_, _| ());
+
+        for name in names {
+            let rejected = send(format!(r#""{name}":{value}"#)).unwrap_err();
+            assert_eq!(rejected.message, format!(r#"unknown field "{name}"; did you mean the field "{right}"?"#));
+
+            send(format!(r#""{name}":{value},"{right}":{value}"#)).unwrap();
+            send(format!(r#""{name}":{{"a":1}}"#)).unwrap();
+            send(format!(r#""{name}":null"#)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn ordinary_words_near_a_field_name_are_ignored() {
+    for (operation, fields) in [
+        ("incr", r#""buy":1,"my":2,"b":3,"step":"checkout""#),
+        ("set", r#""value":1,"amount":10,"tel":5551234,"tls":1,"etl":2,"tabs":["a"],"flags":["a"]"#),
+        ("set", r#""value":1,"version":"4.17","ip_version":"4.1","is_absent":true,"consistent":true"#),
+        ("delete", r#""request":"a","requested":"today","requester":"bob","request_ip":"::1","tll":5"#),
+        ("get-or-load", r#""refreshed":5"#),
+        ("get", r#""requestId":"7f3a""#),
+    ] {
+        parse(operation, &format!(r#"{{"key":"k",{fields}}}"#), |_, _| ()).unwrap();
     }
 }

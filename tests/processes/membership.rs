@@ -155,7 +155,10 @@ async fn forgetting_a_dead_node_ends_its_reservation_cordon_and_pins() {
 
     crash(&cluster, dead, file).await;
     await_overview(&admin, LIMIT, "its replicas are reserved", |overview| !overview.places_kept.is_empty()).await;
-    assert_eq!(cluster.run(&["forget", "dead"]).await, (Some(0), "dead is forgotten\n".to_owned()));
+    assert_eq!(
+        cluster.run(&["forget", "dead"]).await,
+        (Some(0), "dead is forgotten (ring 'cache-platform')\n".to_owned())
+    );
     let is_whole = |overview: &Overview| overview.places_kept.is_empty() && overview.under_replicated.is_empty();
     let overview = await_overview(&admin, LIMIT, "its replicas are replaced", is_whole).await;
     assert_eq!(state_of(&overview, "dead"), Some(NodeState::Left));
@@ -165,7 +168,10 @@ async fn forgetting_a_dead_node_ends_its_reservation_cordon_and_pins() {
         if ring.contains("unreachable") { Err(ring) } else { Ok(()) }
     })
     .await;
-    assert_eq!(cluster.run(&["forget", "dead"]).await, (Some(0), "nothing to change: dead is forgotten\n".to_owned()));
+    assert_eq!(
+        cluster.run(&["forget", "dead"]).await,
+        (Some(0), "nothing to change: dead is forgotten (ring 'cache-platform')\n".to_owned())
+    );
     cluster.start("dead", &["--lease", "30s"]).await;
 }
 

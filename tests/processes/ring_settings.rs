@@ -197,7 +197,7 @@ async fn the_default_ttl_applies_only_to_new_entries_without_a_ttl() {
         String::from_utf8(output.stdout).unwrap()
     };
     ask(Method::PUT, "/v1/keys/before").await;
-    assert_eq!(command("1h"), "entries written without a TTL expire after 1h\n");
+    assert_eq!(command("1h"), "entries written without a TTL expire after 1h (ring 'cache-platform')\n");
     eventually(LIMIT, "the node goes by it", || async {
         ask(Method::PUT, "/v1/keys/new").await;
         let header = ask(Method::HEAD, "/v1/keys/new").await.headers["cache-control"].clone();
@@ -218,5 +218,5 @@ async fn the_default_ttl_applies_only_to_new_entries_without_a_ttl() {
         let entry = path.split('?').next().unwrap().split('/').take(4).collect::<Vec<_>>().join("/");
         assert_eq!(ask(Method::HEAD, &entry).await.headers["cache-control"], lives, "{line}");
     }
-    assert_eq!(command("none"), "entries written without a TTL never expire\n");
+    assert_eq!(command("none"), "entries written without a TTL never expire (ring 'cache-platform')\n");
 }

@@ -30,7 +30,7 @@ impl ChangeArgs {
         if output.json { output.document(document) } else { output.line(text) }
     }
 
-    /// Prints the result of a change. With `--wait`, first waits until the ring has settled.
+    /// Prints the result of a change, naming the ring. With `--wait`, first waits until the ring has settled.
     pub(super) async fn report(&self, admin: &Admin, change: &ConfigChange, description: &str) -> CommandResult {
         if let Some(timeout) = self.wait {
             admin.wait_for_convergence(timeout).await?;
@@ -39,11 +39,10 @@ impl ChangeArgs {
         if output.json {
             return output.document(change);
         }
-        output.line(&if change.changed {
-            description.to_owned()
-        } else {
-            format!("nothing to change: {description}")
-        })?;
+
+        let prefix = if change.changed { "" } else { "nothing to change: " };
+        output.line(&format!("{prefix}{description} (ring '{}')", self.client.platform))?;
+
         for note in &change.notes {
             output.line(&format!("note: {note}"))?;
         }

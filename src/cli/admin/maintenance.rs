@@ -14,7 +14,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output};
 use crate::cli::common::signals::Signals;
 use crate::cli::common::status_text::format_elapsed;
-use crate::types::{BootClock, Clock, NodeName};
+use crate::types::{BootClock, Clock, NodeName, RingName};
 
 pub(in crate::cli) const CORDON_EXAMPLES: &str = "\
 The node keeps its partitions but is assigned no new ones. Undo this with `uncordon`.
@@ -128,7 +128,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     let steps =
         admin.drain(&args.node, DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good }).await?;
     tokio::select! {
-        result = follow(steps, &args.node, &mut output) => result,
+        result = follow(steps, &args.node, &args.client.platform, &mut output) => result,
         _ = signals.next() => {
             let message = format!("stopped waiting; {} continues to drain", args.node);
             Err(CliError::new(Code::Interrupted, message).into())
@@ -137,7 +137,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
 }
 
 /// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.
-async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> CommandResult {
+async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output: &mut Output) -> CommandResult {
     let started = BootClock.now();
     let mut progress = DrainProgressLine { node, remaining: 0, total: 0 };
     let mut redraw = tokio::time::interval(REDRAW_INTERVAL);
@@ -160,7 +160,9 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, output: &mut Output) -> 
             match &step {
                 DrainStep::Acknowledged { partitions, .. } => progress.update(*partitions, *partitions),
                 DrainStep::Progress { left, of } => progress.update(*left, *of),
-                DrainStep::Left { .. } => output.line(&format!("{node} has left after {}", format_elapsed(elapsed)))?,
+                DrainStep::Left { .. } => {
+                    output.line(&format!("{node} has left after {} (ring '{ring}')", format_elapsed(elapsed)))?;
+                }
             }
             if !matches!(step, DrainStep::Left { .. }) {
                 output.progress(&progress.text(elapsed))?;
@@ -208,7 +210,8 @@ mod tests {
 
     async fn follow_and_capture(steps: DrainSteps, mode: OutputMode) -> (CommandResult, String) {
         let captured = CapturedOutput::default();
-        let result = follow(steps, &NodeName::new("a").unwrap(), &mut captured.output(mode)).await;
+        let ring = RingName::new("shop").unwrap();
+        let result = follow(steps, &NodeName::new("a").unwrap(), &ring, &mut captured.output(mode)).await;
         (result, captured.text())
     }
 
@@ -224,6 +227,7 @@ mod tests {
         assert_eq!(lines.len(), 3, "{lines:?}");
         assert!(lines[1].starts_with("draining a: 1 of 2 partitions left, 0."), "{lines:?}");
         assert!(lines[2].starts_with("a has left after 0."), "{lines:?}");
+        assert!(lines[2].ends_with(" (ring 'shop')"), "{lines:?}");
 
         let (_, drawn) = follow_and_capture(steps(left()), OutputMode { redraw: true, ..OutputMode::default() }).await;
         assert_eq!(drawn.lines().count(), 1, "{drawn:?}");

@@ -109,7 +109,8 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         return output.document(&report);
     }
     let RestoreReport { restored, existing, damaged, resumed, log_length_unknown } = report;
-    output.line(&format!("restored {restored} entries; skipped {existing} whose keys exist"))?;
+    let ring_name = &args.client.platform;
+    output.line(&format!("restored {restored} entries in ring '{ring_name}'; skipped {existing} whose keys exist"))?;
     if log_length_unknown {
         output.line("the length of the write-ahead log was not checked: copy the node's .lock file with its logs")?;
     }

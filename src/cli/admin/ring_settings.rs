@@ -15,6 +15,7 @@ The count includes the owner. A partition never has more replicas than the ring 
 replicas are synced while the ring serves requests; surplus replicas are dropped.
 
 Examples:
+  nats-ring replicas                              # show the current setting
   nats-ring replicas 3
   nats-ring replicas 2 --wait 5m                  # wait until every partition has 2 replicas
   nats-ring replicas 3 --json | jq -r '.notes[]'  # warns if there are too few nodes";
@@ -26,6 +27,7 @@ Applies to requests that do not set their own level. A write is acknowledged whe
 If too few replicas are in sync, the request is rejected and not executed.
 
 Examples:
+  nats-ring consistency                           # show the current setting
   nats-ring consistency quorum
   nats-ring consistency eventual --json | jq .changed";
 pub(in crate::cli) const ON_LOSS_EXAMPLES: &str = "\
@@ -35,6 +37,7 @@ Applies to a partition that has lost all its replicas:
 Waiting does not recover lost data; it makes sure that you notice the loss.
 
 Examples:
+  nats-ring on-loss                               # show the current setting
   nats-ring on-loss wait
   nats-ring on-loss accept                        # also restarts partitions that are waiting now";
 
@@ -80,27 +83,27 @@ pub(in crate::cli) struct DefaultTtlArgs {
 
 #[derive(Args)]
 pub(in crate::cli) struct ReplicasArgs {
-    /// Replicas per partition, including the owner: 1 to 7
+    /// Replicas per partition, including the owner: 1 to 7; omit to show the current setting
     #[arg(value_name = "COUNT", allow_negative_numbers = true)]
-    replicas: Factor,
+    replicas: Option<Factor>,
     #[command(flatten)]
     change: ChangeArgs,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct ConsistencyArgs {
-    /// Consistency level: eventual, quorum or strong
+    /// Consistency level: eventual, quorum or strong; omit to show the current setting
     #[arg(value_name = "LEVEL")]
-    consistency: Consistency,
+    consistency: Option<Consistency>,
     #[command(flatten)]
     change: ChangeArgs,
 }
 
 #[derive(Args)]
 pub(in crate::cli) struct OnLossArgs {
-    /// Policy: accept or wait
+    /// Policy: accept or wait; omit to show the current setting
     #[arg(value_name = "POLICY")]
-    on_loss: OnLoss,
+    on_loss: Option<OnLoss>,
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -147,28 +150,49 @@ pub(in crate::cli) async fn read_from(args: ReadFromArgs) -> CommandResult {
 }
 
 pub(in crate::cli) async fn replicas(args: ReplicasArgs) -> CommandResult {
-    let admin = args.change.admin().await?;
-    let change = admin.set_replicas(args.replicas).await?;
-    let description = match args.replicas.get() {
+    let describe = |replicas: Factor| match replicas.get() {
         1 => "1 replica per partition: the owner only".to_owned(),
         count => format!("{count} replicas per partition, including the owner"),
     };
-    args.change.report(&admin, &change, &description).await
+    let admin = args.change.admin().await?;
+
+    let Some(replicas) = args.replicas else {
+        let current = admin.overview(Duration::ZERO).await?.config.replicas;
+        return args.change.show(&serde_json::json!({ "replicas": current }), &describe(current));
+    };
+
+    let change = admin.set_replicas(replicas).await?;
+    args.change.report(&admin, &change, &describe(replicas)).await
 }
 
 pub(in crate::cli) async fn consistency(args: ConsistencyArgs) -> CommandResult {
+    let describe = |level: Consistency| format!("default consistency level: {level}");
     let admin = args.change.admin().await?;
-    let change = admin.set_consistency(args.consistency).await?;
-    let description = format!("default consistency level: {}", args.consistency);
-    args.change.report(&admin, &change, &description).await
+
+    let Some(consistency) = args.consistency else {
+        let current = admin.overview(Duration::ZERO).await?.config.consistency;
+        return args.change.show(&serde_json::json!({ "consistency": current }), &describe(current));
+    };
+
+    let change = admin.set_consistency(consistency).await?;
+    args.change.report(&admin, &change, &describe(consistency)).await
 }
 
 pub(in crate::cli) async fn on_loss(args: OnLossArgs) -> CommandResult {
-    let admin = args.change.admin().await?;
-    let change = admin.set_on_loss(args.on_loss).await?;
-    let description = match args.on_loss {
-        OnLoss::Accept => "a partition that loses all its replicas restarts empty",
-        OnLoss::Wait => "a partition that loses all its replicas is unavailable until you accept the loss",
+    let describe = |policy: OnLoss| {
+        let effect = match policy {
+            OnLoss::Accept => "restarts empty",
+            OnLoss::Wait => "is unavailable until you accept the loss",
+        };
+        format!("on-loss {policy}: a partition that loses all its replicas {effect}")
     };
-    args.change.report(&admin, &change, description).await
+    let admin = args.change.admin().await?;
+
+    let Some(on_loss) = args.on_loss else {
+        let current = admin.overview(Duration::ZERO).await?.config.on_loss;
+        return args.change.show(&serde_json::json!({ "on_loss": current }), &describe(current));
+    };
+
+    let change = admin.set_on_loss(on_loss).await?;
+    args.change.report(&admin, &change, &describe(on_loss)).await
 }

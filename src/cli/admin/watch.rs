@@ -15,6 +15,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
 use crate::cli::common::signals::Signals;
+use crate::cli::data::input::warn_if_pattern;
 use crate::types::NodeName;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
@@ -67,6 +68,8 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
         }
     };
     if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() {
+        warn_if_pattern(args.key.as_deref().or(args.prefix.as_deref()), args.tag.as_deref());
+
         let (key, prefix, tag) = (args.key, args.prefix.filter(|prefix| !prefix.is_empty()), args.tag);
         let mut filter = WatchFilter::default();
         (filter.key, filter.prefix, filter.tag) = (key, prefix, tag);

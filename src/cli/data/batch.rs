@@ -175,7 +175,8 @@ pub(in crate::cli) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) 
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
     show(&mut client.output(), &keys, &responses, |output, key, response| {
         let deleted = field_is(response, "deleted", "true")?;
-        output.value(&if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") })
+        let outcome = if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") };
+        output.value(&format!("{outcome} in ring '{}'", client.platform))
     })
 }
 

@@ -210,21 +210,21 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
     if field_is(response, "success", "true")? {
         return output.line(&format!("stored '{key}'{}", node_and_version(response)?));
     }
-    for (name, verb) in
-        [("deleted", "deleted"), ("evicted", "evicted"), ("touched", "touched"), ("persisted", "persisted")]
-    {
-        if field_is(response, name, "true")? {
-            return output.line(&format!("{verb} '{key}'"));
+
+    let ring = &args.client.platform;
+    for verb in ["deleted", "evicted", "touched", "persisted"] {
+        if field_is(response, verb, "true")? {
+            return output.line(&format!("{verb} '{key}' in ring '{ring}'"));
         }
     }
     if field_is(response, "exists", "true")? {
         return output.line(&format!("'{key}' exists"));
     }
     if field_is(response, "evicted", "false")? {
-        return output.line(&format!("'{key}' was not in the cache"));
+        return output.line(&format!("'{key}' was not in the cache of ring '{ring}'"));
     }
     if field_is(response, "deleted", "false")? {
-        return output.line(&format!("'{key}' did not exist"));
+        return output.line(&format!("'{key}' did not exist in ring '{ring}'"));
     }
     if args.spec.takes == Takes::Value {
         // There was no previous entry to print.

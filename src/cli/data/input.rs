@@ -1,4 +1,4 @@
-//! Parses the TTLs and values given on the command line or on stdin.
+//! Parses the TTLs and values given on the command line or on stdin, and warns about likely mistakes.
 
 use std::io::Read;
 use std::time::Duration;
@@ -45,10 +45,51 @@ pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) 
             format!("the value is not valid JSON ({error}): correct it or omit --value-json"),
         ));
     }
-    if text.trim_start().starts_with(['{', '[']) {
+    if looks_like_json(&text) {
         eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
     }
     to_raw_value(&text).map_err(|error| CliError::internal("cannot encode the value", error))
+}
+
+/// Whether the text starts like a JSON object or array, apart from what is often copied along with one.
+fn looks_like_json(text: &str) -> bool {
+    let mut rest = text.trim_start_matches('\u{feff}').trim_start();
+    while let Some(after) = strip_comment_or_fence(rest) {
+        rest = after.trim_start();
+    }
+
+    rest.starts_with(['{', '['])
+}
+
+/// The text after a leading comment, or after an opening Markdown fence and its language.
+fn strip_comment_or_fence(text: &str) -> Option<&str> {
+    if text.starts_with('`') || text.starts_with("~~~") {
+        let after_fence = text.trim_start_matches(['`', '~', ' ']);
+        return Some(after_fence.trim_start_matches(char::is_alphanumeric));
+    }
+
+    let delimiters = [("//", "\n"), ("#", "\n"), ("/*", "*/"), ("<!--", "-->")];
+    delimiters.into_iter().find_map(|(start, end)| {
+        let (_comment, rest) = text.strip_prefix(start)?.split_once(end)?;
+        Some(rest)
+    })
+}
+
+/// Warns on stderr if a selection looks like a wildcard pattern. This is no error, because `*` is legal in a key.
+pub(in crate::cli) fn warn_if_pattern(key_or_prefix: Option<&str>, tag: Option<&str>) {
+    if let Some(advice) = pattern_advice(key_or_prefix, tag) {
+        eprintln!("nats-ring: patterns are not supported, so '*' matches only itself; {advice}");
+    }
+}
+
+/// Only `*` marks a pattern: `?` and `[` are common in keys that are URLs.
+fn pattern_advice(key_or_prefix: Option<&str>, tag: Option<&str>) -> Option<String> {
+    match key_or_prefix.and_then(|text| text.split_once('*')) {
+        Some((prefix, "")) if !prefix.is_empty() => Some(format!("use --prefix '{}'", prefix.escape_debug())),
+        // No prefix is equivalent, and a wider one would invalidate more than was meant.
+        Some(_) => Some("see --help for the ways to select keys".to_owned()),
+        None => tag?.contains('*').then(|| "give --tag one complete tag".to_owned()),
+    }
 }
 
 /// Returns the exact bytes of a value. `-` reads stdin.
@@ -108,6 +149,31 @@ mod tests {
             assert_eq!(value_of(argument, ""), json);
         }
         assert!(parse_value("[1,]", &b""[..], true).unwrap_err().message.contains("column 4"));
+    }
+
+    #[test]
+    fn json_is_recognised_after_comments_and_fences() {
+        for start in
+            ["", "\u{feff}", "// a\n", "# a\r\n\r\n", "/* a\nb */ ", "<!-- a -->", "```json\n// a\n", "~~~\n", "`"]
+        {
+            assert!(looks_like_json(&format!("{start}[1]")), "{start:?}");
+            assert!(looks_like_json(&format!("{start}{{}}")), "{start:?}");
+        }
+
+        for text in ["", "#fff", "// {}", "/* {}", "```", "```sh\nls\n```", "# Title\nSee [1]"] {
+            assert!(!looks_like_json(text), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_prefix_is_suggested_only_if_it_is_equivalent_to_the_pattern() {
+        assert_eq!(pattern_advice(Some("page:?a=*"), None).unwrap(), "use --prefix 'page:?a='");
+        for pattern in ["*", "*:1", "user:*:name"] {
+            assert!(!pattern_advice(Some(pattern), None).unwrap().contains("--prefix"), "{pattern}");
+        }
+
+        assert!(pattern_advice(None, Some("product:*")).unwrap().contains("--tag"));
+        assert_eq!(pattern_advice(Some("page:?a[0]="), Some("shop")), None);
     }
 
     #[test]

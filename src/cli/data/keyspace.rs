@@ -5,11 +5,13 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::json;
+use serde_json::value::RawValue;
 
+use super::input::warn_if_pattern;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Table, TableCell, truncated_line};
-use crate::cli::common::response::{display_text, field, optional_field};
+use crate::cli::common::response::{display_text, field, field_is, optional_field};
 
 pub(in crate::cli) const KEYS_EXAMPLES: &str = "\
 Prints one key per line, in no particular order. A key that exists throughout the listing appears
@@ -56,6 +58,23 @@ struct SelectionArgs {
     // Always rejected: it exists to tell users of Redis's `KEYS user:*` the right form.
     #[arg(id = "pattern", value_name = "PATTERN", hide = true, value_parser = reject_pattern)]
     _pattern: Option<String>,
+}
+
+impl SelectionArgs {
+    fn warn_if_pattern(&self) {
+        warn_if_pattern(self.prefix.as_deref(), self.tag.as_deref());
+    }
+
+    /// Sends `count` and returns its response. Warns if a pattern may be the reason that nothing matches.
+    async fn request_count(&self, client: &ClientArgs) -> Result<Box<RawValue>, CliError> {
+        let body = json!({ "prefix": self.prefix, "tag": self.tag });
+        let response = client.request("count", body.to_string()).await?;
+
+        if field_is(&response, "count", "0")? {
+            self.warn_if_pattern();
+        }
+        Ok(response)
+    }
 }
 
 fn reject_pattern(pattern: &str) -> Result<String, String> {
@@ -134,7 +153,10 @@ pub(in crate::cli) async fn top(TopArgs { limit, client }: TopArgs) -> CommandRe
 
 pub(in crate::cli) async fn keys(ListKeysArgs { selection, limit, client }: ListKeysArgs) -> CommandResult {
     let mut output = client.output();
-    let (mut remaining, mut cursor) = (limit.unwrap_or(usize::MAX), None);
+    let limit = limit.unwrap_or(usize::MAX);
+    let mut remaining = limit;
+    let mut cursor = None;
+
     while remaining > 0 {
         let page_size = remaining.min(KEYS_PAGE_SIZE);
         let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "limit": page_size, "cursor": cursor });
@@ -148,9 +170,12 @@ pub(in crate::cli) async fn keys(ListKeysArgs { selection, limit, client }: List
         // Show progress only if stdout is redirected; on a terminal the keys themselves show progress.
         if io::stderr().is_terminal() && !io::stdout().is_terminal() {
             let end = if cursor.is_none() || remaining == 0 { "\n" } else { "" };
-            let _ = write!(io::stderr(), "\r{} keys{end}", limit.unwrap_or(usize::MAX) - remaining);
+            let _ = write!(io::stderr(), "\r{} keys{end}", limit - remaining);
         }
         if cursor.is_none() {
+            if remaining == limit {
+                selection.warn_if_pattern();
+            }
             break;
         }
     }
@@ -159,8 +184,7 @@ pub(in crate::cli) async fn keys(ListKeysArgs { selection, limit, client }: List
 
 pub(in crate::cli) async fn count(CountArgs { selection, client }: CountArgs) -> CommandResult {
     let mut output = client.output();
-    let response =
-        client.request("count", json!({ "prefix": selection.prefix, "tag": selection.tag }).to_string()).await?;
+    let response = selection.request_count(&client).await?;
     match field(&response, "count")? {
         Some(count) if !output.json => output.line(count.get()),
         _ => output.line(response.get()),
@@ -174,16 +198,21 @@ pub(in crate::cli) async fn invalidate(
         return Err(CliError::new(Code::Usage, "no keys selected: use --prefix, --tag or --all".to_owned()).into());
     }
     let mut output = client.output();
+    let ring = &client.platform;
+
     if dry_run {
-        let response =
-            client.request("count", json!({ "prefix": selection.prefix, "tag": selection.tag }).to_string()).await?;
+        let response = selection.request_count(&client).await?;
         let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), display_text);
-        let text = format!("would invalidate {count} {}", if count == "1" { "key" } else { "keys" });
+        let text = format!("would invalidate {count} {} in ring '{ring}'", if count == "1" { "key" } else { "keys" });
         return output.line(if output.json { response.get() } else { &text });
     }
+
     let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "all": all });
     let response = client.request("invalidate", body.to_string()).await?;
-    if output.json { output.line(response.get()) } else { output.line("invalidated") }
+    // The response does not say whether any key matched.
+    selection.warn_if_pattern();
+
+    if output.json { output.line(response.get()) } else { output.line(&format!("invalidated in ring '{ring}'")) }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 //! - `entry` and `entry_args`: the single-key commands, generated from the cache's command table.
 //! - `batch`: `mget`, `mset` and `mdelete`.
 //! - `keyspace`: `keys`, `count`, `invalidate` and `top`.
-//! - `input`: parsers for TTLs and values.
+//! - `input`: parsers for TTLs and values, and the hint for wildcard patterns.
 
 pub(super) mod batch;
 pub(super) mod entry;

@@ -19,6 +19,9 @@ async fn an_entry_is_set_found_at_its_owner_and_deleted() {
     entries_are_changed_in_every_way_of_the_table(&ring).await;
     several_keys_are_asked_for_at_once(&ring).await;
     keys_are_listed_counted_and_invalidated(&ring).await;
+    destructive_commands_name_the_ring(&ring).await;
+    a_wildcard_is_literal_and_gets_a_hint(&ring).await;
+    json_after_a_comment_or_fence_is_stored_as_text_with_a_warning(&ring).await;
     a_request_may_name_its_consistency(&ring).await;
     what_the_ring_refuses_is_a_usage_error(&ring).await;
 }
@@ -145,9 +148,9 @@ async fn entries_are_changed_in_every_way_of_the_table(ring: &Ground) {
         (&["get-and-set", "list", r#"{"a":1}"#], "[1,2]\n"),
         (&["merge", "list", r#"{"b":2}"#], "stored 'list'"),
         (&["get-and-touch", "list", "--ttl", "1h"], "{\"a\":1,\"b\":2}\n"),
-        (&["touch", "list", "--ttl", "2h"], "touched 'list'\n"),
-        (&["expire", "list", "--ttl", "2h"], "touched 'list'\n"),
-        (&["persist", "list"], "persisted 'list'\n"),
+        (&["touch", "list", "--ttl", "2h"], "touched 'list' in ring 'cache-platform'\n"),
+        (&["expire", "list", "--ttl", "2h"], "touched 'list' in ring 'cache-platform'\n"),
+        (&["persist", "list"], "persisted 'list' in ring 'cache-platform'\n"),
         (&["exists", "list"], "'list' exists\n"),
         (&["take", "list"], "{\"a\":1,\"b\":2}\n"),
         (&["get-and-set", "list", "1"], ""),
@@ -211,6 +214,55 @@ async fn keys_are_listed_counted_and_invalidated(ring: &Ground) {
     ring.run(&["invalidate", "--tag", "n:1"]).await.assert_says(&["invalidated"]);
     assert_eq!(ring.run(&["count", "--prefix", "page:"]).await.out, "2\n");
     ring.run(&["get", "page:1"]).await.assert_failed(10, &["not found"]);
+}
+
+async fn destructive_commands_name_the_ring(ring: &Ground) {
+    ring.run(&["mset", "old:1", "1", "old:2", "2", "old:3", "3"]).await.assert_says(&["stored"]);
+
+    for arguments in [
+        &["delete", "old:1"][..],
+        &["delete", "old:none"],
+        &["evict", "old:2"],
+        &["evict", "old:none"],
+        &["mdelete", "old:3"],
+        &["invalidate", "--all", "--dry-run"],
+        &["invalidate", "--prefix", "old:"],
+    ] {
+        ring.run(arguments).await.assert_says(&[" ring 'cache-platform'\n"]);
+    }
+}
+
+async fn a_wildcard_is_literal_and_gets_a_hint(ring: &Ground) {
+    ring.run(&["set", "wild:1", "1"]).await.assert_says(&["stored"]);
+
+    for command in [
+        &["keys", "--prefix"][..],
+        &["count", "--prefix"],
+        &["invalidate", "--dry-run", "--prefix"],
+        &["invalidate", "--prefix"],
+        &["watch", "--for", "1ms", "--prefix"],
+        &["watch", "--for", "1ms"],
+    ] {
+        let run = ring.run(&[command, &["wild:*"]].concat()).await;
+        assert_eq!(run.code, Some(0), "{command:?}: {run:?}");
+        assert_eq!(run.err.matches("use --prefix 'wild:'").count(), 1, "{command:?}: {run:?}");
+        assert!(!run.out.contains("wild:"), "{command:?}: {run:?}");
+    }
+    ring.run(&["exists", "wild:1"]).await.assert_says(&["exists"]);
+
+    // A match shows that the `*` was meant literally, so stderr stays empty.
+    ring.run(&["set", "wild:*", "1"]).await.assert_says(&["stored"]);
+    ring.run(&["keys", "--prefix", "wild:*"]).await.assert_says(&["wild:*\n"]);
+    ring.run(&["count", "--prefix", "wild:*"]).await.assert_says(&["1\n"]);
+}
+
+async fn json_after_a_comment_or_fence_is_stored_as_text_with_a_warning(ring: &Ground) {
+    for (command, value) in [("set", "// note\n{}"), ("set", "```json\n{}\n```"), ("mset", "# note\n[1]")] {
+        let run = finish(ring.command(&[command, "pasted", "-"]), value).await;
+
+        assert!(run.code == Some(0) && run.err.contains("treating it as text"), "{value}: {run:?}");
+        assert_eq!(ring.json(&["get", "pasted"]).await["value"], value);
+    }
 }
 
 async fn a_request_may_name_its_consistency(ring: &Ground) {

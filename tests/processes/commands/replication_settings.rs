@@ -13,6 +13,7 @@ const WAIT: &str = "40s";
 #[tokio::test]
 async fn replication_settings_can_be_changed_at_runtime() {
     let ring = Ground::start().await;
+    a_command_without_an_argument_shows_its_setting(&ring).await;
     fewer_copies_are_kept_and_more_again(&ring).await;
     requests_that_name_no_consistency_get_the_rings(&ring).await;
     a_choice_for_losses_is_kept(&ring).await;
@@ -52,6 +53,17 @@ async fn status_shows_full_sync_progress() {
     ring.run(&["status"]).await.assert_says(&["syncing  ", " in progress: ", "a-1 -> a-2  ", " of ", "B/s, ", " left"]);
 }
 
+async fn a_command_without_an_argument_shows_its_setting(ring: &Ground) {
+    for (command, text, document) in [
+        ("replicas", "3 replicas", json!({ "replicas": 3 })),
+        ("consistency", "eventual", json!({ "consistency": "eventual" })),
+        ("on-loss", "on-loss accept", json!({ "on_loss": "accept" })),
+    ] {
+        ring.run(&[command]).await.assert_says(&[text]);
+        assert_eq!(ring.json(&[command]).await, document);
+    }
+}
+
 async fn fewer_copies_are_kept_and_more_again(ring: &Ground) {
     let change = ring.json(&["replicas", "2", "--wait", WAIT]).await;
     assert_eq!((&change["changed"], &change["config"]["replicas"]), (&json!(true), &json!(2)), "{change}");
@@ -73,7 +85,7 @@ async fn fewer_copies_are_kept_and_more_again(ring: &Ground) {
 async fn requests_that_name_no_consistency_get_the_rings(ring: &Ground) {
     ring.run(&["set", "k", "0"]).await.assert_says(&["stored"]);
     let change = ring.run(&["consistency", "strong"]).await;
-    change.assert_says(&["default consistency level: strong"]);
+    change.assert_says(&["default consistency level: strong (ring 'cache-platform')"]);
     let told = eventually(READY, "its owner knows", || async {
         let seen = ring.json(&["inspect", "k"]).await;
         if seen["consistency"] == "strong" { Ok(()) } else { Err(seen) }
@@ -88,6 +100,7 @@ async fn requests_that_name_no_consistency_get_the_rings(ring: &Ground) {
 async fn a_choice_for_losses_is_kept(ring: &Ground) {
     assert_eq!(ring.json(&["on-loss", "wait"]).await["config"]["on_loss"], "wait");
     ring.run(&["status"]).await.assert_says(&["on-loss wait"]);
+    ring.run(&["on-loss"]).await.assert_says(&["on-loss wait"]);
     ring.run(&["on-loss", "accept"]).await.assert_says(&["restarts empty"]);
 }
 

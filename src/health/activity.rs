@@ -22,6 +22,8 @@ pub(crate) struct NodeActivity {
     pub(super) hits_per_second: f64,
     pub(super) misses_per_second: f64,
     pub(crate) entry_bytes: u64,
+    /// `None` for a service other than the cache, and from nodes before version 0.4.
+    pub(crate) cache: Option<CacheOccupancy>,
     pub(crate) resident_bytes: Option<u64>,
     pub(crate) lease_margin_seconds: Option<f64>,
     pub(crate) hot_keys: Vec<ReportedKey>,
@@ -30,6 +32,24 @@ pub(crate) struct NodeActivity {
 impl NodeActivity {
     pub(crate) fn requests_per_second(&self) -> f64 {
         self.by_latency.iter().sum()
+    }
+}
+
+/// How full a node's cache is.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CacheOccupancy {
+    /// Excludes replicas, so that the sum over all nodes counts each entry once.
+    pub(crate) owned_entries: u64,
+    /// The limit on the node's `entry_bytes`, which include replicas.
+    pub(crate) capacity_bytes: u64,
+    /// Evictions since the node started, from replicas too.
+    pub(crate) evicted: u64,
+}
+
+impl CacheOccupancy {
+    fn of(vitals: &Vitals) -> Option<Self> {
+        let capacity_bytes = vitals.capacity_bytes?;
+        Some(Self { owned_entries: vitals.owned_entries, capacity_bytes, evicted: vitals.evicted })
     }
 }
 
@@ -65,9 +85,23 @@ impl ActivityReading {
             hits_per_second: rate(&|reading| reading.vitals.hits),
             misses_per_second: rate(&|reading| reading.vitals.misses),
             entry_bytes: self.vitals.bytes,
+            cache: CacheOccupancy::of(&self.vitals),
             resident_bytes: self.resident_bytes,
             lease_margin_seconds: self.lease_margin.map(|margin| margin.as_millis() as f64 / 1000.0),
             hot_keys: self.vitals.hot_keys.iter().map(shorten).collect(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_occupancy_of_an_older_node_is_unknown() {
+        let activity: NodeActivity = serde_json::from_str(r#"{"entry_bytes":7}"#).unwrap();
+
+        assert_eq!(activity.entry_bytes, 7);
+        assert_eq!(activity.cache, None);
     }
 }

@@ -40,6 +40,10 @@ pub struct Vitals {
     pub entries: u64,
     /// Total size of the entries.
     pub bytes: u64,
+    /// The entries that are not replicas of another node's.
+    pub(crate) owned_entries: u64,
+    /// The limit on `bytes`. Only the cache sets it.
+    pub(crate) capacity_bytes: Option<u64>,
     /// Reads that found an entry.
     pub hits: u64,
     /// Reads that found none.

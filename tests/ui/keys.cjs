@@ -8,6 +8,16 @@ const { PHONE, Site, audit, counts, eventually, shows } = require("./site.cjs");
 const RUN_SQL = "import sqlite3, sys; print(sqlite3.connect(sys.argv[1]).execute(sys.argv[2]).fetchall())";
 const MARKUP = "<img src=x onerror=alert(1)>";
 
+/** The text of each matching element that extends beyond its dialog. */
+const clipped = (page, selector) =>
+  page.locator(selector).evaluateAll((elements) =>
+    elements.flatMap((element) => {
+      const box = element.getBoundingClientRect();
+      const frame = element.closest("dialog").getBoundingClientRect();
+      return box.top < frame.top || box.bottom > frame.bottom ? [element.textContent] : [];
+    }),
+  );
+
 test("keys", async (t) => {
   const site = await Site.start(t);
   const [node, other] = await Promise.all([site.node("node-1"), site.node("node-2")]);
@@ -37,6 +47,15 @@ test("keys", async (t) => {
     await counts(page, "#key-list li", 250);
     await search("tag", "t&7");
     await shows(page, "#key-list", /^user:7 user:57 user:107 user:157 user:207$/);
+  });
+
+  await t.test("are not matched by a pattern, and a hint says so", async () => {
+    const prefix = "<i>user:*";
+    const { hint } = await other.json(`/v1/keys?${new URLSearchParams({ prefix })}`);
+
+    await search("prefix", prefix);
+    await shows(page, "#search-status", /Found 0 keys/);
+    assert.equal(await page.textContent("#search-status"), `Found 0 keys. Hint: ${hint}`);
   });
 
   await t.test("show markup as text, and keep their tags and expiry when edited", async () => {
@@ -260,6 +279,16 @@ test("keys", async (t) => {
     await page.click("#key-list button");
     await shows(page, "#entry-facts", /Version/);
     await audit(page, "phone-entry");
+  });
+
+  await t.test("have dialogs whose result and buttons are fully visible on a phone", async () => {
+    await page.setViewportSize({ width: 375, height: 740 });
+    await page.fill("#entry-value", "2");
+    await save();
+    assert.deepEqual(await clipped(page, "#entry-status, #entry button"), []);
+
+    await page.click("#entry-delete");
+    assert.deepEqual(await clipped(page, "#confirm button"), []);
   });
 });
 

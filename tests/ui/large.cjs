@@ -21,11 +21,16 @@ test("a change to one of 4,096 partitions touches only its cell", async (t) => {
     served: true,
     in_sync: [name(n)],
   }));
+  // The first node is like one of version 0.3, which does not report its entries.
+  const activity = { entry_bytes: 1, owned_entries: 2, capacity_bytes: 4, evicted: 0 };
+  for (const member of overview.nodes) Object.assign(member, { owned: 41, activity });
+  overview.nodes[0].activity = { ...activity, owned_entries: null, capacity_bytes: null, evicted: null };
   const page = await site.open(`${node.url}/health`);
   await page.route("**/v1/overview", (route) => route.fulfill({ json: overview }));
   await page.goto(node.url);
   await counts(page, "#map .cell", 4096);
   await counts(page, "#node-table tbody tr", 100);
+  await shows(page, "#occupancy", /^at least 198 entries/);
   await page.click("#partition-4095");
   await page.evaluate(() => {
     window.changed = new Set();

@@ -12,7 +12,11 @@ test("a ring in three zones", async (t) => {
   await shows(page, "#health", /Healthy 64 partitions served by 3 nodes$/);
 
   await t.test("shows the figures of the other nodes", async () => {
-    await shows(page, "#node-table", /node-2 active (coordinator )?b 2[12] [\d.]+ MiB [\d.]+ % 0 [\d.]+ s \d\.\d+\.\d/);
+    await shows(
+      page,
+      "#node-table",
+      /node-2 active (coordinator )?b 2[12] 0 0 0 % of [\d.,]+ [MG]iB [\d.]+ MiB [\d.]+ % 0 [\d.]+ s \d\.\d+\.\d/,
+    );
     await nodes[1].json("/set", { key: "<b>hot</b>", value: 1 });
     const reads = setInterval(() => {
       for (const key of ["<b>hot</b>", "<b>hot</b>", "<b>hot</b>", "missing"]) nodes[1].json(`/get?key=${key}`);
@@ -25,6 +29,14 @@ test("a ring in three zones", async (t) => {
     }
     // Neither the page nor the nodes' background work counts as traffic.
     await shows(page, "#charts", /second 0 0 failed/);
+  });
+
+  await t.test("labels both latency lines while the ring is idle", async () => {
+    await shows(page, "#charts", /Latency – mean – p99/);
+  });
+
+  await t.test("counts an entry with three replicas once", async () => {
+    await shows(page, "#occupancy", /^1 entry; the fullest cache is at 0 %$/);
   });
 
   await t.test("counts the hits of replicas", async () => {
@@ -81,6 +93,7 @@ test("a ring in three zones", async (t) => {
     await shows(page, "#partition-details", new RegExp(`Owner node-[13] Epoch (?!${epoch} ).*just moved`));
     await shows(page, "#health", /Degraded node-2 is unreachable; 64 of 64 partitions are missing replicas$/);
     await shows(page, "#node-table", /node-2 unreachable b 0 – – – –/);
+    await shows(page, `#partition-${partition}`, new RegExp(`^${partition} [+!]$`));
     await counts(page, '[data-node-commands="node-1"]:focus', 1);
     await shows(page, "#timeline", /From the journal.*node-2 failed \(detected by node-/);
     await counts(page, '[aria-label="Zone b"]', 0);
@@ -94,7 +107,7 @@ test("a ring in three zones", async (t) => {
 
 test("the page marks stale data, and recovers when the node or NATS returns", async (t) => {
   const site = await Site.start(t);
-  const node = await site.node("node-1");
+  const node = await site.node("node-1", "--memory", "16MiB");
   const page = await site.open(node.url);
   await shows(page, "#health", /Healthy/);
   await audit(page, "empty");
@@ -110,12 +123,26 @@ test("the page marks stale data, and recovers when the node or NATS returns", as
       await shows(page, "#health", health);
       await shows(page, "#stale", /Stale data/);
       if (fail === node.kill) await audit(page, "stale");
+      if (fail === site.server.kill) {
+        await shows(page, "#node-table", /node-1 suspended/);
+        await shows(page, "#node-counts", /^1 suspended$/);
+        await shows(page, "#timeline", /node-1 suspended/);
+      }
       recover();
+      await shows(page, "#node-table", /node-1 active/);
       await shows(page, "#legend", /no serving owner: 0/);
-      await shows(page, "#health", /Healthy|Degraded 1 active alert/);
+      await shows(page, "#health", /Healthy|Degraded alert \S+ is active/);
       await eventually(async () => assert.ok(await page.isHidden("#stale")));
     }
   }
+
+  await t.test("a full cache shows its limit and its evictions", async () => {
+    for (let key = 0; key < 200; key++) await node.json("/set", { key: `k${key}`, value: "v".repeat(100_000) });
+
+    await shows(page, "#occupancy", /^\d+ entries; the fullest cache is at ([5-9]\d|100)/);
+    await shows(page, '[data-label="Cache used"]', /^[\d.]+ % of \d\d?(\.\d)? MiB$/);
+    await shows(page, '[data-label="Evictions"]', /^[1-9]/);
+  });
 });
 
 test("a slow move, missing replicas and lost partitions are marked", async (t) => {

@@ -279,12 +279,14 @@ impl Service for CacheService {
     }
 
     fn vitals(&self) -> Vitals {
-        let CacheStats { entries, bytes, hits, misses, evicted, .. } = self.stats();
+        let CacheStats { entries, bytes, hits, misses, evicted, owned, capacity_bytes, .. } = self.stats();
         let hot_keys = self.store.hot_keys.hottest_keys(self.now());
         let database_trouble = self.flusher().database_problem();
         Vitals {
             entries,
             bytes,
+            owned_entries: owned.entries,
+            capacity_bytes: Some(capacity_bytes),
             hits,
             misses,
             evicted,

@@ -21,6 +21,7 @@ pub(super) fn overview() -> Value {
     let strings = json!({ "type": "array", "items": { "type": "string" } });
     let activity = object(json!({
         "requests_per_second": "number", "resident_bytes": ["integer", "null"], "entry_bytes": "integer",
+        "owned_entries": ["integer", "null"], "capacity_bytes": ["integer", "null"], "evicted": ["integer", "null"],
         "lease_margin_seconds": ["number", "null"],
     }));
     object(json!({
@@ -35,7 +36,8 @@ pub(super) fn overview() -> Value {
         "nodes": objects(json!({
             "node": "string", "state": "string", "zone": ["string", "null"], "weight": "integer",
             "http": ["string", "null"], "version": "string", "owned": "integer", "coordinator": "boolean",
-            "cordoned": "boolean", "load": ["object", "null"], "activity": { "anyOf": [activity, { "type": "null" }] },
+            "cordoned": "boolean", "suspended": "boolean", "load": ["object", "null"],
+            "activity": { "anyOf": [activity, { "type": "null" }] },
         })),
         "hot_keys": objects(json!({ "key": "string", "truncated": "boolean", "per_second": "integer", "node": "string" })),
         "partitions": objects(json!({

@@ -36,6 +36,7 @@ struct NodeOverview<'a> {
     #[serde(flatten)]
     member: &'a MemberStatus,
     cordoned: bool,
+    suspended: bool,
     load: Option<&'a NodeLoad>,
     activity: Option<ActivityOverview>,
 }
@@ -45,6 +46,9 @@ struct ActivityOverview {
     requests_per_second: f64,
     resident_bytes: Option<u64>,
     entry_bytes: u64,
+    owned_entries: Option<u64>,
+    capacity_bytes: Option<u64>,
+    evicted: Option<u64>,
     lease_margin_seconds: Option<f64>,
 }
 
@@ -102,15 +106,30 @@ impl<'a> ReportingMember<'a> {
         Self { member, report }
     }
 
-    fn overview(&self, cordoned: bool) -> NodeOverview<'_> {
+    /// A node knows the state of its own lease, and learns that of the others from their reports.
+    fn is_suspended(&self, status: &Status) -> bool {
+        if self.member.node == status.node {
+            return status.suspended.is_some();
+        }
+
+        let activity = self.report.as_ref().and_then(|report| report.activity.as_ref());
+        activity.and_then(|activity| activity.lease_margin_seconds).is_some_and(|margin| margin <= 0.0)
+    }
+
+    fn overview(&self, status: &Status, cordoned: bool) -> NodeOverview<'_> {
         let report = self.report.as_ref();
         let activity = report.and_then(|report| report.activity.as_ref()).map(|activity| ActivityOverview {
             requests_per_second: activity.requests_per_second(),
             resident_bytes: activity.resident_bytes,
             entry_bytes: activity.entry_bytes,
+            owned_entries: activity.cache.map(|cache| cache.owned_entries),
+            capacity_bytes: activity.cache.map(|cache| cache.capacity_bytes),
+            evicted: activity.cache.map(|cache| cache.evicted),
             lease_margin_seconds: activity.lease_margin_seconds,
         });
-        NodeOverview { member: self.member, cordoned, load: report.map(|report| &report.load), activity }
+        let suspended = self.is_suspended(status);
+
+        NodeOverview { member: self.member, cordoned, suspended, load: report.map(|report| &report.load), activity }
     }
 
     fn hot_keys(&self) -> impl Iterator<Item = HotKeyOverview<'_>> {
@@ -143,7 +162,7 @@ pub(in crate::http) fn overview(ring: &Ring, health: RingHealth, service: &'stat
         default_ttl: config.default_ttl_ms.map(|ms| ms as f64 / 1000.0),
         sliding: config.sliding && config.default_ttl_ms.is_some(),
         alerts: &alerts,
-        nodes: members.iter().map(|node| node.overview(config.cordoned.contains(&node.member.node))).collect(),
+        nodes: members.iter().map(|node| node.overview(status, config.cordoned.contains(&node.member.node))).collect(),
         hot_keys,
         partitions: status
             .partitions

@@ -65,7 +65,7 @@ function draw({ title, format, series, top }, samples, minutes) {
       {},
       h("strong", {}, format(latest?.[first])),
       ` ${series[first]} `,
-      latest?.[second] != null && h("span", { class: "second" }, `${format(latest?.[second])} ${series[second]}`),
+      second && h("span", { class: "second" }, `${format(latest?.[second])} ${series[second]}`),
     ),
     h("div", { class: "axis" }, values.length > 0 ? format(top ?? (peak || 1)) : "no data"),
     h(

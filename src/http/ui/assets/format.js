@@ -28,8 +28,8 @@ export const bytes = scaled({ GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1 });
 export const latency = scaled({ s: 1, ms: 1e-3, µs: 1e-6 });
 export const duration = scaled({ d: 86400, h: 3600, min: 60, s: 1 });
 
-/** @param {number} count @param {string} noun @returns {string} */
-export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+/** @param {number} count @param {string} noun @param {string} plural @returns {string} */
+export const counted = (count, noun, plural = `${noun}s`) => `${number(count)} ${count === 1 ? noun : plural}`;
 
 /** Sorts node-2 before node-10. */
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;

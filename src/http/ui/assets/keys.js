@@ -11,7 +11,7 @@ const LISTED_KEYS_MAX = 5000;
 /** A page can be empty without being the last. */
 const PAGES_PER_CLICK_MAX = 20;
 
-/** @typedef {{query: URLSearchParams, keys: Set<string>, hasMore: boolean, isLoading: boolean}} Search */
+/** @typedef {{query: URLSearchParams, keys: Set<string>, hasMore: boolean, isLoading: boolean, hint?: string}} Search */
 
 /** @type {Search | undefined} */
 let current;
@@ -30,11 +30,14 @@ export function renderHotKeys({ hot_keys }) {
 }
 
 /** @param {Search} search @returns {void} */
-function renderSearch({ keys, hasMore, isLoading }) {
+function renderSearch({ keys, hasMore, isLoading, hint }) {
   const isFull = keys.size >= LISTED_KEYS_MAX;
   const rest = isFull ? "; narrow the search to see others" : " so far";
+  const result = `Found ${counted(keys.size, "key")}${hasMore ? rest : ""}.`;
+  const advice = hint && keys.size === 0 ? ` Hint: ${hint}` : "";
+
   render("key-list", ...[...keys].map((key) => h("li", {}, keyButton(key))));
-  render("search-status", isLoading ? "Searching…" : `Found ${counted(keys.size, "key")}${hasMore ? rest : ""}.`);
+  render("search-status", isLoading ? "Searching…" : result + advice);
   byId("more-keys").hidden = !hasMore || isFull;
 }
 
@@ -47,8 +50,9 @@ async function loadMore(search) {
   let failure;
   try {
     for (let page = 0; page < PAGES_PER_CLICK_MAX && found.length < PAGE_KEYS && search === current; page++) {
-      const { keys, cursor } = await requestJson(`v1/keys?${search.query}`);
+      const { keys, cursor, hint } = await requestJson(`v1/keys?${search.query}`);
       found.push(...keys);
+      search.hint ??= hint;
       search.hasMore = cursor !== null;
       if (!search.hasMore) break;
       search.query.set("cursor", cursor);

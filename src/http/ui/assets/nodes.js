@@ -3,7 +3,7 @@
 /** @import { Consumer, Member, Overview } from "./types.js" */
 import { assignColours, colourOf } from "./colours.js";
 import { h, render, table } from "./dom.js";
-import { NONE, bytes, compareNames, duration, number, percent } from "./format.js";
+import { NONE, bytes, compareNames, counted, duration, number, percent } from "./format.js";
 
 /** @type {Record<string, string>} */
 const STATE_TONES = { active: "good", unreachable: "bad", withdrawn: "bad" };
@@ -15,8 +15,16 @@ const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 /** @param {Member} member @returns {Element} */
 const name = ({ node }) => h("span", {}, h("span", { class: `swatch ${colourOf(node)}` }), node);
 
+/**
+ * A suspended node cannot update its membership record, so the record's state is out of date. A withdrawn node needs
+ * no lease.
+ * @param {Member} member
+ * @returns {string}
+ */
+export const shownState = ({ state, suspended }) => (suspended && state !== "withdrawn" ? "suspended" : state);
+
 /** @param {Member} member @returns {boolean} */
-const isHealthy = ({ state, load }) => state === "active" && !load?.degraded;
+const isHealthy = (member) => shownState(member) === "active" && !member.load?.degraded;
 
 /**
  * The nodes that have not left, with those that need attention first.
@@ -29,7 +37,9 @@ function listed({ nodes }) {
 }
 
 /** @param {Member} member @returns {Element} */
-function status({ state, load, cordoned, coordinator }) {
+function status(member) {
+  const { load, cordoned, coordinator } = member;
+  const state = shownState(member);
   const roles = [cordoned && "cordoned", coordinator && "coordinator"].filter(Boolean).join(", ");
   return h(
     "span",
@@ -42,16 +52,56 @@ function status({ state, load, cordoned, coordinator }) {
   );
 }
 
+/** @param {Member} member @returns {number | null} The fraction of the node's memory for entries that is in use. */
+const fullness = ({ activity }) => (activity?.capacity_bytes ? activity.entry_bytes / activity.capacity_bytes : null);
+
+/** @param {Member} member @returns {string[]} */
+function occupancy(member) {
+  const { activity } = member;
+  const fraction = fullness(member);
+  const used = fraction === null ? NONE : `${percent(fraction)} of ${bytes(activity?.capacity_bytes)}`;
+  return [number(activity?.owned_entries), number(activity?.evicted), used];
+}
+
+/** @param {Member[]} members @returns {string} */
+function describeOccupancy(members) {
+  const fractions = members.flatMap((member) => fullness(member) ?? []);
+  if (fractions.length === 0) return "";
+
+  const entries = members.reduce((sum, { activity }) => sum + (activity?.owned_entries ?? 0), 0);
+  const isPartial = members.some(({ owned, activity }) => owned > 0 && activity?.owned_entries == null);
+  const total = counted(entries, "entry", "entries");
+  if (isPartial) return `at least ${total}; some nodes reported no figures`;
+
+  // Each node evicts independently, so a mean would hide a full one.
+  return `${total}; the fullest cache is at ${percent(Math.max(...fractions))}`;
+}
+
 /** @param {Overview} overview @returns {void} */
 export function renderNodes(overview) {
   const members = listed(overview);
   assignColours(members.map((member) => member.node).sort(compareNames));
-  const headings = ["Node", "Status", "Zone", "Partitions", "Memory", "CPU", "Requests/s", "Lease margin", "Version"];
+
+  const isCache = overview.service === "cache";
+  const headings = [
+    "Node",
+    "Status",
+    "Zone",
+    "Partitions",
+    ...(isCache ? ["Entries", "Evictions", "Cache used"] : []),
+    "Memory",
+    "CPU",
+    "Requests/s",
+    "Lease margin",
+    "Version",
+    "Operations",
+  ];
   const rows = members.map((member) => [
     name(member),
     status(member),
     member.zone ?? NONE,
     number(member.owned),
+    ...(isCache ? occupancy(member) : []),
     bytes(member.activity?.resident_bytes),
     percent(member.load?.cpu),
     number(member.activity?.requests_per_second),
@@ -63,12 +113,12 @@ export function renderNodes(overview) {
       "Commands",
     ),
   ]);
-  const states = [...new Set(members.map((member) => member.state))];
-  render(
-    "node-counts",
-    states.map((state) => `${members.filter((member) => member.state === state).length} ${state}`).join(", "),
-  );
-  render("node-table", table([...headings, "Operations"], rows));
+  render("node-table", table(headings, rows));
+
+  const states = members.map(shownState);
+  const counts = [...new Set(states)].map((state) => `${states.filter((other) => other === state).length} ${state}`);
+  render("node-counts", counts.join(", "));
+  render("occupancy", describeOccupancy(members));
 }
 
 /** @param {Overview} overview @returns {void} */

@@ -106,7 +106,8 @@ function cell(partition, isDense) {
   const label = `Partition ${id}: ${partition.owner ?? "unowned"}, ${stateOf(partition)}`;
   const classes = ["cell", ...marks.map((mark) => mark.name)].join(" ");
   const attributes = { id: `partition-${id}`, class: classes, role: "option", "data-partition": id };
-  return h("div", { ...attributes, "aria-label": label, title: label }, marks[0]?.symbol ?? (!isDense && String(id)));
+  const symbol = marks.length > 0 && h("span", { class: "mark" }, marks[0].symbol);
+  return h("div", { ...attributes, "aria-label": label, title: label }, !isDense && String(id), symbol);
 }
 
 /** @param {TrackedPartition[]} partitions @returns {Element[]} */
@@ -115,6 +116,7 @@ export function legend(partitions) {
     const count = partitions.filter(applies).length;
     const text = `${label}: ${number(count)}`;
     const button = h("button", { class: "link", "data-mark": name, title: "Select the next such partition" }, text);
-    return h("li", {}, h("span", { class: `cell ${name}` }, symbol), " ", count > 0 ? button : text);
+    const sample = h("span", { class: `cell ${name}` }, h("span", { class: "mark" }, symbol));
+    return h("li", {}, sample, " ", count > 0 ? button : text);
   });
 }

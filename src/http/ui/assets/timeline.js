@@ -3,6 +3,7 @@
 /** @import { Member, RingEvent } from "./types.js" */
 import { hasCode, requestJson } from "./api.js";
 import { h, note, render, table } from "./dom.js";
+import { shownState } from "./nodes.js";
 
 const EVENTS_MAX = 50;
 const PAGES_MAX = 10;
@@ -81,8 +82,9 @@ function renderEvents() {
   render("timeline", note(source), rows.length > 0 && table(["Time", "Node", "Event"], rows.reverse()));
 }
 
-/** @param {Member[]} nodes @returns {void} */
-export function updateTimeline(nodes) {
+/** @param {Member[]} members @returns {void} */
+export function updateTimeline(members) {
+  const nodes = members.map((member) => ({ node: member.node, state: shownState(member) }));
   const changed = nodes.filter(({ node, state }) => states && states.get(node) !== state);
   if (nodes.length > 0) states = new Map(nodes.map(({ node, state }) => [node, state]));
   const at = new Date().toISOString();

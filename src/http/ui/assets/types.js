@@ -28,9 +28,20 @@
  * @property {number} owned
  * @property {boolean} coordinator
  * @property {boolean} cordoned
+ * @property {boolean} suspended
  * @property {{cpu: number, degraded: string | null, consumer?: Consumer} | null} load
- * @property {{requests_per_second: number, resident_bytes: number | null, entry_bytes: number,
- *   lease_margin_seconds: number | null} | null} activity
+ * @property {Activity | null} activity
+ */
+
+/**
+ * @typedef {object} Activity
+ * @property {number} requests_per_second
+ * @property {number | null} resident_bytes
+ * @property {number} entry_bytes
+ * @property {number | null} owned_entries
+ * @property {number | null} capacity_bytes
+ * @property {number | null} evicted
+ * @property {number | null} lease_margin_seconds
  */
 
 /**

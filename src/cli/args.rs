@@ -5,7 +5,7 @@ use clap::{Parser, Subcommand};
 use super::commands::ClientCommand;
 use super::dev::{DemoArgs, DevArgs};
 use super::serve::ServeArgs;
-use super::serve::show_config::{self, ConfigArgs};
+use super::show_config::{self, ConfigArgs};
 use super::sidecar::{self, SidecarArgs};
 
 const AFTER_HELP: &str = "\
@@ -140,7 +140,7 @@ mod tests {
             }
             assert!(!invocations.is_empty(), "{name}: no example calls the program");
             for words in invocations {
-                if let Err(error) = Cli::try_parse_from(&words) {
+                if let Err(error) = Cli::command().try_get_matches_from(&words) {
                     assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{words:?}: {error}");
                 }
                 let is_own_example = name == "nats-ring" || name == "serve" || words[1] == name;
@@ -149,6 +149,23 @@ mod tests {
             }
         }
         assert!(example_count > 20, "{example_count} examples found");
+    }
+
+    #[test]
+    fn every_command_that_has_settings_takes_a_settings_file() {
+        let program = Cli::command();
+        let mut to_visit = vec![&program];
+        let mut without_file = Vec::new();
+
+        while let Some(command) = to_visit.pop() {
+            let has_flag = command.get_arguments().any(|flag| flag.get_long() == Some("config"));
+            if !has_flag && !command.has_subcommands() {
+                without_file.push(command.get_name());
+            }
+            to_visit.extend(command.get_subcommands().filter(|command| !command.is_hide_set()));
+        }
+
+        assert_eq!(without_file, ["demo", "completion"]);
     }
 
     #[test]

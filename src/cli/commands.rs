@@ -82,13 +82,13 @@ pub(super) enum ClientCommand {
     /// Let the planner place a pinned partition again
     #[command(after_help = placement::UNPIN_EXAMPLES)]
     Unpin(placement::UnpinArgs),
-    /// Set the number of replicas per partition
+    /// Show or set the number of replicas per partition
     #[command(after_help = ring_settings::REPLICAS_EXAMPLES)]
     Replicas(ring_settings::ReplicasArgs),
-    /// Set the default consistency level
+    /// Show or set the default consistency level
     #[command(after_help = ring_settings::CONSISTENCY_EXAMPLES)]
     Consistency(ring_settings::ConsistencyArgs),
-    /// Set the policy for partitions that lose all replicas
+    /// Show or set the policy for partitions that lose all replicas
     #[command(after_help = ring_settings::ON_LOSS_EXAMPLES)]
     OnLoss(ring_settings::OnLossArgs),
     /// Show or set the TTL for entries stored without one

@@ -13,7 +13,8 @@
 //!
 //! The files beside this one assemble the command line: `args` and `commands` list the commands. Before parsing,
 //! `normalise` rewrites the arguments and `variables` selects the environment variables. `secret_args` keeps secrets
-//! out of usage errors. `help` and `completion` generate their output from clap's command tree.
+//! out of usage errors, and `suggestion` corrects typos. `help` and `completion` generate their output from clap's
+//! command tree. `show_config` is `nats-ring config`.
 
 mod admin;
 mod args;
@@ -27,7 +28,9 @@ mod help;
 mod normalise;
 mod secret_args;
 mod serve;
+mod show_config;
 mod sidecar;
+mod suggestion;
 mod variables;
 
 use std::ffi::OsString;
@@ -60,7 +63,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             CliCommand::Config(args) => {
                 let warnings = variables::warnings(&Cli::command(), &matches);
                 let matches = matches.subcommand().map_or(&matches, |(_, matches)| matches);
-                serve::show_config::run(*args, matches, warnings).map(|()| ExitCode::SUCCESS)
+                show_config::run(*args, matches, warnings).map(|()| ExitCode::SUCCESS)
             }
             CliCommand::Client(command) => {
                 // A misspelt variable could make the command act on the wrong ring.
@@ -80,7 +83,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn parse(arguments: &[OsString]) -> Result<(Cli, ArgMatches), Error> {
     let arguments = normalise::with_two_dashes(arguments);
-    let program = variables::without_ignored(Cli::command(), &arguments);
+    let program = variables::without_empty(Cli::command());
     let arguments = normalise::command_first(arguments, &program);
     let matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
         // The custom help is rendered only on request. Parsing again with it installed makes clap select the right
@@ -88,7 +91,7 @@ fn parse(arguments: &[OsString]) -> Result<(Cli, ArgMatches), Error> {
         ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
         _ => error,
     })?;
-    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+    let cli = Cli::from_arg_matches(&matches)?;
     Ok((cli, matches))
 }
 
@@ -101,10 +104,18 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
             _ => Ok(()),
         };
     }
+    if parse_error.kind() == ErrorKind::Io {
+        return Err(CliError::new(Code::Usage, parse_error.to_string().trim_start_matches("error: ")));
+    }
+
     let message = secret_args::misread_secret_message(parse_error, arguments)
         .unwrap_or_else(|| one_line_message(parse_error, arguments));
-    let command = normalise::command_path(arguments, &Cli::command());
-    Err(CliError::new(Code::Usage, format!("{message}: see {command} --help")))
+
+    let program = Cli::command();
+    let (command, path) = normalise::named_command(arguments, &program);
+    let suggestion = suggestion::suggestion(parse_error, command).map(|name| format!(" (did you mean '{name}'?)"));
+
+    Err(CliError::new(Code::Usage, format!("{message}{}: see {path} --help", suggestion.unwrap_or_default())))
 }
 
 fn one_line_message(parse_error: &Error, arguments: &[OsString]) -> String {

@@ -39,19 +39,19 @@ pub(super) fn negative_value_message(message: &str, arguments: &[OsString]) -> O
     let mut words = arguments.iter().filter_map(|word| word.to_str());
     let word = words.find(|word| word.starts_with(flag) && word.parse::<f64>().is_err())?;
     let duration_hint =
-        if humantime::parse_duration(&word[1..]).is_ok() { "a TTL or duration cannot be negative; " } else { "" };
+        if crate::types::parse_duration(&word[1..]).is_ok() { "a TTL or duration cannot be negative; " } else { "" };
     Some(format!("invalid value '{word}': {duration_hint}put -- before a key or value that starts with a dash"))
 }
 
-/// The command that the arguments name, such as `nats-ring dev kill`.
-pub(super) fn command_path(arguments: &[OsString], program: &Command) -> String {
+/// The command that the arguments name, and its path, such as `nats-ring dev kill`.
+pub(super) fn named_command<'a>(arguments: &[OsString], program: &'a Command) -> (&'a Command, String) {
     let (mut command, mut path) = (program, program.get_name().to_owned());
     for word in command_first(with_two_dashes(arguments), program).iter().skip(1) {
         let Some(subcommand) = command.find_subcommand(word) else { break };
         command = subcommand;
         path = format!("{path} {}", command.get_name());
     }
-    path
+    (command, path)
 }
 
 /// Moves the command before any leading flags: `nats-ring --json status` becomes `nats-ring status --json`.

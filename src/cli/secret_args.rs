@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
-use crate::config::SECRETS;
+use crate::config::SETTINGS;
 use crate::host::redact;
 
 /// The part of the command line that the error quotes.
@@ -36,8 +36,9 @@ pub(super) fn misread_secret_message(error: &Error, arguments: &[OsString]) -> O
     words.iter().enumerate().find_map(|(index, word)| {
         let flag = word.strip_prefix('-')?.trim_start_matches('-');
         let (name, is_joined) = flag.split_once('=').map_or((flag, false), |(name, _)| (name, true));
+        let is_secret = SETTINGS.iter().any(|setting| setting.name == name && setting.is_secret());
         // A command without this flag rejects the flag itself.
-        if !SECRETS.contains(&name) || rejected.trim_start_matches('-') == name {
+        if !is_secret || rejected.trim_start_matches('-') == name {
             return None;
         }
         let mut following = words.iter().skip(index + 1);

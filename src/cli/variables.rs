@@ -1,44 +1,23 @@
 //! Decides which environment variables apply, and warns of those that are probably a mistake.
 
-use std::ffi::OsString;
-
 use clap::builder::Resettable;
 use clap::{Arg, ArgMatches, Command};
 
-use crate::config::is_secret_or_its_file;
+use crate::config::{Setting, VARIABLE_PREFIX, find_setting};
 
-const VARIABLE_PREFIX: &str = "NATS_RING_";
 const USER_VARIABLE: &str = "NATS_RING_NATS_USER";
 const PASSWORD_VARIABLE: &str = "NATS_RING_NATS_PASSWORD";
 const PASSWORD_FILE_VARIABLE: &str = "NATS_RING_NATS_PASSWORD_FILE";
 /// Minimum similarity to a known variable, from 0 to 1, for a name to count as a typo. Other names may belong to
 /// another program: Kubernetes sets variables such as `NATS_RING_SERVICE_HOST` for a service named `nats-ring`.
 const TYPO_SIMILARITY_MIN: f64 = 0.75;
-/// The flags that select an authentication method, without their prefix `nats-` or `http-`.
-const LOGIN_FLAGS: [&str; 7] = ["user", "password", "password-file", "token", "token-file", "creds", "nkey"];
 
-/// Makes the program ignore empty variables, and credentials that the flags in `arguments` replace.
-pub(super) fn without_ignored(program: Command, arguments: &[OsString]) -> Command {
-    let words = arguments.iter().take_while(|word| *word != "--").filter_map(|word| word.to_str());
-    let flags: Vec<&str> = words.filter_map(|word| word.strip_prefix("--")?.split('=').next()).collect();
-    let program = program.mut_args(|argument| {
-        let is_replaced = argument.get_long().is_some_and(|setting| flags.iter().any(|flag| replaces(flag, setting)));
-        if is_replaced || variable(&argument).is_some_and(is_unset) {
-            argument.env(Resettable::Reset)
-        } else {
-            argument
-        }
-    });
-    program.mut_subcommands(|command| without_ignored(command, arguments))
-}
+/// Makes the program ignore empty variables.
+pub(super) fn without_empty(program: Command) -> Command {
+    let ignore_if_empty =
+        |flag: Arg| if variable(&flag).is_some_and(is_unset) { flag.env(Resettable::Reset) } else { flag };
 
-/// Whether both are credentials for the same service and cannot be used together.
-fn replaces(flag: &str, setting: &str) -> bool {
-    let is_pair = |user: &str, password: &str| user == "user" && password.starts_with("password");
-    ["nats-", "http-"].into_iter().any(|service| {
-        let [a, b] = [flag, setting].map(|name| name.strip_prefix(service).filter(|name| LOGIN_FLAGS.contains(name)));
-        a.zip(b).is_some_and(|(a, b)| !is_pair(a, b) && !is_pair(b, a))
-    })
+    program.mut_args(ignore_if_empty).mut_subcommands(without_empty)
 }
 
 fn variable(argument: &Arg) -> Option<&str> {
@@ -70,7 +49,9 @@ fn empty_secret_warnings(command: &Command, matches: &ArgMatches) -> Vec<String>
     if let Some((name, matches)) = matches.subcommand() {
         return command.find_subcommand(name).map_or_else(Vec::new, |command| empty_secret_warnings(command, matches));
     }
-    let secrets = command.get_arguments().filter(|argument| argument.get_long().is_some_and(is_secret_or_its_file));
+    let secrets = command
+        .get_arguments()
+        .filter(|argument| argument.get_long().and_then(find_setting).is_some_and(Setting::is_secret));
     let warning = |name| {
         let effect = if is_unset(name) { "it is ignored" } else { "the password is empty" };
         format!("{name} is set but empty, so {effect}: give it a value or unset it")

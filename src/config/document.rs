@@ -8,6 +8,8 @@ use toml::de::{DeTable, DeValue};
 use yaml_rust2::parser::{Event, Parser, Tag};
 use yaml_rust2::scanner::TScalarStyle;
 
+use crate::types::describe_json_error;
+
 /// Bounds the recursion. Valid settings have three levels.
 const DEPTH_MAX: usize = 8;
 /// Prefix of YAML's standard tags, such as `!!str`.
@@ -33,13 +35,30 @@ fn line_at(text: &str, offset: usize) -> usize {
     1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
 }
 
+/// Text that is copied from a web page or a word processor can have these in place of spaces.
+pub(super) fn is_unusual_space(c: char) -> bool {
+    !c.is_ascii() && c.is_whitespace() || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}')
+}
+
+/// Describes a syntax error, with a likely cause that cannot be seen. Parsers notice that up to one line late.
+fn syntax_error(text: &str, line: usize, problem: &str) -> String {
+    let nearby = (1..=line).zip(text.lines()).skip(line.saturating_sub(2));
+
+    match nearby.filter(|(_, text)| text.contains(is_unusual_space)).last() {
+        Some((cause, _)) => {
+            format!("line {line}: {problem}; line {cause} has a no-break or invisible space, so retype its spaces")
+        }
+        None => format!("line {line}: {problem}"),
+    }
+}
+
 fn too_deep(line: usize) -> String {
     format!("line {line}: the value is nested too deeply")
 }
 
 pub(super) fn from_toml(text: &str) -> Result<Value, String> {
     let table = DeTable::parse(text).map_err(|error| match error.span() {
-        Some(span) => format!("line {}: invalid TOML: {}", line_at(text, span.start), error.message()),
+        Some(span) => syntax_error(text, line_at(text, span.start), &format!("invalid TOML: {}", error.message())),
         None => format!("invalid TOML: {}", error.message()),
     })?;
     Ok(toml_table(text, table.into_inner()))
@@ -66,8 +85,12 @@ fn toml_value(text: &str, value: toml::Spanned<DeValue<'_>>) -> Value {
 
 /// Of two equal keys, the last one wins.
 pub(super) fn from_json(text: &str) -> Result<Value, String> {
-    // Any JSON is a valid `RawValue`, so this is a syntax error, which quotes nothing.
-    let root = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    if text.trim().is_empty() {
+        return Ok(Value::Null);
+    }
+
+    let root = serde_json::from_str(text)
+        .map_err(|error| format!("invalid JSON: {}", describe_json_error(text.as_bytes(), &error)))?;
     json_value(text, root, 0)
 }
 
@@ -97,7 +120,7 @@ fn json_value(text: &str, raw: &RawValue, depth: usize) -> Result<Value, String>
 
 /// An empty file is [`Value::Null`].
 pub(super) fn from_yaml(text: &str) -> Result<Value, String> {
-    let mut reader = YamlReader { parser: Parser::new_from_str(text), anchors: BTreeMap::new() };
+    let mut reader = YamlReader { text, parser: Parser::new_from_str(text), anchors: BTreeMap::new() };
     let mut root = Value::Null;
     loop {
         match reader.next_event()? {
@@ -114,6 +137,7 @@ pub(super) fn from_yaml(text: &str) -> Result<Value, String> {
 
 /// Builds values from the parser's events. The library's own tree keeps only the numeric value of an integer.
 struct YamlReader<'a> {
+    text: &'a str,
     parser: Parser<std::str::Chars<'a>>,
     anchors: BTreeMap<usize, Value>,
 }
@@ -124,7 +148,7 @@ impl YamlReader<'_> {
         let (event, position) = self.parser.next_token().map_err(|error| {
             // One message ends with the offending character.
             let problem = error.info().split(": `").next().unwrap_or_default();
-            format!("line {}: invalid YAML: {problem}", error.marker().line())
+            syntax_error(self.text, error.marker().line(), &format!("invalid YAML: {problem}"))
         })?;
         Ok((event, position.line()))
     }

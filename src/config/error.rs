@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::keys::RENAMED;
+use super::table::find_setting;
 use crate::host::redact;
 
 /// An invalid configuration. The message is one line that says what to change.
@@ -45,7 +45,7 @@ pub enum ConfigError {
 
 /// The message of [`ConfigError::Invalid`]. For a renamed setting, it gives both the new and the old name.
 fn invalid_message(field: &str, given: &str, expected: &str) -> String {
-    let renamed = RENAMED.iter().find(|(_, old)| *old == field);
+    let renamed = find_setting(field).and_then(|setting| Some((setting.name, setting.old_name?)));
     let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
     // "requires …" means that the value is valid but depends on another setting that is missing.
     if expected.starts_with("requires ") {

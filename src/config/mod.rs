@@ -3,32 +3,34 @@
 //! [`Settings`] holds the raw strings from flags, environment and file, merged by precedence. `Config::new` turns them
 //! into a [`Config`], or a [`ConfigError`] that names the field, the value and the accepted range.
 //!
-//! Start at `node`. `file` (with `document`) and `nats_context` (with `context_values`) read layers of settings, and
-//! `secret_file` reads a secret. `parse` checks single values. `nats`, `store` and `extended` validate the NATS,
-//! database and remaining settings.
+//! Start at `table`, which lists every `setting`, and `layers`, which merges their sources. `file` (with `document`) and
+//! `nats_context` (with `context_values`) read two of the sources, and `secret_file` reads a secret. `parse` checks
+//! single values. `node`, `nats`, `store` and `extended` validate the settings of a node.
 
 mod context_values;
 mod document;
 mod error;
 mod extended;
 mod file;
-mod keys;
+mod layers;
 mod nats;
 mod nats_context;
 mod node;
-mod parse;
+pub(crate) mod parse;
 mod secret_file;
+mod setting;
 mod settings;
 mod store;
+mod table;
 
 pub use error::ConfigError;
-pub(crate) use extended::{ExtendedConfig, ExtendedSettings, HttpLogin};
-pub(crate) use file::read_stores;
-pub(crate) use keys::{RENAMED, SECRETS, is_secret_or_its_file};
-pub use nats::{DEFAULT_NATS, NatsConfig, NatsLogin, NatsTls};
+pub(crate) use extended::{ExtendedConfig, HttpLogin};
+pub(crate) use layers::{ResolvedSettings, SettingOrigin, SettingSources};
+pub use nats::{NatsConfig, NatsLogin, NatsTls};
 pub(crate) use nats_context::with_context;
 pub use node::{Config, LogFormat};
-pub(crate) use parse::{is_same_value, quoted};
-pub(crate) use secret_file::secret_or_file;
+pub(crate) use setting::{Setting, SettingGroup, SettingScope, VARIABLE_PREFIX, ValueKind, variable_name};
 pub use settings::Settings;
 pub(crate) use store::{Lookup, StoreConfig, StoreMode, StoreSettings};
+pub use table::DEFAULT_NATS;
+pub(crate) use table::{SETTINGS, find_setting};

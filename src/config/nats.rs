@@ -11,9 +11,6 @@ use super::settings::Settings;
 use super::{nats_context, parse};
 use crate::host::text_file;
 
-/// Default NATS server URL.
-pub const DEFAULT_NATS: &str = "nats://localhost:4222";
-
 /// Credentials for NATS.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum NatsLogin {
@@ -100,7 +97,7 @@ impl NatsConfig {
         let tls = NatsTls {
             ca_file: settings.nats_ca.as_deref().map(|file| parse::key_file("nats-ca", file)).transpose()?,
             client_certificate,
-            first: parse::or_default("nats-tls-first", settings.nats_tls_first.clone(), "false", parse::boolean)?,
+            first: parse::setting("nats-tls-first", settings.nats_tls_first.clone(), parse::boolean)?,
         };
         let inbox_prefix = settings.nats_inbox_prefix.as_deref();
         Ok(Self {
@@ -109,7 +106,7 @@ impl NatsConfig {
             inbox_prefix: inbox_prefix
                 .map(|text| parse::checked("nats-inbox-prefix", text, parse::inbox_prefix))
                 .transpose()?,
-            servers: parse::or_default("nats", settings.nats, DEFAULT_NATS, parse::servers)?,
+            servers: parse::setting("nats", settings.nats, parse::servers)?,
         })
     }
 }

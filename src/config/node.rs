@@ -90,30 +90,26 @@ impl Config {
         let nats = NatsConfig::new(settings.clone())?;
         Ok(Self {
             nats,
-            node: parse::or_default("node", settings.node, "node-1", parse::name)?,
-            http: parse::or_default("http", settings.http, ":8080", parse::http_address)?,
-            partitions: settings
-                .partitions
-                .map_or(Ok(PartitionCount::DEFAULT), |text| parse::checked("partitions", &text, parse::partitions))?,
-            key_hash: settings
-                .key_hash
-                .map_or(Ok(KeyHash::default()), |text| parse::checked("key-hash", &text, parse::key_hash))?,
-            platform: parse::or_default("platform", settings.platform, "cache-platform", parse::name)?,
+            node: parse::setting("node", settings.node, parse::name)?,
+            http: parse::setting("http", settings.http, parse::http_address)?,
+            partitions: parse::setting("partitions", settings.partitions, parse::partitions)?,
+            key_hash: parse::setting("key-hash", settings.key_hash, parse::key_hash)?,
+            platform: parse::setting("platform", settings.platform, parse::name)?,
             zone: parse::optional("zone", settings.zone, parse::zone)?,
-            weight: parse::or_default("weight", settings.weight, "1", parse::weight)?,
-            lease: parse::or_default("lease", settings.lease, "3s", parse::lease)?,
-            memory_bytes: parse::or_default("memory", settings.memory, "1GiB", parse::memory)?,
+            weight: parse::setting("weight", settings.weight, parse::weight)?,
+            lease: parse::setting("lease", settings.lease, parse::lease)?,
+            memory_bytes: parse::setting("memory", settings.memory, parse::memory)?,
             replicas: parse::optional("replicas", settings.replicas, parse::replicas)?,
             consistency: parse::optional("consistency", settings.consistency, parse::consistency)?,
             on_loss: parse::optional("on-loss", settings.on_loss, parse::on_loss)?,
-            copy_parallel: parse::or_default("copy-parallel", settings.copy_parallel, "4", parse::copy_parallel)?,
-            copy_bytes_per_second: parse::or_default("copy-rate", settings.copy_rate, "100MB", parse::copy_rate)?,
-            return_delay: parse::or_default("return-delay", settings.return_delay, "30s", parse::return_delay)?,
-            evicted_delay: parse::or_default("evicted-delay", settings.evicted_delay, "0s", parse::return_delay)?,
+            copy_parallel: parse::setting("copy-parallel", settings.copy_parallel, parse::copy_parallel)?,
+            copy_bytes_per_second: parse::setting("copy-rate", settings.copy_rate, parse::copy_rate)?,
+            return_delay: parse::setting("return-delay", settings.return_delay, parse::return_delay)?,
+            evicted_delay: parse::setting("evicted-delay", settings.evicted_delay, parse::return_delay)?,
             keep: parse::optional("keep", settings.keep, parse::directory)?,
             kv_replicas: parse::optional("kv-replicas", settings.kv_replicas, parse::kv_replicas)?,
-            wait: parse::or_default("wait", settings.wait, "30s", parse::wait)?,
-            log_format: parse::or_default("log-format", settings.log_format, "text", parse_log_format)?,
+            wait: parse::setting("wait", settings.wait, parse::wait)?,
+            log_format: parse::setting("log-format", settings.log_format, parse_log_format)?,
         })
     }
 }

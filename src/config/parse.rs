@@ -10,6 +10,8 @@ use std::time::Duration;
 use bytesize::ByteSize;
 
 use super::error::ConfigError;
+use super::setting::{Setting, ValueKind};
+use super::table::find_setting;
 use crate::host::redact::{self, HIDDEN};
 use crate::types::{Consistency, Factor, KeyHash, NAME_MAX_BYTES, OnLoss, PartitionCount};
 
@@ -34,16 +36,17 @@ const INBOX_PREFIX_MAX_BYTES: usize = 128;
 const QUOTED_MAX_CHARS: usize = 80;
 
 /// The error describes the accepted values.
-pub(super) type Parsed<T> = Result<T, String>;
+pub(crate) type Parsed<T> = Result<T, String>;
 
-/// Parses a setting, using `default` if it is unset.
-pub(super) fn or_default<T>(
+/// Parses a setting, or its default in the table if it is unset.
+pub(super) fn setting<T>(
     field: &'static str,
     text: Option<String>,
-    default: &str,
     parse: impl FnOnce(&str) -> Parsed<T>,
 ) -> Result<T, ConfigError> {
-    checked(field, text.as_deref().unwrap_or(default), parse)
+    let default = find_setting(field).and_then(|setting| setting.default);
+
+    checked(field, text.as_deref().or(default).unwrap_or_default(), parse)
 }
 
 /// Parses a setting that may be unset.
@@ -78,7 +81,7 @@ pub(crate) fn quoted(text: &str) -> String {
 }
 
 /// A name that becomes one subject token.
-pub(super) fn name<T: FromStr>(text: &str) -> Parsed<T> {
+pub(crate) fn name<T: FromStr>(text: &str) -> Parsed<T> {
     text.parse().map_err(|_| {
         format!("expected 1 to {NAME_MAX_BYTES} of the characters a-z A-Z 0-9 - _ (the name is used in NATS subjects)")
     })
@@ -134,10 +137,10 @@ pub(super) fn boolean(text: &str) -> Parsed<bool> {
     }
 }
 
-/// Whether the values given under a setting's new and old names are equivalent. `setting` is the new name.
-pub(crate) fn is_same_value(setting: &str, a: &str, b: &str) -> bool {
+/// Whether the values given under a setting's new and old names are equivalent.
+pub(super) fn is_same_value(setting: &Setting, a: &str, b: &str) -> bool {
     let (a, b) = (a.trim(), b.trim());
-    a == b || setting == "supervise" && boolean(a).is_ok_and(|a| boolean(b) == Ok(a))
+    a == b || setting.kind == ValueKind::Boolean && boolean(a).is_ok_and(|a| boolean(b) == Ok(a))
 }
 
 /// One or more subject tokens, none of them a wildcard.
@@ -151,7 +154,7 @@ pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
 }
 
 /// A bare port such as `:8081` means loopback, so that remote access must be enabled explicitly.
-pub(super) fn http_address(text: &str) -> Parsed<SocketAddr> {
+pub(crate) fn http_address(text: &str) -> Parsed<SocketAddr> {
     let loopback = |port: &str| port.parse().ok().map(|port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     let loopback_port = text.strip_prefix(':').or_else(|| text.strip_prefix("localhost:"));
     let address = loopback_port.map_or_else(|| text.parse().ok(), loopback);
@@ -160,7 +163,7 @@ pub(super) fn http_address(text: &str) -> Parsed<SocketAddr> {
     })
 }
 
-pub(super) fn partitions(text: &str) -> Parsed<PartitionCount> {
+pub(crate) fn partitions(text: &str) -> Parsed<PartitionCount> {
     let count = text.parse().ok().and_then(PartitionCount::new);
     count.ok_or_else(|| format!("expected a number from 1 to {}", PartitionCount::MAX))
 }
@@ -191,8 +194,12 @@ pub(super) fn wait(text: &str) -> Parsed<Duration> {
     duration(text, "expected 0s to 24h, such as 30s or 500ms".to_owned(), |wait| *wait <= WAIT_MAX)
 }
 
-fn duration(text: &str, expected: impl Display, is_valid: impl FnOnce(&Duration) -> bool) -> Parsed<Duration> {
-    match humantime::parse_duration(text) {
+pub(crate) fn duration(
+    text: &str,
+    expected: impl Display,
+    is_valid: impl FnOnce(&Duration) -> bool,
+) -> Parsed<Duration> {
+    match crate::types::parse_duration(text) {
         Err(_) if text.parse::<f64>().is_ok_and(f64::is_finite) => Err(format!("the unit is missing; {expected}")),
         parsed => parsed.ok().filter(is_valid).ok_or_else(|| expected.to_string()),
     }
@@ -270,7 +277,7 @@ pub(super) fn journal(text: &str) -> Parsed<Duration> {
     })
 }
 
-pub(super) fn near_cache(text: &str) -> Parsed<u64> {
+pub(crate) fn near_cache(text: &str) -> Parsed<u64> {
     // `u64::MAX` means that the size overflowed.
     let is_valid = |size: &ByteSize| *size == ByteSize::b(0) || *size >= NEAR_CACHE_MIN && size.as_u64() < u64::MAX;
     let size = text.parse::<ByteSize>().ok().filter(is_valid);
@@ -311,7 +318,7 @@ pub(super) fn directory(text: &str) -> Parsed<PathBuf> {
     if text.is_empty() { Err("expected the path of a directory".to_owned()) } else { Ok(path(text)) }
 }
 
-pub(super) fn file(text: &str) -> Parsed<PathBuf> {
+pub(crate) fn file(text: &str) -> Parsed<PathBuf> {
     if text.is_empty() { Err("expected the path of a file".to_owned()) } else { Ok(path(text)) }
 }
 

@@ -10,7 +10,7 @@ use crate::host::text_file;
 /// # Errors
 /// Fails if the file is unreadable, is empty, or holds another secret than `given`. The error omits the path, which
 /// may be the secret itself, given to the wrong setting.
-pub(crate) fn secret_or_file(
+pub(super) fn secret_or_file(
     name: &'static str,
     given: Option<String>,
     file: Option<String>,

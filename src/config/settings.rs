@@ -77,8 +77,9 @@ pub struct Settings {
 macro_rules! fields {
     ($($field:ident $name:literal),+ $(,)?) => {
         impl Settings {
-            /// Keys in a settings file, which match the flag names.
-            pub(super) const NAMES: &[&str] = &[$($name),+];
+            pub(super) fn from_lookup<E>(text: impl Fn(&str) -> Result<Option<String>, E>) -> Result<Self, E> {
+                Ok(Self { $($field: text($name)?),+ })
+            }
 
             pub(crate) fn get(&self, name: &str) -> Option<&str> {
                 match name {

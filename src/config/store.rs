@@ -9,6 +9,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::error::ConfigError;
 use super::parse;
+use super::setting::ValueKind;
 use crate::host::redact;
 
 /// Characters to percent-encode in a substituted URL component. The colon is exempt, so that a variable can hold
@@ -195,6 +196,10 @@ impl StoreSettings {
             mode,
             notify: given("notify"),
         })
+    }
+
+    pub(super) fn kind_of(name: &str) -> ValueKind {
+        if name == "connections" { ValueKind::Number } else { ValueKind::Text }
     }
 }
 

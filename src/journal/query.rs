@@ -196,7 +196,7 @@ impl JournalQuery {
 
 #[cfg(feature = "http")]
 fn parse_time(text: &str) -> Option<SystemTime> {
-    humantime::parse_rfc3339_weak(text).ok().or_else(|| humantime::parse_duration(text).ok().map(ago))
+    humantime::parse_rfc3339_weak(text).ok().or_else(|| crate::types::parse_duration(text).ok().map(ago))
 }
 
 /// Whether `text` is a valid event type: two words joined by a dot.

@@ -125,7 +125,8 @@ async fn ended_command_revokes_only_the_killed_incarnation() {
     settled(&[&node, &other], SETTLE_LIMIT).await;
     assert_eq!(ended(&server, &file).await.0, Some(11), "it lives");
     node.kill9();
-    let revoked = "revoked the lease of node-1; the other nodes will take over its partitions\n";
+    let revoked =
+        "revoked the lease of node-1 in ring 'cache-platform'; the other nodes will take over its partitions\n";
     assert_eq!(ended(&server, &file).await, (Some(0), revoked.to_owned()));
     settled(&[&other], SOON).await;
     assert_eq!(

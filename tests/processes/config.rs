@@ -118,6 +118,25 @@ fn an_unknown_key_is_reported_with_its_file_on_one_line() {
 }
 
 #[test]
+fn syntax_errors_name_their_cause_and_an_empty_file_of_any_format_is_valid() {
+    for (name, text, cause) in [
+        ("r.json", r#"{"zone": "a",}"#, "trailing comma"),
+        ("r.toml", "zone\u{a0}= 'a'", "no-break"),
+        ("r.toml", "zone =\u{a0}'a'", "no-break"),
+        ("r.yaml", "zone\u{a0}: a", "no-break"),
+        ("r.yaml", "zone:\u{a0}a", "no-break"),
+        ("r.yaml", "zone:\u{a0}a\nnode: b", "no-break"),
+    ] {
+        let (_folder, file) = written(name, text);
+        let error = Settings::from_file(&file).err().unwrap().to_string();
+        assert!(error.contains(cause), "{text}: {error}");
+
+        std::fs::write(&file, "\n").unwrap();
+        assert!(Settings::from_file(&file).is_ok(), "{name}");
+    }
+}
+
+#[test]
 fn parse_errors_give_the_line_number_but_not_the_contents() {
     for (name, text) in [
         ("r.toml", "node = \"a\"\nnats-password = \"s3cret\n"),
@@ -170,7 +189,7 @@ fn values_outside_their_limits_are_refused_by_field_value_and_limit() {
         ("replicas", "8", "1 to 7"),
         ("replicas", "-1", "1 to 7"),
         ("replicas", "three", "1 to 7"),
-        ("consistency", "Quorum", "eventual, quorum or strong"),
+        ("consistency", "most", "eventual, quorum or strong"),
         ("consistency", "", "eventual, quorum or strong"),
         ("on-loss", "ignore", "accept or wait"),
         ("copy-parallel", "0", "1 to 64"),

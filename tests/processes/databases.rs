@@ -204,7 +204,7 @@ async fn the_last_node_flushes_pending_writes_and_a_new_ring_must_adopt_the_tabl
     assert!(log.contains("store adopt") && log.contains("1 writes are lost"), "{log}");
     ring.nodes = vec![ring.node("node-1")];
     ring.nodes[0].wait_ready(READY).await;
-    assert!(ring.says(&["store", "adopt"]).contains("adopted by this ring"));
+    assert!(ring.says(&["store", "adopt"]).contains("adopted by ring '"));
     ring.says(&["set", cart, "[]"]);
     ring.nodes[0].sigterm();
     assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0));

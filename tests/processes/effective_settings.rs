@@ -191,3 +191,18 @@ fn names_keep_their_spelling_and_numbers_may_use_any_notation() {
         assert_eq!(home.settings(&["--config", name], &[])[setting]["value"], value, "{text}");
     }
 }
+
+#[test]
+fn a_sidecars_settings_come_from_the_same_sources_and_a_cache_node_rejects_them() {
+    let home = Home::new();
+    home.write("r.yaml", "worker: http://127.0.0.1:9\nplatform: p\nconsume: S\nlag-alert: 1_000\nhook-timeout: 0s");
+
+    let settings = home.settings(&["--config", "r.yaml"], &[("NATS_RING_HOOK_TIMEOUT", "5s")]);
+    let values = ["lag-alert", "hook-timeout", "concurrency", "key-hash"].map(|name| &settings[name]["value"]);
+    assert_eq!(values, ["1000", "5s", "64", "nats"]);
+
+    for (command, error) in [("sidecar", "invalid hook-timeout '0s'"), ("serve", "worker applies only to sidecars")] {
+        let run = home.run(&[command, "--config", "r.yaml"], &[]);
+        assert!(run.code == Some(2) && run.err.contains(error), "{run:?}");
+    }
+}

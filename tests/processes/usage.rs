@@ -239,7 +239,7 @@ async fn expire_sets_the_ttl_that_ttl_prints_and_del_deletes() {
         ring.run(line).assert_failure(2, &["TTL"]);
     }
     assert!((200.0..=300.0).contains(&ring.json("ttl k")["ttl"].as_f64().unwrap()));
-    assert_eq!(ring.run("del k").success(), "deleted 'k'");
+    assert_eq!(ring.run("del k").success(), "deleted 'k' in ring 'cache-platform'");
     for line in ["ttl k", "ttl k --json", "expire k 60", "get k"] {
         ring.run(line).assert_failure(10, &["key 'k' not found"]);
     }
@@ -274,9 +274,25 @@ fn setting_errors_name_the_actual_problem() {
     let alone = run("--snapshot-interval 10s");
     alone.assert_failure(2, &["nats-ring: snapshot-interval (or keep-every) requires --data-dir"]);
     run("--snapshot-interval 60").assert_failure(2, &["'60': the unit is missing"]);
-    let unknown = run_with_file("", "nope = 1");
-    unknown.assert_failure(2, &["`data-dir`", "`log-format`, `snapshot-interval`", "`store`"]);
-    assert!(!unknown.err.contains("`keep`") && !unknown.err.contains("or one of"), "{unknown:?}");
+    run_with_file("", "nope = 1").assert_failure(2, &["unknown key `nope`"]);
+    run_with_file("", "colour = 1").assert_failure(2, &["unknown key `colour`", "nats-ring config --help"]);
+    run_with_file("", "[store]\nzone = 'a'").assert_failure(2, &["`zone`", "put it before the stores"]);
+}
+
+#[test]
+fn a_misspelt_command_flag_or_key_gets_the_nearest_name() {
+    for (line, name) in [
+        ("stauts", "status"),
+        ("--json stauts", "status"),
+        ("dev kil a", "kill"),
+        ("--nodes 3", "--node"),
+        ("set k v --tll 5s", "--ttl"),
+    ] {
+        run(line).assert_failure(2, &[&format!("did you mean '{name}'?")]);
+    }
+
+    run_with_file("", "data_dir = 'a'").assert_failure(2, &["did you mean `data-dir`?"]);
+    run_with_file("status", "[store]\ntabel = 'a'").assert_failure(2, &["did you mean `table`?"]);
 }
 
 #[test]

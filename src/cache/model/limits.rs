@@ -144,18 +144,16 @@ pub(crate) fn named_ttl_from_text(kind: &str, name: &str, text: &str) -> Result<
 
 /// Converts a duration with units, such as `5m` or `1h30m`, to seconds.
 pub(in crate::cache) fn duration_seconds(text: &str) -> Option<f64> {
-    /// Enough for any TTL in microseconds. `humantime` can panic on a sum at the very limit of a `Duration`.
-    const DIGITS_MAX: usize = 16;
     /// `10y` to `humantime`, whose years have 365.25 days.
     const TEN_YEARS: Duration = Duration::from_secs(315_576_000);
 
     // `humantime` reads `M` as months, which users rarely mean.
     let has_clear_unit = text.ends_with(char::is_alphabetic) && !text.contains('M');
-    if !has_clear_unit || text.bytes().filter(u8::is_ascii_digit).count() > DIGITS_MAX {
+    if !has_clear_unit {
         return None;
     }
 
-    let duration = humantime::parse_duration(text).ok()?;
+    let duration = crate::types::parse_duration(text).ok()?;
     Some(if duration == TEN_YEARS { MAX_TTL_SECONDS as f64 } else { duration.as_secs_f64() })
 }
 

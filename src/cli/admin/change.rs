@@ -13,7 +13,7 @@ use crate::cli::common::output::CommandResult;
 #[derive(Args)]
 pub(in crate::cli) struct ChangeArgs {
     /// Wait up to this long, such as 1m, for partitions and replicas to finish moving
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::types::parse_duration)]
     pub(super) wait: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,

@@ -1,7 +1,5 @@
 //! `ended`: revokes the lease of a node whose process has died, so that failover starts at once.
 
-use std::path::PathBuf;
-
 use clap::Args;
 use serde::Serialize;
 
@@ -9,6 +7,8 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::incarnation_file::IncarnationFile;
 use crate::cli::common::output::CommandResult;
+use crate::cli::common::setting_flags::described_flags;
+use crate::config::parse;
 use crate::coord::nats::NatsStore;
 use crate::coord::revoke_lease;
 use crate::types::NodeName;
@@ -22,10 +22,8 @@ Examples:
   nats-ring ended --life-file /run/nats-ring/life        # as ExecStopPost= in a systemd unit";
 
 #[derive(Args)]
+#[command(args(described_flags("life-file", "The file that the node was started with as --life-file; required")))]
 pub(in crate::cli) struct EndedArgs {
-    /// The file that the node was started with as --life-file
-    #[arg(long, env = "NATS_RING_LIFE_FILE", value_name = "FILE")]
-    life_file: PathBuf,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -39,12 +37,15 @@ struct EndedReport {
 }
 
 pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
-    let path = args.life_file.display();
+    let life_file = args.client.settings.optional("life-file", parse::file).map_err(CliError::from)?;
+    let life_file = life_file.ok_or_else(|| CliError::new(Code::Usage, "no life file is set: add --life-file FILE"))?;
+
+    let path = life_file.display();
     let read_error = |error| CliError::new(Code::Usage, format!("cannot read life file '{path}': {error}"));
     let mut report = EndedReport { node: None, ended: false };
     // A node that failed to start leaves no file.
-    let incarnation = if args.life_file.exists() {
-        let Some(mut file) = IncarnationFile::open_if_exited(&args.life_file)? else {
+    let incarnation = if life_file.exists() {
+        let Some(mut file) = IncarnationFile::open_if_exited(&life_file)? else {
             return Err(CliError::new(
                 Code::NotSafe,
                 format!("the node that wrote '{path}' is still running; nothing was changed"),
@@ -55,6 +56,7 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
     } else {
         None
     };
+    let ring = incarnation.as_ref().map_or(&args.client.platform, |incarnation| &incarnation.ring).clone();
     if let Some(incarnation) = incarnation {
         let store = NatsStore::find(&args.client.connect().await?, &incarnation.ring).await.map_err(CliError::from)?;
         if let Some(store) = store {
@@ -75,7 +77,9 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
         return output.document(&report);
     }
     output.line(&match (&report.node, report.ended) {
-        (Some(node), true) => format!("revoked the lease of {node}; the other nodes will take over its partitions"),
+        (Some(node), true) => {
+            format!("revoked the lease of {node} in ring '{ring}'; the other nodes will take over its partitions")
+        }
         (Some(node), false) => format!("nothing to do: the lease of {node} has already ended"),
         (None, _) => "nothing to do: the node has already left the ring, or never joined it".to_owned(),
     })

@@ -79,7 +79,7 @@ pub(in crate::cli) struct DrainArgs {
     #[arg(long)]
     for_good: bool,
     /// How long to wait for the drain; the drain itself continues after this time
-    #[arg(long = "for", value_name = "DURATION", default_value = "90s", value_parser = humantime::parse_duration)]
+    #[arg(long = "for", value_name = "DURATION", default_value = "90s", value_parser = crate::types::parse_duration)]
     limit: Duration,
     #[command(flatten)]
     client: ClientArgs,

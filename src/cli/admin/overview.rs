@@ -53,7 +53,7 @@ const LISTED_MAX: usize = 8;
 #[derive(Args)]
 pub(in crate::cli) struct OverviewArgs {
     /// Watch lease renewals for up to this long, and report nodes that do not renew as suspect
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::types::parse_duration)]
     observe: Duration,
     #[command(flatten)]
     client: ClientArgs,
@@ -157,8 +157,8 @@ impl<'a> StatusReport<'a> {
             below_consistency: survey.below_consistency,
             at_rest: overview.plan_current && overview.moves.is_empty() && overview.copying.is_empty(),
             partitions: overview.partition_count.get(),
-unowned: overview.unowned.len(),
-orphaned: overview.orphaned.len(),
+            unowned: overview.unowned.len(),
+            orphaned: overview.orphaned.len(),
             suspect: suspects.iter().map(|node| node.owned).sum(),
             moving: overview.moves.len(),
             under_replicated: overview.under_replicated.len(),
@@ -579,8 +579,7 @@ mod tests {
     #[test]
     fn status_shows_problems_and_operator_overrides() {
         let captured = CapturedOutput::default();
-        write_status(&StatusReport::new(&survey()), &mut captured.plain_output())
-            .unwrap();
+        write_status(&StatusReport::new(&survey()), &mut captured.plain_output()).unwrap();
         let expected = "r: unavailable: 1 of 4 partitions have no serving owner; 2 of 4 partitions are missing replicas; \
                         rebalancing is paused\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\

@@ -6,8 +6,9 @@ use serde_json::json;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::CliError;
 use crate::cli::common::output::CommandResult;
+use crate::cli::common::setting_flags::described_flags;
+use crate::config::parse;
 use crate::consumer::StreamSetup;
-use crate::types::PartitionCount;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Adds a subject transform to an empty stream. A stream that has messages or consumers needs --into.
@@ -17,17 +18,16 @@ Examples:
   nats-ring prepare-stream ORDERS --subject 'orders.*.{key}'
   nats-ring prepare-stream ORDERS --into ORDERS_BY_KEY";
 
+const PARTITIONS_HELP: &str = "Number of partitions; the ring must have the same [default: 64, or as already prepared]";
+
 #[derive(Args)]
-#[command(mut_arg("platform", |flag| flag.hide(true)))]
+#[command(args(described_flags("partitions", PARTITIONS_HELP)), mut_arg("setting:platform", |flag| flag.hide(true)))]
 pub(in crate::cli) struct PrepareStreamArgs {
     /// An existing stream
     stream: String,
     /// The subjects to consume, with {key} for the key's token [default: the stream's subject, if it has one *]
     #[arg(long, value_name = "PATTERN")]
     subject: Option<String>,
-    /// Number of partitions; the ring must have the same [default: 64, or as already prepared]
-    #[arg(long, env = "NATS_RING_PARTITIONS", value_name = "COUNT", value_parser = partition_count)]
-    partitions: Option<PartitionCount>,
     /// Leave the stream's settings unchanged, and create a partitioned mirror with this name
     #[arg(long, value_name = "STREAM")]
     into: Option<String>,
@@ -38,13 +38,11 @@ pub(in crate::cli) struct PrepareStreamArgs {
     client: ClientArgs,
 }
 
-fn partition_count(text: &str) -> Result<PartitionCount, &'static str> {
-    text.parse().ok().and_then(PartitionCount::new).ok_or("expected a number from 1 to 4096")
-}
-
 pub(in crate::cli) async fn run(args: PrepareStreamArgs) -> CommandResult {
+    let partitions = args.client.settings.optional("partitions", parse::partitions).map_err(CliError::from)?;
+
     let setup = args.subject.into_iter().fold(StreamSetup::new(args.stream), StreamSetup::subject);
-    let setup = args.partitions.into_iter().fold(setup, StreamSetup::partitions);
+    let setup = partitions.into_iter().fold(setup, StreamSetup::partitions);
     let setup = args.into.into_iter().fold(setup, StreamSetup::into_mirror);
     let plan = setup.plan(&args.client.connect().await?).await.map_err(CliError::from)?;
     if !args.dry_run {

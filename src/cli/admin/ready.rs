@@ -9,7 +9,8 @@ use serde_json::Value;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::http_client::NodeHttpClient;
 use crate::cli::common::output::{CommandResult, Output, one_line};
-use crate::config::{Config, Settings};
+use crate::cli::common::setting_flags::{SettingArgs, described_flags};
+use crate::config::parse;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Requests /ready over plain HTTP, and needs neither NATS nor a token. Exits with code 0 if the node
@@ -22,14 +23,16 @@ Examples:
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
+#[command(args(described_flags("http", "The node's listen address; 0.0.0.0 means this machine [default: :8080]")))]
 pub(in crate::cli) struct ReadyArgs {
-    /// The node's listen address; 0.0.0.0 means this machine [default: :8080]
-    #[arg(long, env = "NATS_RING_HTTP", value_name = "ADDRESS")]
-    http: Option<String>,
+    #[command(flatten)]
+    settings: SettingArgs,
 }
 
 pub(in crate::cli) async fn ready(args: ReadyArgs) -> CommandResult {
-    let mut address = Config::new(Settings { http: args.http, ..Settings::default() }).map_err(CliError::from)?.http;
+    let settings = args.settings.0.resolve().map_err(CliError::from)?;
+
+    let mut address = settings.value("http", parse::http_address).map_err(CliError::from)?;
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),

@@ -3,7 +3,6 @@
 //! Lists and retries rejected writes, transfers a table to this ring, and preloads the cache.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: it affects no ring decision.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use crate::cli::common::response::{display_text, field, field_is};
 use crate::cli::data::batch;
 use crate::cli::serve::stores::{self, ResolvedStore};
 use crate::client::{ClientError, RingClient};
-use crate::config::{StoreConfig, StoreMode, read_stores};
+use crate::config::{StoreConfig, StoreMode};
 use crate::rpc::CallError;
 use crate::sql::{RefusedRow, RejectedWrite, RowWriter};
 
@@ -62,9 +61,6 @@ enum StoreCommand {
 
 #[derive(Args)]
 struct StoreSelectionArgs {
-    /// The nodes' configuration file, which defines the stores
-    #[arg(long, env = "NATS_RING_CONFIG", value_name = "FILE")]
-    config: PathBuf,
     /// Use only the store with this key prefix
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<String>,
@@ -83,15 +79,17 @@ struct WarmArgs {
 
 impl StoreSelectionArgs {
     async fn stores(&self, include: impl Fn(&StoreConfig) -> bool) -> Result<Vec<ResolvedStore>, CliError> {
-        let file = self.config.clone();
-        let configured = tokio::task::spawn_blocking(move || read_stores(&file)).await;
-        let configured = configured.map_err(|error| CliError::internal("cannot read the settings", error))??;
+        let Some(file) = &self.client.settings.file else {
+            return Err(CliError::new(Code::Usage, "the nodes' settings file defines the stores: add --config FILE"));
+        };
+
+        let configured = self.client.settings.store_configs()?;
         let is_selected =
             |store: &&StoreConfig| self.prefix.as_ref().is_none_or(|prefix| *prefix == store.prefix) && include(store);
         let selected =
             futures::future::try_join_all(configured.iter().filter(is_selected).map(stores::resolve)).await?;
         if selected.is_empty() {
-            let file = self.config.display();
+            let file = file.display();
             return Err(CliError::new(
                 Code::Usage,
                 format!("'{file}' defines no matching store: check its [store] section, the store's mode and --prefix"),
@@ -174,7 +172,10 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
         for (key, reason) in &failures {
             output.line(&format!("'{}': {}", printable(key), printable(reason)))?;
         }
-        output.line(&format!("{written} written, {failed} failed again, {superseded} superseded by later writes"))?;
+        let ring = &selection.client.platform;
+        output.line(&format!(
+            "{written} written, {failed} failed again, {superseded} superseded by later writes (ring '{ring}')"
+        ))?;
     }
     if failed == 0 {
         Ok(())
@@ -370,9 +371,9 @@ async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
             continue;
         }
         let outcome = if adopted == 0 {
-            "nothing to adopt: no other ring has written to it"
+            "nothing to adopt: no other ring has written to it".to_owned()
         } else {
-            "adopted by this ring; pending writes resume within seconds"
+            format!("adopted by ring '{}'; pending writes resume within seconds", selection.client.platform)
         };
         output.line(&format!("{} (key prefix '{}'): {outcome}", store.database, printable(&store.prefix)))?;
     }

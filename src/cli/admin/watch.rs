@@ -44,7 +44,7 @@ pub(in crate::cli) struct WatchArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Stop after this time, such as 30s or 5m
-    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = crate::types::parse_duration)]
     at_most: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,

@@ -19,9 +19,9 @@ use crate::cli::common::build_notice::BUILD_NOTICE;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
+use crate::cli::common::setting_flags::described_flags;
 use crate::cli::common::signals::Signals;
 use crate::cli::serve::retain_freed_pages;
-use crate::config::secret_or_file;
 use crate::types::Consistency;
 use client::{BenchClient, BenchClientKind};
 use measurements::{BenchReport, Latencies};
@@ -42,6 +42,7 @@ Examples:
 const KEYS_MAX: u64 = 10_000_000;
 
 #[derive(Args)]
+#[command(args(described_flags("http-token", "Bearer token for --by http")))]
 pub(in crate::cli) struct BenchArgs {
     /// Client path to measure
     #[arg(long, value_name = "CLIENT", value_enum, default_value = "library")]
@@ -75,12 +76,6 @@ pub(in crate::cli) struct BenchArgs {
     /// Node addresses for --by http, as comma-separated host:port [default: the advertised addresses]
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = parse_address)]
     http_at: Vec<String>,
-    /// Bearer token for --by http
-    #[arg(long, env = "NATS_RING_HTTP_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    http_token: Option<String>,
-    /// File containing the bearer token
-    #[arg(long, env = "NATS_RING_HTTP_TOKEN_FILE", value_name = "FILE")]
-    http_token_file: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -88,13 +83,12 @@ pub(in crate::cli) struct BenchArgs {
 impl BenchArgs {
     /// The bearer token. Only `--by http` reads the file, which the environment may name for the nodes' sake.
     fn token(&self) -> Result<Option<String>, CliError> {
-        let file = self.http_token_file.clone().filter(|_| self.by == BenchClientKind::Http);
-        Ok(secret_or_file("http-token", self.http_token.clone(), file)?)
+        Ok(if self.by == BenchClientKind::Http { self.client.settings.text("http-token")? } else { None })
     }
 }
 
 fn parse_positive_duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let duration = crate::types::parse_duration(text).map_err(|error| error.to_string())?;
     if duration.is_zero() { Err("expected a duration above zero, such as 10s".to_owned()) } else { Ok(duration) }
 }
 

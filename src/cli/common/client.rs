@@ -10,18 +10,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::{Args, ColorChoice};
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, ColorChoice, Command, FromArgMatches};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::exit::{CliError, Code};
-use super::nats_args::NatsArgs;
+use super::login;
 use super::output::Output;
+use super::setting_flags::{SettingArgs, connection_flags, described_flags};
 use super::status_text::while_suspended;
 use crate::admin::Admin;
 use crate::cache::table::find;
+use crate::config::{ConfigError, NatsConfig, ResolvedSettings, SettingOrigin, parse};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
@@ -39,25 +42,67 @@ const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A node's timeout is this much shorter than the client's, so that its error arrives in time.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
-#[derive(Args, Clone)]
-pub(in crate::cli) struct ClientArgs {
-    /// Ring name
-    #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME", default_value = "cache-platform")]
-    pub(in crate::cli) platform: RingName,
+#[derive(Args)]
+#[command(args(described_flags("platform", "Ring name [default: cache-platform]")), args(connection_flags()))]
+struct ClientFlags {
+    #[command(flatten)]
+    settings: SettingArgs,
     /// Print JSON, one document per line
     #[arg(long)]
-    pub(in crate::cli) json: bool,
+    json: bool,
     /// Timeout for connecting and for each response, such as 500ms [default: 5s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub(in crate::cli) timeout: Option<Duration>,
+    #[arg(long, value_name = "DURATION", value_parser = crate::types::parse_duration)]
+    timeout: Option<Duration>,
     /// When to use colour; auto means on a terminal unless NO_COLOR is set
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     color: ColorChoice,
-    #[command(flatten)]
-    nats: NatsArgs,
+}
+
+/// Parsing resolves the settings, so that no command can miss the settings file. If that fails, the error is of the
+/// kind [`ErrorKind::Io`].
+#[derive(Clone)]
+pub(in crate::cli) struct ClientArgs {
+    pub(in crate::cli) settings: Arc<ResolvedSettings>,
+    pub(in crate::cli) platform: RingName,
+    pub(in crate::cli) json: bool,
+    pub(in crate::cli) timeout: Option<Duration>,
+    color: ColorChoice,
+}
+
+impl Args for ClientArgs {
+    fn augment_args(command: Command) -> Command {
+        ClientFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for ClientArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Self::resolve(ClientFlags::from_arg_matches(matches)?).map_err(|error| clap::Error::raw(ErrorKind::Io, error))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
 }
 
 impl ClientArgs {
+    fn resolve(ClientFlags { settings, json, timeout, color }: ClientFlags) -> Result<Self, ConfigError> {
+        let mut settings = settings.0.resolve()?;
+
+        // A context only fills gaps, so `invalidate --context staging` would otherwise go to the file's servers.
+        if matches!(settings.origin("context"), Some(SettingOrigin::Flag(_))) {
+            settings.ignore_connection_in_file();
+        }
+
+        let platform = settings.value("platform", parse::name)?;
+        Ok(Self { settings: Arc::new(settings), platform, json, timeout, color })
+    }
+
     pub(in crate::cli) fn output(&self) -> Output {
         Output::stdout(self.json, self.color)
     }
@@ -68,7 +113,7 @@ impl ClientArgs {
     }
 
     pub(in crate::cli) fn connect_options(&self) -> Result<ConnectOptions, CliError> {
-        self.nats.clone().connect_options(self.timeout())
+        login::connect_options(&NatsConfig::new(self.settings.basic()?)?, self.timeout())
     }
 
     /// Connects to NATS.

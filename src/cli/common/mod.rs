@@ -4,7 +4,7 @@
 //! treats a closed pipe as a normal end. Start at `exit`, then `client`.
 //!
 //! - Process: `exit`, `logging` with its `log_queue`, `runtime` and `signals`.
-//! - Flags: `nats_args` and `client` define the shared ones, and `help_headings` groups them.
+//! - Flags: `setting_flags` and `client` define the shared ones, and `help_headings` groups them.
 //! - Reaching the ring: `login` builds the NATS credentials, `client` sends a request, `response` reads its fields, and
 //!   `http_client` calls a node over HTTP.
 //! - Text: `output`, `status_text` and `build_notice`.
@@ -19,9 +19,9 @@ pub(super) mod incarnation_file;
 mod log_queue;
 pub(super) mod logging;
 pub(super) mod login;
-pub(super) mod nats_args;
 pub(super) mod output;
 pub(super) mod response;
 pub(super) mod runtime;
+pub(super) mod setting_flags;
 pub(super) mod signals;
 pub(super) mod status_text;

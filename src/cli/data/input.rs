@@ -19,7 +19,7 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     // On the wire 0 means no expiry, so an entry meant to expire at once would never expire.
-    let ttl = seconds.or_else(|| humantime::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
+    let ttl = seconds.or_else(|| crate::types::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
     let ttl =
         ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
     let max_ttl = Duration::from_secs(MAX_TTL_SECONDS);

@@ -2,8 +2,10 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::builder::Resettable;
+use clap::{Arg, Args, Subcommand};
 
+use crate::cli::common::setting_flags::{SettingArgs, described_flags, setting_flags};
 use crate::types::{Consistency, Factor, OnLoss};
 
 /// Upper limit of `--nodes`. `dev` is for watching a ring, not for benchmarking a large one.
@@ -98,28 +100,39 @@ pub(super) struct RunArgs {
 impl RunArgs {
     /// Flags passed to every node.
     pub(super) fn flags(&self) -> Vec<String> {
+        let SettingArgs(sources) = &self.target.settings;
+        let credentials = sources.flags.iter().filter(|(name, _)| *name != "platform");
+        let credentials = credentials.map(|(name, value)| format!("--{name}={value}"));
+
         let ring_settings = [
+            ("--config", sources.file.as_ref().map(|file| file.display().to_string())),
             ("--replicas", self.replicas.map(|count| count.to_string())),
             ("--consistency", self.consistency.map(|level| level.to_string())),
             ("--on-loss", self.on_loss.map(|policy| policy.to_string())),
         ];
         let ring_flags =
             ring_settings.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
-        ring_flags.chain(self.node_flags.iter().cloned()).collect()
+        ring_flags.chain(credentials).chain(self.node_flags.iter().cloned()).collect()
     }
 }
 
 /// Which ring, on which NATS.
 #[derive(Args)]
+#[command(args(described_flags("platform", "Ring name and NATS subject prefix [default: cache-platform]")))]
+#[command(args(credential_flags()), mut_arg("config", |flag| flag.env(Resettable::Reset)))]
 pub(super) struct DevRingArgs {
-    // Deliberately ignores `NATS_RING_NATS`, so that a development ring cannot end up on a NATS deployment configured
-    // for something else.
-    /// Comma-separated URLs of an existing NATS deployment; credentials come from NATS_RING_NATS_* variables
+    // Only flags select the servers and the settings file, so that a development ring cannot end up on a NATS
+    // deployment configured for something else.
+    /// Comma-separated URLs of an existing NATS deployment; credentials come from NATS_RING_NATS_* variables or --config
     #[arg(long, value_name = "URLS")]
     pub(super) nats: Option<String>,
-    /// Ring name, used as the prefix of its NATS subjects [default: cache-platform]
-    #[arg(long, env = "NATS_RING_PLATFORM", value_name = "NAME")]
-    pub(super) platform: Option<String>,
+    #[command(flatten)]
+    pub(super) settings: SettingArgs,
+}
+
+/// Hidden, because they exist for the sake of their variables.
+fn credential_flags() -> impl Iterator<Item = Arg> {
+    setting_flags(|setting| setting.name.starts_with("nats-")).into_iter().map(|flag| flag.hide(true))
 }
 
 /// What a second terminal may ask of a running `nats-ring dev`.

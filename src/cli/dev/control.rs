@@ -7,7 +7,6 @@ use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::Parser;
 use futures::StreamExt;
 use serde_json::Value;
 
@@ -16,8 +15,7 @@ use super::protocol::{self, ControlCommand};
 use super::status;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::login;
-use crate::cli::common::nats_args::NatsArgs;
-use crate::config::{Config, Settings};
+use crate::config::{Config, SETTINGS, Settings};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, Message, RequestError, Subscription};
@@ -86,26 +84,19 @@ fn command_subject(ring: &str, command_name: &str) -> String {
     format!("{}.{command_name}", protocol::subject_prefix(ring))
 }
 
-/// Reads credentials for an existing NATS deployment from the same environment variables as the nodes.
-#[derive(Parser)]
-struct EnvironmentNatsArgs {
-    #[command(flatten)]
-    nats: NatsArgs,
-}
-
-fn credentials() -> Result<Settings, CliError> {
-    let parsed = EnvironmentNatsArgs::try_parse_from(["nats-ring"]);
-    let nats = parsed.map_err(|error| CliError::internal("invalid NATS settings in the environment", error))?.nats;
-    // Ignore the servers and context, so that a development ring cannot end up on a deployment configured for something
-    // else.
-    Ok(Settings { nats: None, context: None, ..nats.settings()? })
-}
-
 /// Validates and returns the ring name and the options for connecting to an existing NATS deployment.
 pub(super) fn target(args: &DevRingArgs) -> Result<(String, ConnectOptions), CliError> {
-    let from_environment = credentials()?;
-    let config =
-        Config::new(Settings { nats: args.nats.clone(), platform: args.platform.clone(), ..from_environment })?;
+    let settings = args.settings.0.clone().resolve()?;
+
+    // `dev` polls its nodes over plain HTTP, and a context could make them log in as another user.
+    let mut unsupported =
+        SETTINGS.iter().filter(|setting| setting.name.starts_with("http-") || setting.name == "context");
+    if let Some(setting) = unsupported.find(|setting| settings.origin(setting.name).is_some()) {
+        let message = format!("dev does not support {}: remove it from the settings file", setting.name);
+        return Err(CliError::new(Code::Usage, message));
+    }
+
+    let config = Config::new(Settings { nats: args.nats.clone(), ..settings.basic()? })?;
     Ok((config.platform.as_str().to_owned(), login::connect_options(&config.nats, config.wait)?))
 }
 

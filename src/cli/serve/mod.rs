@@ -3,8 +3,7 @@
 //! HTTP listens before the node joins the ring and until after it has left. By default the node is the child of a
 //! supervisor, which ends the node's lease if its process dies.
 //!
-//! - Settings: `args`, `renamed_args` for old flag names, and `memory_limit` for the container's limit.
-//!   `show_config` is `nats-ring config`, which checks and prints them.
+//! - Settings: `args`, and `memory_limit` for the container's limit.
 //! - `cache_role` assembles the node, with its backing databases from `stores`. `startup` has the steps that a sidecar
 //!   shares, and `lifecycle` serves and drains either.
 //! - `supervisor` is the parent process, `allocator` tunes jemalloc, and `otlp` exports spans as
@@ -18,9 +17,7 @@ mod memory_limit;
 #[cfg(feature = "otlp")]
 mod otel_variables;
 #[cfg(feature = "otlp")]
-mod otlp;
-mod renamed_args;
-pub(super) mod show_config;
+pub(super) mod otlp;
 pub(super) mod startup;
 pub(super) mod stores;
 mod supervisor;
@@ -31,13 +28,13 @@ use std::process::ExitCode;
 
 pub use allocator::configure_allocator;
 pub(super) use allocator::retain_freed_pages;
-pub(super) use args::{NodeSettings, ServeArgs};
+pub(super) use args::{ServeArgs, container_memory, node_config, reject_sidecar_settings};
 pub(super) use lifecycle::NodeRole;
 pub(super) use supervisor::SUPERVISED_VARIABLE;
 
 use crate::cli::common::exit::CliError;
 use crate::cli::common::logging;
-use crate::config::{Config, ExtendedConfig};
+use crate::config::{Config, ExtendedConfig, ResolvedSettings};
 
 /// Runs a cache node.
 pub(super) fn run(
@@ -45,18 +42,21 @@ pub(super) fn run(
     args: ServeArgs,
     variable_warnings: impl FnOnce() -> Vec<String>,
 ) -> Result<ExitCode, CliError> {
-    run_node(arguments, args.merge()?.merged, variable_warnings, cache_role::CacheRole::start)
+    let settings = args.resolve()?;
+    reject_sidecar_settings(&settings)?;
+
+    run_node(arguments, &settings, variable_warnings, cache_role::CacheRole::start)
 }
 
 /// Runs the node that `start` creates, or the supervisor that runs it as a child with the same `arguments`. Only the
 /// node itself logs the `variable_warnings`.
 pub(super) fn run_node<R: NodeRole>(
     arguments: &[OsString],
-    settings: NodeSettings,
+    settings: &ResolvedSettings,
     variable_warnings: impl FnOnce() -> Vec<String>,
     start: impl AsyncFnOnce(&Config, ExtendedConfig, SocketAddr) -> Result<R, CliError>,
 ) -> Result<ExitCode, CliError> {
-    let (config, extended) = settings.into_config()?;
+    let (config, extended) = node_config(settings)?;
     logging::start(config.log_format)?;
     let runtime_error = |error| CliError::internal("cannot start the async runtime", error);
     if extended.supervise && !supervisor::is_supervised() {

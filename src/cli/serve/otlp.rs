@@ -67,7 +67,7 @@ impl Drop for SpanExport {
 }
 
 /// Checks the exporter's settings as [`SpanExport::start`] does, and returns its warnings.
-pub(super) fn check(url: &str) -> Result<Vec<String>, CliError> {
+pub(in crate::cli) fn check(url: &str) -> Result<Vec<String>, CliError> {
     let variables = OtelVariables::from_environment();
     if variables.disabled_by().is_none() {
         tls_config(&variables)?;

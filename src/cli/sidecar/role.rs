@@ -1,5 +1,6 @@
 //! Assembles a sidecar node: its worker, the ring and, with `--consume`, the stream consumer.
 
+use std::ffi::OsString;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-use super::args::{ConsumeArgs, WorkerArgs};
+use super::settings::{ConsumeConfig, SidecarConfig};
 use crate::cache::Limits;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::serve::{NodeRole, SUPERVISED_VARIABLE, retain_freed_pages, startup};
@@ -40,7 +41,8 @@ pub(super) struct SidecarRole {
 impl SidecarRole {
     /// Joins the ring once the worker is healthy.
     pub(super) async fn start(
-        args: WorkerArgs,
+        sidecar: SidecarConfig,
+        worker_command: &[OsString],
         config: &Config,
         extended: &ExtendedConfig,
         address: SocketAddr,
@@ -49,16 +51,16 @@ impl SidecarRole {
         let nats = startup::connect(config).await?;
         reject_cache_ring(&nats, &config.platform).await?;
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
-        let worker = Worker::new(args.worker.clone(), args.worker_timeout, args.consume.is_some());
-        let service = Arc::new(WorkerService::new(worker, args.hook_timeout, body_max_bytes));
-        let process = worker_process(&args, &own_url(address, extended))?;
+        let worker = Worker::new(sidecar.worker.clone(), sidecar.worker_timeout, sidecar.consume.is_some());
+        let service = Arc::new(WorkerService::new(worker, sidecar.hook_timeout, body_max_bytes));
+        let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
         let mut supervisor = WorkerSupervisor {
             service: Arc::clone(&service),
             process,
             start_timeout: config.wait,
             drain_failure: None,
         };
-        tracing::info!(worker = %args.worker, "waiting for the worker");
+        tracing::info!(worker = %sidecar.worker, "waiting for the worker");
         supervisor.start().await.map_err(|error| match error {
             ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
             ProbeError::Down(reason) => CliError::new(Code::GaveUp, format!("{reason}: check the worker and --worker")),
@@ -67,10 +69,10 @@ impl SidecarRole {
         let node = startup::node_builder(nats, config, extended, address, &metrics)
             .initial_settings(InitialRingSettings { replicas: Factor::new(1).ok(), ..InitialRingSettings::default() })
             // The ring's limit covers `discard`, `restore` and `own` in a row, and would stop the node.
-            .extend_hook_limit(args.hook_timeout * 3)
+            .extend_hook_limit(sidecar.hook_timeout * 3)
             .queries(SidecarQueries::NAMES.into());
-        let ring = match args.consume {
-            Some(stream) => consumer(stream, args.stream, args.worker_timeout, service).start(node).await?,
+        let ring = match sidecar.consume {
+            Some(consume) => consumer(consume, sidecar.worker_timeout, service).start(node).await?,
             None => node.start(service).await?,
         };
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
@@ -133,23 +135,27 @@ fn own_url(mut address: SocketAddr, extended: &ExtendedConfig) -> String {
     format!("{}://{address}", if extended.http_tls.is_some() { "https" } else { "http" })
 }
 
-fn worker_process(args: &WorkerArgs, sidecar_url: &str) -> Result<Option<WorkerProcess>, CliError> {
-    let Some((program, arguments)) = args.command.split_first() else { return Ok(None) };
+fn worker_process(
+    sidecar: &SidecarConfig,
+    words: &[OsString],
+    sidecar_url: &str,
+) -> Result<Option<WorkerProcess>, CliError> {
+    let Some((program, arguments)) = words.split_first() else { return Ok(None) };
     let mut command = Command::new(program);
     command.args(arguments).env("SIDECAR_URL", sidecar_url).env_remove(SUPERVISED_VARIABLE);
-    WorkerProcess::new(command, args.worker.clone())
+    WorkerProcess::new(command, sidecar.worker.clone())
         .map(Some)
         .map_err(|error| CliError::internal("cannot supervise the worker", error))
 }
 
-fn consumer(stream: String, args: ConsumeArgs, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
-    let consumer = Consumer::new(stream, WorkerHandler::new(Arc::clone(&service), args.message_timeout))
+fn consumer(consume: ConsumeConfig, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
+    let consumer = Consumer::new(consume.stream, WorkerHandler::new(Arc::clone(&service), consume.message_timeout))
         .service(service)
-        .concurrency(args.concurrency)
-        .max_attempts(args.max_attempts)
-        .retry_delay(args.retry_delay)
-        .message_timeout(args.message_timeout)
-        .timeout_margin(args.message_timeout.saturating_add(worker_timeout))
-        .lag_alert(args.lag_alert);
-    args.dead_letter.into_iter().fold(consumer, Consumer::dead_letter)
+        .concurrency(consume.concurrency)
+        .max_attempts(consume.max_attempts)
+        .retry_delay(consume.retry_delay)
+        .message_timeout(consume.message_timeout)
+        .timeout_margin(consume.message_timeout.saturating_add(worker_timeout))
+        .lag_alert(consume.lag_alert);
+    consume.dead_letter.into_iter().fold(consumer, Consumer::dead_letter)
 }

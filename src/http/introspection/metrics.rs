@@ -125,7 +125,8 @@ pub(super) fn health_metrics(health: &Health, Status { node, rules, .. }: &Statu
 pub(in crate::http) fn verdict_metric(verdict: HealthStatus) -> String {
     const NAME: &str = "nats_ring_health";
 
-    let sample = |status: HealthStatus| format!("{NAME}{{status=\"{}\"}} {}\n", status.name(), u8::from(status == verdict));
+    let sample =
+        |status: HealthStatus| format!("{NAME}{{status=\"{}\"}} {}\n", status.name(), u8::from(status == verdict));
     let samples = HealthStatus::ALL.map(sample).concat();
 
     format!("# HELP {NAME} 1 for the ring's current health, as this node sees it.\n# TYPE {NAME} gauge\n{samples}")

@@ -16,6 +16,6 @@ pub(super) mod ring_health;
 pub(super) mod sidecar;
 mod view;
 
-pub(in crate::http) use metrics::{negotiate_format, verdict_metric};
 pub use metrics::{cache_metrics, node_gauges};
+pub(in crate::http) use metrics::{negotiate_format, verdict_metric};
 pub use view::{NodeView, OwnerView};

@@ -101,6 +101,7 @@ fn mark_missing_replicas(status: &mut Status) {
     let expected = expected_replicas(status.rules.replicas.get(), active, failed);
 
     for partition in &mut status.partitions {
-        partition.under_replicated = expected > 1 && (partition.under_replicated || partition.replicas.len() < expected);
+        partition.under_replicated =
+            expected > 1 && (partition.under_replicated || partition.replicas.len() < expected);
     }
 }

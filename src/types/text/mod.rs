@@ -1,7 +1,9 @@
-//! Explains mistakes in text that users have written.
+//! Reads text that users have written, and explains its mistakes.
 
+mod duration;
 mod json_error;
 mod nearest_name;
 
+pub(crate) use duration::parse_duration;
 pub(crate) use json_error::describe_json_error;
 pub(crate) use nearest_name::nearest_name;

@@ -59,7 +59,9 @@ async fn the_last_one_is_not_safe_to_stop(ring: &Ground) {
     let text = ring.run(&["status"]).await;
     text.assert_says(&[": unavailable: ", "0 of 64", "none alive"]);
     assert!(!text.out.contains("syncing"), "{text:?}");
-    ring.run(&["status", "--check"]).await.assert_failed(11, &["is unavailable", "64 of 64 partitions have no serving owner"]);
+    ring.run(&["status", "--check"])
+        .await
+        .assert_failed(11, &["is unavailable", "64 of 64 partitions have no serving owner"]);
 }
 
 #[tokio::test]

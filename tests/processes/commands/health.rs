@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::common::eventually::eventually;
 use super::common::http::Http;
-use super::common::nats_server::free_ports;
+use super::common::ports::free_ports;
 use super::fixture::{Ground, READY, finish, program};
 
 /// Waits until all interfaces agree on a verdict with this status and first reason.

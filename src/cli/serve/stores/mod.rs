@@ -72,7 +72,7 @@ fn map_rows(store: &StoreConfig, database: Database) -> Result<ResolvedStore, Cl
 }
 
 /// Checks a store's URL and names without connecting. Returns the URL without its secrets. Blocks on the file system.
-pub(super) fn check(store: &StoreConfig) -> Result<String, CliError> {
+pub(in crate::cli) fn check(store: &StoreConfig) -> Result<String, CliError> {
     let database = Database::at(&store.url, store.connections);
     let resolved = map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)?;
     resolved.loader()?;

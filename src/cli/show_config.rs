@@ -1,20 +1,22 @@
 //! `nats-ring config`: checks a node's settings without connecting to anything, and prints each with its source.
-//!
-//! The list of settings and their defaults come from the flags' definitions, so a new flag appears here by itself.
 
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, ColorChoice, Command};
+use clap::{ArgMatches, Args, ColorChoice};
 use serde_json::json;
 
-use super::args::{MergedSettings, NodeSettings, ServeArgs};
-use super::stores;
+use super::common::setting_flags::setting_flags;
+use super::serve::{self, ServeArgs, stores};
+use super::sidecar::SidecarConfig;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Stop, Table, one_line};
 use crate::cli::common::{login, runtime};
-use crate::config::{Config, ExtendedConfig, RENAMED, SECRETS, StoreSettings, is_secret_or_its_file, with_context};
+use crate::config::{
+    Config, ExtendedConfig, ResolvedSettings, SETTINGS, Setting, SettingOrigin, SettingScope, Settings, StoreSettings,
+    variable_name, with_context,
+};
 use crate::host::{redact, text_file};
 use crate::http::TlsFiles;
 use crate::node::StartError;
@@ -31,6 +33,8 @@ Examples:
   nats-ring config --context prod --json";
 
 #[derive(Args)]
+#[command(args(setting_flags(|setting| setting.scope == SettingScope::Sidecar)))]
+#[command(mut_arg("setting:worker", |flag| flag.help("The worker's address, to check a sidecar's settings")))]
 pub(in crate::cli) struct ConfigArgs {
     /// Print one JSON document
     #[arg(long)]
@@ -62,8 +66,14 @@ struct SettingRow {
 /// # Errors
 /// The [`CliError`] with which a node would refuse these settings.
 pub(in crate::cli) fn run(args: ConfigArgs, matches: &ArgMatches, mut warnings: Vec<String>) -> Result<(), CliError> {
+    let file_source = match matches.value_source("config") {
+        Some(ValueSource::CommandLine) => SettingSource { kind: "flag", origin: Some("--config".to_owned()) },
+        Some(_) => SettingSource { kind: "variable", origin: Some(variable_name("config")) },
+        None => DEFAULT,
+    };
+
     // A warning may explain the error.
-    let rows = checked_rows(args.serve, matches, &mut warnings);
+    let rows = checked_rows(args.serve, file_source, &mut warnings);
     for warning in &warnings {
         let _ = writeln!(io::stderr(), "nats-ring: {warning}");
     }
@@ -75,35 +85,30 @@ pub(in crate::cli) fn run(args: ConfigArgs, matches: &ArgMatches, mut warnings: 
 
 fn checked_rows(
     args: ServeArgs,
-    matches: &ArgMatches,
+    file_source: SettingSource,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<SettingRow>, CliError> {
-    let MergedSettings { mut merged, file } = args.merge()?;
-    let (config, extended) = merged.clone().into_config()?;
-    warnings.extend(check_files(&config, &extended)?);
-    merged.settings = with_context(merged.settings)?;
-
-    let path = matches.get_one::<PathBuf>("config").map(|path| path.display().to_string());
-    let from_file = SettingSource { kind: "file", origin: path.clone() };
-    let command = ServeArgs::augment_args(Command::new("config"));
-    let row = |(name, flag): (&str, &Arg)| {
-        let given = if name == "config" { path.as_deref() } else { merged.get(name) };
-        let (value, source) = match (given, given_source(name, &command, matches)) {
-            (None, _) => default(name, flag, &merged),
-            (Some(value), Some(source)) => (Some(masked(name, value)), source),
-            (Some(value), None) if file.get(name).is_some() => (Some(masked(name, value)), from_file.clone()),
-            (Some(value), None) => {
-                (Some(masked(name, value)), SettingSource { kind: "context", origin: merged.settings.context.clone() })
-            }
-        };
-        SettingRow { name: name.to_owned(), value, source }
+    let settings = args.resolve()?;
+    let unused_scope = if settings.origin("worker").is_some() {
+        SidecarConfig::new(&settings)?;
+        SettingScope::CacheNode
+    } else {
+        serve::reject_sidecar_settings(&settings)?;
+        SettingScope::Sidecar
     };
-    let flags = command.get_arguments().filter(|flag| !flag.is_hide_set());
-    let flags = flags.filter_map(|flag| Some((flag.get_long()?, flag)));
-    // A secret's file is shown as the source of that secret.
-    let mut rows: Vec<_> =
-        flags.filter(|(name, _)| SECRETS.contains(name) || !is_secret_or_its_file(name)).map(row).collect();
-    for (index, (settings, store)) in merged.extended.stores.iter().zip(&extended.stores).enumerate() {
+
+    let (config, extended) = serve::node_config(&settings)?;
+    warnings.extend(check_files(&config, &extended)?);
+
+    let with_context = with_context(settings.basic()?)?;
+    let mut rows =
+        vec![SettingRow { name: "config".to_owned(), value: from_file(&settings).origin, source: file_source }];
+    for setting in SETTINGS.iter().filter(|setting| setting.scope != unused_scope) {
+        rows.push(setting_row(setting, &settings, &with_context)?);
+    }
+
+    let from_file = from_file(&settings);
+    for (index, (settings, store)) in settings.stores.iter().zip(&extended.stores).enumerate() {
         let database = stores::check(store)?;
         rows.extend(StoreSettings::NAMES.map(|name| {
             let given = if name == "url" { Some(database.as_str()) } else { settings.get(name) };
@@ -134,7 +139,7 @@ fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>
     }
     #[cfg(feature = "otlp")]
     if let Some(url) = &extended.otlp {
-        return super::otlp::check(url);
+        return serve::otlp::check(url);
     }
     Ok(Vec::new())
 }
@@ -151,37 +156,48 @@ fn check_creatable(folder: &Path) -> io::Result<()> {
     tempfile::tempfile_in(".").map(drop)
 }
 
-/// The flag or else the variable that gives the setting, under any of its names.
-fn given_source(name: &str, command: &Command, matches: &ArgMatches) -> Option<SettingSource> {
-    let old_name = RENAMED.iter().find(|(new, _)| *new == name).map(|(_, old)| *old);
-    let file_name = SECRETS.contains(&name).then(|| format!("{name}-file"));
-    let find = |source| {
-        let names = [Some(name), old_name, file_name.as_deref()].into_iter().flatten();
-        let mut flags = names.filter_map(|name| command.get_arguments().find(|flag| flag.get_long() == Some(name)));
-        flags.find(|flag| matches.value_source(flag.get_id().as_str()) == Some(source))
+fn from_file(settings: &ResolvedSettings) -> SettingSource {
+    SettingSource { kind: "file", origin: settings.file.as_ref().map(|path| path.display().to_string()) }
+}
+
+/// `with_context` has the settings after the NATS context has filled their gaps.
+fn setting_row(
+    setting: &Setting,
+    settings: &ResolvedSettings,
+    with_context: &Settings,
+) -> Result<SettingRow, CliError> {
+    let name = setting.name.to_owned();
+    let Some(value) = settings.text(&name)?.or_else(|| with_context.get(&name).map(str::to_owned)) else {
+        return default_row(setting, settings);
     };
-    if let Some(flag) = find(ValueSource::CommandLine) {
-        return Some(SettingSource { kind: "flag", origin: flag.get_long().map(|name| format!("--{name}")) });
-    }
-    let variable = find(ValueSource::EnvVariable)?.get_env()?;
-    Some(SettingSource { kind: "variable", origin: Some(variable.display().to_string()) })
+
+    let source = match settings.origin(&name) {
+        Some(SettingOrigin::Flag(flag)) => SettingSource { kind: "flag", origin: Some(flag) },
+        Some(SettingOrigin::Variable(variable)) => SettingSource { kind: "variable", origin: Some(variable) },
+        Some(SettingOrigin::File) => from_file(settings),
+        None => SettingSource { kind: "context", origin: with_context.context.clone() },
+    };
+
+    Ok(SettingRow { name, value: Some(masked(setting, &value)), source })
 }
 
-/// The default in the flag's help, unless that is a description such as `off` or `plain HTTP`.
-fn default(name: &str, flag: &Arg, settings: &NodeSettings) -> (Option<String>, SettingSource) {
+fn default_row(setting: &Setting, settings: &ResolvedSettings) -> Result<SettingRow, CliError> {
+    let name = setting.name.to_owned();
+
     if name == "memory"
-        && let Some(memory) = settings.container_memory()
+        && let Some(memory) = serve::container_memory(settings)?
     {
-        return (Some(memory), SettingSource { kind: "container", origin: None });
+        return Ok(SettingRow { name, value: Some(memory), source: SettingSource { kind: "container", origin: None } });
     }
-    let help = flag.get_help().map(ToString::to_string).unwrap_or_default();
-    let value = help.split_once("[default: ").and_then(|(_, rest)| rest.split([']', ',']).next());
-    (value.filter(|value| !value.contains(' ') && !matches!(*value, "none" | "off")).map(str::to_owned), DEFAULT)
+
+    let consumes = settings.origin("worker").is_some() && settings.origin("consume").is_some();
+    let default = if name == "key-hash" && consumes { Some("nats") } else { setting.default };
+    Ok(SettingRow { name, value: default.map(str::to_owned), source: DEFAULT })
 }
 
-fn masked(name: &str, value: &str) -> String {
-    match name {
-        _ if SECRETS.contains(&name) => MASK.to_owned(),
+fn masked(setting: &Setting, value: &str) -> String {
+    match setting.name {
+        _ if setting.is_secret() => MASK.to_owned(),
         "nats" => value.split(',').map(|url| masked_server(url.trim())).collect::<Vec<_>>().join(","),
         _ => text_file::name(value.as_ref()),
     }

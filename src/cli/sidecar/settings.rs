@@ -1,0 +1,93 @@
+//! Validates a sidecar's own settings, and rejects those of a cache node.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use crate::cli::common::exit::{CliError, Code};
+use crate::config::{ResolvedSettings, SETTINGS, Setting, SettingGroup, SettingScope, parse};
+use crate::sidecar::WorkerUrl;
+
+pub(in crate::cli) struct SidecarConfig {
+    pub(super) worker: WorkerUrl,
+    pub(super) worker_timeout: Duration,
+    pub(super) hook_timeout: Duration,
+    pub(super) consume: Option<ConsumeConfig>,
+}
+
+pub(super) struct ConsumeConfig {
+    pub(super) stream: String,
+    pub(super) concurrency: usize,
+    pub(super) max_attempts: u32,
+    pub(super) retry_delay: Duration,
+    pub(super) message_timeout: Duration,
+    pub(super) dead_letter: Option<String>,
+    pub(super) lag_alert: u64,
+}
+
+impl SidecarConfig {
+    pub(in crate::cli) fn new(settings: &ResolvedSettings) -> Result<Self, CliError> {
+        let Some(worker) = settings.optional("worker", |text| text.parse().map_err(str::to_owned))? else {
+            return Err(CliError::new(Code::Usage, "a sidecar needs the address of its worker: add --worker URL"));
+        };
+
+        let config = Self {
+            worker,
+            worker_timeout: settings.value("worker-timeout", timeout)?,
+            hook_timeout: settings.value("hook-timeout", timeout)?,
+            consume: settings.text("consume")?.map(|stream| ConsumeConfig::new(stream, settings)).transpose()?,
+        };
+
+        config.check(settings)?;
+        Ok(config)
+    }
+
+    fn check(&self, settings: &ResolvedSettings) -> Result<(), CliError> {
+        let given = |is_selected: fn(&Setting) -> bool| {
+            SETTINGS.iter().find(|setting| is_selected(setting) && settings.origin(setting.name).is_some())
+        };
+
+        let message = if let Some(setting) = given(|setting| setting.scope == SettingScope::CacheNode) {
+            format!("--{} applies only to cache nodes: remove it", setting.name)
+        } else if !settings.stores.is_empty() {
+            "[store] applies only to cache nodes: remove it from the settings file".to_owned()
+        } else if let (None, Some(setting)) = (&self.consume, given(|setting| setting.group == SettingGroup::Stream)) {
+            format!("--{} requires --consume", setting.name)
+        } else if settings.origin("platform").is_none() {
+            "a sidecar needs the name of its ring: add --platform NAME".to_owned()
+        } else if self.consume.is_some() && settings.text("key-hash")?.is_some_and(|hash| hash.trim() != "nats") {
+            "--consume needs the hash of the stream's subject transform: use --key-hash nats".to_owned()
+        } else {
+            return Ok(());
+        };
+
+        Err(CliError::new(Code::Usage, message))
+    }
+}
+
+impl ConsumeConfig {
+    fn new(stream: String, settings: &ResolvedSettings) -> Result<Self, CliError> {
+        Ok(Self {
+            stream,
+            concurrency: settings.value("concurrency", count)?,
+            max_attempts: settings.value("max-attempts", count)?,
+            retry_delay: settings.value("retry-delay", any_duration)?,
+            message_timeout: settings.value("message-timeout", any_duration)?,
+            dead_letter: settings.text("dead-letter")?,
+            lag_alert: settings.value("lag-alert", count)?,
+        })
+    }
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let range = Duration::from_secs(1)..=Duration::from_secs(3600);
+
+    parse::duration(text, "expected a duration from 1s to 1h", |timeout| range.contains(timeout))
+}
+
+fn any_duration(text: &str) -> Result<Duration, String> {
+    parse::duration(text, "expected a duration such as 100ms or 30s", |_| true)
+}
+
+fn count<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| "expected a whole number".to_owned())
+}

@@ -1,0 +1,225 @@
+//! Resolves settings for every command: flags over environment variables over the settings file.
+//!
+//! A value is checked, and a secret's file is read, only when a command asks for it. An operator can therefore use the
+//! nodes' settings file without access to the secrets that only the nodes need.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use config::{Map, Source, Value};
+
+use super::error::ConfigError;
+use super::secret_file::secret_or_file;
+use super::setting::{SettingGroup, variable_name};
+use super::settings::Settings;
+use super::store::{self, StoreConfig, StoreSettings};
+use super::table::{SETTINGS, find_setting};
+use super::{file, parse};
+
+/// The authentication methods of NATS and of HTTP, each with its settings.
+const LOGIN_METHODS: [&[&[&str]]; 2] = [
+    &[&["nats-user", "nats-password"], &["nats-token"], &["nats-creds"], &["nats-nkey"]],
+    &[&["http-user", "http-password"], &["http-token"]],
+];
+
+/// The inputs of one command. Values stand under the name by which they were given.
+#[derive(Clone, Default)]
+pub(crate) struct SettingSources {
+    pub(crate) flags: BTreeMap<String, String>,
+    pub(crate) variables: BTreeMap<String, String>,
+    pub(crate) file: Option<PathBuf>,
+    /// Replaces the defaults of the table.
+    pub(crate) defaults: BTreeMap<String, String>,
+}
+
+impl SettingSources {
+    /// # Errors
+    /// Fails if the settings file cannot be used.
+    pub(crate) fn resolve(self) -> Result<ResolvedSettings, ConfigError> {
+        let (from_file, stores) = self.file.as_deref().map(file::read).transpose()?.unwrap_or_default();
+
+        let merged = config::Config::builder()
+            .add_source(SettingLayer { origin: "default", values: self.defaults })
+            .add_source(SettingLayer { origin: "file", values: from_file })
+            .add_source(SettingLayer { origin: "variable", values: self.variables })
+            .add_source(SettingLayer { origin: "flag", values: self.flags })
+            .build();
+        let values = merged.and_then(|merged| merged.collect()).map_err(|error| ConfigError::File {
+            file: self.file.clone().unwrap_or_default(),
+            reason: error.to_string(),
+        })?;
+
+        Ok(ResolvedSettings { values, secrets: Mutex::default(), file: self.file, stores })
+    }
+}
+
+#[derive(Debug, Clone)]
+struct SettingLayer {
+    origin: &'static str,
+    values: BTreeMap<String, String>,
+}
+
+impl Source for SettingLayer {
+    fn clone_into_box(&self) -> Box<dyn Source + Send + Sync> {
+        Box::new(self.clone())
+    }
+
+    /// A value also clears, in the lower layers, its setting's other names and any other authentication method.
+    fn collect(&self) -> Result<Map<String, Value>, config::ConfigError> {
+        let origin = self.origin.to_owned();
+        let mut values = Map::new();
+
+        for given in self.values.keys().filter_map(|name| find_setting(name)) {
+            let replaced = SETTINGS.iter().filter(|other| replaces(given.name, other.name));
+            values.extend(replaced.flat_map(|other| other.names()).map(|name| (name.to_owned(), Value::default())));
+        }
+        for (name, text) in &self.values {
+            values.insert(name.clone(), Value::new(Some(&origin), text.as_str()));
+        }
+
+        Ok(values)
+    }
+}
+
+fn replaces(upper: &str, lower: &str) -> bool {
+    let are_different_methods = |methods: &&[&[&str]]| {
+        let method_of = |name| methods.iter().position(|settings| settings.contains(&name));
+        method_of(upper).zip(method_of(lower)).is_some_and(|(a, b)| a != b)
+    };
+
+    upper == lower || LOGIN_METHODS.iter().any(are_different_methods)
+}
+
+/// Where a value was given.
+#[derive(Clone)]
+pub(crate) enum SettingOrigin {
+    Flag(String),
+    Variable(String),
+    File,
+}
+
+/// The winning value of each setting, as unvalidated text.
+pub(crate) struct ResolvedSettings {
+    values: Map<String, Value>,
+    /// The secrets that have been read. Their files may be pipes, which can be read only once.
+    secrets: Mutex<BTreeMap<&'static str, Result<Option<String>, ConfigError>>>,
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) stores: Vec<StoreSettings>,
+}
+
+impl ResolvedSettings {
+    /// The value that was given under any name of the setting.
+    ///
+    /// # Errors
+    /// Fails if the file with a secret cannot be used, or if two names have different values.
+    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, ConfigError> {
+        let Some(setting) = find_setting(name) else { return Ok(None) };
+        let value = self.given_as(setting.name);
+
+        if let Some(file) = setting.secret_file {
+            let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
+            let read = || secret_or_file(setting.name, value, self.given_as(file));
+            return secrets.entry(setting.name).or_insert_with(read).clone();
+        }
+
+        let Some(old_name) = setting.old_name else { return Ok(value) };
+        match (value, self.given_as(old_name)) {
+            (Some(new), Some(old)) if !parse::is_same_value(setting, &new, &old) => {
+                Err(self.conflict(setting.name, &new, old_name, &old))
+            }
+            (new, old) => Ok(new.or(old)),
+        }
+    }
+
+    /// Fails if [`Self::text`] fails for any setting.
+    pub(crate) fn check_sources(&self) -> Result<(), ConfigError> {
+        SETTINGS.iter().try_for_each(|setting| self.text(setting.name).map(drop))
+    }
+
+    /// Parses a setting that has a default. `parse` fails with a description of the accepted values.
+    pub(crate) fn value<T>(
+        &self,
+        name: &'static str,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<T, ConfigError> {
+        parse::setting(name, self.text(name)?, parse)
+    }
+
+    /// Parses a setting if it was given.
+    pub(crate) fn optional<T>(
+        &self,
+        name: &'static str,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, ConfigError> {
+        parse::optional(name, self.text(name)?, parse)
+    }
+
+    pub(crate) fn origin(&self, name: &str) -> Option<SettingOrigin> {
+        find_setting(name)?.names().find_map(|name| self.origin_as(name))
+    }
+
+    /// The values that the public [`Settings`] has fields for.
+    pub(crate) fn basic(&self) -> Result<Settings, ConfigError> {
+        Settings::from_lookup(|name| self.text(name))
+    }
+
+    /// Validates the backing databases.
+    pub(crate) fn store_configs(&self) -> Result<Vec<StoreConfig>, ConfigError> {
+        store::checked(self.stores.clone())
+    }
+
+    /// Drops the NATS servers, credentials and TLS settings of the file.
+    pub(crate) fn ignore_connection_in_file(&mut self) {
+        self.values.retain(|name, value| {
+            let is_for_nats = find_setting(name).is_some_and(|setting| setting.group == SettingGroup::Nats);
+            !is_for_nats || value.origin() != Some("file")
+        });
+    }
+
+    fn given_as(&self, name: &str) -> Option<String> {
+        self.values.get(name)?.clone().into_string().ok()
+    }
+
+    fn origin_as(&self, name: &str) -> Option<SettingOrigin> {
+        match self.values.get(name)?.origin()? {
+            "flag" => Some(SettingOrigin::Flag(format!("--{name}"))),
+            "variable" => Some(SettingOrigin::Variable(variable_name(name))),
+            "file" => Some(SettingOrigin::File),
+            _ => None,
+        }
+    }
+
+    fn conflict(&self, new_name: &str, new: &str, old_name: &'static str, old: &str) -> ConfigError {
+        let spelling = |name: &str| match self.origin_as(name) {
+            Some(SettingOrigin::Flag(spelling) | SettingOrigin::Variable(spelling)) => spelling,
+            _ => name.to_owned(),
+        };
+        let reason = format!(
+            "{} is '{}' but {}, the old name of the same setting, is '{}': remove one of them",
+            spelling(new_name),
+            new.escape_debug(),
+            spelling(old_name),
+            old.escape_debug(),
+        );
+
+        match (self.origin_as(new_name), &self.file) {
+            (Some(SettingOrigin::File), Some(file)) => ConfigError::File { file: file.clone(), reason },
+            _ => ConfigError::Invalid { field: old_name, given: parse::quoted(new), limit: reason },
+        }
+    }
+}
+
+impl Settings {
+    /// Reads a TOML, YAML or JSON file. The extension selects the format.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError::File`] if the file cannot be read or parsed, or has an unknown key or a null secret.
+    /// Returns [`ConfigError::Invalid`] if it names a file with a secret that cannot be used.
+    pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
+        let settings = SettingSources { file: Some(path.to_owned()), ..SettingSources::default() }.resolve()?;
+
+        settings.check_sources()?;
+        settings.basic()
+    }
+}

@@ -1,0 +1,47 @@
+//! Commands read the same settings file as nodes.
+
+use super::common::nats_server::NatsServer;
+use super::common::node::NodeProcess;
+use super::fixture::{READY, finish, program};
+
+#[tokio::test]
+async fn commands_act_on_the_ring_that_the_settings_file_names() {
+    let server = NatsServer::start();
+    let default = NodeProcess::spawn("node-1", &server.url(), &[]);
+    let other = NodeProcess::spawn("node-1", &server.url(), &["--platform", "other"]);
+    default.wait_ready(READY).await;
+    other.wait_ready(READY).await;
+
+    // A command needs neither the node's HTTP token nor the consistency level of a new ring.
+    let folder = tempfile::tempdir().unwrap();
+    let settings = format!(
+        "platform = 'other'\nnats = '{}'\nhttp = '{}'\nlife-file = 'absent'\nhttp-token-file = 'absent'\n\
+         consistency = 'strong'",
+        server.url(),
+        other.address().await,
+    );
+    std::fs::write(folder.path().join("ring.toml"), settings).unwrap();
+
+    let run = async |line: &str| {
+        let mut command = program(&Vec::from_iter(line.split(' ')));
+        command.current_dir(&folder).env("NATS_RING_CONFIG", "ring.toml").env("XDG_CONFIG_HOME", folder.path());
+        finish(command, "").await
+    };
+
+    run("set k v").await.assert_says(&["stored"]);
+    run("set k kept --platform cache-platform").await.assert_says(&["stored"]);
+    run("invalidate --all").await.assert_says(&["ring 'other'"]);
+    assert_eq!(run("get k").await.code, Some(10));
+    run("get k --platform cache-platform").await.assert_says(&["kept"]);
+
+    run("status --config ring.toml").await.assert_says(&["other: "]);
+    run("ended --config ring.toml").await.assert_says(&["nothing to do"]);
+    run("ready").await.assert_says(&["ready"]);
+    run("invalidate --all --config absent.toml").await.assert_failed(2, &["cannot use config file 'absent.toml'"]);
+
+    let staging = NatsServer::start();
+    let contexts = folder.path().join("nats/context");
+    std::fs::create_dir_all(&contexts).unwrap();
+    std::fs::write(contexts.join("staging.json"), format!(r#"{{"url":"{}"}}"#, staging.url())).unwrap();
+    run("invalidate --all --context staging").await.assert_failed(12, &["'other'"]);
+}

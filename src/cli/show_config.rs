@@ -89,13 +89,12 @@ fn checked_rows(
     warnings: &mut Vec<String>,
 ) -> Result<Vec<SettingRow>, CliError> {
     let settings = args.resolve()?;
-    let unused_scope = if settings.origin("worker").is_some() {
+    let is_sidecar = is_sidecar(&settings);
+    if is_sidecar {
         SidecarConfig::new(&settings)?;
-        SettingScope::CacheNode
     } else {
         serve::reject_sidecar_settings(&settings)?;
-        SettingScope::Sidecar
-    };
+    }
 
     let (config, extended) = serve::node_config(&settings)?;
     warnings.extend(check_files(&config, &extended)?);
@@ -103,7 +102,7 @@ fn checked_rows(
     let with_context = with_context(settings.basic()?)?;
     let mut rows =
         vec![SettingRow { name: "config".to_owned(), value: from_file(&settings).origin, source: file_source }];
-    for setting in SETTINGS.iter().filter(|setting| setting.scope != unused_scope) {
+    for setting in SETTINGS.iter().filter(|setting| is_sidecar || setting.scope != SettingScope::Sidecar) {
         rows.push(setting_row(setting, &settings, &with_context)?);
     }
 
@@ -120,6 +119,14 @@ fn checked_rows(
         }));
     }
     Ok(rows)
+}
+
+fn is_sidecar(settings: &ResolvedSettings) -> bool {
+    match settings.origin("worker") {
+        // A cache node ignores the variable, which may be meant for another process.
+        Some(SettingOrigin::Variable(_)) => SidecarConfig::new(settings).is_ok(),
+        origin => origin.is_some(),
+    }
 }
 
 /// Checks the URLs and files that a node first uses when it starts. Returns warnings.
@@ -190,7 +197,7 @@ fn default_row(setting: &Setting, settings: &ResolvedSettings) -> Result<Setting
         return Ok(SettingRow { name, value: Some(memory), source: SettingSource { kind: "container", origin: None } });
     }
 
-    let consumes = settings.origin("worker").is_some() && settings.origin("consume").is_some();
+    let consumes = is_sidecar(settings) && settings.origin("consume").is_some();
     let default = if name == "key-hash" && consumes { Some("nats") } else { setting.default };
     Ok(SettingRow { name, value: default.map(str::to_owned), source: DEFAULT })
 }

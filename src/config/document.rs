@@ -40,8 +40,12 @@ pub(super) fn is_unusual_space(c: char) -> bool {
     !c.is_ascii() && c.is_whitespace() || matches!(c, '\u{200b}' | '\u{2060}' | '\u{feff}')
 }
 
-/// Describes a syntax error, with a likely cause that cannot be seen. Parsers notice that up to one line late.
+/// Describes a syntax error, with its likely cause. Parsers notice an unusual space up to one line late.
 fn syntax_error(text: &str, line: usize, problem: &str) -> String {
+    if text.trim_start().starts_with("```") {
+        return format!("line {line}: {problem}; remove the Markdown code fence");
+    }
+
     let nearby = (1..=line).zip(text.lines()).skip(line.saturating_sub(2));
 
     match nearby.filter(|(_, text)| text.contains(is_unusual_space)).last() {

@@ -11,7 +11,7 @@ use config::{Map, Source, Value};
 
 use super::error::ConfigError;
 use super::secret_file::secret_or_file;
-use super::setting::{SettingGroup, variable_name};
+use super::setting::{Setting, variable_name};
 use super::settings::Settings;
 use super::store::{self, StoreConfig, StoreSettings};
 use super::table::{SETTINGS, find_setting};
@@ -34,6 +34,11 @@ pub(crate) struct SettingSources {
 }
 
 impl SettingSources {
+    /// Whether a flag or variable gives the setting.
+    pub(crate) fn gives(&self, name: &str) -> bool {
+        self.flags.contains_key(name) || self.variables.contains_key(name)
+    }
+
     /// # Errors
     /// Fails if the settings file cannot be used.
     pub(crate) fn resolve(self) -> Result<ResolvedSettings, ConfigError> {
@@ -80,6 +85,10 @@ impl Source for SettingLayer {
 
         Ok(values)
     }
+}
+
+pub(super) fn is_login(setting: &Setting) -> bool {
+    LOGIN_METHODS.into_iter().flatten().any(|method| method.contains(&setting.name))
 }
 
 fn replaces(upper: &str, lower: &str) -> bool {
@@ -169,12 +178,10 @@ impl ResolvedSettings {
         store::checked(self.stores.clone())
     }
 
-    /// Drops the NATS servers, credentials and TLS settings of the file.
-    pub(crate) fn ignore_connection_in_file(&mut self) {
-        self.values.retain(|name, value| {
-            let is_for_nats = find_setting(name).is_some_and(|setting| setting.group == SettingGroup::Nats);
-            !is_for_nats || value.origin() != Some("file")
-        });
+    /// Drops the file's values of the selected settings.
+    pub(super) fn ignore_in_file(&mut self, is_selected: fn(&Setting) -> bool) {
+        self.values
+            .retain(|name, value| value.origin() != Some("file") || !find_setting(name).is_some_and(is_selected));
     }
 
     fn given_as(&self, name: &str) -> Option<String> {

@@ -5,8 +5,10 @@
 //!
 //! Start at `table`, which lists every `setting`, and `layers`, which merges their sources. `file` (with `document`) and
 //! `nats_context` (with `context_values`) read two of the sources, and `secret_file` reads a secret. `parse` checks
-//! single values. `node`, `nats`, `store` and `extended` validate the settings of a node.
+//! single values. `node`, `nats`, `store` and `extended` validate the settings of a node. `command` has the
+//! additional rules for client commands.
 
+mod command;
 mod context_values;
 mod document;
 mod error;
@@ -23,6 +25,7 @@ mod settings;
 mod store;
 mod table;
 
+pub(crate) use command::resolve_for_command;
 pub use error::ConfigError;
 pub(crate) use extended::{ExtendedConfig, HttpLogin};
 pub(crate) use layers::{ResolvedSettings, SettingOrigin, SettingSources};

@@ -121,6 +121,7 @@ fn an_unknown_key_is_reported_with_its_file_on_one_line() {
 fn syntax_errors_name_their_cause_and_an_empty_file_of_any_format_is_valid() {
     for (name, text, cause) in [
         ("r.json", r#"{"zone": "a",}"#, "trailing comma"),
+        ("r.toml", "```toml\nzone = 'a'\n```", "Markdown"),
         ("r.toml", "zone\u{a0}= 'a'", "no-break"),
         ("r.toml", "zone =\u{a0}'a'", "no-break"),
         ("r.yaml", "zone\u{a0}: a", "no-break"),

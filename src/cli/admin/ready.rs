@@ -30,7 +30,13 @@ pub(in crate::cli) struct ReadyArgs {
 }
 
 pub(in crate::cli) async fn ready(args: ReadyArgs) -> CommandResult {
-    let settings = args.settings.0.resolve().map_err(CliError::from)?;
+    let SettingArgs(mut sources) = args.settings;
+    // A mistake in the file must not fail the probe of a running node.
+    if sources.gives("http") {
+        sources.file = None;
+    }
+
+    let settings = sources.resolve().map_err(CliError::from)?;
 
     let mut address = settings.value("http", parse::http_address).map_err(CliError::from)?;
     match address.ip() {

@@ -6,6 +6,7 @@
 //! The request goes to any node, which forwards it to the owner. An error message ends with a *verdict*, which says
 //! whether the request was executed, and *advice*, which says what to do next.
 
+use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use super::setting_flags::{SettingArgs, connection_flags, described_flags};
 use super::status_text::while_suspended;
 use crate::admin::Admin;
 use crate::cache::table::find;
-use crate::config::{ConfigError, NatsConfig, ResolvedSettings, SettingOrigin, parse};
+use crate::config::{ConfigError, NatsConfig, ResolvedSettings, parse, resolve_for_command};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
@@ -92,11 +93,9 @@ impl FromArgMatches for ClientArgs {
 
 impl ClientArgs {
     fn resolve(ClientFlags { settings, json, timeout, color }: ClientFlags) -> Result<Self, ConfigError> {
-        let mut settings = settings.0.resolve()?;
-
-        // A context only fills gaps, so `invalidate --context staging` would otherwise go to the file's servers.
-        if matches!(settings.origin("context"), Some(SettingOrigin::Flag(_))) {
-            settings.ignore_connection_in_file();
+        let (settings, warning) = resolve_for_command(settings.0)?;
+        if let Some(warning) = warning {
+            let _ = writeln!(io::stderr(), "nats-ring: {warning}");
         }
 
         let platform = settings.value("platform", parse::name)?;

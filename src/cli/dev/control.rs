@@ -88,9 +88,11 @@ fn command_subject(ring: &str, command_name: &str) -> String {
 pub(super) fn target(args: &DevRingArgs) -> Result<(String, ConnectOptions), CliError> {
     let settings = args.settings.0.clone().resolve()?;
 
-    // `dev` polls its nodes over plain HTTP, and a context could make them log in as another user.
-    let mut unsupported =
-        SETTINGS.iter().filter(|setting| setting.name.starts_with("http-") || setting.name == "context");
+    // `dev` polls its nodes over plain HTTP, a context could make them log in as another user, and the files may be
+    // those of real nodes.
+    let mut unsupported = SETTINGS.iter().filter(|setting| {
+        setting.name.starts_with("http-") || matches!(setting.name, "context" | "data-dir" | "life-file")
+    });
     if let Some(setting) = unsupported.find(|setting| settings.origin(setting.name).is_some()) {
         let message = format!("dev does not support {}: remove it from the settings file", setting.name);
         return Err(CliError::new(Code::Usage, message));

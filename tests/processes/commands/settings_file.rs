@@ -23,7 +23,9 @@ async fn commands_act_on_the_ring_that_the_settings_file_names() {
     std::fs::write(folder.path().join("ring.toml"), settings).unwrap();
 
     let run = async |line: &str| {
-        let mut command = program(&Vec::from_iter(line.split(' ')));
+        let (variables, arguments): (Vec<_>, Vec<_>) = line.split(' ').partition(|word| word.starts_with("NATS_"));
+        let mut command = program(&arguments);
+        command.envs(variables.iter().filter_map(|variable| variable.split_once('=')));
         command.current_dir(&folder).env("NATS_RING_CONFIG", "ring.toml").env("XDG_CONFIG_HOME", folder.path());
         finish(command, "").await
     };
@@ -44,4 +46,16 @@ async fn commands_act_on_the_ring_that_the_settings_file_names() {
     std::fs::create_dir_all(&contexts).unwrap();
     std::fs::write(contexts.join("staging.json"), format!(r#"{{"url":"{}"}}"#, staging.url())).unwrap();
     run("invalidate --all --context staging").await.assert_failed(12, &["'other'"]);
+    run("NATS_RING_CONTEXT=staging invalidate --all").await.assert_failed(2, &["name different servers"]);
+    let overridden = format!("NATS_RING_NATS={} count --context staging", server.url());
+    run(&overridden).await.assert_failed(0, &["using the servers in NATS_RING_NATS"]);
+
+    // These commands name all that they need, so an unusable file does not stop them.
+    run(&format!("ready --config absent.toml --http {}", other.address().await)).await.assert_says(&["ready"]);
+    let complete = format!("count --config absent.toml --platform other --nats {}", server.url());
+    run(&complete).await.assert_failed(0, &["continuing without it"]);
+
+    std::fs::write(folder.path().join("login.toml"), "nats-user = 'lacks-its-password'").unwrap();
+    let with_login = server.url().replace("://", "://ops:password@");
+    run(&format!("count --config login.toml --nats {with_login}")).await.assert_says(&["1"]);
 }

@@ -259,6 +259,7 @@ async fn a_misspelled_option_is_rejected_with_the_name_that_the_route_takes() {
         ("POST /v1/keys/k/incr?amount=10", "x: y", "", "by"),
         ("POST /v1/keys/k/incr", "x: y", r#"{"delta":10}"#, "by"),
         ("PUT /v1/keys/k?tll=5m", "x: y", "1", "ttl"),
+        ("PUT /v1/keys/k?if_absnet=1", "x: y", "1", "If-None-Match"),
         ("PUT /v1/keys/k?if_absnet=true", "x: y", "1", "If-None-Match"),
         ("PUT /v1/keys/k", "consistancy: quorum", "1", "consistency"),
         ("GET /v1/keys/k?consistancy=quorum", "x: y", "", "consistency"),
@@ -321,6 +322,7 @@ async fn incr_takes_its_json_fields_as_the_body() {
     for (body, says) in [(r#"{"value":5}"#, "value"), (r#"{"by":5,}"#, "trailing comma"), (r#"{"ex":5}"#, "ttl")] {
         ask(&fake, line, &[], body).await.refused(400, "bad_request", says);
     }
+    ask(&fake, line, &[], r#"{"n":10}"#).await.refused(400, "bad_request", "the amount is");
     ask(&fake, &format!("{line}?by=1"), &[], r#"{"by":2}"#).await.refused(400, "bad_request", "not both");
     ask(&fake, line, &[], r#"{"by":0}"#).await.is(200, &[], b"10");
 }
@@ -364,4 +366,11 @@ async fn invalid_json_is_rejected_with_its_cause() {
             ask(&fake, line, &["content-type: application/json"], body).await.refused(400, "bad_request", cause);
         }
     }
+}
+
+#[tokio::test]
+async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
+    let (fake, _) = fake().await;
+
+    ask(&fake, "DELETE /v1/keys?all=true", &[], r#"{"prefix":"z"}"#).await.refused(400, "bad_request", "in the URL");
 }

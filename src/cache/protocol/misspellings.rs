@@ -98,12 +98,14 @@ impl<'a> Argument<'a> {
             "by" => parse_number(literal).is_some(),
             "ttl" | "new_ttl" | "refresh" => {
                 let seconds = literal.parse::<f64>().ok().or_else(|| duration_seconds(&string));
-                seconds.is_some_and(|seconds| (0.0..=MAX_TTL_SECONDS as f64).contains(&seconds))
+                // A name such as `ttlMillis` counts in a smaller unit.
+                seconds.is_some_and(|seconds| seconds > 0.0 && seconds <= 1000.0 * MAX_TTL_SECONDS as f64)
             }
             "tags" if is_json => !list.is_empty(),
             "tags" => !literal.is_empty(),
             "if_version" => list.first().unwrap_or(&string).parse::<Version>().is_ok(),
-            "if_absent" => matches!(literal, "true" | "false"),
+            "if_absent" if is_json => matches!(literal, "true" | "false"),
+            "if_absent" => matches!(literal, "true" | "True" | "1" | "" | "false"),
             "consistency" => string.parse::<Consistency>().is_ok(),
             "request_id" => (1..=REQUEST_ID_MAX_BYTES).contains(&string.len()),
             "content_type" => ContentType::new(&string).is_ok_and(|given| given != ContentType::JSON),
@@ -177,7 +179,9 @@ impl<'a> Misspelling<'a> {
     /// The rejection, which suggests the field, parameter or header (`kind`) called `name`.
     pub(crate) fn suggest(&self, kind: &str, name: &str) -> ServiceError {
         let given = self.name.escape_debug();
-        bad_request(format!("unknown {} \"{given}\"; did you mean the {kind} \"{name}\"?", self.kind))
+        let unit = if self.field.name == "ttl" { " Its unit is seconds" } else { "" };
+
+        bad_request(format!("unknown {} \"{given}\"; did you mean the {kind} \"{name}\"?{unit}", self.kind))
     }
 
     /// The rejection of a request that takes its options as JSON fields.

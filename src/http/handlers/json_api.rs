@@ -17,7 +17,7 @@ use super::rest::{finish_read, is_modified, not_modified};
 use super::state::{AdmittedRead, AppState};
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::fields::Field;
-use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, wrong_encoding_hint};
+use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, strip_bom, wrong_encoding_hint};
 use crate::cache::misnamed_fields::{has_field, reject_options_outside_body};
 use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
@@ -185,7 +185,16 @@ pub(in crate::http) async fn invalidate(
     State(state): State<Arc<AppState>>,
     uri: Uri,
     headers: HeaderMap,
+    body: Body,
 ) -> Result<Json<Value>, ApiError> {
+    // Ignoring a filter would remove more entries than were meant.
+    let body = state.body_reader.read(&headers, body).await?;
+    for name in ["prefix", "tag"] {
+        if has_field(strip_bom(&body.bytes), name) && parameter(uri.query().unwrap_or(""), name)?.is_none() {
+            return Err(ApiError::bad_request(format!("invalidate: pass \"{name}\" in the URL, not in the body")));
+        }
+    }
+
     select(&state, "invalidate", &uri, &headers).await
 }
 

@@ -239,7 +239,6 @@ async fn a_wildcard_is_literal_and_gets_a_hint(ring: &Ground) {
         &["keys", "--prefix"][..],
         &["count", "--prefix"],
         &["invalidate", "--dry-run", "--prefix"],
-        &["invalidate", "--prefix"],
         &["watch", "--for", "1ms", "--prefix"],
         &["watch", "--for", "1ms"],
     ] {
@@ -248,6 +247,10 @@ async fn a_wildcard_is_literal_and_gets_a_hint(ring: &Ground) {
         assert_eq!(run.err.matches("use --prefix 'wild:'").count(), 1, "{command:?}: {run:?}");
         assert!(!run.out.contains("wild:"), "{command:?}: {run:?}");
     }
+
+    // Nodes reject a pattern that was evidently meant to remove entries. Without such entries, the hint remains.
+    ring.run(&["invalidate", "--prefix", "wild:*"]).await.assert_failed(2, &["a prefix is not a pattern"]);
+    ring.run(&["invalidate", "--prefix", "none:*"]).await.assert_failed(0, &["use --prefix 'none:'"]);
     ring.run(&["exists", "wild:1"]).await.assert_says(&["exists"]);
 
     // A match shows that the `*` was meant literally, so stderr stays empty.

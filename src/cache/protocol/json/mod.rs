@@ -122,7 +122,8 @@ impl BodyOptions {
         Self::from_fields(fields)
     }
 
-    /// Like `parse`, but the body must be valid as the command's JSON request, apart from the key.
+    /// Like `parse`, but the body must be valid as the command's JSON request, apart from the key. It may have
+    /// no unknown field, which would most likely be the amount.
     pub(crate) fn parse_strictly(spec: &Spec, body: &[u8]) -> Result<Self, ServiceError> {
         if let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(body) {
             return Err(bad_request(format!(
@@ -134,6 +135,14 @@ impl BodyOptions {
 
         let fields = RequestFields::read(spec.name, body)?;
         fields.parse_command(spec, &Limits::default())?;
+
+        let names: serde_json::Map<_, _> = serde_json::from_slice(body).unwrap_or_default();
+        if let Some(name) = names.keys().find(|name| *name != "key" && Field::named(name).is_none()) {
+            return Err(bad_request(format!(
+                "unknown field \"{:.40}\"; the amount is \"by\"",
+                name.escape_debug().to_string()
+            )));
+        }
 
         // Unlike the other zero values, an amount of 0 differs from none.
         let by = fields.rare("by").map_or(Ok(None), parse_amount)?;

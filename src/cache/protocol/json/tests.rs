@@ -190,6 +190,7 @@ fn a_misspelling_is_rejected_only_if_the_field_is_absent_and_the_value_fits() {
         ("incr", &["new_tll"], "new_ttl", "60"),
         ("incr", &["requestId", "reqeust_id", "idempotency_key"], "request_id", r#""7f3a""#),
         ("set", &["tll", "ttl_secs"], "ttl", "60"),
+        ("set", &["ttlMillis"], "ttl", "604800000"),
         ("set", &["tll"], "ttl", r#""5m""#),
         ("set", &["if_absnet"], "if_absent", "true"),
         ("set", &["if_verison"], "if_version", r#""4.17""#),
@@ -204,7 +205,8 @@ fn a_misspelling_is_rejected_only_if_the_field_is_absent_and_the_value_fits() {
 
         for name in names {
             let rejected = send(format!(r#""{name}":{value}"#)).unwrap_err();
-            assert_eq!(rejected.message, format!(r#"unknown field "{name}"; did you mean the field "{right}"?"#));
+            let unit = if right == "ttl" { " Its unit is seconds" } else { "" };
+            assert_eq!(rejected.message, format!(r#"unknown field "{name}"; did you mean the field "{right}"?{unit}"#));
 
             send(format!(r#""{name}":{value},"{right}":{value}"#)).unwrap();
             send(format!(r#""{name}":{{"a":1}}"#)).unwrap();

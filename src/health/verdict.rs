@@ -71,6 +71,8 @@ pub(crate) struct HealthEvidence<'a> {
     /// The nodes that have stopped without leaving the ring, and are not forgotten.
     pub(crate) failed: Vec<&'a NodeName>,
     pub(crate) suspended: Vec<&'a NodeName>,
+    /// The stopped nodes whose replicas are reserved for their return.
+    pub(crate) awaited: Vec<&'a NodeName>,
     /// Active or not.
     pub(crate) alerts: &'a [Alert],
     /// Further reasons why the observer's requests fail.
@@ -146,6 +148,9 @@ impl HealthEvidence<'_> {
         }
         if self.missing_replicas > 0 {
             reasons.push(format!("{} of {} partitions are missing replicas", self.missing_replicas, self.partitions));
+
+            let drained = BTreeSet::from_iter(self.awaited.iter().copied().filter(|node| !self.failed.contains(node)));
+            reasons.extend(listed(drained).map(|nodes| format!("waiting for {nodes} to return")));
         }
 
         for (name, nodes) in self.active_alerts() {
@@ -226,6 +231,14 @@ mod tests {
 
         evidence.serving.push(&node);
         assert_eq!(evidence.verdict().status, HealthStatus::Unavailable);
+    }
+
+    #[test]
+    fn missing_replicas_name_the_drained_node_that_they_are_reserved_for() {
+        let node = NodeName::new("a").unwrap();
+        let evidence = HealthEvidence { missing_replicas: 1, awaited: vec![&node], ..HealthEvidence::default() };
+
+        assert_eq!(evidence.verdict().reasons[1], "waiting for a to return");
     }
 
     #[test]

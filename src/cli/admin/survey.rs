@@ -46,6 +46,17 @@ impl RingSurvey {
 
     async fn query(connection: &Connection, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
         let admin = Admin::open(connection, &client.platform).await?.with_timeout(client.timeout());
+        let survey = Self::query_once(&admin, client, observe).await?;
+        if survey.request_failures.is_empty() {
+            return Ok(survey);
+        }
+
+        // Waiting for an unresponsive owner takes longer than its failover.
+        let is_outdated = admin.overview(Duration::ZERO).await?.plan_version != survey.overview.plan_version;
+        if is_outdated { Self::query_once(&admin, client, observe).await } else { Ok(survey) }
+    }
+
+    async fn query_once(admin: &Admin, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
         let mut overview = admin.overview(observe).await?;
 
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
@@ -59,7 +70,7 @@ impl RingSurvey {
         // If all nodes have crashed, none is left to evict them, so observe the leases directly.
         let all_silent = overview.nodes.iter().all(|node| node.owned == 0 || reports.silent.contains(&node.node));
         if observe.is_zero() && !reports.silent.is_empty() && all_silent {
-            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME.min(client.timeout())).await?;
+            overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
 
         let request_failures: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
@@ -90,6 +101,7 @@ impl RingSurvey {
             serving: self.names(|node| matches!(node.state, NodeState::Active | NodeState::Draining)),
             failed,
             suspended: self.reports.suspended.iter().map(|entry| &entry.node).collect(),
+            awaited: overview.places_kept.iter().map(|reservation| &reservation.node).collect(),
             alerts: &self.health.alerts,
             request_failures: self.request_failures.clone(),
         };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::bodies::to_json;
-use super::ring_health::RingHealth;
+use super::ring_health::{RingHealth, is_suspended};
 use crate::health::{Alert, HealthReport, HealthVerdict, NodeLoad};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
 use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
@@ -106,16 +106,6 @@ impl<'a> ReportingMember<'a> {
         Self { member, report }
     }
 
-    /// A node knows the state of its own lease, and learns that of the others from their reports.
-    fn is_suspended(&self, status: &Status) -> bool {
-        if self.member.node == status.node {
-            return status.suspended.is_some();
-        }
-
-        let activity = self.report.as_ref().and_then(|report| report.activity.as_ref());
-        activity.and_then(|activity| activity.lease_margin_seconds).is_some_and(|margin| margin <= 0.0)
-    }
-
     fn overview(&self, status: &Status, cordoned: bool) -> NodeOverview<'_> {
         let report = self.report.as_ref();
         let activity = report.and_then(|report| report.activity.as_ref()).map(|activity| ActivityOverview {
@@ -127,7 +117,7 @@ impl<'a> ReportingMember<'a> {
             evicted: activity.cache.map(|cache| cache.evicted),
             lease_margin_seconds: activity.lease_margin_seconds,
         });
-        let suspended = self.is_suspended(status);
+        let suspended = is_suspended(status, &self.member.node, report);
 
         NodeOverview { member: self.member, cordoned, suspended, load: report.map(|report| &report.load), activity }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::bodies;
 use super::view::NodeView;
-use crate::health::{HealthEvidence, HealthVerdict, expected_replicas};
+use crate::health::{HealthEvidence, HealthReport, HealthVerdict, expected_replicas};
 use crate::node::{Phase, Ring, Status};
 use crate::types::NodeName;
 
@@ -26,8 +26,7 @@ impl RingHealth {
         }
         mark_missing_replicas(&mut status);
 
-        if !reaches_nats(view, &status).await {
-            let reason = format!("{} cannot reach NATS", status.node);
+        if let Some(reason) = nats_failure(view, &status).await {
             return Self { verdict: HealthVerdict::unavailable(reason.clone()), status, staleness: Some(reason) };
         }
 
@@ -51,6 +50,10 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
     }
 
     let ring = view.ring_handle();
+    let report = |node| ring.map(Ring::health_board).and_then(|(board, now)| board.fresh_report(node, now));
+    let serving = nodes_in(status, &["active", "draining"]);
+    let suspended = serving.iter().copied().filter(|node| is_suspended(status, node, report(*node).as_ref())).collect();
+
     let evidence = HealthEvidence {
         partitions: status.partitions.len(),
         unserved: bodies::unserved(status).count(),
@@ -60,9 +63,10 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
         consistency: status.rules.consistency,
         configured_replicas: status.rules.replicas.get(),
         is_paused: ring.is_some_and(|ring| ring.config().paused),
-        serving: nodes_in(status, &["active", "draining"]),
+        serving,
         failed: nodes_in(status, &["unreachable"]),
-        suspended: Vec::from_iter(status.suspended.map(|_| &status.node)),
+        suspended,
+        awaited: status.places_kept.iter().map(|reservation| &reservation.node).collect(),
         alerts: &view.health().alerts,
         request_failures: Vec::new(),
     };
@@ -71,14 +75,25 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
 }
 
 /// A half-open or very slow connection looks like a working one, so a node without a valid lease probes it.
-async fn reaches_nats(view: &dyn NodeView, status: &Status) -> bool {
-    let Some(bus) = view.ring_handle().map(Ring::bus) else { return true };
+async fn nats_failure(view: &dyn NodeView, status: &Status) -> Option<String> {
+    let bus = view.ring_handle()?.bus();
     if !bus.is_connected() {
-        return false;
+        return Some(format!("{} cannot reach NATS", status.node));
     }
 
     let has_lease = matches!(status.phase, Phase::Active | Phase::Draining);
-    has_lease || matches!(tokio::time::timeout(NATS_PROBE_TIMEOUT, bus.flush()).await, Ok(Ok(())))
+    let responds = has_lease || matches!(tokio::time::timeout(NATS_PROBE_TIMEOUT, bus.flush()).await, Ok(Ok(())));
+    (!responds).then(|| format!("{} cannot reach NATS within {NATS_PROBE_TIMEOUT:?}", status.node))
+}
+
+/// A node knows the state of its own lease, and learns that of the others from their reports.
+pub(super) fn is_suspended(status: &Status, node: &NodeName, report: Option<&HealthReport>) -> bool {
+    if *node == status.node {
+        return status.suspended.is_some();
+    }
+
+    let activity = report.and_then(|report| report.activity.as_ref());
+    activity.and_then(|activity| activity.lease_margin_seconds).is_some_and(|margin| margin <= 0.0)
 }
 
 fn nodes_in<'a>(status: &'a Status, states: &[&str]) -> Vec<&'a NodeName> {

@@ -79,7 +79,7 @@ async fn checks_and_drains_respect_the_consistency_level_unless_forced() {
 
     ring.run(&["drain", "a-2", "--force"]).await.assert_says(&["a-2 has left"]);
     until_ring_health(&ring, 503, "64 of 64 partitions have fewer than the 2 in-sync replicas").await;
-    ring.run(&["status", "--check"]).await.assert_failed(11, &["64 with too few replicas for the consistency level"]);
+    ring.run(&["status", "--check"]).await.assert_failed(11, &["64 of 64 partitions have fewer than the 2"]);
     assert_eq!(ring.json(&["status"]).await["below_consistency"], 64);
     // The node still serves requests that ask for a lower level.
     ring.nodes[0].wait_ready(READY).await;

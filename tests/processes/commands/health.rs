@@ -68,6 +68,15 @@ async fn all_interfaces_show_one_verdict_that_names_the_dead_nodes() {
 }
 
 #[tokio::test]
+async fn status_reports_a_failover_that_finishes_while_it_waits_for_the_frozen_node() {
+    let ring = Ground::start().await;
+    ring.nodes[2].sigstop();
+
+    let status = ring.json(&["status", "--timeout", "10s"]).await;
+    assert!(status["health"]["reasons"].as_array().unwrap().contains(&json!("b-1 is unreachable")), "{status}");
+}
+
+#[tokio::test]
 async fn status_waits_only_once_for_a_closed_port() {
     let closed = format!("nats://127.0.0.1:{}", free_ports(1)[0]);
     let started = Instant::now();

@@ -87,7 +87,7 @@ async fn the_nodes_are_those_that_were_started(ring: &Ground, owners: &[String])
             assert!(line.contains(part), "{part}: {text:?}");
         }
     }
-    assert_eq!(text.out.lines().count(), 4, "{}", text.out);
+    assert_eq!(Vec::from_iter(text.out.lines().skip(4)), ["", "cache-platform: healthy"], "{}", text.out);
 }
 
 /// Letters stand for nodes in the order of the legend.

@@ -73,7 +73,7 @@ groups:
           severity: critical
         annotations:
           summary: "Fewer than half of the nodes are active"
-          description: "Restart the unreachable nodes in nats-ring nodes --all"
+          description: "Restart the evicted nodes in nats-ring nodes"
       - alert: NatsRingSplitBrainRisk
         expr: "max by (job) (nats_ring_alert_active{alert=\"split-brain-risk\"}) == 1"
         for: 5m

@@ -322,6 +322,7 @@ async fn incr_takes_its_json_fields_as_the_body() {
     for (body, says) in [(r#"{"value":5}"#, "value"), (r#"{"by":5,}"#, "trailing comma"), (r#"{"ex":5}"#, "ttl")] {
         ask(&fake, line, &[], body).await.refused(400, "bad_request", says);
     }
+    ask(&fake, line, &[], r#"{"by":5,"key":"z"}"#).await.refused(400, "bad_request", "\"key\"");
     ask(&fake, line, &[], r#"{"n":10}"#).await.refused(400, "bad_request", "the amount is");
     ask(&fake, &format!("{line}?by=1"), &[], r#"{"by":2}"#).await.refused(400, "bad_request", "not both");
     ask(&fake, line, &[], r#"{"by":0}"#).await.is(200, &[], b"10");
@@ -372,5 +373,14 @@ async fn invalid_json_is_rejected_with_its_cause() {
 async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
     let (fake, _) = fake().await;
 
-    ask(&fake, "DELETE /v1/keys?all=true", &[], r#"{"prefix":"z"}"#).await.refused(400, "bad_request", "in the URL");
+    for body in [r#"{"prefix":"a1"}"#, r#"{"dry_run":true}"#, r#"{"tags":["t"]}"#, r#"{"Tag":"t"}"#, "tag=t"] {
+        for line in ["DELETE /v1/keys?all=true", "DELETE /v1/keys?prefix=a"] {
+            ask(&fake, line, &[], body).await.refused(400, "bad_request", "in the URL");
+        }
+    }
+
+    for body in ["{}", r#"{"prefix":"a","reason":"deploy"}"#, "prefix=a"] {
+        let response = ask(&fake, "DELETE /v1/keys?prefix=a", &[], body).await;
+        assert_ne!(json_of(&response)["error"]["code"], "bad_request", "{body}");
+    }
 }

@@ -105,7 +105,7 @@ impl<'a> Argument<'a> {
             "tags" => !literal.is_empty(),
             "if_version" => list.first().unwrap_or(&string).parse::<Version>().is_ok(),
             "if_absent" if is_json => matches!(literal, "true" | "false"),
-            "if_absent" => matches!(literal, "true" | "True" | "1" | "" | "false"),
+            "if_absent" => ["true", "yes", "1", "", "false"].iter().any(|word| word.eq_ignore_ascii_case(literal)),
             "consistency" => string.parse::<Consistency>().is_ok(),
             "request_id" => (1..=REQUEST_ID_MAX_BYTES).contains(&string.len()),
             "content_type" => ContentType::new(&string).is_ok_and(|given| given != ContentType::JSON),

@@ -32,6 +32,7 @@ use crate::http::protocol::parameters::{
 use crate::http::protocol::response::with_permit;
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
+use crate::types::nearest_name;
 
 /// Maximum size of a batch response.
 const BATCH_RESPONSE_MAX_BYTES: usize = 32 * 1024 * 1024;
@@ -187,15 +188,36 @@ pub(in crate::http) async fn invalidate(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Value>, ApiError> {
-    // Ignoring a filter would remove more entries than were meant.
     let body = state.body_reader.read(&headers, body).await?;
-    for name in ["prefix", "tag"] {
-        if has_field(strip_bom(&body.bytes), name) && parameter(uri.query().unwrap_or(""), name)?.is_none() {
-            return Err(ApiError::bad_request(format!("invalidate: pass \"{name}\" in the URL, not in the body")));
+    reject_selection_in_body(uri.query().unwrap_or(""), strip_bom(&body.bytes))?;
+
+    select(&state, "invalidate", &uri, &headers).await
+}
+
+/// Rejects a JSON or form body that tries to restrict an invalidation, unless it only repeats the `query`. Ignoring it
+/// would remove more entries than were meant.
+fn reject_selection_in_body(query: &str, body: &[u8]) -> Result<(), ApiError> {
+    const RESTRICTIONS: [&str; 8] = ["prefix", "prefixes", "pattern", "tag", "tags", "keys", "limit", "dry_run"];
+
+    let fields: serde_json::Map<String, Value> = serde_json::from_slice(body).unwrap_or_else(|_| {
+        let form = String::from_utf8_lossy(body);
+        let value = |name: &str| parameter(&form, name).ok().flatten().unwrap_or_default();
+        let names = parameter_names(&form).filter(|name| nearest_name(name, RESTRICTIONS).is_some());
+        names.take(RESTRICTIONS.len()).map(|name| (name.to_string(), value(name).into())).collect()
+    });
+
+    for (name, value) in fields {
+        let restricts =
+            nearest_name(&name, RESTRICTIONS).is_some() && !matches!(value, Value::Null | Value::Bool(false));
+
+        if restricts && parameter(query, &name)?.is_none_or(|in_url| value != in_url) {
+            return Err(ApiError::bad_request(format!(
+                "invalidate: {name:?} in the body is not supported; select entries with \"prefix\" or \"tag\" in the URL"
+            )));
         }
     }
 
-    select(&state, "invalidate", &uri, &headers).await
+    Ok(())
 }
 
 /// Runs a multi-key operation (`keys`, `count`, `hot` or `invalidate`) on the entries that the query selects.

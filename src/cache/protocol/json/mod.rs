@@ -122,7 +122,7 @@ impl BodyOptions {
         Self::from_fields(fields)
     }
 
-    /// Like `parse`, but the body must be valid as the command's JSON request, apart from the key. It may have
+    /// Like `parse`, but the body must be valid as the command's JSON request, without the key. It may have
     /// no unknown field, which would most likely be the amount.
     pub(crate) fn parse_strictly(spec: &Spec, body: &[u8]) -> Result<Self, ServiceError> {
         if let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(body) {
@@ -137,7 +137,7 @@ impl BodyOptions {
         fields.parse_command(spec, &Limits::default())?;
 
         let names: serde_json::Map<_, _> = serde_json::from_slice(body).unwrap_or_default();
-        if let Some(name) = names.keys().find(|name| *name != "key" && Field::named(name).is_none()) {
+        if let Some(name) = names.keys().find(|name| *name == "key" || Field::named(name).is_none()) {
             return Err(bad_request(format!(
                 "unknown field \"{:.40}\"; the amount is \"by\"",
                 name.escape_debug().to_string()

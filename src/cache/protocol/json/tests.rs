@@ -190,7 +190,6 @@ fn a_misspelling_is_rejected_only_if_the_field_is_absent_and_the_value_fits() {
         ("incr", &["new_tll"], "new_ttl", "60"),
         ("incr", &["requestId", "reqeust_id", "idempotency_key"], "request_id", r#""7f3a""#),
         ("set", &["tll", "ttl_secs"], "ttl", "60"),
-        ("set", &["ttlMillis"], "ttl", "604800000"),
         ("set", &["tll"], "ttl", r#""5m""#),
         ("set", &["if_absnet"], "if_absent", "true"),
         ("set", &["if_verison"], "if_version", r#""4.17""#),
@@ -213,6 +212,13 @@ fn a_misspelling_is_rejected_only_if_the_field_is_absent_and_the_value_fits() {
             send(format!(r#""{name}":null"#)).unwrap();
         }
     }
+}
+
+#[test]
+fn a_week_in_milliseconds_is_rejected_with_the_right_name_and_unit() {
+    let rejected = parse("set", r#"{"key":"k","value":1,"ttlMillis":604800000}"#, |_, _| ()).unwrap_err();
+
+    assert!(rejected.message.ends_with(r#""ttl"? Its unit is seconds"#), "{rejected}");
 }
 
 #[test]

@@ -28,7 +28,9 @@ pub(crate) fn resolve_for_command(sources: SettingSources) -> Result<(ResolvedSe
 
     let has_login_in_url = sources.gives("nats") && settings.text("nats")?.is_some_and(|urls| urls.contains('@'));
     if has_login_in_url {
-        settings.ignore_in_file(|setting| setting.group == SettingGroup::Nats && is_login(setting));
+        settings.ignore_in_file(|setting| {
+            setting.name == "context" || setting.group == SettingGroup::Nats && is_login(setting)
+        });
     }
 
     let warning = check_context(&settings)?;

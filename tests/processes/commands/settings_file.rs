@@ -55,7 +55,7 @@ async fn commands_act_on_the_ring_that_the_settings_file_names() {
     let complete = format!("count --config absent.toml --platform other --nats {}", server.url());
     run(&complete).await.assert_failed(0, &["continuing without it"]);
 
-    std::fs::write(folder.path().join("login.toml"), "nats-user = 'lacks-its-password'").unwrap();
+    std::fs::write(folder.path().join("login.toml"), "nats-user = 'lacks-its-password'\ncontext = 'absent'").unwrap();
     let with_login = server.url().replace("://", "://ops:password@");
     run(&format!("count --config login.toml --nats {with_login}")).await.assert_says(&["1"]);
 }

@@ -146,7 +146,7 @@ impl AlertKind {
 
     const fn hint(self) -> &'static str {
         match self {
-            Self::ClusterUnhealthy => "find the unreachable nodes with 'nats-ring nodes' and restart them",
+            Self::ClusterUnhealthy => "find the evicted nodes with 'nats-ring nodes' and restart them",
             Self::SplitBrainRisk => {
                 "restart any failed node, or add one in a third zone; if two zones are disconnected, neither has a quorum"
             }

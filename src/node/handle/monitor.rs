@@ -170,6 +170,14 @@ impl Monitor {
                 AlertChange::Resolved(alert, after) => Event::AlertResolved { alert, after },
             });
         }
+
+        // Other nodes show a suspension in their verdict, and the next regular report can be a minute away.
+        let was_suspended = self.activity.lease_margin_seconds == Some(0.0);
+        if was_suspended != (signals.lease_margin == Some(Duration::ZERO)) {
+            self.activity.lease_margin_seconds = signals.lease_margin.map(|margin| margin.as_secs_f64());
+            self.next_report_at = now;
+        }
+
         if now >= self.next_stats_at {
             self.next_stats_at = now + STATS_INTERVAL;
             record_stats(ring, &vitals, &load);

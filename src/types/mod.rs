@@ -50,7 +50,9 @@ pub use request_totals::RequestTotals;
 pub(crate) use request_totals::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS};
 pub(crate) use restart::run_catching_panic;
 pub(crate) use striped::Striped;
-pub(crate) use text::{describe_json_error, nearest_name, parse_duration};
+#[cfg(feature = "http")]
+pub(crate) use text::nearest_name;
+pub(crate) use text::{describe_json_error, parse_duration};
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;

@@ -581,7 +581,7 @@ mod tests {
         let captured = CapturedOutput::default();
         write_status(&StatusReport::new(&survey()), &mut captured.plain_output()).unwrap();
         let expected = "r: unavailable: 1 of 4 partitions have no serving owner; 2 of 4 partitions are missing replicas; \
-                        rebalancing is paused\n\
+                        waiting for d to return; rebalancing is paused\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
                         replicas    2 per partition (3 configured, too few nodes), 2 under-replicated, 1 syncing; \
                         consistency quorum, on-loss accept\n\

@@ -364,10 +364,12 @@ async fn node_health_is_independent_of_ring_state() {
 }
 
 #[tokio::test]
-async fn the_ring_is_healthy_only_while_every_partition_has_a_serving_owner() {
+async fn the_ring_check_passes_only_while_every_partition_has_a_serving_owner() {
     let fake = Fake::new().await;
     let ask_ring = || ask(&fake, "GET /health?scope=ring");
     let mut whole = json!({"status": "ok", "partitions": 4, "not_served": 0, "under_replicated": 0, "suspended": null});
+    let reasons = ["node-3 is unreachable", "4 of 4 partitions are missing replicas"];
+    whole["health"] = json!({"status": "degraded", "reasons": reasons});
     assert_eq!(ask_ring().await.json(), whole);
     fake.set_status(|s| s.partitions[3].under_replicated = true);
     whole["under_replicated"] = json!(1);

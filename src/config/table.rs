@@ -146,7 +146,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
         )
         .default("0s"),
     Setting::new("data-dir", Persistence, CacheNode)
-        .help("DIR", "Save this node's replicas here on shutdown (up to 4 GB, unencrypted) and load them at startup")
+        .help("DIR", "Save this node's replicas here on shutdown (unencrypted) and load them at startup")
         .formerly("keep")
         .described_default("none"),
     Setting::new("snapshot-interval", Persistence, CacheNode)

@@ -15,6 +15,17 @@ use tower::ServiceExt;
 use crate::one_node::Fake;
 use crate::rest::{Answer, ask, fake};
 
+async fn one_node_ring() -> (TestRing, CacheClient, axum::Router) {
+    let ring = TestRing::builder().partitions(2).build();
+    let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: NodeName::new("node-1").unwrap() };
+    ring.add_node("node-1", Arc::new(CacheService::new(config, ring.clock()))).await;
+    ring.settled().await;
+    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits { max_value_bytes: 1000 });
+    let routes = app(AppState::new(cache.clone(), Fake::new().await, RequestLimits::default()));
+
+    (ring, cache, routes)
+}
+
 fn json_of(answer: &Answer) -> Value {
     serde_json::from_slice(&answer.body).unwrap()
 }
@@ -227,12 +238,7 @@ async fn a_rejected_request_has_its_body_read() {
 
 #[tokio::test(start_paused = true)]
 async fn an_invalidation_runs_once_per_request_id_and_rejects_a_pattern_that_removes_nothing() {
-    let ring = TestRing::builder().partitions(2).build();
-    let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: NodeName::new("node-1").unwrap() };
-    ring.add_node("node-1", Arc::new(CacheService::new(config, ring.clock()))).await;
-    ring.settled().await;
-    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits { max_value_bytes: 1000 });
-    let routes = app(AppState::new(cache.clone(), Fake::new().await, RequestLimits::default()));
+    let (_ring, cache, routes) = one_node_ring().await;
     let invalidate = async |query: &str, id: &str| {
         let request = Request::delete(format!("/v1/keys?{query}")).header("idempotency-key", id);
         let response = routes.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
@@ -371,16 +377,43 @@ async fn invalid_json_is_rejected_with_its_cause() {
 
 #[tokio::test]
 async fn an_invalidation_with_a_filter_only_in_its_body_is_rejected() {
-    let (fake, _) = fake().await;
+    let (_ring, cache, routes) = one_node_ring().await;
+    let status_and_survival = async |body: &'static str| {
+        cache.set("a2".into(), "1".into(), None).await.unwrap();
 
-    for body in [r#"{"prefix":"a1"}"#, r#"{"dry_run":true}"#, r#"{"tags":["t"]}"#, r#"{"Tag":"t"}"#, "tag=t"] {
-        for line in ["DELETE /v1/keys?all=true", "DELETE /v1/keys?prefix=a"] {
-            ask(&fake, line, &[], body).await.refused(400, "bad_request", "in the URL");
-        }
+        let request = Request::delete("/v1/keys?prefix=a").body(Body::from(body)).unwrap();
+        let response = routes.clone().oneshot(request).await.unwrap();
+
+        (response.status().as_u16(), cache.get("a2".into()).await.unwrap().found.is_some())
+    };
+
+    for body in [
+        r#"{"prefix":"a1"}"#,
+        r#"{"dry_run":true}"#,
+        r#"{"tags":["t"]}"#,
+        r#"{"Tag":"t"}"#,
+        r#"{"data":{"tag":"t"}}"#,
+        r#"{"exclude":"a2"}"#,
+        r#"["a1"]"#,
+        r#""{\"tag\":\"t\"}""#,
+        "{'tag':'t',}",
+        "tag=t",
+        "tags%5B%5D=t",
+        "t\0a\0g\0=\0t\0",
+        "--b\r\nContent-Disposition: form-data; name=\"tag\"\r\n\r\nt\r\n--b--\r\n",
+    ] {
+        assert_eq!(status_and_survival(body).await, (400, true), "{body}");
     }
 
-    for body in ["{}", r#"{"prefix":"a","reason":"deploy"}"#, "prefix=a"] {
-        let response = ask(&fake, "DELETE /v1/keys?prefix=a", &[], body).await;
-        assert_ne!(json_of(&response)["error"]["code"], "bad_request", "{body}");
+    for body in [
+        "",
+        "{}",
+        "null",
+        r#"{"prefix":"a","reason":"new tag","batch":7}"#,
+        r#"{"tags":[],"tag":""}"#,
+        "prefix=a\n",
+        "dry_run=false&reason=new+tag",
+    ] {
+        assert_eq!(status_and_survival(body).await, (200, false), "{body}");
     }
 }

@@ -23,16 +23,15 @@ use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
 use crate::cache::table::find;
 use crate::cache::{self, decode_response};
-use crate::http::protocol::ApiError;
 use crate::http::protocol::headers::{self, CACHE_TAG, reject_encoded, reject_preconditions};
 use crate::http::protocol::parameters::{
     KeyParam, bool_parameter, condition, consistency, find_misspelling, parameter, parameter_names, reject_unknown,
     reject_unsupported, seconds_parameter,
 };
 use crate::http::protocol::response::with_permit;
+use crate::http::protocol::{ApiError, reject_filter_in_body};
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
-use crate::types::nearest_name;
 
 /// Maximum size of a batch response.
 const BATCH_RESPONSE_MAX_BYTES: usize = 32 * 1024 * 1024;
@@ -189,35 +188,9 @@ pub(in crate::http) async fn invalidate(
     body: Body,
 ) -> Result<Json<Value>, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
-    reject_selection_in_body(uri.query().unwrap_or(""), strip_bom(&body.bytes))?;
+    reject_filter_in_body(uri.query().unwrap_or(""), strip_bom(&body.bytes))?;
 
     select(&state, "invalidate", &uri, &headers).await
-}
-
-/// Rejects a JSON or form body that tries to restrict an invalidation, unless it only repeats the `query`. Ignoring it
-/// would remove more entries than were meant.
-fn reject_selection_in_body(query: &str, body: &[u8]) -> Result<(), ApiError> {
-    const RESTRICTIONS: [&str; 8] = ["prefix", "prefixes", "pattern", "tag", "tags", "keys", "limit", "dry_run"];
-
-    let fields: serde_json::Map<String, Value> = serde_json::from_slice(body).unwrap_or_else(|_| {
-        let form = String::from_utf8_lossy(body);
-        let value = |name: &str| parameter(&form, name).ok().flatten().unwrap_or_default();
-        let names = parameter_names(&form).filter(|name| nearest_name(name, RESTRICTIONS).is_some());
-        names.take(RESTRICTIONS.len()).map(|name| (name.to_string(), value(name).into())).collect()
-    });
-
-    for (name, value) in fields {
-        let restricts =
-            nearest_name(&name, RESTRICTIONS).is_some() && !matches!(value, Value::Null | Value::Bool(false));
-
-        if restricts && parameter(query, &name)?.is_none_or(|in_url| value != in_url) {
-            return Err(ApiError::bad_request(format!(
-                "invalidate: {name:?} in the body is not supported; select entries with \"prefix\" or \"tag\" in the URL"
-            )));
-        }
-    }
-
-    Ok(())
 }
 
 /// Runs a multi-key operation (`keys`, `count`, `hot` or `invalidate`) on the entries that the query selects.

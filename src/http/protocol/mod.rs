@@ -6,11 +6,13 @@
 mod body;
 mod error;
 pub(super) mod headers;
+mod invalidation_body;
 mod limits;
 pub(super) mod parameters;
 pub(super) mod response;
 
 pub(super) use body::{BodyReader, RequestBody};
 pub use error::ApiError;
+pub(super) use invalidation_body::reject_filter_in_body;
 pub use limits::RequestLimits;
 pub(super) use limits::{ACTIVE_CONNECTION_BYTES, UNCOUNTED_BYTES};

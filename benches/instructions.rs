@@ -72,7 +72,8 @@ fn count(case: &Case) -> Option<f64> {
 fn run(case: &Case) {
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let _within = runtime.enter();
-    let (ring, limits) = (TestRing::builder().partitions(12).build(), Limits::default());
+    let ring = TestRing::builder().partitions(12).build();
+    let limits = Limits::default();
     let join = |number| {
         let node = NodeName::new(format!("node-{number}")).unwrap();
         let config = CacheConfig { memory_bytes: 1 << 28, max_value_bytes: limits.max_value_bytes, node: node.clone() };

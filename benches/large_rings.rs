@@ -91,7 +91,8 @@ async fn measure(size: Size) {
     let whole = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_whole()).await;
     let pids: Vec<u32> = workers.iter().flat_map(Worker::pids).collect();
     let all = || pids.iter().copied().map(cpu).sum::<Duration>();
-    let (server_used, nodes_used) = (cpu(server.process_id()), all());
+    let server_used = cpu(server.process_id());
+    let nodes_used = all();
     println!(
         "whole with all copies after {:.1?}; {}; processor time: server {server_used:.1?}, nodes {nodes_used:.1?}",
         whole - began,
@@ -99,10 +100,13 @@ async fn measure(size: Size) {
     );
     if !idle.is_zero() {
         ring.pass(CALM).await;
-        let (from, server_before, nodes_before) = (Instant::now(), cpu(server.process_id()), all());
+        let from = Instant::now();
+        let server_before = cpu(server.process_id());
+        let nodes_before = all();
         ring.pass(idle).await;
         let share = |used: Duration| 100.0 * used.as_secs_f64() / from.elapsed().as_secs_f64();
-        let (server, nodes) = (share(cpu(server.process_id()) - server_before), share(all() - nodes_before));
+        let server = share(cpu(server.process_id()) - server_before);
+        let nodes = share(all() - nodes_before);
         println!("at rest: server {server:.0} % of a core, all nodes together {nodes:.0} %");
     }
     let last = workers.pop().unwrap();

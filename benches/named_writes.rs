@@ -59,7 +59,8 @@ async fn main() {
 /// Waits until every partition has all its replicas in sync.
 async fn wait_for_copies(node: &NodeProcess) {
     node.wait_ready(Duration::from_secs(20)).await;
-    let (http, url) = (Http::new(), node.url("/ring").await);
+    let http = Http::new();
+    let url = node.url("/ring").await;
     eventually(Duration::from_secs(30), "three copies of each partition", || async {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();
@@ -71,7 +72,8 @@ async fn wait_for_copies(node: &NodeProcess) {
 
 impl Writer {
     async fn write(&self, round: usize, named: bool) -> Duration {
-        let (consistency, value) = (self.consistency, "v".repeat(VALUE_BYTES));
+        let consistency = self.consistency;
+        let value = "v".repeat(VALUE_BYTES);
         let mut headers = async_nats::HeaderMap::new();
         if named {
             let name = self.names.fetch_add(1, Ordering::Relaxed);
@@ -91,7 +93,8 @@ impl Writer {
     }
 
     async fn latency(&self, rounds: usize) {
-        let (mut named, mut plain) = (Vec::with_capacity(rounds), Vec::with_capacity(rounds));
+        let mut named = Vec::with_capacity(rounds);
+        let mut plain = Vec::with_capacity(rounds);
         for round in 0..rounds {
             named.push(self.write(round, true).await);
             plain.push(self.write(round, false).await);
@@ -103,7 +106,8 @@ impl Writer {
     }
 
     async fn throughput(&self, slices: usize, slice: Duration) {
-        let (mut named, mut plain) = (Vec::new(), Vec::new());
+        let mut named = Vec::new();
+        let mut plain = Vec::new();
         for _ in 0..slices {
             named.push(self.rate(slice, true).await);
             plain.push(self.rate(slice, false).await);

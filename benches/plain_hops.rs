@@ -33,7 +33,8 @@ async fn main() {
     for key in &keys {
         ask(&client, format!("cache-platform.key.set.{key}"), "v".repeat(VALUE_BYTES)).await;
     }
-    let (mut any_node, mut mapped) = (Vec::with_capacity(rounds), Vec::with_capacity(rounds));
+    let mut any_node = Vec::with_capacity(rounds);
+    let mut mapped = Vec::with_capacity(rounds);
     for key in keys.iter().cycle().take(rounds) {
         any_node.push(ask(&client, "cache-platform.get".to_owned(), format!(r#"{{"key":"{key}"}}"#)).await);
         mapped.push(ask(&client, format!("cache-platform.key.get.{key}"), String::new()).await);
@@ -45,7 +46,8 @@ async fn main() {
 
 async fn wait_for_halves(node: &NodeProcess) {
     node.wait_ready(Duration::from_secs(20)).await;
-    let (http, url) = (Http::new(), node.url("/ring").await);
+    let http = Http::new();
+    let url = node.url("/ring").await;
     eventually(Duration::from_secs(20), "each node serves half", || async {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();

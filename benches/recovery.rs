@@ -113,8 +113,10 @@ struct Load {
 impl Load {
     async fn start(server: &NatsServer) -> Self {
         let client = async_nats::connect(server.url()).await.unwrap();
-        let (stop, failed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (stopped, failures) = (Arc::clone(&stop), Arc::clone(&failed));
+        let stop = Arc::new(AtomicBool::new(false));
+        let failed = Arc::new(AtomicUsize::new(0));
+        let stopped = Arc::clone(&stop);
+        let failures = Arc::clone(&failed);
         let task = tokio::spawn(async move {
             let mut pace = tokio::time::interval(LOAD_PACE);
             let mut answered = 0;
@@ -149,7 +151,9 @@ async fn planned(changes: usize) -> Planned {
     share(&nodes).await;
     set(&nodes[0], &all(), &"v".repeat(1000)).await.unwrap();
     let load = Load::start(&server).await;
-    let (mut shares, mut ready, mut pauses) = (Vec::new(), Vec::new(), Vec::new());
+    let mut shares = Vec::new();
+    let mut ready = Vec::new();
+    let mut pauses = Vec::new();
     for change in 0..changes {
         let began = Instant::now();
         nodes.push(spawn(2 + change, &server));

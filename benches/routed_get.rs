@@ -88,7 +88,8 @@ impl Drop for Responder {
 }
 
 async fn start_here(server: &NatsServer) -> (Ring, CacheClient) {
-    let (ring, node) = (RingName::new("cache-platform").unwrap(), NodeName::new("bench").unwrap());
+    let ring = RingName::new("cache-platform").unwrap();
+    let node = NodeName::new("bench").unwrap();
     let nats = Connections::open(&server.connect_options()).await.unwrap();
     let limits = Limits::within_payload(nats.max_payload());
     let config = CacheConfig { memory_bytes: 1 << 28, max_value_bytes: limits.max_value_bytes, node: node.clone() };
@@ -142,7 +143,9 @@ async fn latency(shape: &str, cache: &CacheClient, bare: &async_nats::Client, ke
             .into_iter()
             .map(|(name, value)| (async_nats::HeaderName::from_static(name), async_nats::HeaderValue::from(value)))
             .collect();
-    let (mut routed, mut plain, mut headed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut routed = Vec::new();
+    let mut plain = Vec::new();
+    let mut headed = Vec::new();
     for round in 0..rounds {
         let key = &keys[round % keys.len()];
         let began = Instant::now();
@@ -157,7 +160,8 @@ async fn latency(shape: &str, cache: &CacheClient, bare: &async_nats::Client, ke
     }
     let ratio = percentile(&mut routed, 0.5).as_secs_f64() / percentile(&mut plain, 0.5).as_secs_f64();
     for (what, all) in [("routed get", &mut routed), ("bare", &mut plain), ("bare, 2 headers", &mut headed)] {
-        let (p50, p99) = (percentile(all, 0.5), percentile(all, 0.99));
+        let p50 = percentile(all, 0.5);
+        let p99 = percentile(all, 0.99);
         println!("{shape:18} {what:16} p50 {p50:>9.1?}  p99 {p99:>9.1?}");
     }
     println!("{shape:18} routed / bare    p50 {ratio:.2}");
@@ -175,7 +179,8 @@ async fn near_cache(shape: &str, cache: &CacheClient, keys: &[Bytes], rounds: us
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let (mut hits, mut bare) = (Vec::new(), Vec::new());
+    let mut hits = Vec::new();
+    let mut bare = Vec::new();
     for _ in 0..rounds.div_ceil(100) {
         let began = Instant::now();
         for key in keys.iter().cycle().take(1000) {
@@ -188,7 +193,8 @@ async fn near_cache(shape: &str, cache: &CacheClient, keys: &[Bytes], rounds: us
         }
         bare.push(began.elapsed() / 1000);
     }
-    let (hit, bare) = (percentile(&mut hits, 0.5), percentile(&mut bare, 0.5));
+    let hit = percentile(&mut hits, 0.5);
+    let bare = percentile(&mut bare, 0.5);
     println!("{shape:18} near cache hit   p50 {hit:>9.1?}  a map's {bare:.1?}, aim {NEAR_AIM:?} more");
 }
 
@@ -199,7 +205,8 @@ fn percentile(all: &mut [Duration], share: f64) -> Duration {
 
 async fn throughput(shape: &str, cache: &CacheClient, bare: &async_nats::Client, keys: &[Bytes], plan: &Plan) -> f64 {
     let payload = Bytes::from(vec![b'v'; VALUE_BYTES]);
-    let (mut routed, mut plain) = (Vec::new(), Vec::new());
+    let mut routed = Vec::new();
+    let mut plain = Vec::new();
     for _ in 0..plan.slices {
         let each = futures::stream::iter(keys.iter().cycle());
         routed.push(rate(plan.throughput, each.map(|key| ask_ring(cache, key))).await);

@@ -110,7 +110,8 @@ impl Bed {
     async fn fill(&self, bytes: usize) {
         let value = format!("\"{}\"", "v".repeat(VALUE_BYTES));
         let writes = keys("bulk").take(bytes / VALUE_BYTES).map(|key| {
-            let (cache, value) = (self.cache.clone(), value.clone());
+            let cache = self.cache.clone();
+            let value = value.clone();
             async move { cache.set(key.into(), value.into(), None).await.map(|_| ()) }
         });
         futures::stream::iter(writes).buffer_unordered(16).try_collect::<()>().await.unwrap();
@@ -176,9 +177,12 @@ struct Load {
 
 impl Load {
     fn start(cache: &CacheClient) -> Self {
-        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::<Mutex<Vec<Instant>>>::default());
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::<Mutex<Vec<Instant>>>::default();
         let writers = (0..WRITERS).map(|number| {
-            let (stop, acknowledged, cache) = (Arc::clone(&stop), Arc::clone(&acknowledged), cache.clone());
+            let stop = Arc::clone(&stop);
+            let acknowledged = Arc::clone(&acknowledged);
+            let cache = cache.clone();
             tokio::spawn(async move {
                 let mut failed = 0;
                 let mut pace = tokio::time::interval(WRITE_PACE);

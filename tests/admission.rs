@@ -90,7 +90,8 @@ async fn assert_budget_is_released(node: &NodeProcess) {
 }
 
 async fn put(node: &NodeProcess, key: &str, bytes: usize) {
-    let (url, value) = (node.url(&format!("/v1/keys/{key}")).await, format!("\"{}\"", "v".repeat(bytes)));
+    let url = node.url(&format!("/v1/keys/{key}")).await;
+    let value = format!("\"{}\"", "v".repeat(bytes));
     eventually(LIMIT, "the value is stored", || async {
         let answer = Http::with_limit(LIMIT).request(Method::PUT, &url, Some(value.clone().into())).await?;
         if answer.status < 300 { Ok(()) } else { Err(answer.text()) }
@@ -130,7 +131,8 @@ async fn large_nats_responses_wait_for_a_slow_link_within_the_margin() {
     let server = server();
     let node = start("node-1", &server, "true", &[]).await;
     put(&node, "k", 500_000).await;
-    let (before, client) = (peak_mib(&node), async_nats::connect(server.url()).await.unwrap());
+    let before = peak_mib(&node);
+    let client = async_nats::connect(server.url()).await.unwrap();
     // The node is frozen while the requests are published, and the server while the node executes them.
     let mut replies = client.subscribe("replies").await.unwrap();
     node.sigstop();
@@ -162,7 +164,8 @@ async fn writes_that_wait_for_a_replica_are_bounded_and_the_rest_get_overloaded(
     put(&owner, "k", 1).await;
     let client = RingClient::connect(server.connect_options(), RingName::new("cache-platform").unwrap()).await.unwrap();
     let cache = CacheClient::new(std::sync::Arc::new(client), Limits::default()).with_timeouts(LIMIT, LIMIT);
-    let (before, value) = (peak_mib(&owner), Bytes::from(format!("\"{}\"", "v".repeat(300_000))));
+    let before = peak_mib(&owner);
+    let value = Bytes::from(format!("\"{}\"", "v".repeat(300_000)));
     replica.sigstop();
     let writes = join_all((0..60).map(|_| cache.set("k".into(), value.clone(), None)));
     let resume = async {
@@ -221,7 +224,8 @@ async fn parked_requests_are_bounded_and_do_not_make_a_node_reject_others() {
     let server = server();
     let node = start("node-1", &server, "true", &["--partitions", "1"]).await;
     put(&node, "k", 1).await;
-    let (before, client) = (peak_mib(&node), async_nats::connect(server.url()).await.unwrap());
+    let before = peak_mib(&node);
+    let client = async_nats::connect(server.url()).await.unwrap();
     // The node's self-probe shows its subject.
     let mut probes = client.subscribe(Intent::Status.at("cache-platform.node.*.*")).await.unwrap();
     let probe = timeout(LIMIT, probes.next()).await.unwrap().unwrap();
@@ -276,7 +280,8 @@ async fn a_burst_of_large_routed_reads_stays_within_the_margin() {
 async fn a_small_batch_does_not_wait_for_a_slow_large_one() {
     let server = server();
     let nodes = two_owners(&server).await;
-    let (http, url) = (Http::with_limit(LIMIT), nodes[0].url("/v1/batch").await);
+    let http = Http::with_limit(LIMIT);
+    let url = nodes[0].url("/v1/batch").await;
     let large: Value = (0..10_000).map(|key| json!({ "command": "get", "key": key.to_string() })).collect();
     // These need admission, but no owner.
     let small: Value = (0..100).map(|_| json!({ "command": "get" })).collect();
@@ -338,7 +343,8 @@ async fn idle_connections_after(
     let mut streams = Vec::new();
     let open = async {
         while streams.len() < count {
-            let (mut stream, mut status) = (TcpStream::connect(address).await.unwrap(), [0; 12]);
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            let mut status = [0; 12];
             stream.write_all(request.as_bytes()).await.unwrap();
             if stream.read_exact(&mut status).await.is_ok() && status.starts_with(status_prefix.as_bytes()) {
                 streams.push(stream);
@@ -360,10 +366,12 @@ async fn connections_beyond_the_hard_descriptor_limit_leave_room_for_probes_and_
     node.wait_log("too many HTTP connections", LIMIT).await;
 
     // Watches never become idle, so they end up with every slot.
-    let (address, mut watches) = (node.address().await, Vec::new());
+    let address = node.address().await;
+    let mut watches = Vec::new();
     let fill = async {
         while watches.len() < 96 {
-            let (mut stream, mut status) = (TcpStream::connect(address).await.unwrap(), [0; 12]);
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            let mut status = [0; 12];
             stream.write_all(b"GET /v1/watch HTTP/1.1\r\n\r\n").await.unwrap();
             if stream.read_exact(&mut status).await.is_ok() && &status == b"HTTP/1.1 200" {
                 watches.push(stream);
@@ -463,7 +471,8 @@ mod peak {
     async fn put_retained(node: &NodeProcess, key: &str, bytes: usize) {
         put(node, key, bytes).await;
         if is_full_size() {
-            let (http, url) = (Http::with_limit(LIMIT), node.url(&format!("/v1/keys/{key}")).await);
+            let http = Http::with_limit(LIMIT);
+            let url = node.url(&format!("/v1/keys/{key}")).await;
             for _ in 0..2 {
                 assert_eq!(http.get(&url).await.unwrap().status, 200, "{key}");
             }
@@ -499,8 +508,10 @@ mod peak {
     }
 
     async fn read_batches(nodes: &[NodeProcess], readers: usize, commands: usize) {
-        let (peaks, gets) = (Peaks::start(nodes), batch_of_gets(commands));
-        let (http, url) = (Http::with_limit(LIMIT), nodes[0].url("/v1/batch").await);
+        let peaks = Peaks::start(nodes);
+        let gets = batch_of_gets(commands);
+        let http = Http::with_limit(LIMIT);
+        let url = nodes[0].url("/v1/batch").await;
         let read = async || loop {
             let answer = http.post(&url, &gets).await.unwrap();
             if answer.status == 200 {
@@ -538,7 +549,8 @@ mod peak {
     async fn stalled_readers_stay_within_the_margin_and_are_disconnected() {
         let server = server();
         let nodes = one_empty_or_three_full(&server, "true").await;
-        let (node, mut requests) = (&nodes[0], Vec::new());
+        let node = &nodes[0];
+        let mut requests = Vec::new();
         if is_full_size() {
             put_batch_values(node).await;
             let gets = batch_of_gets(BATCH_KEYS).to_string();
@@ -549,7 +561,8 @@ mod peak {
         // More responses than the kernel buffers.
         let gets = "GET /v1/keys/large HTTP/1.1\r\n\r\n".repeat(16);
         requests.extend(vec![gets; if is_full_size() { 300 } else { 120 }]);
-        let (peaks, address) = (Peaks::start(&nodes), node.address().await);
+        let peaks = Peaks::start(&nodes);
+        let address = node.address().await;
         let mut stalled = Vec::new();
         for request in requests {
             let socket = TcpSocket::new_v4().unwrap();
@@ -558,7 +571,8 @@ mod peak {
             stream.write_all(request.as_bytes()).await.unwrap();
             stalled.push(stream);
         }
-        let (http, name) = (Http::with_limit(LIMIT), "http_closed_connections_total{reason=\"stalled\"}");
+        let http = Http::with_limit(LIMIT);
+        let name = "http_closed_connections_total{reason=\"stalled\"}";
         eventually(LIMIT, "a stalled reader is disconnected", || async {
             tokio::time::sleep(Duration::from_millis(500)).await;
             assert_eq!(http.get(&node.url("/ready").await).await.unwrap().status, 200);
@@ -579,7 +593,8 @@ mod peak {
     async fn idle_connections_are_cheap_and_the_soft_descriptor_limit_is_raised() {
         let server = server();
         let nodes = one_empty_or_three_full(&server, "ulimit -S -n 256").await;
-        let (node, peaks) = (&nodes[0], Peaks::start(&nodes));
+        let node = &nodes[0];
+        let peaks = Peaks::start(&nodes);
         let upload = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: 700000\r\n\r\n{}", "v".repeat(700_000));
         let uploads = if is_full_size() { 250 } else { 0 };
         let _uploaded = idle_connections_after(node.address().await, uploads, &upload, "HTTP/1.1 20").await;
@@ -591,7 +606,8 @@ mod peak {
         })
         .await;
         assert!(metric(node, "http_responses_total{status=\"404\"}").await >= 2000.0);
-        let (mut stream, mut responses) = (idle.pop().unwrap(), String::new());
+        let mut stream = idle.pop().unwrap();
+        let mut responses = String::new();
         stream.write_all(b"GET /stats HTTP/1.1\r\nconnection: close\r\n\r\n").await.unwrap();
         timeout(LIMIT, stream.read_to_string(&mut responses)).await.unwrap().unwrap();
         assert!(responses.contains("HTTP/1.1 200"), "{responses}");

@@ -33,7 +33,8 @@ async fn local_get_and_set_make_the_expected_allocations() {
     let node = ring.add_node("node-1", Arc::new(service)).await;
     ring.settled().await;
     let cache = CacheClient::new(Arc::new(node), LIMITS);
-    let (key, value) = (Bytes::from_static(b"user:1"), Bytes::from_static(b"\"Alice\""));
+    let key = Bytes::from_static(b"user:1");
+    let value = Bytes::from_static(b"\"Alice\"");
     // Warm up: the first calls allocate capacity that later calls reuse.
     for _ in 0..3 {
         cache.set(key.clone(), value.clone(), None).await.unwrap();

@@ -213,12 +213,15 @@ fn sub_layer_of(file: &Path) -> (String, usize) {
 /// Returns one message for each import from a later sub-layer.
 fn sub_layer_violations(graph: &ImportGraph) -> Vec<String> {
     let upward = graph.imports().into_iter().filter(|import| {
-        let ((from_layer, from), (to_layer, to)) = (sub_layer_of(import.from), sub_layer_of(import.to));
+        let (from_layer, from) = sub_layer_of(import.from);
+        let (to_layer, to) = sub_layer_of(import.to);
         from_layer == to_layer && from < to
     });
     upward
         .map(|import| {
-            let (from, to, path) = (import.from.display(), import.to.display(), import.path);
+            let from = import.from.display();
+            let to = import.to.display();
+            let path = import.path;
             format!("{from}:{}: {} is defined in a later sub-layer, in {to}", path.line, path.segments.join("::"))
         })
         .collect()
@@ -386,8 +389,8 @@ fn the_table_of_guards_is_written_from_their_comments() {
     let rows = page.lines().skip_while(|line| !line.starts_with("| guard |")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
     let row = |guard: &Guard| {
-        let (name, (rule, without)) =
-            (format!("| `{}`", guard.name()), guard.comment().split_once(" Without it: ").unwrap());
+        let name = format!("| `{}`", guard.name());
+        let (rule, without) = guard.comment().split_once(" Without it: ").unwrap();
         let shown = rows.iter().find(|row| row.starts_with(&name)).and_then(|row| row.splitn(4, " | ").nth(3));
         format!("{name} |{rule} | {}{} | {}", without[..1].to_uppercase(), &without[1..], shown.unwrap_or("— | — |"))
     };

@@ -115,7 +115,8 @@ fn resident_memory_stays_within_1_2_times_the_bound_over_values_of_all_sizes() {
     ];
     for (number, (name, length, ttl)) in phases.into_iter().enumerate() {
         let peak = fill(&cache, &grants, number as u64 * 1_000_000_000, length, ttl);
-        let (stats, resident) = (cache.stats(), peak - baseline);
+        let stats = cache.stats();
+        let resident = peak - baseline;
         let factor = resident as f64 / BOUND_BYTES as f64;
         let held = (stats.entries, stats.bytes);
         eprintln!("{name}: {held:?} entries and bytes, at most {resident} bytes resident, {factor:.3} x bound");

@@ -169,7 +169,8 @@ impl std::str::FromStr for PauseText {
 /// Waits for a planned change to settle, asserts that no entry was lost, and prints the timings.
 async fn after(what: &str, began: Instant, cluster: &Cluster, bulk: &Arc<Bulk>, traffic: &Traffic) {
     cluster.settled().await;
-    let (changed, reading) = (began.elapsed(), Instant::now());
+    let changed = began.elapsed();
+    let reading = Instant::now();
     bulk.read_all(&traffic.client, &cluster.addresses().await).await;
     let slowest = std::mem::take(&mut *traffic.account.slowest.lock().await);
     eprintln!(
@@ -200,7 +201,8 @@ async fn every_entry_survives_joins_drains_a_coordinator_drain_and_concurrent_dr
     cluster.join("node-4").await;
     after("a fourth joins", began, &cluster, &bulk, &traffic).await;
 
-    let (coordinator, began) = (cluster.coordinator().await, Instant::now());
+    let coordinator = cluster.coordinator().await;
+    let began = Instant::now();
     let other = cluster.nodes.iter().map(|n| n.name.clone()).find(|name| *name != coordinator).unwrap();
     cluster.drain(&[&other]).await;
     after("one drains", began, &cluster, &bulk, &traffic).await;

@@ -64,11 +64,13 @@ struct Writers {
 
 impl Writers {
     fn start(addresses: &[SocketAddr], round: u64) -> Self {
-        let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let written = Arc::new(AtomicU64::new(0));
         let connections =
             addresses.iter().flat_map(|address| (0..CONNECTIONS_PER_NODE).map(|number| (*address, number)));
         let threads = connections.map(|(address, number)| {
-            let (stop, written) = (Arc::clone(&stop), Arc::clone(&written));
+            let stop = Arc::clone(&stop);
+            let written = Arc::clone(&written);
             std::thread::spawn(move || {
                 let from = (u64::from(address.port()) << 40) + (round << 32) + (number << 24);
                 // Errors are expected, because a node that exits closes its connections.
@@ -133,7 +135,8 @@ fn judge(what: &str, nodes: &[&NodeProcess], written: u64) {
     let given = memory_mib() * MIB;
     let bound = given + (given / 5).max(64 * MIB);
     for node in nodes {
-        let (most, now) = (memory_of(node, "VmHWM:"), memory_of(node, "VmRSS:"));
+        let most = memory_of(node, "VmHWM:");
+        let now = memory_of(node, "VmRSS:");
         let figures = [most, now, given, bound, written].map(|bytes| bytes / MIB);
         let [most_mib, now_mib, given_mib, bound_mib, written_mib] = figures;
         println!(
@@ -168,7 +171,8 @@ async fn alone() {
     fill("alone", &[&node], 0).await;
     fill("alone, full", &[&node], 1).await;
     let batch = (0..10_000).map(|key| serde_json::json!({"command": "exists", "key": key.to_string()})).collect();
-    let (http, url) = (common::http::Http::with_limit(LIMIT), node.url("/v1/batch").await);
+    let http = common::http::Http::with_limit(LIMIT);
+    let url = node.url("/v1/batch").await;
     let answers = futures::future::join_all((0..4).map(|_| http.post(&url, &batch))).await;
     assert!(answers.into_iter().all(|answer| answer.unwrap().status == 200));
     judge("the largest batches, at once", &[&node], 0);
@@ -182,7 +186,8 @@ async fn idle_connections() {
     let address = node.address().await;
     let request = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: 700000\r\n\r\n{}", "v".repeat(700_000));
     let put = |_| {
-        let (mut stream, mut status) = (TcpStream::connect(address).unwrap(), [0; 11]);
+        let mut stream = TcpStream::connect(address).unwrap();
+        let mut status = [0; 11];
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status)).unwrap();
         assert_eq!(&status, b"HTTP/1.1 20");
@@ -193,10 +198,13 @@ async fn idle_connections() {
 }
 
 async fn three() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let keep = ["--keep", folder.path().to_str().unwrap()];
     let spawn_third = || spawn("node-3", &server, &keep);
-    let (first, second, third) = (spawn("node-1", &server, &[]), spawn("node-2", &server, &[]), spawn_third());
+    let first = spawn("node-1", &server, &[]);
+    let second = spawn("node-2", &server, &[]);
+    let third = spawn_third();
     for node in [&first, &second, &third] {
         node.wait_ready(LIMIT).await;
     }
@@ -207,7 +215,8 @@ async fn three() {
     fill("one is away", &[&first, &second], 2).await;
     let third = spawn_third();
     // The writes must overlap the node's sync, which `/ready` would wait for.
-    let (http, url) = (common::http::Http::new(), third.url("/health").await);
+    let http = common::http::Http::new();
+    let url = third.url("/health").await;
     common::eventually::eventually(LIMIT, "node-3 has joined", || async {
         let health = http.get(&url).await?.text();
         if health.contains(r#""phase":"active""#) { Ok(()) } else { Err(health) }

@@ -136,7 +136,8 @@ async fn start_node(name: &str, server: &NatsServer, flags: &[&str]) -> NodeProc
 
 /// Waits until every partition has an owner. An unowned partition's subject has no subscriber.
 async fn wait_served(node: &NodeProcess) {
-    let (http, url) = (Http::new(), node.url("/health?scope=ring").await);
+    let http = Http::new();
+    let url = node.url("/health?scope=ring").await;
     common::eventually::eventually(READY, "all partitions are served", || async {
         let answer = http.get(&url).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }

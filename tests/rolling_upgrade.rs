@@ -90,9 +90,11 @@ struct Cluster {
 
 impl Cluster {
     fn new(release: Release) -> Self {
-        let (previous, folder) = (release.program(), tempfile::tempdir().unwrap());
+        let previous = release.program();
+        let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("store.toml"), STORE).unwrap();
-        let (server, front) = (NatsServer::start(), Arc::default());
+        let server = NatsServer::start();
+        let front = Arc::default();
         let cluster = Self { server, release, previous, folder, nodes: Vec::new(), front, http: Http::new() };
         cluster.database().execute_batch("create table notes(id integer primary key, body text)").unwrap();
         cluster
@@ -330,7 +332,8 @@ async fn tags_and_database_writes_are_rejected(cluster: &Cluster) {
 /// them.
 async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
     let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
-    let (http, count) = (&cluster.http, 60);
+    let http = &cluster.http;
+    let count = 60;
     let set = |n: usize| json!({"command": "set", "key": format!("mixed-{n}"), "value": n});
     let incr = |n: usize| json!({"command": "incr", "key": format!("mixed-{n}"), "by": 2});
     for (number, commands) in
@@ -340,7 +343,8 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
         let failed = answer["answers"].as_array().unwrap().iter().find(|answer| !answer["error"].is_null());
         assert_eq!(failed, None, "{number}");
     }
-    let (mut done, mut refused) = (0, 0);
+    let mut done = 0;
+    let mut refused = 0;
     for n in 0..count {
         let added = http.post(&node.url(&format!("/v1/keys/mixed-{n}/incr")).await, &json!(1)).await.unwrap();
         assert_eq!((added.status, added.text()), (200, (n + 3).to_string()), "mixed-{n}");
@@ -488,7 +492,8 @@ async fn upgrade_and_roll_back(release: Release) {
         let answer = cluster.http.get(&format!("{}/get?key={key}", front.address(0))).await.unwrap();
         assert_eq!(answer.json()["value"], json!(value), "{key}: the last acknowledged write is not what is read");
     }
-    let (plain, over_http) = (account.answered.load(Ordering::SeqCst), front.answered.load(Ordering::SeqCst));
+    let plain = account.answered.load(Ordering::SeqCst);
+    let over_http = front.answered.load(Ordering::SeqCst);
     eprintln!(
         "{plain} requests of plain clients and {over_http} over HTTP answered, none failed; {ENTRIES} entries kept"
     );
@@ -499,7 +504,9 @@ async fn upgrade_and_roll_back(release: Release) {
 async fn restore_persisted_data(release: Release) {
     const KEPT: usize = 200;
     let previous = release.program();
-    let (server, folders, http) = (NatsServer::start(), tempfile::tempdir().unwrap(), Http::new());
+    let server = NatsServer::start();
+    let folders = tempfile::tempdir().unwrap();
+    let http = Http::new();
     let start = |program: &Path| {
         ["node-1", "node-2", "node-3"].map(|name| {
             let mut command = Command::new(program);

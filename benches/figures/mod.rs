@@ -6,7 +6,9 @@ use std::time::Duration;
 pub fn row(what: &str, mut all: Vec<Duration>) {
     all.sort();
     let at = |share: f64| all[((all.len() - 1) as f64 * share) as usize];
-    let (p50, p99, max) = (at(0.5), at(0.99), at(1.0));
+    let p50 = at(0.5);
+    let p99 = at(0.99);
+    let max = at(1.0);
     println!("{what:40} p50 {p50:>9.1?}  p99 {p99:>9.1?}  max {max:>9.1?}  of {}", all.len());
 }
 

@@ -41,7 +41,8 @@ impl Observed {
                 && let Ok(identity) = store.identity().await
             {
                 let follower = RecordWatcher::new(Arc::new(store), WatchScope::Ring, identity);
-                let (claims, plan) = (HashMap::new(), None);
+                let claims = HashMap::new();
+                let plan = None;
                 return Self { _connection: connection, follower, claims, plan, plans: 0, changes: 0, dropped: 0 };
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -102,7 +103,8 @@ impl Observed {
     pub fn summary(&self) -> String {
         let held = self.claims.values().filter(|claim| claim.state == ClaimState::Held).count();
         let copies: usize = self.claims.values().map(|claim| claim.replicas.len()).sum();
-        let (members, Self { plans, changes, dropped, .. }) = (self.members(), self);
+        let members = self.members();
+        let Self { plans, changes, dropped, .. } = self;
         format!(
             "{members} members, {held} owners, {copies} replicas, {plans} plans, {changes} claim writes, \
              {dropped} evictions"

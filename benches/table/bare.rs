@@ -80,7 +80,8 @@ async fn respond(nats: &str, number: &str) -> Done {
 }
 
 async fn ask(nats: &str, in_flight: usize, during: Duration) -> Done {
-    let (client, end) = (async_nats::connect(nats).await?, Instant::now() + during);
+    let client = async_nats::connect(nats).await?;
+    let end = Instant::now() + during;
     let one_after_another = async |first| {
         let mut took = Vec::new();
         for subject in SUBJECTS.into_iter().cycle().skip(first).take_while(|_| Instant::now() < end) {

@@ -51,7 +51,8 @@ fn zipf(exponent: f64) -> impl Iterator<Item = u64> {
 
 /// Returns the node's hits and peak entry count.
 fn node(keys: &[u64]) -> (u64, u64) {
-    let (clock, partitions) = (Arc::new(ManualClock::default()), PartitionCount::DEFAULT);
+    let clock = Arc::new(ManualClock::default());
+    let partitions = PartitionCount::DEFAULT;
     let config = CacheConfig { memory_bytes: MEMORY_BYTES, max_value_bytes: 1024, node: NodeName::new("n").unwrap() };
     let cache = CacheService::new_in(config, clock.clone(), Process::real(), RandomSource::seeded(1));
     let incarnation = Incarnation { start: 1, id: Uuid::nil() };
@@ -60,13 +61,15 @@ fn node(keys: &[u64]) -> (u64, u64) {
     let grants: Vec<_> = partitions.ids().map(|id| Grant::new(id, token.clone(), validity.clone())).collect();
     block_on(cache.on_own(&grants)).unwrap();
     let ask = |operation: &str, key: u64, payload: Bytes| {
-        let (operation, key) = (operation.to_owned(), Bytes::from(format!("{key:020}")));
+        let operation = operation.to_owned();
+        let key = Bytes::from(format!("{key:020}"));
         let grant = &grants[KeyHash::default().partition(&key, partitions).index()];
         let request =
             Request { operation, key, payload, form: Form::Plain, remaining: Duration::from_secs(1), once: None };
         block_on(cache.handle(grant, request)).unwrap()
     };
-    let (value, mut entries) = (Bytes::from(format!(r#"{{"value":"{}"}}"#, "v".repeat(98))), 0);
+    let value = Bytes::from(format!(r#"{{"value":"{}"}}"#, "v".repeat(98)));
+    let mut entries = 0;
     for some in keys.chunks(5000) {
         for key in some {
             if memchr::memmem::find(&ask("get", *key, Bytes::new()), b"vvvv").is_none() {
@@ -81,7 +84,9 @@ fn node(keys: &[u64]) -> (u64, u64) {
 
 /// Hits of a cache that assigns the next rank to each key read and evicts the lowest rank. Increasing ranks give LRU.
 fn by_rank(keys: &[u64], entries: u64, ranks: impl Iterator<Item = usize>) -> u64 {
-    let (mut rank_of, mut order, mut hits) = (HashMap::new(), BTreeSet::new(), 0);
+    let mut rank_of = HashMap::new();
+    let mut order = BTreeSet::new();
+    let mut hits = 0;
     for (key, rank) in keys.iter().zip(ranks) {
         if let Some(before) = rank_of.insert(key, rank) {
             order.remove(&(before, key));

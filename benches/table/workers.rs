@@ -126,7 +126,8 @@ fn poster(worker_port: &str) -> Done<impl AsyncFn(Bytes) -> Done<Bytes> + use<>>
 }
 
 async fn relay(nats: &str, worker_port: &str) -> Done {
-    let (client, post) = (async_nats::connect(nats).await?, poster(worker_port)?);
+    let client = async_nats::connect(nats).await?;
+    let post = poster(worker_port)?;
     let mut requests = client.subscribe("relay").await?;
     while let Some(async_nats::Message { reply: Some(reply), payload, .. }) = requests.next().await {
         client.publish(reply, post(payload).await?).await?;

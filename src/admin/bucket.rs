@@ -142,13 +142,12 @@ fn not_renewed<'a>(view: &'a BucketView, renewed: &'a BTreeSet<NodeName>) -> imp
 /// Merges two watches, taking the lower revision when both are ready, so that a slow reader still sees changes in
 /// order. Ends when either watch ends.
 fn merge_by_revision(first: WatchStream, second: WatchStream) -> BucketChanges {
-    let (mut first, mut second) = (first.peekable(), second.peekable());
+    let mut first = first.peekable();
+    let mut second = second.peekable();
     futures::stream::poll_fn(move |context| {
         let next_revision = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(revision_of));
-        let (first_revision, second_revision) = (
-            next_revision(Pin::new(&mut first).poll_peek(context)),
-            next_revision(Pin::new(&mut second).poll_peek(context)),
-        );
+        let first_revision = next_revision(Pin::new(&mut first).poll_peek(context));
+        let second_revision = next_revision(Pin::new(&mut second).poll_peek(context));
         let take_first = match (first_revision, second_revision) {
             (Poll::Ready(Some(first_revision)), Poll::Ready(Some(second_revision))) => {
                 first_revision <= second_revision

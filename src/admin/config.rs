@@ -165,7 +165,8 @@ fn capacity_warnings(view: &BucketView, config: &RingConfig) -> Vec<String> {
             "replication is off while '{unsupported_node}' runs a version or service that does not support it"
         )];
     }
-    let (node_count, factor) = (members.iter().filter(|member| !member.draining).count(), config.factor().get());
+    let node_count = members.iter().filter(|member| !member.draining).count();
+    let factor = config.factor().get();
     let mut notes = Vec::new();
     if node_count < factor {
         notes.push(format!("too few nodes: partitions have {node_count} of {factor} replicas until more nodes join"));
@@ -211,7 +212,8 @@ mod tests {
     /// The error code of `pause` if its first write meets the fault `first` and all others `later`.
     async fn pause_error_code(first: Fault, later: Fault) -> &'static str {
         let store = MemStore::new(1);
-        let (partitions, key_hash) = (PartitionCount::DEFAULT, KeyHash::default());
+        let partitions = PartitionCount::DEFAULT;
+        let key_hash = KeyHash::default();
         let meta =
             Record::Meta(Meta { nonce: uuid::Uuid::nil(), generation: Generation::new(1), partitions, key_hash });
         store.cas(&Key::Meta.text(), Revision::NONE, meta.encode(), Duration::from_secs(1)).await.unwrap();

@@ -242,7 +242,9 @@ mod tests {
     }
 
     fn claim(owner: NodeId, epoch: u64) -> (Key, Record) {
-        let (generation, epoch, state) = (Generation::new(1), Epoch::new(epoch), ClaimState::Held);
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(epoch);
+        let state = ClaimState::Held;
         let claim = Claim { generation, epoch, replicas: vec![owner.clone()], owner, state };
         (Key::Own(PartitionId::new(0)), Record::Own(claim))
     }
@@ -253,7 +255,8 @@ mod tests {
     }
 
     fn meta() -> (Key, Record) {
-        let (partitions, key_hash) = (PartitionCount::new(1).unwrap(), KeyHash::default());
+        let partitions = PartitionCount::new(1).unwrap();
+        let key_hash = KeyHash::default();
         (Key::Meta, Record::Meta(Meta { nonce: Uuid::nil(), generation: Generation::new(1), partitions, key_hash }))
     }
 

@@ -23,7 +23,8 @@ pub(super) async fn forget(bucket: &RingBucket, node: &NodeName) -> Result<Confi
 
 /// Returns whether the member record was changed. If the node restarts meanwhile, it replaces the record again.
 async fn mark_as_left(bucket: &RingBucket, node: &NodeName) -> Result<bool, AdminError> {
-    let (key, mut maybe_applied) = (Key::Member(node.clone()).text(), false);
+    let key = Key::Member(node.clone()).text();
+    let mut maybe_applied = false;
     for _ in 0..ATTEMPTS_MAX {
         let view = bucket.read().await?;
         let Some(record) = record_to_write(&view, node)? else { return Ok(maybe_applied) };
@@ -50,7 +51,8 @@ fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>,
     if view.live_incarnation(node).is_some() {
         return Err(AdminError::AlreadyMember { node: node.clone() });
     }
-    let (config, known) = (view.effective_config(), view.known_nodes());
+    let config = view.effective_config();
+    let known = view.known_nodes();
     // A cordon or pin outlives the records of its node.
     if !known.contains(node) && !config.cordoned.contains(node) && !config.pins.values().any(|pinned| pinned == node) {
         return Err(AdminError::UnknownNode { node: node.clone(), known });
@@ -73,7 +75,8 @@ mod tests {
 
     #[test]
     fn a_drained_node_counts_as_forgotten_only_after_the_command() {
-        let (node, incarnation) = (NodeName::new("a").unwrap(), Incarnation { start: 1, id: Uuid::nil() });
+        let node = NodeName::new("a").unwrap();
+        let incarnation = Incarnation { start: 1, id: Uuid::nil() };
         let drained = Member {
             incarnation,
             since: Revision(1),

@@ -55,7 +55,8 @@ pub struct NodeReports {
 impl NodeReports {
     fn from_responses(responses: Vec<(NodeName, Option<StatusAnswer>)>) -> Self {
         let mut combined = Self::default();
-        let (mut syncs, mut waiting) = (Vec::new(), BTreeMap::<PartitionId, WaitingPartition>::new());
+        let mut syncs = Vec::new();
+        let mut waiting = BTreeMap::<PartitionId, WaitingPartition>::new();
         for (node, response) in responses {
             let Some(response) = response else {
                 combined.silent.push(node);

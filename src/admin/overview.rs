@@ -21,7 +21,8 @@ pub(super) fn overview(ring: &RingName, view: &BucketView, observation: &LeaseOb
             partitions.iter().filter(move |partition| partition.state == wanted).map(|partition| partition.partition);
         found.collect::<Vec<PartitionId>>()
     };
-    let (unowned, orphaned) = (in_state(OwnershipState::Unowned), in_state(OwnershipState::Orphaned));
+    let unowned = in_state(OwnershipState::Unowned);
+    let orphaned = in_state(OwnershipState::Orphaned);
     let under_replicated =
         partitions.iter().filter(|partition| partition.under_replicated).map(|partition| partition.partition).collect();
     let coordinator = view.live_members().first().map(|member| member.id.node.clone());
@@ -73,7 +74,8 @@ pub(super) fn pending_moves(view: &BucketView) -> Vec<PartitionMove> {
     let pending_move = |partition: PartitionId| {
         let planned = view.planned_owner(partition)?;
         let owner = keeper(view, partition).or_else(|| view.live_owner(partition).map(|id| id.node.clone()));
-        let (from, to) = (owner, Some(planned.clone()));
+        let from = owner;
+        let to = Some(planned.clone());
         (from != to).then_some(PartitionMove { partition, from, to })
     };
     view.partitions().ids().filter_map(pending_move).collect()

@@ -34,7 +34,8 @@ fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminEr
     let names = live_members.iter().chain(members).map(|member| &member.id.node);
     let mut shares: BTreeMap<&NodeName, NodeShare> =
         names.map(|name| (name, NodeShare { node: name.clone(), before: 0, after: 0 })).collect();
-    let (mut moves, mut stranded) = (Vec::new(), Vec::new());
+    let mut moves = Vec::new();
+    let mut stranded = Vec::new();
     for (partition, row) in view.partitions().ids().zip(&rows) {
         let from = view.live_owner(partition).map(|id| &id.node);
         let to = row.first();

@@ -79,7 +79,8 @@ fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
 
 /// Reports partitions that would reject requests at the ring's consistency level without this node.
 fn consistency_reason(view: &BucketView, node: &NodeName) -> Result<Option<Reason>, AdminError> {
-    let (affected, level) = (below_consistency_without(view, node)?, view.effective_config().consistency);
+    let affected = below_consistency_without(view, node)?;
+    let level = view.effective_config().consistency;
     let message = format!(
         "without '{node}', too few replicas of {} would remain for consistency {level}",
         describe_partitions(&affected)
@@ -117,7 +118,8 @@ pub(super) fn convergence_blockers(snapshot: &Overview, except: Option<&NodeName
         add_reason("moving", format!("a handoff is pending for {}", describe_partitions(&moving)));
     }
     for node in &snapshot.nodes {
-        let (name, must_not_drain) = (&node.node, except != Some(&node.node));
+        let name = &node.node;
+        let must_not_drain = except != Some(&node.node);
         match node.state {
             NodeState::Joining => add_reason("joining", format!("node '{name}' is joining")),
             NodeState::Draining if must_not_drain => add_reason("draining", format!("node '{name}' is draining")),
@@ -152,10 +154,15 @@ mod tests {
     fn two_nodes(replicas: &[&str], replicates: bool) -> BucketView {
         let mut view = BucketView::default();
         for (name, since) in [("a", 1), ("b", 2)] {
-            let (node, incarnation) = (id(name).node, id(name).incarnation);
+            let node = id(name).node;
+            let incarnation = id(name).incarnation;
             let lease = Lease { incarnation, state: LeaseState::Live, beat: 1, lease_ms: 1000, resumed: None };
-            let (zone, http, version) = (None, None, "0.1.0".to_owned());
-            let (since, excluded, weight) = (Revision(since), Vec::new(), 1);
+            let zone = None;
+            let http = None;
+            let version = "0.1.0".to_owned();
+            let since = Revision(since);
+            let excluded = Vec::new();
+            let weight = 1;
             let member = Member {
                 incarnation,
                 since,
@@ -175,10 +182,14 @@ mod tests {
         let rows = vec![vec![owner.node.clone(), id(if replicas[0] == "a" { "b" } else { "a" }).node]];
         let generation = Generation::new(1);
         let members = view.live_members();
-        let (version, config, gone, kept) = (1, RingConfig::default(), Vec::new(), Vec::new());
+        let version = 1;
+        let config = RingConfig::default();
+        let gone = Vec::new();
+        let kept = Vec::new();
         let plan = PlanRecord { version, author: id("a"), generation, members, gone, rows, config, kept };
         view.plan = Some(plan);
-        let (epoch, replicas) = (Epoch::new(4), replicas.iter().map(|name| id(name)).collect());
+        let epoch = Epoch::new(4);
+        let replicas = replicas.iter().map(|name| id(name)).collect();
         let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
         view.claims.insert(PartitionId::new(0), claim);
         view
@@ -237,7 +248,8 @@ mod tests {
     fn restored_claims_and_owners_without_a_lease_are_orphaned() {
         let orphaned_and_owned = |generation, has_lease: bool| {
             let mut view = two_nodes(&["a", "b"], true);
-            let (partitions, key_hash) = (PartitionCount::new(1).unwrap(), KeyHash::default());
+            let partitions = PartitionCount::new(1).unwrap();
+            let key_hash = KeyHash::default();
             view.meta =
                 Some(Meta { nonce: Uuid::nil(), generation: Generation::new(generation), partitions, key_hash });
             view.leases.retain(|node, _| has_lease || *node != id("a").node);

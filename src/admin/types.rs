@@ -33,7 +33,8 @@ pub struct ConfigView {
 impl From<&RingConfig> for ConfigView {
     fn from(config: &RingConfig) -> Self {
         let ReplicationSettings { replicas, consistency, on_loss } = config.replication_settings();
-        let (cordoned, pins) = (config.cordoned.clone(), config.pins.clone());
+        let cordoned = config.cordoned.clone();
+        let pins = config.pins.clone();
         Self { paused: config.paused, cordoned, pins, replicas, consistency, on_loss }
     }
 }

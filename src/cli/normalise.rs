@@ -45,7 +45,8 @@ pub(super) fn negative_value_message(message: &str, arguments: &[OsString]) -> O
 
 /// The command that the arguments name, and its path, such as `nats-ring dev kill`.
 pub(super) fn named_command<'a>(arguments: &[OsString], program: &'a Command) -> (&'a Command, String) {
-    let (mut command, mut path) = (program, program.get_name().to_owned());
+    let mut command = program;
+    let mut path = program.get_name().to_owned();
     for word in command_first(with_two_dashes(arguments), program).iter().skip(1) {
         let Some(subcommand) = command.find_subcommand(word) else { break };
         command = subcommand;

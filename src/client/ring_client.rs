@@ -89,8 +89,10 @@ impl RingClient {
         let ring = parts.ring.clone();
         let found = parts.find_ring().await?.ok_or_else(|| ClientError::no_such_ring(&ring))?;
         let routing = Routing::new(parts, &found.meta);
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (follow_ring, task_stop) = (Arc::clone(&routing).keep_following(found), stop.clone());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
+        let follow_ring = Arc::clone(&routing).keep_following(found);
+        let task_stop = stop.clone();
         tasks.spawn(async move { task_stop.run_until_cancelled(follow_ring).await });
         tasks.close();
         let client = Self {

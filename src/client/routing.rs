@@ -190,9 +190,12 @@ impl Routing {
 }
 
 fn build_router(parts: &ClientParts, meta: &Meta) -> ConfiguredRouter {
-    let (partitions, key_hash) = (meta.partitions, meta.key_hash);
+    let partitions = meta.partitions;
+    let key_hash = meta.key_hash;
     let table = RouteTable::new(parts.ring.clone(), partitions);
-    let (bus, clock, chance) = (Arc::clone(&parts.bus), Arc::clone(&parts.clock), parts.chance.clone());
+    let bus = Arc::clone(&parts.bus);
+    let clock = Arc::clone(&parts.clock);
+    let chance = parts.chance.clone();
     let router = Router::new(RouterParts { bus, table, clock, chance, key_hash, partitions });
     ConfiguredRouter { partitions, key_hash, router: Arc::new(router) }
 }
@@ -214,7 +217,8 @@ mod tests {
     fn update(partition: u16, revision: u64, epoch: u64) -> Update {
         let incarnation = Incarnation { start: 1, id: uuid::Uuid::nil() };
         let owner = NodeId { node: NodeName::new("n").unwrap(), incarnation };
-        let (generation, epoch) = (Generation::new(1), Epoch::new(epoch));
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(epoch);
         let claim = Claim { generation, epoch, owner, replicas: Vec::new(), state: ClaimState::Held };
         let key = Key::Own(PartitionId::new(partition));
         Update { key, revision: Revision(revision), record: Record::Own(claim) }

@@ -63,7 +63,8 @@ fn variable(name: &str) -> Result<String, String> {
 
 /// Expands `$NAME` and `${NAME}`.
 fn expand_variables(path: &str) -> Result<String, String> {
-    let (mut expanded, mut rest) = (String::new(), path);
+    let mut expanded = String::new();
+    let mut rest = path;
     while let Some((before, after)) = rest.split_once('$') {
         let name_bytes = after.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
         let braced = after.strip_prefix('{').and_then(|after| after.split_once('}'));

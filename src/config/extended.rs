@@ -83,7 +83,8 @@ impl ExtendedConfig {
             return Err(ConfigError::Invalid { field: "keep-every", given, limit });
         }
         let invalid_redacted = |field, limit: &str| {
-            let (given, limit) = ("…".to_owned(), limit.to_owned());
+            let given = "…".to_owned();
+            let limit = limit.to_owned();
             Err(ConfigError::Invalid { field, given, limit })
         };
         let is_printable_ascii =

@@ -41,7 +41,9 @@ fn split_settings(root: Value) -> Result<(Values, Vec<StoreSettings>), String> {
         }
         _ => return Err("expected keys and values; in YAML, a space must follow each colon".to_owned()),
     };
-    let (mut settings, mut stores, mut dotted_store) = (Vec::new(), Vec::new(), Vec::new());
+    let mut settings = Vec::new();
+    let mut stores = Vec::new();
+    let mut dotted_store = Vec::new();
     for field in fields {
         match (field.key.as_str(), field.key.strip_prefix("store.")) {
             ("store", _) => stores = store_tables(field)?,

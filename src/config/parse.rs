@@ -139,7 +139,8 @@ pub(super) fn boolean(text: &str) -> Parsed<bool> {
 
 /// Whether the values given under a setting's new and old names are equivalent.
 pub(super) fn is_same_value(setting: &Setting, a: &str, b: &str) -> bool {
-    let (a, b) = (a.trim(), b.trim());
+    let a = a.trim();
+    let b = b.trim();
     a == b || setting.kind == ValueKind::Boolean && boolean(a).is_ok_and(|a| boolean(b) == Ok(a))
 }
 

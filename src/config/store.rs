@@ -159,7 +159,8 @@ impl StoreSettings {
             limit: limit.to_owned(),
         };
         let given = |name| self.get(name).map(str::to_owned);
-        let (url, prefix) = (self.value("url"), self.value("prefix"));
+        let url = self.value("url");
+        let prefix = self.value("prefix");
         let lookup = match (given("table"), given("key"), given("value"), given("query")) {
             (Some(table), Some(key), value, None) => Lookup::Table { table, key, value },
             (None, None, None, Some(query)) => Lookup::Query(query),
@@ -211,7 +212,8 @@ fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Res
         given: given.to_owned(),
         limit: limit.to_owned(),
     };
-    let (mut out, mut rest) = (String::new(), url.trim());
+    let mut out = String::new();
+    let mut rest = url.trim();
     while let Some((before, after)) = rest.split_once("${") {
         let (name, after) = after.split_once('}').ok_or_else(|| invalid(redact::HIDDEN, "'${' without '}'"))?;
         let value =

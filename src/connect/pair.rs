@@ -78,10 +78,8 @@ impl Connections {
     /// # Errors
     /// [`ConnectError`] if the server is too old or has no JetStream.
     pub async fn from_clients(data: async_nats::Client, heartbeat: async_nats::Client) -> Result<Self, ConnectError> {
-        let (data, heartbeat) = (
-            Connection::from_client(data, "supplied data client").await?,
-            Connection::from_client(heartbeat, "supplied heartbeat client").await?,
-        );
+        let data = Connection::from_client(data, "supplied data client").await?;
+        let heartbeat = Connection::from_client(heartbeat, "supplied heartbeat client").await?;
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
         spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
         Ok(Self { data, heartbeat, listener: None, reconnect_delay_max })
@@ -176,7 +174,8 @@ mod tests {
         let (reader, mut writer) = listener.accept().await.unwrap().0.into_split();
         let info = r#"INFO {"version":"2.12.0","proto":1,"headers":true,"max_payload":1048576}"#;
         writer.write_all(format!("{info}\r\n").as_bytes()).await.unwrap();
-        let (mut lines, mut inbox_id) = (BufReader::new(reader).lines(), String::new());
+        let mut lines = BufReader::new(reader).lines();
+        let mut inbox_id = String::new();
         while let Ok(Some(line)) = lines.next_line().await {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["PING"] => writer.write_all(b"PONG\r\n").await.unwrap(),

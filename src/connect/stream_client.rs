@@ -57,8 +57,8 @@ pub(crate) enum Pulled {
 
 impl From<RawMessage> for Pulled {
     fn from(raw: RawMessage) -> Self {
-        let (subject, headers) =
-            (decode_text(&raw.subject, "subject", &mut None), read_headers(&raw.headers, &mut None));
+        let subject = decode_text(&raw.subject, "subject", &mut None);
+        let headers = read_headers(&raw.headers, &mut None);
         let Some(reply) = raw.reply else {
             return Self::Status { subject, status: read_status(&raw.headers).unwrap_or_default().to_owned(), headers };
         };
@@ -78,7 +78,8 @@ impl From<async_nats::Message> for Pulled {
         let headers = message.headers.iter().flat_map(HeaderMap::iter);
         let headers =
             headers.flat_map(|(name, values)| values.iter().map(|value| (name.to_string(), value.to_string())));
-        let (subject, headers) = (message.subject.to_string(), headers.collect());
+        let subject = message.subject.to_string();
+        let headers = headers.collect();
         let Some(reply) = message.reply else {
             let code = message.status.map_or(0, |code| code.as_u16());
             return Self::Status {
@@ -87,7 +88,8 @@ impl From<async_nats::Message> for Pulled {
                 headers,
             };
         };
-        let (ack_subject, payload) = (reply.to_string(), Bytes::copy_from_slice(&message.payload));
+        let ack_subject = reply.to_string();
+        let payload = Bytes::copy_from_slice(&message.payload);
         Self::Delivery(StreamDelivery { subject, ack_subject, headers, payload, bytes: message.length })
     }
 }

@@ -104,7 +104,8 @@ impl Consumer {
     pub async fn start(self, mut node: NodeBuilder) -> Result<Ring, ConsumerError> {
         self.check_settings()?;
         let nats = node.connect().await?;
-        let (client, deadline) = (StreamClient::new(nats.data()), BootClock.now() + nats.data().startup_timeout());
+        let client = StreamClient::new(nats.data());
+        let deadline = BootClock.now() + nats.data().startup_timeout();
         let layout = loop {
             match self.check_stream(&client, &node).await {
                 Err(ConsumerError::JetStream(reason)) if BootClock.now() < deadline => {

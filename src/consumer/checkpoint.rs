@@ -63,8 +63,8 @@ mod tests {
 
     #[test]
     fn a_union_takes_the_furthest_position_of_each_lane() {
-        let (old, new) =
-            (Checkpoint::new(10, [(1, 2), (2, 3)].into_iter()), Checkpoint::new(20, [(1, 1), (3, 5)].into_iter()));
+        let old = Checkpoint::new(10, [(1, 2), (2, 3)].into_iter());
+        let new = Checkpoint::new(20, [(1, 1), (3, 5)].into_iter());
         assert_eq!(old.union(&new), Checkpoint::new(20, [(1, 2), (3, 10)].into_iter()));
         assert_eq!(new.union(&Checkpoint::at(4)).floor(), 4);
         assert_eq!(new.union(&Checkpoint::at(20)), Checkpoint::at(20));

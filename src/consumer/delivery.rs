@@ -88,7 +88,8 @@ async fn handle_failure(
     error: BoxError,
     counted_failures: &mut u32,
 ) -> bool {
-    let (consumer, settings) = (&partition.consumer, &partition.consumer.settings);
+    let consumer = &partition.consumer;
+    let settings = &partition.consumer.settings;
     consumer.failures.fetch_add(1, Ordering::Relaxed);
     // A write that was fenced, or a timeout while this process was frozen, says nothing about the message.
     let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
@@ -125,7 +126,8 @@ async fn dead_letter(
     message: &StreamMessage,
     reason: &str,
 ) -> Result<(), JetStreamError> {
-    let (consumer, stream) = (&partition.consumer, &partition.consumer.settings.stream);
+    let consumer = &partition.consumer;
+    let stream = &partition.consumer.settings.stream;
     // The time distinguishes the messages of a stream that was recreated.
     let id = format!("{}.{stream}.{}.{}", consumer.ring, message.sequence, message.timestamp_nanos);
     let added = [

@@ -110,7 +110,8 @@ impl<'a> Durable<'a> {
         if stream.is_leaderless() {
             return Err(format!("stream {} has no leader", stream.name).into());
         }
-        let (scheduler, last) = (&mut self.partition.progress().scheduler, stream.state("last_seq"));
+        let scheduler = &mut self.partition.progress().scheduler;
+        let last = stream.state("last_seq");
         match &self.stream_created {
             None => *scheduler = Scheduler::new(&inherited.truncated(last)),
             // Some servers change the creation time at a restart, but then the consumers remain.

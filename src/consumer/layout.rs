@@ -63,7 +63,9 @@ impl KeyPattern {
 
     /// The transform's destination: the partition, followed by the published subject.
     pub(super) fn destination(&self, partitions: PartitionCount) -> String {
-        let (mut wildcards, mut key_wildcard, mut tokens) = (0, 0, Vec::new());
+        let mut wildcards = 0;
+        let mut key_wildcard = 0;
+        let mut tokens = Vec::new();
         for token in self.0.split('.') {
             let is_wildcard = token == "*" || token == KEY_TOKEN;
             wildcards += usize::from(is_wildcard);
@@ -187,7 +189,8 @@ mod tests {
     #[test]
     fn random_text_is_rejected_or_yields_a_usable_layout() {
         let pieces = [".", ".", ".", "*", ">", "{key}", "é", "$1", " ", "{{", "{{partition(4,1)}}", ")}}"];
-        let (random, mut accepted) = (RandomSource::seeded(1), 0);
+        let random = RandomSource::seeded(1);
+        let mut accepted = 0;
         for length in (0..50_000).map(|round| round % 8) {
             let text: String = (0..length).map(|_| pieces[random.number() as usize % pieces.len()]).collect();
             if let Ok(layout) = SubjectLayout::parse(&text) {

@@ -21,7 +21,8 @@ impl DurableId {
     pub(super) fn parse(name: &str, ring: &RingName) -> Option<(PartitionId, Self)> {
         let mut fields = name.strip_prefix(ring.as_str())?.strip_prefix('-')?.split('-');
         let partition = PartitionId::new(fields.next()?.parse().ok()?);
-        let (epoch, serial) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let epoch = fields.next()?.parse().ok()?;
+        let serial = fields.next()?.parse().ok()?;
         let id = Self { epoch, serial, ring: u32::from_str_radix(fields.next()?, 16).ok()? };
         (id.name(ring, partition) == name).then_some((partition, id))
     }
@@ -47,7 +48,9 @@ impl<'a> AckSubject<'a> {
         let prefix_tokens = if dots.clone().count() == 8 { 4 } else { 6 };
         let (prefix, rest) = subject.split_at(dots.nth(prefix_tokens - 1)? + 1);
         let mut numbers = rest.split('.').map(|number| number.parse().ok());
-        let (deliveries, stream_sequence, consumer_sequence) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let deliveries = numbers.next()??;
+        let stream_sequence = numbers.next()??;
+        let consumer_sequence = numbers.next()??;
         Some(Self {
             prefix,
             deliveries,
@@ -65,7 +68,8 @@ mod tests {
 
     #[test]
     fn a_ring_recognises_only_its_own_consumers() {
-        let (ring, partition) = (RingName::new("a").unwrap(), PartitionId::new(7));
+        let ring = RingName::new("a").unwrap();
+        let partition = PartitionId::new(7);
         let id = DurableId { ring: 0xbeef, epoch: 3, serial: 1 };
         assert_eq!(DurableId::parse("a-7-3-1-0000beef", &ring), Some((partition, id)));
         for other in ["a-1-7-3-1-0000beef", "ab-7-3-1-0000beef", "a-7-3-1-2", "a-7", "a", ""] {

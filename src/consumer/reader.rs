@@ -174,7 +174,8 @@ impl<'a> ConsumerReader<'a> {
             pull.messages == 0 || pull.bytes == 0
         });
         let layout = &self.partition.consumer.layout;
-        let (key, subject) = (layout.key(&subject).to_owned(), layout.without_partition(subject));
+        let key = layout.key(&subject).to_owned();
+        let subject = layout.without_partition(subject);
         let message = StreamMessage {
             key,
             subject,

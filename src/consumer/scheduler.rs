@@ -198,7 +198,9 @@ mod tests {
     fn simulate(stream: &[(u64, LaneId)], random: &RandomSource) -> Vec<(u64, LaneId)> {
         let below = |limit: usize| random.number() as usize % limit;
         let mut scheduler = Scheduler::new(&Checkpoint::default());
-        let (mut read, mut running, mut finished) = (0, Vec::<(LaneId, u64)>::new(), Vec::new());
+        let mut read = 0;
+        let mut running = Vec::<(LaneId, u64)>::new();
+        let mut finished = Vec::new();
         for _ in 0..50_000 {
             match below(100) {
                 0 => {

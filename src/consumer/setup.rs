@@ -129,7 +129,8 @@ fn mismatch(stream: &StreamInfo, pattern: &KeyPattern, subjects: &str) -> Consum
 
 impl StreamPlan {
     fn create_mirror(&mut self, origin: &StreamInfo, pattern: &KeyPattern) -> Result<(), ConsumerError> {
-        let (source, destination) = (pattern.source(), pattern.destination(self.partitions));
+        let source = pattern.source();
+        let destination = pattern.destination(self.partitions);
         let transformed = origin.transformed_pattern().as_ref().map(KeyPattern::source);
         let stored = transformed.as_deref().map_or_else(|| origin.subjects(), |stored| vec![stored]);
         if !stored.is_empty() && !stored.iter().any(|subject| covers(subject, &source) || covers(&source, subject)) {
@@ -162,7 +163,8 @@ impl StreamPlan {
                 stream.remedy(self.partitions, Some(pattern).filter(|_| stream.transformed_pattern().is_none()));
             return Err(ConsumerError::unsuitable(format!("stream {} {obstacle}", stream.name), remedy));
         }
-        let (source, destination) = (pattern.source(), pattern.destination(self.partitions));
+        let source = pattern.source();
+        let destination = pattern.destination(self.partitions);
         match stream.subjects()[..] {
             ref subjects if subjects.iter().all(|subject| covers(&source, subject)) => {}
             // Any other subject would be stored in no partition, and never be consumed.

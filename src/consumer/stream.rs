@@ -123,7 +123,8 @@ impl StreamInfo {
 
     /// The layout that all new messages get. The error completes the sentence "the stream …".
     pub(super) fn layout(&self) -> Result<SubjectLayout, String> {
-        let (own, mut inputs) = (self.config().get("subject_transform"), self.subjects());
+        let own = self.config().get("subject_transform");
+        let mut inputs = self.subjects();
         let transforms = Vec::from_iter(self.transforms());
         for origin in self.origins() {
             if items(&origin["subject_transforms"]).next().is_none() {
@@ -298,7 +299,8 @@ async fn find_subject(client: &StreamClient, stream: &str, request: Value) -> Re
 
 /// Lists the stream's consumers, including every one that exists throughout the call.
 pub(super) async fn consumer_names(client: &StreamClient, stream: &str) -> Result<BTreeSet<String>, JetStreamError> {
-    let (mut names, mut offset) = (BTreeSet::<String>::new(), 0);
+    let mut names = BTreeSet::<String>::new();
+    let mut offset = 0;
     loop {
         let response = client.call(&format!("CONSUMER.NAMES.{stream}"), json!({ "offset": offset })).await?;
         let page: Vec<&str> = items(&response["consumers"]).filter_map(Value::as_str).collect();

@@ -57,7 +57,8 @@ pub struct RecordWatcher {
 impl RecordWatcher {
     /// Watches the keys of `scope` in the store incarnation given by `identity`.
     pub fn new(store: Arc<dyn Store>, scope: WatchScope, identity: StoreIdentity) -> Self {
-        let (position, rng) = (Position::default(), RandomSource::real());
+        let position = Position::default();
+        let rng = RandomSource::real();
         Self { store, scope, identity, position, items: None, backoff: MIN_BACKOFF, rng, finished: false }
     }
 

@@ -286,9 +286,11 @@ mod tests {
 
     #[test]
     fn a_persistent_condition_is_raised_once_survives_a_gap_and_is_listed_for_an_hour() {
-        let (mut tracker, node) = (AlertTracker::default(), NodeName::new("a").unwrap());
+        let mut tracker = AlertTracker::default();
+        let node = NodeName::new("a").unwrap();
         let hot = BTreeMap::from([(AlertKind::HotKey, "k".to_owned())]);
-        let (mut changes, mut listed) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut listed = Vec::new();
         for second in 0..4000 {
             let now = Time::ZERO + Duration::from_secs(second);
             let holds = matches!(second, 0..=5 | 20..=40 | 43..=50);

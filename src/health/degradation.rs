@@ -47,7 +47,8 @@ impl Degradation {
         self.error_times.retain(|time| now.since(*time) < ERROR_WINDOW);
         self.error_times.extend(error.map(|_| now));
         let mean = |field: fn(&Usage) -> f64| self.readings.iter().map(field).sum::<f64>() / READINGS_AVERAGED as f64;
-        let (cpu, memory) = (mean(|usage| usage.cpu), mean(|usage| usage.memory));
+        let cpu = mean(|usage| usage.cpu);
+        let memory = mean(|usage| usage.memory);
         let (resource, utilisation) = if cpu >= memory { ("CPU", cpu) } else { ("memory", memory) };
         if error.is_some() || utilisation >= threshold * RECOVERY_FRACTION {
             self.last_unhealthy_at = now;
@@ -72,7 +73,8 @@ mod tests {
 
     /// Whether the node is degraded after each phase of (seconds, CPU, error).
     fn degraded_after(threshold: Option<f64>, phases: &[(u64, f64, Option<&str>)]) -> Vec<bool> {
-        let (mut node, mut now) = (Degradation::new(threshold), Time::ZERO);
+        let mut node = Degradation::new(threshold);
+        let mut now = Time::ZERO;
         let run_phase = |&(seconds, cpu, error): &(u64, f64, Option<&str>)| {
             (0..seconds).fold(false, |_, _| {
                 now = now + Duration::from_secs(1);

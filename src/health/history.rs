@@ -30,7 +30,8 @@ impl RingSample {
     pub(super) fn new(nodes: &[&NodeActivity], lag: Option<u64>) -> Self {
         let sum = |field: &dyn Fn(&NodeActivity) -> f64| nodes.iter().fold(0.0, |sum, node| sum + field(node));
         let ratio = |part: f64, whole: f64| (whole > 0.0).then(|| part / whole);
-        let (requests, hits) = (sum(&NodeActivity::requests_per_second), sum(&|node| node.hits_per_second));
+        let requests = sum(&NodeActivity::requests_per_second);
+        let hits = sum(&|node| node.hits_per_second);
         // The bucket's upper bound, or the highest bound for the last bucket, which has none.
         let last = LATENCY_BOUNDS_MICROS.len() - 1;
         let p99_bucket =
@@ -97,7 +98,8 @@ mod tests {
 
     #[test]
     fn latencies_and_hit_ratios_are_weighted_by_requests() {
-        let (fast, slow) = (activity(2, 980, 0, 3, 0.5), activity(50, 0, 20, 9, 1.5));
+        let fast = activity(2, 980, 0, 3, 0.5);
+        let slow = activity(50, 0, 20, 9, 1.5);
         let expected = RingSample {
             requests_per_second: 1000.0,
             mean_latency_seconds: Some(0.002),

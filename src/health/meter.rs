@@ -87,7 +87,8 @@ impl Meter {
     pub(crate) fn read(&mut self, now: Time) -> Usage {
         self.refresh_limits(now);
         let cpu_time = process_cpu_time();
-        let (elapsed, cpu_used) = (now.since(self.last_read_at), cpu_time.saturating_sub(self.last_cpu_time));
+        let elapsed = now.since(self.last_read_at);
+        let cpu_used = cpu_time.saturating_sub(self.last_cpu_time);
         (self.last_read_at, self.last_cpu_time) = (now, cpu_time);
         let memory = container::resident_bytes().zip(self.limits.memory_bytes);
         Usage {

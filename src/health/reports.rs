@@ -161,7 +161,8 @@ impl HealthBoard {
     /// Adds to the history. Counts `serving` and the withdrawn nodes, which still route calls. The report of a node that
     /// has gone takes long to expire.
     pub(crate) fn record_history(&self, serving: &BTreeSet<NodeName>, uptime: Duration, now: Time) {
-        let (mut history, reports) = (self.history.lock().unwrap_or_else(PoisonError::into_inner), self.reports());
+        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.reports();
         // Until the first round of reports has arrived, the sums would rise for no reason. Version 0.1 sends none.
         let is_first_round = reports.values().any(|entry| uptime < entry.report.validity());
         if is_first_round && (serving.is_empty() || !serving.iter().all(|node| reports.contains_key(node))) {

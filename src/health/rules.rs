@@ -175,7 +175,8 @@ impl AlertRules {
         if load.memory > MEMORY_SHORT_ABOVE {
             return Some(format!("the process uses {:.0} % of its memory limit", load.memory * 100.0));
         }
-        let (evicted, entries) = (vitals.evicted.saturating_sub(self.history.back()?.evicted), vitals.entries);
+        let evicted = vitals.evicted.saturating_sub(self.history.back()?.evicted);
+        let entries = vitals.entries;
         (evicted > entries / EVICTED_DIVISOR)
             .then(|| format!("{evicted} live entries were evicted in the last minute; the node holds {entries}"))
     }

@@ -42,7 +42,8 @@ pub struct JournalQuery {
 
 impl Default for JournalQuery {
     fn default() -> Self {
-        let (since, limit) = (ago(SINCE_DEFAULT), LIMIT_DEFAULT);
+        let since = ago(SINCE_DEFAULT);
+        let limit = LIMIT_DEFAULT;
         Self { since, until: None, kind: None, node: None, partition: None, key: None, limit, cursor: None }
     }
 }

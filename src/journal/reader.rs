@@ -73,7 +73,8 @@ impl fmt::Debug for Journal {
 impl Journal {
     /// Creates a reader for this ring's journal, which need not exist.
     pub fn of(connection: &Connection, ring: &RingName) -> Self {
-        let (stream, read_permits) = (JournalStream::new(connection, ring), Arc::new(Semaphore::new(READERS_MAX)));
+        let stream = JournalStream::new(connection, ring);
+        let read_permits = Arc::new(Semaphore::new(READERS_MAX));
         Self { stream, read_permits, page_max_bytes: connection.max_payload() / 2 }
     }
 
@@ -105,7 +106,9 @@ impl Journal {
     }
 
     async fn scan_page(&self, reader: &mut StreamReader, query: &JournalQuery) -> Result<JournalPage, StoreError> {
-        let (mut page, mut page_bytes, mut scanned) = (JournalPage::default(), 0, 0);
+        let mut page = JournalPage::default();
+        let mut page_bytes = 0;
+        let mut scanned = 0;
         while let Some(StoredJournalEntry { published_at: at, sequence, entry }) = reader.next().await? {
             if query.until.is_some_and(|until| at > until) {
                 break;

@@ -34,8 +34,8 @@ pub(super) fn registry() -> Registry {
 pub(super) fn start_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
     *START.get_or_init(|| {
-        let (system_stat, process_stat) =
-            (std::fs::read_to_string("/proc/stat"), std::fs::read_to_string("/proc/self/stat"));
+        let system_stat = std::fs::read_to_string("/proc/stat");
+        let process_stat = std::fs::read_to_string("/proc/self/stat");
         parse_start_time(&system_stat.ok()?, &process_stat.ok()?, rustix::param::clock_ticks_per_second())
     })
 }

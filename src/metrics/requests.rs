@@ -53,7 +53,8 @@ impl RequestMetrics {
         else {
             return;
         };
-        let (counts, nanos) = (counts.local(), u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX));
+        let counts = counts.local();
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         counts.outcomes[outcome as usize].fetch_add(count, Ordering::Relaxed);
         // Most requests fall into the first buckets, so a linear search is fastest.
         let bucket = LATENCY_BOUNDS_MICROS.iter().take_while(|bound| **bound * 1000 < nanos).count();
@@ -105,7 +106,8 @@ impl Collector for RequestMetrics {
             let buckets: [_; LATENCY_BUCKETS] =
                 std::array::from_fn(|index| (bound(index), sum(counts, |counts| &counts.buckets[index])));
             let seconds = total_seconds(counts);
-            let (labels, count) = ([("operation", *operation)], buckets.iter().map(|(_, count)| count).sum());
+            let labels = [("operation", *operation)];
+            let count = buckets.iter().map(|(_, count)| count).sum();
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }
         Ok(())

@@ -93,7 +93,8 @@ impl Collector for TrafficMetrics {
         let responses = statuses.iter().enumerate().map(|(index, status)| (status.as_str(), responses(index)));
         encode_counters(&mut encoder, "http_responses", "HTTP responses by status code.", "status", responses)?;
 
-        let (open, active) = (load(&OPEN_CONNECTIONS.0), load(&ACTIVE_CONNECTIONS.0));
+        let open = load(&OPEN_CONNECTIONS.0);
+        let active = load(&ACTIVE_CONNECTIONS.0);
         let states = [("active", active), ("idle", open.saturating_sub(active))];
         encode_gauges(&mut encoder, "http_connections", "Open HTTP connections by state.", "state", states)?;
         let help = "HTTP connections that this node closed, by reason.";

@@ -232,7 +232,8 @@ impl Leader {
             self.update_log_pin();
         }
         self.check_silence(now);
-        let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
+        let tail = self.log.tail();
+        let confirm_after = self.confirming.requested;
         for (node, peer) in &mut self.peers {
             if peer.sends_at(tail, confirm_after).is_some_and(|at| now >= at) {
                 peer.in_flight = Some(InFlightRequest::Queued);
@@ -386,7 +387,8 @@ impl Leader {
 
     /// The next time at which [`Leader::due`] has work even if no response arrives.
     pub fn next_wake(&self) -> Option<Time> {
-        let (tail, confirm_after) = (self.log.tail(), self.confirming.requested);
+        let tail = self.log.tail();
+        let confirm_after = self.confirming.requested;
         let wake_time = |peer: &Peer| {
             peer.sends_at(tail, confirm_after).into_iter().chain(peer.silent_at(self.bounds.silent_after)).min()
         };
@@ -411,7 +413,8 @@ impl Leader {
         if request.epoch() < self.epoch {
             return ReplicationResponse::Stale { promised: self.epoch };
         }
-        let (own, later) = (self.epoch, request.epoch());
+        let own = self.epoch;
+        let later = request.epoch();
         ReplicationResponse::Refused(format!(
             "this node owns the partition at epoch {own} and has not yet seen the claim for epoch {later}: retry"
         ))

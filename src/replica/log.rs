@@ -173,7 +173,8 @@ impl Log {
     fn trim(&mut self) {
         while self.bytes() > self.max_bytes && self.entries.len() > 1 {
             let Some(oldest) = self.entries.front() else { return };
-            let (version, total_bytes) = (oldest.change.version, oldest.total_bytes);
+            let version = oldest.change.version;
+            let total_bytes = oldest.total_bytes;
             if self.pin.is_some_and(|pin| pin.after < version && self.bytes() <= pin.max_bytes) {
                 return;
             }
@@ -222,7 +223,8 @@ mod tests {
 
     #[test]
     fn short_bodies_are_packed_and_all_bodies_are_returned_unchanged() {
-        let (mut log, mut written) = (Log::starting_at(Version::default(), 128 * 1024), Vec::new());
+        let mut log = Log::starting_at(Version::default(), 128 * 1024);
+        let mut written = Vec::new();
         for number in 0..1000 {
             let body = Bytes::from(vec![number as u8; [100, 0, 512, 513, 5000, 7][number % 6]]);
             let change = ReplicatedChange { version: log.tail().next(), made: Time::ZERO, body };

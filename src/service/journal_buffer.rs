@@ -86,7 +86,8 @@ impl JournalBuffer {
         if EXPECTED_CODES.iter().all(|expected| expected.as_str() != code) {
             self.count("request.refused", code, || {
                 // Truncate both, because the client controls their length.
-                let (operation, reason) = (format!("{operation:.64}"), format!("{:.300}", reason.to_string()));
+                let operation = format!("{operation:.64}");
+                let reason = format!("{:.300}", reason.to_string());
                 json!({ "code": code, "operation": operation, "partition": partition, "reason": reason })
             });
         }

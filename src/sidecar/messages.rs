@@ -74,7 +74,8 @@ impl WorkerHandler {
 #[async_trait]
 impl Handler for WorkerHandler {
     async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
-        let (worker, id) = (&self.service.worker, (message.timestamp_nanos, message.sequence));
+        let worker = &self.service.worker;
+        let id = (message.timestamp_nanos, message.sequence);
         let failures =
             self.suspects().get(&id).into_iter().flatten().filter(|instance| instance.check().is_err()).count();
         if failures >= FAILURES_TO_REJECT {

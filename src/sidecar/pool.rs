@@ -114,7 +114,8 @@ impl ConnectionPool {
 
     /// Also closes expired connections. That needs no timer, because health checks come here several times a second.
     fn take_idle(&self) -> Option<WorkerConnection> {
-        let (mut idle, now) = (self.idle(), BootClock.now());
+        let mut idle = self.idle();
+        let now = BootClock.now();
         while idle.front().is_some_and(|oldest| now.since(oldest.idle_since) >= IDLE_TIMEOUT) {
             idle.pop_front();
         }

@@ -52,8 +52,8 @@ pub(crate) struct WorkerService {
 
 impl WorkerService {
     pub(crate) fn new(worker: Worker, hook_timeout: Duration, response_max_bytes: usize) -> Self {
-        let (request_permits, discard_permits) =
-            (Semaphore::new(CONCURRENT_REQUESTS), Semaphore::new(CONCURRENT_DISCARDS));
+        let request_permits = Semaphore::new(CONCURRENT_REQUESTS);
+        let discard_permits = Semaphore::new(CONCURRENT_DISCARDS);
         Self {
             worker,
             hook_timeout,
@@ -141,7 +141,8 @@ impl WorkerService {
 impl Service for WorkerService {
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         let record = |grant: &Grant| {
-            let (mut partitions, mut entry) = (self.partitions(), grant_json(grant));
+            let mut partitions = self.partitions();
+            let mut entry = grant_json(grant);
             partitions.held.insert(grant.partition, grant.clone());
             partitions.owned.insert(grant.partition);
             // Before it retries a failed call, the ring calls `restore` or `follow` again.

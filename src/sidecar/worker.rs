@@ -113,7 +113,8 @@ impl Worker {
         let id = instance_id(response.headers()).ok_or_else(|| misconfigured(NO_INSTANCE_HEADER))?.to_vec();
         let WorkerDescription { operations, hooks } =
             WorkerDescription::parse(response.body(), self.consumes).map_err(|reason| misconfigured(&reason))?;
-        let (is_same, operations) = (id == self.instance().id, operations.into_iter().map(intern).collect());
+        let is_same = id == self.instance().id;
+        let operations = operations.into_iter().map(intern).collect();
         let instance = WorkerInstance { id, operations, hooks, ..WorkerInstance::default() };
         *self.adopted.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(instance);
         Ok(is_same)
@@ -134,7 +135,8 @@ impl Worker {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let started = BootClock.now();
-            let (result, has_responded) = (self.probe().await, instance.has_responded.swap(false, Ordering::Relaxed));
+            let result = self.probe().await;
+            let has_responded = instance.has_responded.swap(false, Ordering::Relaxed);
             match result {
                 Ok(response) if instance_id(response.headers()) == Some(&instance.id) => unhealthy_for = Duration::ZERO,
                 Ok(_) => return RESTARTED.to_owned(),

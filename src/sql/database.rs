@@ -120,7 +120,8 @@ impl Database {
         match &self.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, query) = (Arc::clone(sqlite), query.to_owned());
+                let sqlite = Arc::clone(sqlite);
+                let query = query.to_owned();
                 tokio::task::spawn_blocking(move || sqlite.first_column(&query)).await?
             }
             #[cfg(feature = "postgres")]

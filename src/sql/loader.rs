@@ -45,7 +45,8 @@ impl RowLoader {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, sql) = (Arc::clone(sqlite), Arc::clone(&self.sql));
+                let sqlite = Arc::clone(sqlite);
+                let sql = Arc::clone(&self.sql);
                 let checked = tokio::task::spawn_blocking(move || sqlite.check(&sql)).await;
                 checked.unwrap_or_else(|error| Err(CheckError::Away(error.to_string())))
             }
@@ -58,7 +59,9 @@ impl RowLoader {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, sql, is_whole_row) = (Arc::clone(sqlite), Arc::clone(&self.sql), self.rows.is_whole_row());
+                let sqlite = Arc::clone(sqlite);
+                let sql = Arc::clone(&self.sql);
+                let is_whole_row = self.rows.is_whole_row();
                 tokio::task::spawn_blocking(move || sqlite.find(&sql, &keys, is_whole_row)).await?
             }
             #[cfg(feature = "postgres")]

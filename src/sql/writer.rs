@@ -82,7 +82,8 @@ impl RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, table) = (Arc::clone(sqlite), self.rows.table().to_owned());
+                let sqlite = Arc::clone(sqlite);
+                let table = self.rows.table().to_owned();
                 blocking(move || sqlite.adopt(&table, &ring.to_string())).await
             }
             #[cfg(feature = "postgres")]
@@ -103,7 +104,8 @@ impl RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, store) = (Arc::clone(sqlite), Arc::clone(&self.store));
+                let sqlite = Arc::clone(sqlite);
+                let store = Arc::clone(&self.store);
                 blocking(move || sqlite.list_rejected(&store)).await
             }
             #[cfg(feature = "postgres")]
@@ -119,7 +121,9 @@ impl RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, store, key) = (Arc::clone(sqlite), Arc::clone(&self.store), key.to_owned());
+                let sqlite = Arc::clone(sqlite);
+                let store = Arc::clone(&self.store);
+                let key = key.to_owned();
                 blocking(move || sqlite.delete_rejected(&store, &key)).await
             }
             #[cfg(feature = "postgres")]
@@ -184,7 +188,9 @@ impl RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, writer, retried) = (Arc::clone(sqlite), self.clone(), retried.cloned());
+                let sqlite = Arc::clone(sqlite);
+                let writer = self.clone();
+                let retried = retried.cloned();
                 blocking(move || {
                     let fence = writer.store_fence(fence, retried.as_ref());
                     sqlite.write(&fence, &writer.statements, is_json_configured, &rows, last_version)
@@ -236,7 +242,8 @@ impl Writer for RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, writer) = (Arc::clone(sqlite), self.clone());
+                let sqlite = Arc::clone(sqlite);
+                let writer = self.clone();
                 blocking(move || sqlite.begin(&writer.store_fence(fence, None))).await
             }
             #[cfg(feature = "postgres")]
@@ -264,7 +271,8 @@ impl Writer for RowWriter {
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
-                let (sqlite, row) = (Arc::clone(sqlite), row(Escape::Nothing));
+                let sqlite = Arc::clone(sqlite);
+                let row = row(Escape::Nothing);
                 blocking(move || sqlite.record_rejected(&row)).await
             }
             #[cfg(feature = "postgres")]

@@ -76,7 +76,8 @@ fn pause() {
          \"multi_thread\"`, or build the runtime with Builder::new_current_thread().enable_all()"
     );
     // Pausing twice panics and tokio cannot be queried, so test whether its clock advances.
-    let (real, simulated) = (real_now(), simulated_now());
+    let real = real_now();
+    let simulated = simulated_now();
     while real_now() == real {
         std::hint::spin_loop();
     }

@@ -159,7 +159,8 @@ impl TestRing {
 
     /// Returns how often each kind of fault has occurred, including zero counts.
     pub fn fault_counts(&self) -> BTreeMap<FaultKind, u64> {
-        let (bus, watches) = (self.switch.fault_counts(), self.store().fault_counts());
+        let bus = self.switch.fault_counts();
+        let watches = self.store().fault_counts();
         let mut counts: BTreeMap<FaultKind, u64> = FaultKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
         counts.extend(self.env.fault_counts());
         counts.extend([

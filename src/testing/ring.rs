@@ -107,7 +107,9 @@ impl TestRing {
         let observer = OptionalObserver(settings.observer.clone());
         let env = SimEnvironment::new(clock, MemStore::new(rng.number()), rng.fork(), observer);
         let switch = MemSwitch::with_process(rng.number(), env.process.clone());
-        let (members, process_counts, outage) = (TestMembers::default(), Mutex::default(), Mutex::new(Link::Up));
+        let members = TestMembers::default();
+        let process_counts = Mutex::default();
+        let outage = Mutex::new(Link::Up);
         Self { settings, env, switch, members, process_counts, outage, rng, records: Mutex::default() }
     }
 
@@ -291,14 +293,16 @@ impl TestRing {
             member.ring.clone()
         });
         let limit = self.settings.timing.drain_timeout + EXTRA_WAIT;
-        let (began, lease_key) = (self.elapsed(), Key::Lease(node_name(name)).text());
+        let began = self.elapsed();
+        let lease_key = Key::Lease(node_name(name)).text();
         // Progress extends a drain, and a node that is running ends a stalled one by itself.
         let result = loop {
             let lease = self.store().value(&lease_key);
             if let Ok(result) = tokio::time::timeout(limit, ring.shutdown()).await {
                 break result;
             }
-            let (is_running, waited) = (self.store().value(&lease_key) != lease, self.elapsed() - began);
+            let is_running = self.store().value(&lease_key) != lease;
+            let waited = self.elapsed() - began;
             assert!(is_running, "node {name} has not left within {waited:?} of simulated time; is it frozen?");
             assert!(waited < LONGEST_DRAIN, "node {name} is still draining after {waited:?} of simulated time");
         };

@@ -160,7 +160,8 @@ impl AdmissionBudget {
         if used == 0 {
             return true;
         }
-        let (wanted, part_bytes) = (used.saturating_add(bytes), self.limit_bytes() / PARTS);
+        let wanted = used.saturating_add(bytes);
+        let part_bytes = self.limit_bytes() / PARTS;
         let guarantee = |share: BudgetShare| share.guaranteed_parts() * part_bytes;
         if wanted <= guarantee(share) {
             return true;
@@ -344,7 +345,8 @@ mod tests {
     #[test]
     fn a_full_share_leaves_room_for_small_requests_and_for_the_other_shares() {
         let budget = AdmissionBudget::with_room_for(BudgetShare::Calls, 16 * MIB);
-        let (large, small) = (fill(&budget, BudgetShare::Calls, MIB), fill(&budget, BudgetShare::Calls, 1024));
+        let large = fill(&budget, BudgetShare::Calls, MIB);
+        let small = fill(&budget, BudgetShare::Calls, 1024);
         assert_eq!((large.len(), small.len()), (16, 4096));
         let others = [
             BudgetShare::Connections,

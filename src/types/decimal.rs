@@ -136,7 +136,8 @@ impl fmt::Display for Decimal {
     /// Formats the value as a JSON number.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scale = 10_u128.pow(u32::from(self.fraction));
-        let (digits, width) = (self.digits.unsigned_abs(), usize::from(self.fraction));
+        let digits = self.digits.unsigned_abs();
+        let width = usize::from(self.fraction);
         let sign = if self.digits < 0 { "-" } else { "" };
         write!(f, "{sign}{}", digits / scale)?;
         if width > 0 { write!(f, ".{:0width$}", digits % scale) } else { Ok(()) }

@@ -401,7 +401,8 @@ mod tests {
 
     #[test]
     fn a_guard_is_disabled_only_on_its_thread_and_until_dropped() {
-        let (first, last) = (Guard::ALL[0], Guard::ALL[Guard::ALL.len() - 1]);
+        let first = Guard::ALL[0];
+        let last = Guard::ALL[Guard::ALL.len() - 1];
         let disabled = without(&[first]);
         {
             let _both = without(&[last]);

@@ -389,7 +389,8 @@ impl Incarnation {
     /// matches no other incarnation. Earlier releases randomise the whole ID on every start.
     #[doc(hidden)]
     pub fn continues(&self, previous: &Self) -> bool {
-        let (memory_id, previous_memory_id) = (self.id.as_u64_pair().0, previous.id.as_u64_pair().0);
+        let memory_id = self.id.as_u64_pair().0;
+        let previous_memory_id = previous.id.as_u64_pair().0;
         self == previous || (memory_id == previous_memory_id && memory_id != 0)
     }
 
@@ -488,7 +489,8 @@ pub struct FencingToken {
 impl FencingToken {
     /// Whether a store whose highest token so far is `self` may accept a write that carries `other`.
     pub fn admits(&self, other: &Self) -> bool {
-        let (highest, offered) = ((self.generation, self.epoch), (other.generation, other.epoch));
+        let highest = (self.generation, self.epoch);
+        let offered = (other.generation, other.epoch);
         self.ring == other.ring && (offered > highest || (offered == highest && self.incarnation == other.incarnation))
     }
 }
@@ -541,7 +543,8 @@ mod tests {
     #[test]
     fn an_incarnation_continues_those_with_the_same_memory_id() {
         let incarnation = |start, id| Incarnation { start, id };
-        let (first_id, unrelated_id) = (Uuid::from_u64_pair(7, 1), Uuid::from_u64_pair(8, 2));
+        let first_id = Uuid::from_u64_pair(7, 1);
+        let unrelated_id = Uuid::from_u64_pair(8, 2);
         let inherited_id = Incarnation::inheriting_id(first_id, unrelated_id);
         assert!(incarnation(2, inherited_id).continues(&incarnation(1, first_id)) && inherited_id != first_id);
         assert!(!incarnation(2, unrelated_id).continues(&incarnation(1, first_id)));

@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn jitter_stays_between_half_and_whole() {
-        let (rng, pause) = (RandomSource::seeded(1), Duration::from_secs(1));
+        let rng = RandomSource::seeded(1);
+        let pause = Duration::from_secs(1);
         assert!((0..100).all(|_| (pause / 2..=pause).contains(&rng.jittered(pause))));
     }
 }

@@ -29,8 +29,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     #[allow(clippy::disallowed_methods)] // The test measures the runtime's paused clock.
     async fn a_panicked_task_resumes_after_a_pause_and_runs_to_completion() {
-        let (mut divisors, mut quotients, started_at) =
-            ([1, 0, 2, 0, 3].into_iter(), Vec::new(), tokio::time::Instant::now());
+        let mut divisors = [1, 0, 2, 0, 3].into_iter();
+        let mut quotients = Vec::new();
+        let started_at = tokio::time::Instant::now();
         while run_catching_panic("divider", async { divisors.by_ref().for_each(|divisor| quotients.push(6 / divisor)) })
             .await
         {}

@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn times_before_boot_keep_their_age() {
-        let (now, decade) = (BootClock.now(), Duration::from_secs(10 * 365 * 24 * 3600));
+        let now = BootClock.now();
+        let decade = Duration::from_secs(10 * 365 * 24 * 3600);
         assert_eq!(now.since(now - decade), decade);
     }
 }

@@ -81,7 +81,8 @@ impl ImportGraph {
             direct.entry(import.from).or_default().insert(import.to);
         }
         let reachable_from = |start| {
-            let (mut reached, mut open) = (BTreeSet::new(), vec![start]);
+            let mut reached = BTreeSet::new();
+            let mut open = vec![start];
             while let Some(file) = open.pop() {
                 open.extend(direct.get(file).into_iter().flatten().copied().filter(|next| reached.insert(*next)));
             }

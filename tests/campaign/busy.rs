@@ -47,7 +47,8 @@ impl Drop for Burner {
 
 /// Entry point of a burner process.
 pub fn burn() -> Vec<String> {
-    let (began, mut turns) = (Instant::now(), 0_u64);
+    let began = Instant::now();
+    let mut turns = 0_u64;
     while began.elapsed() < BURN_LIMIT {
         for _ in 0..1_000_000 {
             turns = std::hint::black_box(turns.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
@@ -86,7 +87,9 @@ pub fn busy() -> Vec<String> {
 }
 
 async fn under_load() -> Vec<String> {
-    let (length, clock, history) = (minutes(5.0), Clock::start(), History::default());
+    let length = minutes(5.0);
+    let clock = Clock::start();
+    let history = History::default();
     let server = NatsServer::start();
     let spawn = |n| NodeProcess::spawn(&format!("node-{n}"), &server.url(), &["--platform", CACHE_RING]);
     let nodes: Vec<NodeProcess> = (1..=NODES).map(spawn).collect();
@@ -108,7 +111,8 @@ async fn under_load() -> Vec<String> {
     let changes = observer.changes();
     clients.stop().await;
     drop(burners);
-    let (counts, ownership) = (history.counts(), Ownership::of(&changes));
+    let counts = history.counts();
+    let ownership = Ownership::of(&changes);
     let suspended: usize = nodes.iter().map(|node| node.log().matches("suspended: no heartbeat").count()).sum();
     let renewals = changes.iter().filter(|change| matches!(change.what, What::Lease(..))).count();
     eprintln!(

@@ -99,7 +99,9 @@ impl Clients {
     }
 
     async fn of(crew: Crew, seed: u64, nats: &[String], doors: &Doors, (clock, history): (Clock, &History)) -> Self {
-        let (stop, keys, mut tasks) = (Arc::<AtomicBool>::default(), Arc::new(keys()), JoinSet::new());
+        let stop = Arc::<AtomicBool>::default();
+        let keys = Arc::new(keys());
+        let mut tasks = JoinSet::new();
         let mut connections = Vec::new();
         for urls in nats {
             connections.push(connect(urls).await);
@@ -138,7 +140,8 @@ type Told = (Outcome, Option<String>, Option<Version>);
 impl Client {
     async fn over_http(self, mut rng: StdRng, doors: Doors) {
         let http = Http::with_limit(HTTP_LIMIT);
-        let (mut at, mut tick) = (self.number as usize, tokio::time::interval(PACE));
+        let mut at = self.number as usize;
+        let mut tick = tokio::time::interval(PACE);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for round in 0.. {
             tick.tick().await;
@@ -186,7 +189,8 @@ impl Client {
     }
 
     async fn note(&self, key: usize, action: Action, asked: u64, through: String, (outcome, by, version): Told) {
-        let (answered, ok) = (self.clock.now(), matches!(outcome, Outcome::Ok { .. }));
+        let answered = self.clock.now();
+        let ok = matches!(outcome, Outcome::Ok { .. });
         self.history.add(Operation { key, action, asked, answered, outcome, through, by, version });
         if !ok {
             tokio::time::sleep(PAUSE).await;
@@ -202,7 +206,9 @@ pub async fn read_all(name: &str, base: &str, clock: Clock, history: &History) -
         let asked = clock.now();
         let (outcome, by, version) = over_http(&http, base, (text, level_of(key)), Action::Get).await;
         unanswered += usize::from(!matches!(outcome, Outcome::Ok { .. }));
-        let (action, answered, through) = (Action::Get, clock.now(), name.to_owned());
+        let action = Action::Get;
+        let answered = clock.now();
+        let through = name.to_owned();
         history.add(Operation { key, action, asked, answered, outcome, through, by, version });
     }
     unanswered

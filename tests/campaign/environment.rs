@@ -90,8 +90,13 @@ impl Ground {
         for _ in 0..CLIENT_LINKS {
             clients.push(servers.proxies().await);
         }
-        let (members, leaving, reasons, wrong) = (BTreeMap::new(), Vec::new(), Vec::new(), Vec::new());
-        let (sink, logs, doors) = (sink.to_owned(), logs.to_owned(), Doors::default());
+        let members = BTreeMap::new();
+        let leaving = Vec::new();
+        let reasons = Vec::new();
+        let wrong = Vec::new();
+        let sink = sink.to_owned();
+        let logs = logs.to_owned();
+        let doors = Doors::default();
         let mut ground = Self {
             servers,
             members,
@@ -334,7 +339,8 @@ impl Ground {
     /// a violation.
     pub async fn whole(&mut self) -> Duration {
         let began = Instant::now();
-        let (mut last, mut ready_since) = (String::new(), None);
+        let mut last = String::new();
+        let mut ready_since = None;
         while began.elapsed() < WHOLE_LIMIT {
             self.open_doors();
             if let Some(missing) = self.missing().await {

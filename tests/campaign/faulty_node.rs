@@ -53,7 +53,8 @@ async fn serve() -> Result<(), BoxError> {
     let hooks = if hooks == format!("{:?}", Hooks::Fail) { Hooks::Fail } else { Hooks::Slow };
     let until = Instant::now() + Duration::from_millis(lasts_ms.parse()?);
 
-    let (node, nats) = (NodeName::new(name)?, Connections::open(&ConnectOptions::new(nats.split(','))).await?);
+    let node = NodeName::new(name)?;
+    let nats = Connections::open(&ConnectOptions::new(nats.split(','))).await?;
     let max_value_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
     let config = CacheConfig { memory_bytes: 64 << 20, max_value_bytes, node: node.clone() };
     let cache = CacheService::new(config, Arc::new(BootClock));

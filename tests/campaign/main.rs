@@ -68,7 +68,8 @@ fn main() -> ExitCode {
 
 /// Runs rounds alternately on one server and on three, and returns the violations.
 fn faults() -> Vec<String> {
-    let (length, plant) = (minutes(3.0), given::<Plant>("PLANT"));
+    let length = minutes(3.0);
+    let plant = given::<Plant>("PLANT");
     let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
     eprintln!("real faults for {length:.0?}: make faults MINUTES={:.1} SEED={seed}", length.as_secs_f64() / 60.0);
     exhaustion::raise_own_descriptor_limit();
@@ -80,7 +81,8 @@ fn faults() -> Vec<String> {
         let seed = u64::from(seed) << 16 | number;
         // Each round has its own runtime, so that no task outlives the round.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let (length, kept) = (length.div_f64(rounds), kept.round(number, topology));
+        let length = length.div_f64(rounds);
+        let kept = kept.round(number, topology);
         summary.add(runtime.block_on(round::Round { seed, topology, length, kept, plant }.run()));
         runtime.shutdown_timeout(Duration::from_secs(5));
     }

@@ -41,7 +41,8 @@ impl Observer {
     /// records showing it.
     pub async fn start(urls: &str, ring: &str) -> Self {
         let jetstream = async_nats::jetstream::new(connect(urls).await);
-        let (seen, bucket) = (Arc::<Mutex<Seen>>::default(), format!("ring-{ring}"));
+        let seen = Arc::<Mutex<Seen>>::default();
+        let bucket = format!("ring-{ring}");
         let following = tokio::spawn(follow(jetstream, bucket, Arc::clone(&seen)));
         let observer = Self { seen, following };
         eventually(CLAIMED_LIMIT, &format!("claims of all partitions of {ring}"), || async {
@@ -56,7 +57,9 @@ impl Observer {
 
     /// The number of partitions for which both a claim and its owner's lease have been seen.
     fn claimed(&self) -> usize {
-        let (changes, mut live, mut claimed) = (self.changes(), HashSet::new(), HashSet::new());
+        let changes = self.changes();
+        let mut live = HashSet::new();
+        let mut claimed = HashSet::new();
         for change in &changes {
             if let What::Lease(_, lease) = &change.what {
                 live.insert(lease.incarnation);

@@ -26,8 +26,10 @@ pub struct Recorded {
 impl Recorded {
     /// Runs the checker and returns the violations.
     pub fn judged(&self, partitions: usize) -> Vec<String> {
-        let (cache, writers) = (Ownership::of(&self.cache), Ownership::of(&self.writers));
-        let (operations, writes) = (&self.operations, &self.writes);
+        let cache = Ownership::of(&self.cache);
+        let writers = Ownership::of(&self.writers);
+        let operations = &self.operations;
+        let writes = &self.writes;
         judge(&Evidence { operations, partitions, cache: &cache, writers: &writers, writes })
     }
 }
@@ -35,7 +37,8 @@ impl Recorded {
 /// Injects each violation separately into a recording that passes the checker. Returns the violations that were
 /// detected, and an error for each one missed.
 pub fn planted(recorded: &Recorded, partitions: usize) -> (Vec<Plant>, Vec<String>) {
-    let (mut found, mut wrong) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut wrong = Vec::new();
     for plant in Plant::ALL {
         // A short round may offer nowhere to inject it, for example if no writer lost its partitions.
         let Some(with) = plant.put_into(recorded, partitions) else { continue };

@@ -113,10 +113,12 @@ impl Figures {
 
     fn print(&self, counts: Counts) {
         let Self { topology, owners_changed, losses, evictions, .. } = self;
-        let (sum, length) = (counts.all(), Duration::from_nanos(self.ended - self.began));
+        let sum = counts.all();
+        let length = Duration::from_nanos(self.ended - self.began);
         let mut gaps = self.gaps.clone();
         gaps.sort_unstable();
-        let (median, longest) = (gaps.get(gaps.len() / 2), gaps.last());
+        let median = gaps.get(gaps.len() / 2);
+        let longest = gaps.last();
         eprintln!("\n{topology:?}, {length:.0?}: {sum} operations, {:.2} % ok ({counts:?})", counts.share_ok() * 100.0);
         eprintln!(
             "  longest time a partition answered nothing: {:.1?}, median of partitions {:.1?}; {:.1} % of clients' waiting was for nothing",
@@ -180,7 +182,8 @@ impl Summary {
         for (kind, count) in self.0.iter().flat_map(|outcome| &outcome.figures.faults) {
             *faults.entry(*kind).or_default() += count;
         }
-        let (counts, longest) = (self.counts(), self.0.iter().flat_map(|outcome| &outcome.figures.gaps).max());
+        let counts = self.counts();
+        let longest = self.0.iter().flat_map(|outcome| &outcome.figures.gaps).max();
         eprintln!(
             "\nall: {} operations, {:.2} % ok; longest gap {:.1?}; faults {faults:?}",
             counts.all(),

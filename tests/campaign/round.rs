@@ -46,7 +46,9 @@ type Now = Arc<Mutex<(String, String)>>;
 
 impl Round {
     pub async fn run(self) -> Outcome {
-        let (clock, history, began) = (Clock::start(), History::default(), Instant::now());
+        let clock = Clock::start();
+        let history = History::default();
+        let began = Instant::now();
         let (sink, address) = Sink::listen(hold_up(self.seed)).await;
         let mut ground = Ground::start(self.topology, &address, self.kept.path(), clock).await;
         let urls = ground.servers.urls();
@@ -104,7 +106,8 @@ impl Round {
     /// recovery.
     async fn step(&self, ground: &mut Ground, step: &Step, is_single_fault: bool, now: &Now) -> Option<Duration> {
         let planned = step.planned.as_ref().map_or(String::new(), |planned| format!(", {planned:?}"));
-        let (kind, nodes) = (step.fault.kind, step.fault.nodes.join(" "));
+        let kind = step.fault.kind;
+        let nodes = step.fault.nodes.join(" ");
         let stress = step.stress.as_ref().map(|stress| format!(", {:?} {}", stress.kind, stress.node));
         let what = format!("{kind:?} {nodes}{planned}{}", stress.unwrap_or_default());
         self.kept.note(&format!("{what}, for {:?}", step.lasts));
@@ -229,7 +232,8 @@ fn tell(began: Instant, history: History, now: Now) -> JoinHandle<()> {
         loop {
             tokio::time::sleep(SAID_EVERY).await;
             let (fault, nodes) = now.lock().unwrap().clone();
-            let (counts, elapsed) = (history.counts(), began.elapsed());
+            let counts = history.counts();
+            let elapsed = began.elapsed();
             eprintln!(
                 "{:4.0} s  ok {} fail {} unknown {}  fault: {fault}  nodes: {nodes}",
                 elapsed.as_secs_f64(),

@@ -265,8 +265,10 @@ impl Maker {
         let fault = self.fault(kind);
         let planned = self.planned(&fault);
         let lasts = self.rng.random_range(Self::lasts_ms(kind));
-        let (patient, rest) = (self.rng.random_ratio(2, 3), self.rng.random_range(3000..5000));
-        let (lasts, rest) = (Duration::from_millis(lasts), Duration::from_millis(rest));
+        let patient = self.rng.random_ratio(2, 3);
+        let rest = self.rng.random_range(3000..5000);
+        let lasts = Duration::from_millis(lasts);
+        let rest = Duration::from_millis(rest);
         Step { fault, lasts, planned, stress: None, patient, rest }
     }
 

@@ -66,7 +66,9 @@ impl Bulk {
         let next = Arc::new(AtomicUsize::new(0));
         let mut workers = JoinSet::new();
         for _ in 0..CONCURRENCY {
-            let (bulk, next, client) = (Arc::clone(self), Arc::clone(&next), client.clone());
+            let bulk = Arc::clone(self);
+            let next = Arc::clone(&next);
+            let client = client.clone();
             workers.spawn(async move {
                 while let Some(number) = bulk.take(&next) {
                     bulk.write(&client, number).await;
@@ -94,8 +96,11 @@ impl Bulk {
         let http = Http::new();
         let mut workers = JoinSet::new();
         for _ in 0..CONCURRENCY {
-            let (bulk, next, client) = (Arc::clone(self), Arc::clone(&next), client.clone());
-            let (http, addresses) = (http.clone(), addresses.to_vec());
+            let bulk = Arc::clone(self);
+            let next = Arc::clone(&next);
+            let client = client.clone();
+            let http = http.clone();
+            let addresses = addresses.to_vec();
             workers.spawn(async move {
                 let mut wrong = Vec::new();
                 while let Some(number) = bulk.take(&next) {

@@ -86,7 +86,8 @@ impl Http {
         let request = request.body(Full::new(body.unwrap_or_default())).map_err(|e| format!("{url}: {e}"))?;
         let exchange = async {
             let response = self.client.request(request).await.map_err(|e| format!("{url}: {e:?}"))?;
-            let (status, headers) = (response.status().as_u16(), response.headers().clone());
+            let status = response.status().as_u16();
+            let headers = response.headers().clone();
             let body = response.into_body().collect().await.map_err(|e| format!("{url}: {e:?}"))?.to_bytes();
             Ok(Answer { status, headers, body })
         };

@@ -69,7 +69,9 @@ pub struct Operator {
 
 impl Operator {
     pub fn new() -> Self {
-        let (operator, account, system) = (KeyPair::new_operator(), KeyPair::new_account(), KeyPair::new_account());
+        let operator = KeyPair::new_operator();
+        let account = KeyPair::new_account();
+        let system = KeyPair::new_account();
         let token =
             |subject: &KeyPair, name: &str, nats: Value| signed(&operator, &subject.public_key(), name, 0, nats);
         let limits = json!({"subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1, "wildcards": true,

@@ -148,7 +148,8 @@ impl NodeView for Fake {
     fn owner(&self, key: &[u8]) -> OwnerView {
         let partition = self.partition(key);
         let known = self.status.lock().unwrap().partitions[partition.index()].clone();
-        let (waits, suspended) = (known.waits, self.status.lock().unwrap().suspended);
+        let waits = known.waits;
+        let suspended = self.status.lock().unwrap().suspended;
         OwnerView { partition, owner: known.owner, epoch: known.epoch, replicas: known.replicas, waits, suspended }
     }
 

@@ -192,7 +192,8 @@ async fn accept(listener: TcpListener, port: u16, links: Links, accepted: Arc<At
 async fn connection(client: TcpStream, port: u16, links: Links) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
+    let (from_client, to_client) = client.into_split();
+    let (from_server, to_server) = server.into_split();
     // When either direction ends, close both.
     tokio::select! {
         () = direction(from_client, to_server, &links.to_server) => {}

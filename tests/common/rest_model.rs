@@ -175,7 +175,8 @@ impl Model {
     }
 
     pub fn check(&mut self, step: &Step, request: &Request, answer: &Answer) {
-        let (line, headers) = (&request.line, &request.headers);
+        let line = &request.line;
+        let headers = &request.headers;
         let expected = self.expected(step);
         assert_eq!(answer.status, expected, "{line} {headers:?}: {:?}", answer.body);
         if expected == 200 || expected == 304 {
@@ -228,7 +229,8 @@ impl Model {
             Step::Put { key, content_type, number, max_age, .. } => {
                 let tag = self.new_tag(*key, answer);
                 let deadline_ms = max_age.map(|seconds| now_ms + seconds * 1000);
-                let (body, content_type) = (number.to_string(), TYPES[*content_type]);
+                let body = number.to_string();
+                let content_type = TYPES[*content_type];
                 self.entries.insert(*key, Entry { body, content_type, tag, written_ms: now_ms, deadline_ms });
             }
             Step::Delete { key, .. } => {

@@ -51,7 +51,8 @@ pub struct Traffic {
 
 impl Traffic {
     pub fn start(client: &async_nats::Client) -> Self {
-        let (account, mut tasks) = (Arc::<Account>::default(), JoinSet::new());
+        let account = Arc::<Account>::default();
+        let mut tasks = JoinSet::new();
         for number in 0..WRITERS {
             tasks.spawn(write(number, client.clone(), Arc::clone(&account)));
         }

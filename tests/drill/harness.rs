@@ -49,7 +49,9 @@ impl Ground {
         first.wait_ready(READY).await;
         let store = async_nats::jetstream::new(nats.clone()).get_key_value(BUCKET).await.unwrap();
         let zones = nodes.iter().map(|(name, zone)| ((*name).to_owned(), (*zone).to_owned())).collect();
-        let (bases, fronts, lease) = (Arc::default(), Arc::default(), lease.to_owned());
+        let bases = Arc::default();
+        let fronts = Arc::default();
+        let lease = lease.to_owned();
         let mut ground = Self { server, nats, store, zones, nodes: vec![first], lease, bases, fronts };
         for (name, _) in &nodes[1..] {
             ground.spawn(name);

@@ -28,7 +28,8 @@ pub struct Load {
 impl Load {
     /// Starts the clients. Set `loses` if nodes will be killed, in which case `eventual` writes may be lost.
     pub fn start(doors: &[(&str, Arc<dyn Door>)], loses: bool) -> Self {
-        let (tally, stop) = (Arc::<Tally>::default(), Arc::new(AtomicBool::new(false)));
+        let tally = Arc::<Tally>::default();
+        let stop = Arc::new(AtomicBool::new(false));
         let mut clients = JoinSet::new();
         for (name, door) in doors {
             let mut keys = keys(name).into_values().collect::<Vec<_>>();

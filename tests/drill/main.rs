@@ -46,7 +46,8 @@ async fn check_all(ground: &Ground, keys: &[KeyAccount]) -> Vec<String> {
     let mut lost = Vec::new();
     for node in &ground.nodes {
         let front = ground.front_of(node).await;
-        let (front, name) = (&front, &node.name);
+        let front = &front;
+        let name = &node.name;
         let reads = keys.iter().map(|account| async move {
             let read = front.get(&account.key, account.level).await;
             let right = matches!(&read, Ok(read) if account.explains(*read));
@@ -99,7 +100,8 @@ async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
     let rest = load.tally.take();
     let began = Instant::now();
     restart_each(&mut ground).await;
-    let (lasted, drill) = (began.elapsed(), load.tally.take());
+    let lasted = began.elapsed();
+    let drill = load.tally.take();
     let keys = load.stop().await;
     let lost = check_all(&ground, &keys).await;
     ground.nodes.iter().for_each(tell);
@@ -127,7 +129,8 @@ async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write(
     let whole_after = began.elapsed();
     // Let the load run on the recovered ring.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (lasted, after) = (began.elapsed(), load.tally.take());
+    let lasted = began.elapsed();
+    let after = load.tally.take();
     let mut keys = load.stop().await;
     keys.retain(|account| account.level != Consistency::Eventual);
     let acknowledged = keys.iter().filter(|account| account.acknowledged.is_some()).count();
@@ -187,7 +190,9 @@ async fn killing_any_node_right_after_a_quorum_or_strong_ack_loses_nothing() {
 async fn kill_on_acknowledgement(first_partition: usize) {
     let mut ground = Ground::start(&[("node-1", "a"), ("node-2", "b"), ("node-3", "c"), ("node-4", "a")], "1s").await;
     let keys: Vec<String> = load::keys("round").into_values().skip(first_partition).take(ROUNDS).collect();
-    let (mut written, mut took, mut restarted) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut written = Vec::new();
+    let mut took = Vec::new();
+    let mut restarted = BTreeSet::new();
     for (round, key) in keys.iter().enumerate() {
         let level = if round % 2 == 0 { Consistency::Quorum } else { Consistency::Strong };
         let killed = write_and_kill(&mut ground, key, round, level).await;

@@ -91,7 +91,9 @@ impl Figures {
     /// Formats a one-line, human-readable summary.
     pub fn line(&self, what: &str, lasted: Duration) -> String {
         let rate = self.answered() as f64 / lasted.as_secs_f64();
-        let (p50, p99, max) = (self.at(0.5), self.at(0.99), self.at(1.0));
+        let p50 = self.at(0.5);
+        let p99 = self.at(0.99);
+        let max = self.at(1.0);
         format!(
             "{what:10} {:6} answered in {:4.1} s ({rate:4.0}/s), {} failed, {} lost; p50 {p50:7.1?}  p99 {p99:7.1?}  max {max:7.1?}",
             self.answered(),

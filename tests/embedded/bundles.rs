@@ -51,7 +51,8 @@ struct Pair {
 impl Pair {
     async fn agreed() -> Self {
         let server = NatsServer::start();
-        let (caller, node) = (NatsBus::new(server.connect().await), NatsBus::new(server.connect().await));
+        let caller = NatsBus::new(server.connect().await);
+        let node = NatsBus::new(server.connect().await);
         let requests = node.subscribe(NODE, None, 10_000).await.unwrap();
         node.flush().await.unwrap();
         let mut pair = Self { server, caller, node, requests };
@@ -91,7 +92,8 @@ async fn each_request_gets_its_own_response_for_any_count_and_size() {
 #[tokio::test]
 async fn responses_in_a_bundle_are_independent_and_any_client_may_send_them() {
     let Pair { server, caller, node, mut requests } = Pair::agreed().await;
-    let (payloads, other) = (numbered(20), async_nats::connect(server.url()).await.unwrap());
+    let payloads = numbered(20);
+    let other = async_nats::connect(server.url()).await.unwrap();
     let answering = async {
         let mut all = take(&mut requests, 20).await;
         let slow = all.remove(10);
@@ -129,8 +131,10 @@ async fn all_requests_in_a_bundle_fail_immediately_without_responders() {
 #[tokio::test]
 async fn a_subscriber_without_bundle_support_receives_no_bundles() {
     let server = NatsServer::start();
-    let (caller, older) = (NatsBus::new(server.connect().await), async_nats::connect(server.url()).await.unwrap());
-    let (mut requests, payloads) = (older.subscribe(NODE).await.unwrap(), numbered(100));
+    let caller = NatsBus::new(server.connect().await);
+    let older = async_nats::connect(server.url()).await.unwrap();
+    let mut requests = older.subscribe(NODE).await.unwrap();
+    let payloads = numbered(100);
     older.request("nobody", Bytes::new()).await.unwrap_err();
     tokio::spawn(async move {
         while let Some(request) = requests.next().await {

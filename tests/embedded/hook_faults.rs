@@ -35,7 +35,8 @@ impl Fixture {
         // An eviction would lose unreplicated state, so the lease must outlast the stalls of a busy machine.
         let timing = Timing { backoff_max: Duration::from_secs(2), ..Timing::for_lease(Duration::from_secs(15)) };
         let embedded = Embedded { timing, partitions: PARTITIONS, ..Embedded::fast(server.connect_options()) };
-        let (old, new) = (service(), service());
+        let old = service();
+        let new = service();
         let first = embedded.start("first", old.clone()).await;
         serves(&first, 8).await;
         let keys = (0..1000).map(|number| format!("key-{number}"));
@@ -182,7 +183,8 @@ async fn an_owner_keeps_its_state_if_on_own_fails_after_an_abandoned_handoff() {
 #[tokio::test(start_paused = true)]
 async fn a_hanging_snapshot_is_cancelled_at_the_hook_limit() {
     let ring = TestRing::builder().partitions(2).build();
-    let (old, new) = (FaultyCounters::new(), FaultyCounters::new());
+    let old = FaultyCounters::new();
+    let new = FaultyCounters::new();
     let first = ring.add_node("first", old.clone()).await;
     ring.settled().await;
     let keys = || (0..20).map(|number| format!("key-{number}"));
@@ -205,7 +207,8 @@ async fn a_hanging_snapshot_is_cancelled_at_the_hook_limit() {
 #[tokio::test(start_paused = true)]
 async fn a_failing_node_is_retried_one_partition_at_a_time_with_backoff() {
     let ring = TestRing::builder().partitions(64).build();
-    let (old, new) = (FaultyCounters::new(), FaultyCounters::new());
+    let old = FaultyCounters::new();
+    let new = FaultyCounters::new();
     ring.add_node("first", old.clone()).await;
     ring.settled().await;
     new.inject(Hook::Restore, Fault::Error);
@@ -218,7 +221,8 @@ async fn a_failing_node_is_retried_one_partition_at_a_time_with_backoff() {
         ring.advance(Duration::from_secs(1)).await;
         assert!(counts().0 <= attempts + 1);
     }
-    let (attempts, pauses) = (counts().0 - before.0, counts().1 - before.1);
+    let attempts = counts().0 - before.0;
+    let pauses = counts().1 - before.1;
     assert!((2..=20).contains(&attempts) && pauses <= 60, "{attempts} attempts and {pauses} pauses in five minutes");
     new.heal();
     ring.advance(Duration::from_secs(180)).await;
@@ -228,7 +232,8 @@ async fn a_failing_node_is_retried_one_partition_at_a_time_with_backoff() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_replaced_during_restore_does_not_call_on_own() {
     let ring = TestRing::builder().partitions(2).build();
-    let (old, new) = (FaultyCounters::new(), FaultyCounters::new());
+    let old = FaultyCounters::new();
+    let new = FaultyCounters::new();
     let first = ring.add_node("first", old.clone()).await;
     ring.settled().await;
     for number in 0..20 {

@@ -24,7 +24,8 @@ async fn join_and_drain_call_the_hooks_once_each_in_epoch_order() {
     // Use a lease long enough for a busy machine, because an abandoned move would call the hooks again.
     let timing = Timing { join_debounce: fast.timing.join_debounce, ..Timing::for_lease(Duration::from_secs(6)) };
     let embedded = Embedded { timing, ..fast };
-    let (first, second) = (Recorder::new("first"), Recorder::new("second"));
+    let first = Recorder::new("first");
+    let second = Recorder::new("second");
     let one = embedded.start("one", first.clone()).await;
     settled(&one, 1, LIMIT).await;
     let two = embedded.start("two", second.clone()).await;
@@ -51,7 +52,8 @@ async fn join_and_drain_call_the_hooks_once_each_in_epoch_order() {
 async fn a_failing_on_own_gives_that_partition_to_another_node() {
     let server = NatsServer::start();
     let embedded = Embedded::fast(server.connect_options());
-    let (bad, good) = (Recorder::new("bad"), Recorder::new("good"));
+    let bad = Recorder::new("bad");
+    let good = Recorder::new("good");
     let broken = PartitionId::new(3);
     bad.faults.lock().unwrap().own_fails.insert(broken);
     let one = embedded.start("one", bad.clone()).await;
@@ -107,14 +109,16 @@ async fn a_hanging_hook_is_reported_then_costs_the_node_its_lease() {
     let mut embedded = Embedded::fast(server.connect_options());
     embedded.timing.hook_slow = Duration::from_millis(300);
     embedded.timing.hook_limit = Duration::from_secs(1);
-    let (bad, good) = (Recorder::new("bad"), Recorder::new("good"));
+    let bad = Recorder::new("bad");
+    let good = Recorder::new("good");
     let two = embedded.start("two", good.clone()).await;
     settled(&two, 1, LIMIT).await;
     bad.faults.lock().unwrap().own_hangs.extend((0..16).map(PartitionId::new));
     let one = embedded.start("one", bad.clone()).await;
     let mut events = one.events();
     assert_eq!(tokio::time::timeout(LIMIT, one.wait()).await.unwrap(), Err(NodeError::HookHung));
-    let (mut slow, mut hung) = (false, false);
+    let mut slow = false;
+    let mut hung = false;
     while let Ok(event) = events.try_recv() {
         slow |= matches!(&*event, Event::HookSlow { hook: "on_own", .. });
         hung |= matches!(&*event, Event::HookHung { hook: "on_own", .. });
@@ -129,7 +133,8 @@ async fn a_hanging_release_hook_also_hits_the_hook_limit() {
     let server = NatsServer::start();
     let mut embedded = Embedded::fast(server.connect_options());
     embedded.timing.hook_limit = Duration::from_secs(1);
-    let (bad, good) = (Recorder::new("bad"), Recorder::new("good"));
+    let bad = Recorder::new("bad");
+    let good = Recorder::new("good");
     let one = embedded.start("one", bad.clone()).await;
     settled(&one, 1, LIMIT).await;
     bad.faults.lock().unwrap().release_hangs = true;
@@ -143,7 +148,8 @@ async fn a_hanging_release_hook_also_hits_the_hook_limit() {
 async fn nats_outage_longer_than_the_lease_suspends_and_resumes_without_hooks_or_new_epochs() {
     let mut server = NatsServer::start();
     let embedded = Embedded::fast(server.connect_options());
-    let (first, second) = (Recorder::new("first"), Recorder::new("second"));
+    let first = Recorder::new("first");
+    let second = Recorder::new("second");
     let one = embedded.start("one", first.clone()).await;
     let two = embedded.start("two", second.clone()).await;
     settled(&one, 2, LIMIT).await;
@@ -204,8 +210,10 @@ fn a_node_with_a_stalled_loop_loses_its_lease_despite_live_connections() {
     let healthy = Embedded::fast(server.connect_options());
     let wedging = Embedded { clock: clock.clone(), ..Embedded::fast(server.connect_options()) };
     // Use enough threads that some remain for connections and their timeouts while others are blocked.
-    let (wedged_runtime, test) = (runtime(8), runtime(2));
-    let (first, second) = (Recorder::new("first"), Recorder::new("second"));
+    let wedged_runtime = runtime(8);
+    let test = runtime(2);
+    let first = Recorder::new("first");
+    let second = Recorder::new("second");
     let one = wedged_runtime.block_on(wedging.start("one", first.clone()));
     // Wait on the node's own status. Other nodes see its claims before its `on_own` runs, and a partition that the
     // service never received would not be reported as lost.

@@ -92,7 +92,8 @@ fn every_configuration_is_valid_with_the_mapping_include_enabled() {
     let folder = ConfFolder::new();
     for name in CONFS {
         let path = folder.path().join("nats").join(name);
-        let (conf, line) = (std::fs::read_to_string(&path).unwrap(), "\n# include \"./mapping.conf\"");
+        let conf = std::fs::read_to_string(&path).unwrap();
+        let line = "\n# include \"./mapping.conf\"";
         assert!(conf.contains(line), "{name} does not name the mapping");
         std::fs::write(&path, conf.replace(line, &line.replace("# ", ""))).unwrap();
         let checked = Command::new(cli::nats_server()).arg("-t").arg("-c").arg(&path).output().unwrap();

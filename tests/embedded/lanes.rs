@@ -19,7 +19,8 @@ const CALLS_PER_KEY: i64 = 16;
 async fn pipelined_calls_are_executed_once_and_get_their_own_responses() {
     let server = NatsServer::start();
     let nats = Connections::open(&server.connect_options()).await.unwrap();
-    let (limits, node) = (Limits::within_payload(nats.max_payload()), NodeName::new("one").unwrap());
+    let limits = Limits::within_payload(nats.max_payload());
+    let node = NodeName::new("one").unwrap();
     let config = CacheConfig { memory_bytes: 1 << 26, max_value_bytes: limits.max_value_bytes, node };
     let service = Arc::new(CacheService::new(config, Arc::new(BootClock)));
     let ring = Embedded::fast(server.connect_options()).start("one", service).await;

@@ -121,7 +121,8 @@ async fn concurrent_reads_on_multithreaded_nodes_return_correct_values_while_a_n
         let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
         nats_ring::NodeBuilder::new(server.connect_options(), ring_name(), node).start(cache).await.unwrap()
     };
-    let (one, two) = (start("one").await, start("two").await);
+    let one = start("one").await;
+    let two = start("two").await;
     settled(&one, 2, SOON).await;
     let client = RingClient::connect(server.connect_options(), ring_name()).await.unwrap();
     let cache = CacheClient::new(Arc::new(client), Limits::default());

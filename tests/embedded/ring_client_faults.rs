@@ -65,7 +65,8 @@ impl Played {
     async fn claim(&self, partition: u16, epoch: u64, owner: &str, state: ClaimState) {
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(2) };
         let owner = NodeId { node: NodeName::new(owner).unwrap(), incarnation };
-        let (generation, epoch) = (Generation::new(1), Epoch::new(epoch));
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(epoch);
         let claim = Claim { generation, epoch, owner: owner.clone(), replicas: vec![owner], state };
         self.write(&Key::Own(PartitionId::new(partition)), Record::Own(claim)).await;
     }

@@ -53,7 +53,8 @@ impl Service for Named {
 }
 
 async fn start(nats: &Connections, ring: &str, node: &str, service: &'static str) -> Ring {
-    let (ring, node) = (RingName::new(ring).unwrap(), NodeName::new(node).unwrap());
+    let ring = RingName::new(ring).unwrap();
+    let node = NodeName::new(node).unwrap();
     let timing = Timing { join_debounce: Duration::from_millis(200), ..Timing::for_lease(Duration::from_secs(1)) };
     NodeBuilder::new(nats, ring, node)
         .partitions(PartitionCount::new(8).unwrap())

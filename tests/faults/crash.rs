@@ -44,7 +44,8 @@ impl ReadyWatch {
 async fn look(url: String, stop: Arc<AtomicBool>) -> (usize, Vec<String>) {
     let http = Http::with_limit(Duration::from_secs(3));
     let mut pace = tokio::time::interval(Duration::from_millis(50));
-    let (mut looks, mut refused) = (0, Vec::new());
+    let mut looks = 0;
+    let mut refused = Vec::new();
     while !stop.load(Ordering::SeqCst) {
         pace.tick().await;
         looks += 1;

@@ -69,7 +69,8 @@ async fn counted_in(mode: &str) {
         node.wait_ready(SETTLE_LIMIT).await;
         urls.push(node.url("").await.trim_end_matches('/').to_owned());
     }
-    let (added, stop) = (Added::default(), Arc::new(AtomicBool::new(false)));
+    let added = Added::default();
+    let stop = Arc::new(AtomicBool::new(false));
     // Send requests only to the first two nodes, because faults are injected into the third.
     let adding = (0..4).map(|first| keep_adding(urls[..2].to_vec(), (first, Arc::clone(&added)), Arc::clone(&stop)));
     let adding = tokio::spawn(futures::future::join_all(adding));

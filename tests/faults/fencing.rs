@@ -63,7 +63,8 @@ async fn write(client: async_nats::Client, key: String, value: &'static str, lim
 fn held_up_until(go: &watch::Sender<bool>) -> Box<HoldUp> {
     let go = go.subscribe();
     Box::new(move |value| {
-        let (mut go, held_up) = (go.clone(), value == HELD_UP);
+        let mut go = go.clone();
+        let held_up = value == HELD_UP;
         Box::pin(async move {
             if held_up {
                 go.wait_for(|go| *go).await.unwrap();

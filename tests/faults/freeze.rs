@@ -25,7 +25,8 @@ fn hammer(base: String, partitions: &[usize]) -> Vec<JoinHandle<Vec<Read>>> {
     let http = Http::with_limit(PATIENCE);
     let began = Instant::now();
     let reader = |p: usize| {
-        let (http, base) = (http.clone(), base.clone());
+        let http = http.clone();
+        let base = base.clone();
         tokio::spawn(async move {
             let mut seen = Vec::new();
             while seen.is_empty() || began.elapsed() < HAMMERING {
@@ -53,7 +54,9 @@ async fn ask_its_subject(nats: &str, subject: &str, partitions: &[usize]) -> Vec
             trace: None,
             once: None,
         };
-        let (client, subject, message) = (client.clone(), subject.to_owned(), seal(&head, body.as_bytes()).unwrap());
+        let client = client.clone();
+        let subject = subject.to_owned();
+        let message = seal(&head, body.as_bytes()).unwrap();
         tokio::spawn(async move {
             match tokio::time::timeout(PATIENCE, client.request(subject, message)).await {
                 Ok(Ok(message)) => String::from_utf8_lossy(&message.payload).into_owned(),

@@ -61,7 +61,9 @@ type Seen = (Instant, usize, Read);
 fn keep_reading(base: String, partitions: &[usize], stop: &Arc<AtomicBool>) -> Vec<JoinHandle<Vec<Seen>>> {
     let http = Http::new();
     let reader = |p: usize| {
-        let (http, base, stop) = (http.clone(), base.clone(), Arc::clone(stop));
+        let http = http.clone();
+        let base = base.clone();
+        let stop = Arc::clone(stop);
         tokio::spawn(async move {
             let mut seen = Vec::new();
             while !stop.load(Ordering::SeqCst) {
@@ -86,7 +88,8 @@ async fn a_lost_link_costs_the_lease_and_nothing_else(fault: Link) {
     let everybody: Vec<&NodeProcess> = nodes.iter().collect();
     let table = settled(&everybody, SETTLE_LIMIT).await;
     set(&nodes[0], &all(), "old").await.unwrap();
-    let (others, cut_off) = ([&nodes[0], &nodes[2]], &nodes[1]);
+    let others = [&nodes[0], &nodes[2]];
+    let cut_off = &nodes[1];
     let former = owned_by(&table, "node-2");
     let start = start_number(cut_off).await;
 
@@ -117,7 +120,8 @@ async fn a_lost_link_costs_the_lease_and_nothing_else(fault: Link) {
 }
 
 fn assert_nothing_stale(seen: &[Seen], written: Instant) {
-    let (old, new) = (Read::Value("old".into()), Read::Value("new".into()));
+    let old = Read::Value("old".into());
+    let new = Read::Value("new".into());
     let allowed = |read: &Read| *read == new || matches!(read, Read::Refused(503 | 504, _));
     // A read that began before the new value was acknowledged may still see the old one.
     let wrong = |(began, _, read): &&Seen| !allowed(read) && (*began >= written || *read != old);

@@ -201,7 +201,8 @@ async fn status_check_fails_after_all_nodes_die_undetected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_stopped_right_after_enabling_the_wal_keeps_its_entries() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let flags = ["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"];
     let mut nodes = start(&server.url(), &["node-1"], &flags[..2]).await;
     set(&nodes[0], &all(), "before").await.unwrap();

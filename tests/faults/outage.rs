@@ -74,7 +74,8 @@ async fn nats_outage_of_three_leases_suspends_all_nodes_and_preserves_epochs() {
     set(&nodes[0], &all(), "before").await.unwrap();
     let before = standing(&nodes, &server.url()).await;
     let table = served_table(&nodes[0]).await.unwrap();
-    let (http, strong) = (Http::new(), nodes[0].url("/v1/count?consistency=strong").await);
+    let http = Http::new();
+    let strong = nodes[0].url("/v1/count?consistency=strong").await;
     eventually(SOON, "every node has a copy of everything", || async {
         let answer = http.get(&strong).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }

@@ -18,9 +18,11 @@ async fn requests_for_lost_partitions_are_rejected_immediately_with_reason_and_r
     let client = async_nats::connect(server.url()).await.unwrap();
     let last = nodes.remove(2);
     nodes.iter().for_each(|node| node.kill9());
-    let (http, began) = (Http::with_limit(Duration::from_secs(10)), Instant::now());
+    let http = Http::with_limit(Duration::from_secs(10));
+    let began = Instant::now();
     let ask = |key: &'static String| {
-        let (http, last) = (&http, &last);
+        let http = &http;
+        let last = &last;
         async move {
             let asked = Instant::now();
             let answer = http.get(&last.url(&format!("/get?key={key}")).await).await.unwrap();
@@ -28,7 +30,8 @@ async fn requests_for_lost_partitions_are_rejected_immediately_with_reason_and_r
         }
     };
     // Wait until the failures are detected and the survivor takes over the partitions that it has replicas of.
-    let (mut refused, mut served) = (Vec::new(), 0);
+    let mut refused = Vec::new();
+    let mut served = 0;
     while (refused.is_empty() || served == 0) && began.elapsed() < SETTLE_LIMIT {
         let answers = join_all(keys().iter().map(ask)).await;
         served = answers.iter().filter(|(_, answer, _)| answer.status == 200).count();

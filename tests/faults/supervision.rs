@@ -48,7 +48,8 @@ async fn three(server: &NatsServer) -> Vec<NodeProcess> {
 
 /// Waits until every partition has three replicas.
 async fn copied(nodes: &[NodeProcess]) {
-    let (http, url) = (Http::new(), nodes[1].url("/ring").await);
+    let http = Http::new();
+    let url = nodes[1].url("/ring").await;
     eventually(SETTLE_LIMIT, "three copies of each partition", || async {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();
@@ -64,7 +65,8 @@ async fn killed_node_fails_over_and_rejoins_without_waiting_for_its_lease() {
     let mut nodes = three(&server).await;
     // `node-1` is the coordinator; `node-3` is not.
     for (killed, name) in [(0, "node-1"), (2, "node-3")] {
-        let (process, began) = (within(&nodes[killed]), Instant::now());
+        let process = within(&nodes[killed]);
+        let began = Instant::now();
         kill_process(process, Signal::KILL).unwrap();
         let others: Vec<&NodeProcess> =
             nodes.iter().enumerate().filter(|(n, _)| *n != killed).map(|(_, n)| n).collect();
@@ -121,7 +123,8 @@ async fn ended_command_revokes_only_the_killed_incarnation() {
         let more = ["--lease", LONG_LEASE, "--life-file", file.to_str().unwrap()];
         NodeProcess::spawn("node-1", &server.url(), &more)
     };
-    let (other, node) = (spawn(&server, "node-2"), start());
+    let other = spawn(&server, "node-2");
+    let node = start();
     settled(&[&node, &other], SETTLE_LIMIT).await;
     assert_eq!(ended(&server, &file).await.0, Some(11), "it lives");
     node.kill9();

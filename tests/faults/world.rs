@@ -142,9 +142,11 @@ pub async fn coordinator(node: &NodeProcess) -> String {
 
 /// Sets the keys of these partitions through this node.
 pub async fn set(node: &NodeProcess, partitions: &[usize], value: &str) -> Result<(), String> {
-    let (http, url) = (Http::new(), node.url("/set").await);
+    let http = Http::new();
+    let url = node.url("/set").await;
     let one = |p: usize| {
-        let (http, url) = (http.clone(), url.clone());
+        let http = http.clone();
+        let url = url.clone();
         async move {
             let answer = http.post(&url, &json!({"key": keys()[p], "value": value})).await?;
             if answer.status == 200 { Ok(()) } else { Err(format!("{} {}", answer.status, answer.text())) }
@@ -155,7 +157,8 @@ pub async fn set(node: &NodeProcess, partitions: &[usize], value: &str) -> Resul
 
 /// Deletes the keys of these partitions through a node.
 pub async fn delete(node: &NodeProcess, partitions: &[usize]) {
-    let (http, url) = (Http::new(), node.url("/delete").await);
+    let http = Http::new();
+    let url = node.url("/delete").await;
     for p in partitions {
         assert_eq!(http.delete(&format!("{url}?key={}", keys()[*p])).await.unwrap().status, 200);
     }
@@ -163,7 +166,8 @@ pub async fn delete(node: &NodeProcess, partitions: &[usize]) {
 
 /// Reads one partition's key through a node, with read preference `owner`.
 pub async fn read(http: &Http, base: &str, partition: usize) -> Read {
-    let (url, headers) = (format!("{base}/get?key={}", keys()[partition]), [("read-from", "owner")]);
+    let url = format!("{base}/get?key={}", keys()[partition]);
+    let headers = [("read-from", "owner")];
     match http.request_with(hyper::Method::GET, &url, &headers, None).await {
         Ok(answer) if answer.status == 200 => Read::Value(answer.json()["value"].as_str().unwrap().to_owned()),
         Ok(answer) if answer.status == 404 && answer.json()["found"] == json!(false) => Read::Missing,
@@ -174,7 +178,8 @@ pub async fn read(http: &Http, base: &str, partition: usize) -> Read {
 
 /// Reads the keys of these partitions through a node.
 pub async fn read_all(node: &NodeProcess, partitions: &[usize]) -> Vec<Read> {
-    let (http, base) = (Http::new(), node.url("").await);
+    let http = Http::new();
+    let base = node.url("").await;
     join_all(partitions.iter().map(|p| read(&http, &base, *p))).await
 }
 

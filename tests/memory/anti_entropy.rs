@@ -34,7 +34,8 @@ impl World {
             let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
             let service = Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
             let node = ring.add_node(name, Arc::clone(&service) as _).await;
-            let (cache, of) = (CacheClient::new(Arc::new(node.clone()), LIMITS), node.clone());
+            let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
+            let of = node.clone();
             tokio::spawn(Arc::clone(&service).run_repair(cache, move || of.copies_held()));
             nodes.push((node, service));
         }
@@ -68,7 +69,9 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn corrupt_value_missing_entry_and_missed_delete_are_repaired_within_a_minute() {
     let world = World::new().await;
-    let (flipped, dropped, deleted) = (key(1), key(2), key(3));
+    let flipped = key(1);
+    let dropped = key(2);
+    let deleted = key(3);
     let is_done = world.copy(&flipped).damage(world.ring.partition_for(&flipped), &flipped, Some(b"9"));
     assert!(is_done && world.copy(&dropped).damage(world.ring.partition_for(&dropped), &dropped, None));
     // Simulate a missed delete by removing the entry from every other node.

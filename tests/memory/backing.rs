@@ -70,7 +70,8 @@ struct World {
 
 impl World {
     async fn new(names: &[&str], store: impl Fn(BackingStore) -> BackingStore) -> Self {
-        let (ring, table) = (TestRing::builder().partitions(8).build(), Table::default());
+        let ring = TestRing::builder().partitions(8).build();
+        let table = Table::default();
         let mut world = Self { ring, nodes: Vec::new(), table };
         for name in names {
             world.add(name, &store).await;
@@ -80,7 +81,8 @@ impl World {
     }
 
     async fn add(&mut self, name: &str, store: &impl Fn(BackingStore) -> BackingStore) {
-        let (ring, node) = (&self.ring, NodeName::new(name).unwrap());
+        let ring = &self.ring;
+        let node = NodeName::new(name).unwrap();
         let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
         let store = store(BackingStore::new(self.table.clone()).for_keys("row:"));
         let service =
@@ -120,7 +122,8 @@ async fn concurrent_misses_share_one_load_and_distinct_keys_are_batched() {
         async move { cache.get(Bytes::from(format!("row:x{number}"))).await.unwrap().found }
     });
     assert!(futures::future::join_all(reads).await.iter().all(Option::is_none));
-    let (asked, calls) = (world.table.asked(), world.table.calls.load(Ordering::SeqCst));
+    let asked = world.table.asked();
+    let calls = world.table.calls.load(Ordering::SeqCst);
     assert!(asked == 601 && calls < 100, "{asked} keys in {calls} calls");
     assert_eq!(world.read("other:1").await.unwrap(), None);
     assert_eq!(world.table.asked(), asked, "nothing is behind other keys");
@@ -150,7 +153,8 @@ async fn load_does_not_undo_a_concurrent_write_or_delete() {
     world.table.takes_ms.store(500, Ordering::SeqCst);
     for (key, is_written) in [("row:1", true), ("row:2", false)] {
         world.table.put(key, "1");
-        let (cache, other) = (world.cache(0), world.cache(1));
+        let cache = world.cache(0);
+        let other = world.cache(1);
         let reading = tokio::spawn(async move { cache.get(Bytes::from(key)).await.unwrap().found.unwrap().value });
         tokio::time::sleep(Duration::from_millis(200)).await;
         world.table.put(key, "2");

@@ -171,7 +171,9 @@ impl World {
     }
 
     async fn add(&mut self, name: &str) {
-        let (ring, node, table) = (&self.ring, NodeName::new(name).unwrap(), self.table.clone());
+        let ring = &self.ring;
+        let node = NodeName::new(name).unwrap();
+        let table = self.table.clone();
         let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
         let store = BackingStore::new(table.clone()).for_keys("row:");
         let store = match self.delay {
@@ -248,7 +250,8 @@ async fn write_through_is_neither_acknowledged_nor_readable_until_the_table_has_
     cache.set(value("row:1"), value("1"), None).await.unwrap();
     assert_eq!(world.table.row("row:1"), Some(value("1")));
     world.table.takes_ms.store(1000, Ordering::SeqCst);
-    let (writer, began) = (cache.clone(), tokio::time::Instant::now());
+    let writer = cache.clone();
+    let began = tokio::time::Instant::now();
     let writing = tokio::spawn(async move { writer.set(value("row:1"), value("2"), None).await });
     world.ring.advance(SECOND / 5).await;
     let read = cache.get(value("row:1")).await.unwrap().found.unwrap().value;
@@ -304,7 +307,8 @@ async fn write_behind_coalesces_writes_per_key_and_reads_see_the_latest() {
 #[tokio::test(start_paused = true)]
 async fn increments_are_exact_under_constant_eviction() {
     let world = World::new(1, &["a", "b", "c"], None).await;
-    let (cache, evicting) = (world.cache(), world.cache());
+    let cache = world.cache();
+    let evicting = world.cache();
     let evicting = AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             let _ = evicting.evict(value("row:1")).await;
@@ -351,7 +355,9 @@ async fn campaign(seed: u64, delay: Option<Duration>) {
     for round in 0..12 {
         let cache = world.cache();
         let adding = (0..60).map(|number| {
-            let (cache, counted, key) = (cache.clone(), Arc::clone(&counted), format!("row:{}", number % 12));
+            let cache = cache.clone();
+            let counted = Arc::clone(&counted);
+            let key = format!("row:{}", number % 12);
             async move {
                 let added = cache.increment(Bytes::from(key.clone()), 1, None).await;
                 let mut counted = counted.lock().unwrap();
@@ -404,7 +410,8 @@ async fn acknowledged_writes_reach_the_table_once_and_in_order_despite_crashes()
 #[tokio::test(start_paused = true)]
 async fn database_outage_queues_writes_up_to_the_limit_and_raises_an_alert() {
     let world = World::new(1, &["node-1"], Some(SECOND / 5)).await;
-    let (node, cache) = (&world.nodes["node-1"], world.cache().with_consistency(Consistency::Eventual));
+    let node = &world.nodes["node-1"];
+    let cache = world.cache().with_consistency(Consistency::Eventual);
     node.ring.monitor_by(|_| Default::default());
     world.table.is_away.store(true, Ordering::SeqCst);
     let mut taken = 0;
@@ -451,7 +458,8 @@ async fn node_recovers_from_a_writer_panic_without_duplicate_writes() {
 async fn a_rejected_write_is_neither_written_nor_served_by_a_later_owner() {
     for (delay, crashes) in [(None, true), (None, false), (Some(SECOND), true), (Some(SECOND), false)] {
         let mut world = World::new(1, &["a", "b", "c"], delay).await;
-        let (cache, keys) = (world.cache(), (0..24).map(|number| Bytes::from(format!("row:{number}"))));
+        let cache = world.cache();
+        let keys = (0..24).map(|number| Bytes::from(format!("row:{number}")));
         world.table.database.lock().unwrap().rows.extend(keys.clone().map(|key| (key, value("10"))));
         world.table.is_closed.store(true, Ordering::SeqCst);
         for (number, key) in keys.clone().enumerate() {
@@ -521,7 +529,8 @@ async fn a_retry_of_a_rejected_write_is_not_acknowledged_by_a_later_owner() {
 #[tokio::test(start_paused = true)]
 async fn reads_and_increments_of_a_busy_write_through_key_are_not_overtaken() {
     let world = World::new(1, &["a", "b", "c"], None).await;
-    let (cache, is_done) = (&world.cache(), &AtomicBool::new(false));
+    let cache = &world.cache();
+    let is_done = &AtomicBool::new(false);
     cache.set(value("row:1"), value("1"), None).await.unwrap();
     world.table.takes_ms.store(10, Ordering::SeqCst);
     let writers = (0..8).map(|writer| async move {
@@ -585,7 +594,8 @@ async fn concurrent_write_through_callers_each_get_the_verdict_on_their_own_valu
 #[tokio::test(start_paused = true)]
 async fn write_behind_rejects_only_the_decrement_below_zero_also_after_a_crash() {
     let mut world = World::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
-    let (cache, keys) = (world.cache(), (0..12).map(|number| format!("row:{number}")));
+    let cache = world.cache();
+    let keys = (0..12).map(|number| format!("row:{number}"));
     for key in keys.clone() {
         world.table.database.lock().unwrap().rows.insert(key.clone().into(), value("10"));
         for _ in 0..11 {
@@ -669,7 +679,8 @@ async fn a_long_chain_of_rows_arrives_in_whichever_order_it_was_written() {
 async fn a_child_waits_for_a_parent_that_is_locked_or_failing_on_another_node() {
     for is_locked in [true, false] {
         let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
-        let (parent, child) = (world.key_on("b").await, world.key_on("c").await);
+        let parent = world.key_on("b").await;
+        let child = world.key_on("c").await;
         let block = |keys: Vec<Bytes>| {
             let database = &mut *world.table.database.lock().unwrap();
             *(if is_locked { &mut database.locked } else { &mut database.failing }) = keys;
@@ -741,7 +752,8 @@ async fn write_behind_sends_a_delete_and_the_values_around_it() {
 #[tokio::test(start_paused = true)]
 async fn locked_rows_delay_no_other_row_and_are_written_after_a_crash_and_a_join() {
     let mut world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
-    let (cache, locked) = (world.cache(), (0..12).map(|number| Bytes::from(format!("row:locked{number}"))));
+    let cache = world.cache();
+    let locked = (0..12).map(|number| Bytes::from(format!("row:locked{number}")));
     world.table.database.lock().unwrap().locked.extend(locked.clone());
     for key in locked.clone().chain(locked.clone()) {
         cache.increment(key, 1, None).await.unwrap();
@@ -867,11 +879,13 @@ async fn a_plain_client_gets_the_verdict_on_a_write_whose_partition_moves() {
     for (text, error_code, stored) in [("1.005", None, Some("1.01")), ("-1", Some("write_refused"), None)] {
         let mut world = World::reading_back(&["a", "b", "c"]).await;
         world.table.takes_ms.store(200, Ordering::SeqCst);
-        let (owners, mut keys) = (world.ring.owners().await, BTreeMap::<_, Vec<_>>::new());
+        let owners = world.ring.owners().await;
+        let mut keys = BTreeMap::<_, Vec<_>>::new();
         for key in (0..2000).map(|number| format!("row:{number}")) {
             keys.entry(world.ring.partition_for(key.as_bytes())).or_default().push(key);
         }
-        let (bus, has_moved) = (&world.ring.bus(), &AtomicBool::new(false));
+        let bus = &world.ring.bus();
+        let has_moved = &AtomicBool::new(false);
         let callers = keys.values().map(|keys| async move {
             let mut sent = Vec::new();
             for key in keys.iter().take_while(|_| !has_moved.load(Ordering::SeqCst)) {

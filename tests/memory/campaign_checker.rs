@@ -71,7 +71,8 @@ fn read_of_a_failed_future_or_unwritten_value_is_rejected() {
 
 #[test]
 fn write_with_unknown_outcome_may_take_effect_later_or_never_but_not_revert() {
-    let (unknown, other) = (unknown_set(1, (0, 10)), set(2, (20, 30)));
+    let unknown = unknown_set(1, (0, 10));
+    let other = set(2, (20, 30));
     let with = |found: &[Value]| {
         let reads = (0..).zip(found).map(|(n, value)| get(Some(*value), (100 + 20 * n, 110 + 20 * n)));
         [unknown.clone(), other.clone()].into_iter().chain(reads).collect::<Vec<_>>()
@@ -119,7 +120,9 @@ fn execution() -> impl Strategy<Value = Vec<(Happens, u64, u64)>> {
 
 /// Returns the operations as clients observed them, and the intervals in which data was lost.
 fn seen_of(execution: &[(Happens, u64, u64)]) -> (Vec<Operation>, Vec<Loss>) {
-    let (mut operations, mut losses, mut held) = (Vec::new(), Vec::new(), None);
+    let mut operations = Vec::new();
+    let mut losses = Vec::new();
+    let mut held = None;
     for (number, (happens, early, late)) in (0..).zip(execution) {
         let point = 1000 + number * APART;
         let times = (point - early, point + late);
@@ -180,7 +183,8 @@ fn incarnation(id: u128) -> Incarnation {
 
 fn claim(at: u64, epoch: u64, owner: u128) -> Change {
     let owner = NodeId { node: NodeName::new(format!("node-{owner}")).unwrap(), incarnation: incarnation(owner) };
-    let (generation, epoch) = (Generation::new(1), Epoch::new(epoch));
+    let generation = Generation::new(1);
+    let epoch = Epoch::new(epoch);
     let claim = Claim { generation, epoch, replicas: vec![owner.clone()], owner, state: ClaimState::Held };
     Change { at, what: What::Claim(0, claim) }
 }
@@ -218,7 +222,8 @@ fn two_owners_in_one_epoch_and_epoch_regression_are_detected() {
 #[test]
 fn loss_is_allowed_between_eviction_and_the_next_claim_but_not_in_a_handoff() {
     let slack = SECOND / 20;
-    let (mine, live) = (claim(SECOND, 1, 1), lease(SECOND, 1, LeaseState::Live));
+    let mine = claim(SECOND, 1, 1);
+    let live = lease(SECOND, 1, LeaseState::Live);
     let handed_over = [live.clone(), mine.clone(), claim(5 * SECOND, 2, 2), lease(9 * SECOND, 1, LeaseState::Left)];
     assert_eq!(Ownership::of(&handed_over).losses(0), []);
     let taken = [live.clone(), mine.clone(), lease(4 * SECOND, 1, LeaseState::Evicted), claim(5 * SECOND, 2, 2)];
@@ -276,7 +281,8 @@ fn verdict(changes: &[Change], writes: &[(Version, &str)]) -> Vec<String> {
         by: Some((*by).to_owned()),
         ..set(n, (100 * n, 100 * n + 50))
     });
-    let (operations, cache) = (told.collect::<Vec<_>>(), Ownership::of(changes));
+    let operations = told.collect::<Vec<_>>();
+    let cache = Ownership::of(changes);
     let writers = Ownership::default();
     judge(&Evidence { operations: &operations, partitions: 64, cache: &cache, writers: &writers, writes: &[] })
 }

@@ -126,7 +126,8 @@ async fn a_node_evicted_while_frozen_receives_only_the_writes_it_missed() {
     bed.all_in_sync().await;
     assert!(bed.status_of("node-3").start >= 2, "it was evicted");
     let after = bed.sent(&NODES[..2]);
-    let (copied, missed) = (after.0 - before.0, after.1 - before.1);
+    let copied = after.0 - before.0;
+    let missed = after.1 - before.1;
     let copies: Vec<Event> = events.iter_mut().flat_map(started).collect();
     assert_eq!((copied, copies), (0, Vec::new()));
     assert!((ALL_BYTES / 5..ALL_BYTES / 5 * 2).contains(&missed), "{missed}");

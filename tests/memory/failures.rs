@@ -18,7 +18,8 @@ const LEASE: Duration = Duration::from_secs(3);
 
 /// Starts a ring that moves partitions one at a time, slowly enough to inject a fault between moves.
 async fn slow_ring(nodes: &[&str]) -> (TestRing, Arc<History>) {
-    let (history, timing) = (History::new(), Timing { parallel_moves: 1, ..Timing::for_lease(LEASE) });
+    let history = History::new();
+    let timing = Timing { parallel_moves: 1, ..Timing::for_lease(LEASE) };
     let ring = TestRing::builder().timing(timing).store_delay(40 * MILLI).build();
     for node in nodes {
         ring.add_node(*node, Counter::new(node, &history)).await;
@@ -72,7 +73,8 @@ async fn moves_continue_after_the_coordinator_dies_and_the_next_oldest_node_plan
 #[tokio::test]
 async fn frozen_peer_delays_a_leaving_node_by_seconds_only() {
     let (ring, _) = slow_ring(&["node-1", "node-2", "node-3"]).await;
-    let (began, leaving) = (ring.elapsed(), ring.node("node-3"));
+    let began = ring.elapsed();
+    let leaving = ring.node("node-3");
     until_drained(&ring, &leaving).await;
     ring.pause("node-2");
     leaving.shutdown().await.unwrap();

@@ -107,7 +107,8 @@ async fn the_consistency_level_is_honoured_under_each_of_its_names() {
 #[tokio::test(start_paused = true)]
 async fn the_read_preference_is_honoured_in_the_query() {
     let world = World::new().await;
-    let (clock, process) = (world.ring.clock(), world.ring.process());
+    let clock = world.ring.clock();
+    let process = world.ring.process();
     let cache = CacheClient::new(Arc::new(world.ring.node("node-1")), Limits::default());
     let near = cache.clone().with_near_cache_in((1 << 20, SECOND * 60), clock, process);
     let routes = app(AppState::new(near, Fake::new().await, RequestLimits::default()));
@@ -192,7 +193,8 @@ async fn an_older_owner_serves_inspect_without_tags_and_incr_without_the_ttl() {
 #[tokio::test]
 async fn embedded_routes_reject_a_forged_post_unless_a_policy_allows_its_origin() {
     let routes = routes(Fake::new().await).await;
-    let (shop, entry) = (("origin", "https://shop.example"), r#"{"key":"k","value":1}"#);
+    let shop = ("origin", "https://shop.example");
+    let entry = r#"{"key":"k","value":1}"#;
     for headers in [&[shop][..], &[shop, ("content-type", "text/plain")], &[shop, ("content-type", "text/ping")]] {
         send(&routes, "POST /set", headers, entry).await.refused(403, "unauthorized", "BrowserPolicy");
     }

@@ -187,7 +187,9 @@ async fn concurrent_full_syncs_respect_the_configured_limit() {
     fill(&ring).await;
     let mut events = owner.events();
     add(&ring, "node-2", 64 * MEGABYTE).await;
-    let (mut under_way, mut most, mut done) = (0, 0, 0);
+    let mut under_way = 0;
+    let mut most = 0;
+    let mut done = 0;
     for _ in 0..6_000 {
         for event in about_copies(&mut events) {
             match event {
@@ -297,7 +299,8 @@ async fn full_sync_completes_after_the_service_panics() {
     let healthy = || Arc::new(Fragile(Mutex::default()));
     for (over, at_owner) in [("snapshot", true), ("held_bytes", true), ("clear", false)] {
         let ring = TestRing::builder().partitions(1).build();
-        let (first, second) = (healthy(), healthy());
+        let first = healthy();
+        let second = healthy();
         let owner = ring.add_node("node-1", first.clone()).await;
         ring.settled().await;
         let mut events = owner.events();

@@ -12,7 +12,8 @@ const LEASE: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn ring_of(nodes: &[&str]) -> (TestRing, Arc<History>) {
-    let (ring, history) = (TestRing::new(), History::new());
+    let ring = TestRing::new();
+    let history = History::new();
     for node in nodes {
         ring.add_node(*node, Counter::new(node, &history)).await;
     }

@@ -39,8 +39,8 @@ impl Monitored {
     }
 
     async fn add(&self, name: &str, zone: &str) {
-        let (ring, config) =
-            (&self.ring, CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1 << 16, node: name.parse().unwrap() });
+        let ring = &self.ring;
+        let config = CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1 << 16, node: name.parse().unwrap() };
         self.add_with(
             name,
             zone,
@@ -50,7 +50,8 @@ impl Monitored {
     }
 
     async fn add_with(&self, name: &str, zone: &str, service: Arc<dyn Service>) {
-        let (usage, own) = (Arc::clone(&self.usage), name.to_owned());
+        let usage = Arc::clone(&self.usage);
+        let own = name.to_owned();
         let node = self.ring.add_node(TestNode::new(name).zone(zone), service).await;
         node.monitor_by(move |_| usage.lock().unwrap().get(&own).copied().unwrap_or(IDLE));
     }
@@ -164,7 +165,8 @@ impl Service for Clinging {
 
 #[tokio::test(start_paused = true)]
 async fn failing_handoffs_raise_move_stuck_and_degrade_the_node() {
-    let (all, service) = (Monitored::of(0).await, Arc::new(Clinging(AtomicBool::new(true))));
+    let all = Monitored::of(0).await;
+    let service = Arc::new(Clinging(AtomicBool::new(true)));
     all.add_with("node-1", "a", Arc::clone(&service) as _).await;
     all.ring.settled().await;
     all.add_with("node-2", "a", Arc::clone(&service) as _).await;

@@ -85,7 +85,9 @@ async fn drained(serving: JoinHandle<ServeEnd>) {
 #[tokio::test]
 async fn shutdown_closes_idle_connections_and_completes_in_flight_requests() {
     let served = start(1000, LIMIT).await;
-    let (mut idle, mut fresh, mut busy) = (served.connect().await, served.connect().await, served.connect().await);
+    let mut idle = served.connect().await;
+    let mut fresh = served.connect().await;
+    let mut busy = served.connect().await;
     for stream in [&mut idle, &mut busy] {
         send(stream, "PUT /v1/keys/k", b"value").await;
         let (head, _) = answer(stream).await;

@@ -61,7 +61,8 @@ async fn thousand_callers_on_five_nodes_share_one_load() {
     let bed = Bed::start().await;
     let loaded = Arc::new(AtomicUsize::new(0));
     let ask = |number: usize| {
-        let (cache, loaded) = (bed.caches[number % NODES.len()].clone(), Arc::clone(&loaded));
+        let cache = bed.caches[number % NODES.len()].clone();
+        let loaded = Arc::clone(&loaded);
         async move {
             let load = || async move {
                 loaded.fetch_add(1, Ordering::SeqCst);
@@ -179,7 +180,8 @@ async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
     // Load times per key. A key's value is the number of times it has been loaded.
     let loads: Arc<Vec<Mutex<Vec<Instant>>>> = Arc::new((0..1000).map(|_| Mutex::default()).collect());
     let read = async |node: usize, key: usize| {
-        let (loads, began) = (Arc::clone(&loads), Instant::now());
+        let loads = Arc::clone(&loads);
+        let began = Instant::now();
         let load = move || async move {
             loads[key].lock().unwrap().push(Instant::now());
             let value = loads[key].lock().unwrap().len().to_string();
@@ -190,11 +192,14 @@ async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
         (key, serde_json::from_slice::<usize>(&entry.value).unwrap(), !began.elapsed().is_zero())
     };
     futures::future::join_all((0..1000).map(|key| read(key, key))).await;
-    let (mut chance, zipf) = (SmallRng::seed_from_u64(1), Zipf::new(1000.0, 1.0).unwrap());
-    let (mut newest, mut waited) = ([0; 1000], 0);
+    let mut chance = SmallRng::seed_from_u64(1);
+    let zipf = Zipf::new(1000.0, 1.0).unwrap();
+    let mut newest = [0; 1000];
+    let mut waited = 0;
     for _ in 0..READS / 100 {
         let reads = (0..100).map(|node| read(node, zipf.sample(&mut chance) as usize - 1));
-        let (answers, before) = (futures::future::join_all(reads).await, newest);
+        let answers = futures::future::join_all(reads).await;
+        let before = newest;
         for (key, value, has_waited) in answers {
             assert!(value >= before[key], "key {key}: load {value} after load {}", before[key]);
             (newest[key], waited) = (newest[key].max(value), waited + usize::from(has_waited));

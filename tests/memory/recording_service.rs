@@ -53,7 +53,8 @@ impl History {
     /// Asserts that each node releases a partition before owning it again, and that a partition's epochs increase
     /// across all nodes.
     pub fn assert_alternate_with_growing_epochs(&self) {
-        let (mut held, mut last) = (BTreeMap::new(), BTreeMap::new());
+        let mut held = BTreeMap::new();
+        let mut last = BTreeMap::new();
         for (node, call) in self.all() {
             match call {
                 Call::Own(partition, epoch) => {

@@ -411,7 +411,8 @@ async fn exactly_one_concurrent_if_match_writer_wins() {
     let mut tag = ask(&fake, "PUT /v1/keys/k", &[], "0").await.header("etag").unwrap().to_owned();
     for round in 0..50 {
         let racing = (0..16).map(|writer| {
-            let (fake, tag) = (fake.clone(), format!("if-match: {tag}"));
+            let fake = fake.clone();
+            let tag = format!("if-match: {tag}");
             tokio::spawn(async move { ask(&fake, "PUT /v1/keys/k", &[&tag], format!("{round}:{writer}")).await })
         });
         let answers = futures::future::join_all(racing).await;

@@ -37,7 +37,8 @@ async fn filled_ring_at_rate(partitions: u16, nodes: &[&str], bytes_per_second: 
     }
     ring.settled().await;
     ring.advance(Duration::from_secs(5)).await;
-    let (cache, value) = (CacheClient::new(ring.caller(), LIMITS), Bytes::from(format!("{:>10000}", 1)));
+    let cache = CacheClient::new(ring.caller(), LIMITS);
+    let value = Bytes::from(format!("{:>10000}", 1));
     for number in 0..ENTRIES {
         cache.set(format!("key-{number}").into(), value.clone(), None).await.unwrap();
     }
@@ -224,7 +225,8 @@ async fn a_joining_node_serves_at_once_but_is_ready_only_with_its_replicas() {
 #[tokio::test(start_paused = true)]
 async fn a_joining_node_waits_for_syncs_to_other_nodes_while_a_partition_has_one_replica() {
     let ring = filled_ring(6, &["node-1"]).await;
-    let (store, bus) = (Arc::new(ring.store().clone()), Arc::new(ring.bus()));
+    let store = Arc::new(ring.store().clone());
+    let bus = Arc::new(ring.bus());
     let admin = Admin::over(ring.node("node-1").status().ring, store, bus).await.unwrap();
     admin.set_replicas(Factor::new(2).unwrap()).await.unwrap();
     let joining = [add(&ring, "node-2").await, add(&ring, "node-3").await];

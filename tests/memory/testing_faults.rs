@@ -103,7 +103,8 @@ async fn a_node_that_loses_one_of_its_connections_is_replaced_and_comes_back() {
 
 #[tokio::test(start_paused = true)]
 async fn an_in_flight_write_of_a_killed_node_is_applied_without_a_response() {
-    let (seen, history) = (Arc::new(Seen::default()), History::new());
+    let seen = Arc::new(Seen::default());
+    let history = History::new();
     let ring = ring_of(TestRing::builder().observer(seen.clone()), &history).await;
     ring.set_store_delay("node-2", 100 * MS, 100 * MS);
     let before = seen.sent.lock().unwrap().len();
@@ -126,7 +127,8 @@ async fn an_in_flight_write_of_a_killed_node_is_applied_without_a_response() {
 async fn unresponsive_jetstream_evicts_no_node_and_the_ring_resumes() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
-    let (owners, calls) = (ring.owners().await, history.all());
+    let owners = ring.owners().await;
+    let calls = history.all();
     ring.set_jetstream_silent(true);
     ring.advance(20 * SECOND).await;
     ring.set_jetstream_silent(false);

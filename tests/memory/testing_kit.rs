@@ -300,7 +300,8 @@ async fn run(seed: u64) -> Run {
 #[test]
 fn a_seed_gives_the_same_run_to_the_millisecond() {
     for seed in 0..5 {
-        let (one, two) = (run_alone(seed), run_alone(seed));
+        let one = run_alone(seed);
+        let two = run_alone(seed);
         let differ = one.0.iter().zip(&two.0).find(|(one, two)| one != two);
         assert_eq!(differ, None, "seed {seed}");
         assert!(one == two, "seed {seed}");
@@ -324,7 +325,8 @@ async fn all_seeds_end_with_the_same_owners() {
 async fn a_simulated_idle_hour_takes_under_a_minute() {
     let history = History::new();
     let ring = ring_of(&["node-1", "node-2", "node-3"], &history).await;
-    let (before, began) = (ring.owners().await, std_now());
+    let before = ring.owners().await;
+    let began = std_now();
     ring.advance(60 * MINUTE).await;
     let took = std_now() - began;
     println!("one hour of three nodes took {took:?}");

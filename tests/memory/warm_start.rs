@@ -165,7 +165,9 @@ async fn restart_as_drawn(seed: u64, age: Duration) {
     let chance = site.ring.fork_rng();
     let draw = |below: usize| chance.number() as usize % below;
     for newcomers in [["v", "w"], ["x", "y"]] {
-        let (early, store, newcomers) = (draw(2), draw(3), &newcomers[..draw(3)]);
+        let early = draw(2);
+        let store = draw(3);
+        let newcomers = &newcomers[..draw(3)];
         println!("seed {seed}: {names:?} {ending:?}, {early} early, store {store}, newcomers {newcomers:?}");
         site.end(&names[..early]).await;
         site.change().await;
@@ -357,7 +359,8 @@ async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
     site.end(&["a"]).await;
     site.ring.settled().await;
     site.ring.advance(SECOND * 5).await;
-    let (store, key) = (site.ring.store(), Key::Member(NodeName::new("a").unwrap()));
+    let store = site.ring.store();
+    let key = Key::Member(NodeName::new("a").unwrap());
     let entry = store.get(&key.text()).await.unwrap().unwrap();
     let Ok(Record::Member(mut member)) = Record::decode(&key, &entry.value.unwrap()) else { panic!("not a member") };
     (member.state, member.return_ms) = (MemberState::Left, 0);
@@ -564,7 +567,8 @@ async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves()
     site.assert_holds_all().await;
     site.ring.advance(SECOND).await;
     // Hide the earlier files, which a complete drain removes, and undo all but the first of its snapshots.
-    let (loaded, hidden) = (site.files(".loaded").remove(0), site.folder.path().join("hidden"));
+    let loaded = site.files(".loaded").remove(0);
+    let hidden = site.folder.path().join("hidden");
     std::fs::rename(&loaded, &hidden).unwrap();
     site.end(&["a"]).await;
     std::fs::rename(&hidden, &loaded).unwrap();
@@ -650,7 +654,8 @@ async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_it
 #[cfg(target_os = "linux")]
 fn from_another_boot(log: &[u8], count: usize) -> Vec<u8> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
-    let (mut changed, mut rest) = (log[..5].to_vec(), &log[5..]);
+    let mut changed = log[..5].to_vec();
+    let mut rest = &log[5..];
     for _ in 0..count {
         let Some(length) = rest.first_chunk().map(|length| u32::from_le_bytes(*length)) else { break };
         let mut body = rest[12..][..length as usize].to_vec();
@@ -670,7 +675,8 @@ async fn a_failing_checkpoint_raises_an_alert_and_retains_its_logs() {
     site.ring.advance(SECOND * 25).await;
     site.change().await;
     // Simulate a disk with space for the write-ahead log but not for a checkpoint.
-    let (base, aside) = (site.files(".base").remove(0), site.folder.path().join("aside"));
+    let base = site.files(".base").remove(0);
+    let aside = site.folder.path().join("aside");
     std::fs::rename(&base, &aside).and_then(|()| std::fs::create_dir(&base)).unwrap();
     site.ring.advance(SECOND * 25).await;
     let alert = site.ring.node("a").health().alerts.remove(0);
@@ -732,7 +738,8 @@ async fn a_wildcard_subscriber_is_not_mistaken_for_a_frozen_node() {
     let site = Site::new(1, Ending::Drained, &["a"]).await;
     site.end(&["a"]).await;
     site.ring.recreate_store();
-    let (bus, began) = (site.ring.bus(), site.ring.elapsed());
+    let bus = site.ring.bus();
+    let began = site.ring.elapsed();
     let _listener = bus.subscribe(">", None, 64).await.unwrap();
     site.start(&["new"]).await;
     assert!(site.ring.elapsed() - began < SECOND * 2);

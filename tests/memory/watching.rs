@@ -34,9 +34,11 @@ async fn joins_drains_and_restarts_lose_no_event_and_report_no_gap() {
     let _first = add_node(&ring, "node-1").await;
     ring.settled().await;
     let mut watch = watch(&ring).await;
-    let (cache, done) = (CacheClient::new(Arc::new(ring.node("node-1")), Limits::default()), CancellationToken::new());
+    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits::default());
+    let done = CancellationToken::new();
     let changing = async {
-        let (second, third) = (add_node(&ring, "node-2").await, add_node(&ring, "node-3").await);
+        let second = add_node(&ring, "node-2").await;
+        let third = add_node(&ring, "node-3").await;
         ring.settled().await;
         ring.leave("node-2").await.unwrap();
         drop(second);
@@ -73,7 +75,8 @@ async fn joins_drains_and_restarts_lose_no_event_and_report_no_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_crash_is_reported_within_five_seconds_without_any_write() {
     let ring = TestRing::builder().partitions(8).build();
-    let (_first, second) = (add_node(&ring, "node-1").await, add_node(&ring, "node-2").await);
+    let _first = add_node(&ring, "node-1").await;
+    let second = add_node(&ring, "node-2").await;
     ring.settled().await;
     let mut watch = watch(&ring).await;
     assert!(timeout(SECOND * 20, watch.next()).await.is_err());
@@ -88,7 +91,8 @@ async fn a_node_that_starts_without_watchers_publishes_nothing_further() {
     let _publisher = add_node(&ring, "node-1").await;
     ring.settled().await;
     ring.advance(SECOND).await;
-    let (bus, subject) = (ring.bus(), format!("{}.changes.*", ring.node("node-1").status().ring));
+    let bus = ring.bus();
+    let subject = format!("{}.changes.*", ring.node("node-1").status().ring);
     let mut messages = bus.subscribe(&subject, None, 16).await.unwrap();
     CacheClient::new(ring.caller(), Limits::default()).set("key".into(), "1".into(), None).await.unwrap();
     ring.advance(SECOND * 2).await;

@@ -63,7 +63,8 @@ impl Service for Holder {
 async fn withdrawals_at_any_moment_leave_no_state_and_never_two_owners() {
     for seed in 0..40 {
         let ring = TestRing::builder().partitions(8).seed(seed).store_delay(Duration::from_millis(30)).build();
-        let (grants, random) = (Arc::<Mutex<Grants>>::default(), ring.fork_rng());
+        let grants = Arc::<Mutex<Grants>>::default();
+        let random = ring.fork_rng();
         let services = NAMES.map(|_| Arc::new(Holder { grants: grants.clone(), held: Mutex::default() }));
         for (name, service) in NAMES.into_iter().zip(&services) {
             ring.add_node(name, service.clone()).await;
@@ -93,7 +94,8 @@ async fn withdrawals_at_any_moment_leave_no_state_and_never_two_owners() {
 
 #[tokio::test(start_paused = true)]
 async fn a_withdrawn_cache_node_drops_its_replicas_and_others_take_over_within_a_second() {
-    let (ring, mut caches) = (TestRing::builder().partitions(8).build(), Vec::new());
+    let ring = TestRing::builder().partitions(8).build();
+    let mut caches = Vec::new();
     for name in NAMES {
         let config = CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1024, node: NodeName::new(name).unwrap() };
         caches.push(Arc::new(CacheService::new(config, ring.clock())));
@@ -124,7 +126,8 @@ async fn a_drain_waits_for_a_withdrawn_successor_while_that_runs() {
         for withdrawn_seconds in [0, 20] {
             let ring = TestRing::new();
             let service = || Arc::new(Holder { grants: Arc::default(), held: Mutex::default() });
-            let (leaving, successor) = (ring.add_node("a", service()).await, ring.add_node("b", service()).await);
+            let leaving = ring.add_node("a", service()).await;
+            let successor = ring.add_node("b", service()).await;
             [&leaving, &successor].iter().for_each(|node| node.monitor_by(|_| Usage::default()));
             ring.settled().await;
             let drain = async {

@@ -61,7 +61,10 @@ pub(crate) fn check(scenario: &Scenario, history: &History, events: &[(u64, Even
 }
 
 fn check_key(key: &str, operations: &[&Operation], changes: &[Change<'_>], is_complete: bool) -> Option<Violation> {
-    let (mut versions, mut unversioned_writes, mut min_deletes, mut max_deletes) = (Vec::new(), 0, 0, 0);
+    let mut versions = Vec::new();
+    let mut unversioned_writes = 0;
+    let mut min_deletes = 0;
+    let mut max_deletes = 0;
     for operation in operations {
         let (Some(request), Ok(response)) = (operation.request(), &operation.outcome) else { continue };
         let kind = match request.command {

@@ -40,7 +40,8 @@ impl Lane {
 }
 
 fn lanes(history: &History, key: &str) -> Vec<Lane> {
-    let (mut lanes, mut callers) = (Vec::new(), BTreeMap::<u64, Vec<Operation>>::new());
+    let mut lanes = Vec::new();
+    let mut callers = BTreeMap::<u64, Vec<Operation>>::new();
     for operation in history.operations.iter().filter(|operation| operation.affects(key)) {
         let command = operation.request().map(|request| request.command);
         let stale_ms = operation.outcome.as_ref().ok().and_then(|response| response.stale_ms).unwrap_or(0);

@@ -63,7 +63,8 @@ fn excluded_features() -> Vec<Feature> {
 
 #[test]
 fn cache_on_sqlite_agrees_with_the_model() {
-    let (seeds, without) = (chosen_seeds(), excluded_features());
+    let seeds = chosen_seeds();
+    let without = excluded_features();
     let tally = campaign(seeds.clone().unwrap_or(1..121), &without, Engine::Sqlite);
     tally.assert_clean();
     if seeds.is_none() && without.is_empty() {

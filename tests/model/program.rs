@@ -77,7 +77,8 @@ impl<'a> Caller<'a> {
         let _ = self.send(Request::storing(creation, &key, json!({ "user": 7 }))).await;
         let fronts = [(Feature::ReplicaReads, Front::Replica), (Feature::NearCache, Front::NearCache)];
         let stale_front = fronts.into_iter().find(|(feature, _)| self.uses(*feature, 60)).map(|(_, front)| front);
-        let (node, modifies) = (self.dice.below(60), self.dice.chance(50));
+        let node = self.dice.below(60);
+        let modifies = self.dice.chance(50);
         for visit in 0..SLIDING_TTL_MS * 3 / 2 / 333 {
             self.pause(333).await;
             let read = Request::new(Command::Get, &key);
@@ -193,8 +194,10 @@ impl<'a> Caller<'a> {
     }
 
     fn draw_value(&mut self, command: Command, key: &str) -> Value {
-        let (number, mode) = (self.unique_number(), self.world.scenario.mode_of(key));
-        let (text, list) = (json!(format!("\"{number}\u{e9}")), json!([number]));
+        let number = self.unique_number();
+        let mode = self.world.scenario.mode_of(key);
+        let text = json!(format!("\"{number}\u{e9}"));
+        let list = json!([number]);
         Value::Json(match command {
             Command::Append => self.dice.pick(&[text, list]),
             Command::Merge => json!({ self.dice.pick(&["a", "b"]): number, self.dice.pick(&["c", "a"]): null }),
@@ -209,7 +212,8 @@ impl<'a> Caller<'a> {
 
     fn draw_request(&mut self, command: Command, key: &str) -> Request {
         use Command::{Append, Evict, GetAndTouch, GetOrLoad, GetOrSet, Incr, Merge, Persist, Touch};
-        let (mut request, mode) = (Request::new(command, key), self.world.scenario.mode_of(key));
+        let mut request = Request::new(command, key);
+        let mode = self.world.scenario.mode_of(key);
         let ttl_ms = Some(self.dice.pick(&[250, 1000, 2500, 60_000]));
         let stores = command.takes_value() || command == Incr;
         if matches!(command, Touch | GetAndTouch) || (stores && self.uses(Feature::Ttl, 30)) {

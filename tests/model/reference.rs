@@ -107,7 +107,8 @@ impl Model {
 
     /// The states that expiry, rejection and loading can produce before the operation takes effect.
     fn unobserved_changes(&self, state: &State, operation: &Operation) -> Vec<State> {
-        let (from_ms, to_ms) = (operation.start.ms, operation.end.ms);
+        let from_ms = operation.start.ms;
+        let to_ms = operation.end.ms;
         let mut states = Vec::new();
         let deadline = state.entry.as_ref().and_then(|entry| entry.deadline);
         if deadline.is_none_or(|deadline| from_ms <= deadline.latest_ms) {

@@ -35,7 +35,8 @@ pub(crate) fn run(scenario: &Scenario, engine: Engine<'_>) -> History {
 }
 
 async fn exercise(world: &World) {
-    let (scenario, dice) = (&world.scenario, Dice::new(world.scenario.seed, 3));
+    let scenario = &world.scenario;
+    let dice = Dice::new(world.scenario.seed, 3);
     let period_ms = dice.pick(&[30, 150, 600]);
     let mut tasks = vec![change_membership(world, &dice, period_ms).boxed_local()];
     tasks.extend((1..=2 + dice.below(4)).map(|id| Caller::new(world, id).run_commands(period_ms).boxed_local()));
@@ -100,7 +101,9 @@ async fn read_tables(world: &World) {
 }
 
 async fn read_cache(world: &World) {
-    let (start, mut listed, mut cursor) = (world.now(), Vec::new(), None);
+    let start = world.now();
+    let mut listed = Vec::new();
+    let mut cursor = None;
     loop {
         let page = world.node(0).cache.keys(&Selection::All, cursor.as_deref(), 1000).await.unwrap();
         listed.extend(page.keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()));
@@ -109,7 +112,8 @@ async fn read_cache(world: &World) {
             break;
         }
     }
-    let (end, mut keys) = (world.now(), used_keys(world));
+    let end = world.now();
+    let mut keys = used_keys(world);
     keys.extend(listed.clone());
     for key in keys {
         // Like `inspect`, a listing shows whether a key is cached.

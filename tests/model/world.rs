@@ -61,7 +61,8 @@ impl World {
             world.join().await;
         }
         if world.scenario.has(Feature::Sliding) {
-            let (store, bus) = (Arc::new(world.ring.store().clone()), Arc::new(world.ring.bus()));
+            let store = Arc::new(world.ring.store().clone());
+            let bus = Arc::new(world.ring.bus());
             let admin = Admin::over(RING_NAME.parse().unwrap(), store, bus).await.unwrap();
             admin.set_sliding_ttl(Duration::from_millis(SLIDING_TTL_MS)).await.unwrap();
             world.ring.advance(SETTING_DELAY).await;
@@ -155,7 +156,8 @@ impl World {
     /// Kills a node, and waits until the ring has recovered.
     pub(crate) async fn crash(&self, dice: &Dice) {
         let node = self.withdraw_node(dice);
-        let (name, at_ms) = (node.ring.name(), self.now().ms);
+        let name = node.ring.name();
+        let at_ms = self.now().ms;
         self.note("crashes", name.as_str());
         node.killed.cancel();
         node.tasks.iter().for_each(AbortOnDropHandle::abort);
@@ -176,9 +178,11 @@ impl World {
     }
 
     pub(crate) async fn send(&self, caller: u64, node: u64, front: Front, requests: Vec<Request>) -> Vec<Outcome> {
-        let (node, start) = (self.node(node), self.now());
+        let node = self.node(node);
+        let start = self.now();
         let outcomes = node.killed.run_until_cancelled(front.send(&self.ring, &node, &requests)).await;
-        let (outcomes, end) = (outcomes.unwrap_or_else(|| vec![connection_lost(); requests.len()]), self.now());
+        let outcomes = outcomes.unwrap_or_else(|| vec![connection_lost(); requests.len()]);
+        let end = self.now();
         for (request, outcome) in requests.into_iter().zip(outcomes.clone()) {
             let action = Action::Send(request);
             self.history().operations.push(Operation { caller, front, action, start, end, outcome });
@@ -187,9 +191,11 @@ impl World {
     }
 
     pub(crate) async fn invalidate(&self, caller: u64, node: u64, front: Front, invalidation: Invalidation) {
-        let (node, start) = (self.node(node), self.now());
+        let node = self.node(node);
+        let start = self.now();
         let outcome = node.killed.run_until_cancelled(front.invalidate(&node, &invalidation)).await;
-        let (action, outcome) = (Action::Invalidate(invalidation), outcome.unwrap_or_else(connection_lost));
+        let action = Action::Invalidate(invalidation);
+        let outcome = outcome.unwrap_or_else(connection_lost);
         self.history().operations.push(Operation { caller, front, action, start, end: self.now(), outcome });
     }
 }

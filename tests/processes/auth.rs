@@ -84,7 +84,8 @@ fn written(folder: &TempDir, name: &str, content: &str) -> PathBuf {
 async fn user_and_password_work_as_flags_and_in_the_url_and_a_wrong_password_ends_with_code_4() {
     let home = nowhere();
     let server = server(&format!("authorization {{ user: ring, password: {SECRET:?} }}"));
-    let (plain, in_url) = (server.url(), format!("nats://ring:{SECRET}@{}", host(&server)));
+    let plain = server.url();
+    let in_url = format!("nats://ring:{SECRET}@{}", host(&server));
     accepted(home.path(), &["--nats", &plain, "--nats-user", "ring", "--nats-password", SECRET]).await;
     accepted(home.path(), &["--nats", &in_url]).await;
     let wrong = format!("{SECRET}-not");
@@ -108,7 +109,8 @@ async fn a_token_works_as_a_flag_and_in_the_url_and_a_wrong_one_ends_with_code_4
 #[tokio::test]
 async fn an_nkey_seed_works_and_an_unknown_or_corrupt_one_is_rejected() {
     let home = nowhere();
-    let (known, stranger) = (KeyPair::new_user(), KeyPair::new_user());
+    let known = KeyPair::new_user();
+    let stranger = KeyPair::new_user();
     let server = server(&format!("authorization {{ users: [ {{ nkey: {} }} ] }}", known.public_key()));
     let seed = known.seed().unwrap();
     let file = written(&home, "ring.nk", &format!("# the ring's\n{seed}\n"));
@@ -132,7 +134,8 @@ async fn a_creds_file_works_in_operator_mode_and_a_foreign_or_unreadable_one_is_
     let home = nowhere();
     let operator = Operator::new();
     let server = server(&operator.server_lines);
-    let (own, strange) = (home.path().join("own.creds"), home.path().join("strange.creds"));
+    let own = home.path().join("own.creds");
+    let strange = home.path().join("strange.creds");
     operator.creds(&own);
     Operator::new().creds(&strange);
     accepted(home.path(), &["--nats", &server.url(), "--nats-creds", text(&own)]).await;
@@ -148,7 +151,8 @@ async fn a_creds_file_works_in_operator_mode_and_a_foreign_or_unreadable_one_is_
 #[tokio::test]
 async fn a_private_ca_is_trusted_only_when_configured() {
     let home = nowhere();
-    let (authority, other) = (Authority::new("ours"), Authority::new("theirs"));
+    let authority = Authority::new("ours");
+    let other = Authority::new("theirs");
     let server = server(&authority.server_tls(""));
     let tls = format!("tls://{}", host(&server));
     accepted(home.path(), &["--nats", &server.url(), "--nats-ca", text(&authority.file)]).await;
@@ -174,10 +178,13 @@ async fn a_plaintext_server_is_rejected_when_tls_is_required() {
 #[tokio::test]
 async fn a_client_certificate_is_presented_when_the_server_requires_one() {
     let home = nowhere();
-    let (authority, other) = (Authority::new("ours"), Authority::new("theirs"));
+    let authority = Authority::new("ours");
+    let other = Authority::new("theirs");
     let server = server(&authority.server_tls("verify: true"));
-    let (own, strange) = (authority.issue("node-1"), other.issue("node-1"));
-    let (url, ca) = (server.url(), text(&authority.file));
+    let own = authority.issue("node-1");
+    let strange = other.issue("node-1");
+    let url = server.url();
+    let ca = text(&authority.file);
     let shows = |identity: &Identity| {
         let Identity { certificate, key } = identity;
         ["--nats", &url, "--nats-ca", ca, "--nats-cert", text(certificate), "--nats-key", text(key)].map(str::to_owned)
@@ -211,7 +218,8 @@ async fn unusable_tls_files_are_reported() {
     let own = authority.issue("node-1");
     let empty = written(&home, "empty.pem", "nothing\n");
     let absent = home.path().join("absent.pem");
-    let (certificate, key) = (text(&own.certificate), text(&own.key));
+    let certificate = text(&own.certificate);
+    let key = text(&own.key);
     for (arguments, says) in [
         (vec!["--nats-ca", text(&absent)], text(&absent)),
         (vec!["--nats-ca", text(&empty)], "contains no certificate"),
@@ -240,7 +248,8 @@ async fn a_nats_cli_context_supplies_server_credentials_and_tls() {
     let lines = format!("authorization {{ user: ring, password: {SECRET:?} }}\n");
     let server = server(&(lines + &authority.server_tls("handshake_first: true")));
     std::fs::copy(&authority.file, home.path().join("ca.pem")).unwrap();
-    let (url, file) = (server.url(), home.path().join("ca.pem"));
+    let url = server.url();
+    let file = home.path().join("ca.pem");
     let ca = text(&file);
     let all = ["--server", &url, "--user", "ring", "--password", SECRET, "--tlsca", ca, "--tlsfirst"];
     add_context(home.path(), &[&["prod", "--inbox-prefix", "_INBOX.ring"], &all[..]].concat());

@@ -343,7 +343,8 @@ async fn ten_thousand_bad_requests_leave_no_entry_and_no_memory_behind() {
     let node = Node::start("").await;
     let bodies = [r#"{"key":"","value":1}"#, "{", "[]", r#"{"key":"k","value":1,"ttl":-1}"#, r#"{"key":"k"}"#];
     let burst = async |count: usize| {
-        let (node, bodies) = (&node, &bodies);
+        let node = &node;
+        let bodies = &bodies;
         let over_http = stream::iter(0..count).for_each_concurrent(32, |at| async move {
             let answer = node.over_http(Method::POST, "/set", Some(bodies[at % bodies.len()].into())).await;
             assert_eq!(answer.status, 400, "{}", answer.text());

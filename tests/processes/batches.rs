@@ -17,7 +17,8 @@ async fn batch_responses_keep_command_order_across_owners() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, nats) = (Http::new(), async_nats::connect(server.url()).await.unwrap());
+    let http = Http::new();
+    let nats = async_nats::connect(server.url()).await.unwrap();
     let url = nodes[0].url("/v1/batch").await;
     let set = |n: usize| json!({"command": "set", "key": format!("key-{n}"), "value": n, "ttl": 600});
     let answer = http.post(&url, &json!({"commands": (0..1000).map(set).collect::<Vec<_>>()})).await.unwrap();
@@ -56,7 +57,8 @@ async fn oversized_batch_responses_fail_over_nats_but_succeed_over_http() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, nats) = (Http::new(), async_nats::connect(server.url()).await.unwrap());
+    let http = Http::new();
+    let nats = async_nats::connect(server.url()).await.unwrap();
     let value = "v".repeat(300_000);
     for n in 0..8 {
         let set =
@@ -83,7 +85,8 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(READY).await;
-    let (http, set) = (Http::new(), json!({"command": "set", "key": "k", "value": 1}));
+    let http = Http::new();
+    let set = json!({"command": "set", "key": "k", "value": 1});
     for (path, body, says) in [
         ("/set?ttl=60", set.clone(), "in the command"),
         ("/set?nx=true", set.clone(), "if_absent"),
@@ -94,7 +97,8 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
         let answer = http.post(&node.url(path).await, &body).await.unwrap().text();
         assert!(answer.contains("error") && answer.contains(says), "{path}: {answer}");
     }
-    let (url, other) = (node.url("/set").await, r#"{"key":"other","value":1}"#);
+    let url = node.url("/set").await;
+    let other = r#"{"key":"other","value":1}"#;
     for (control, status) in
         [("max-age=60", 400), ("Max-Age=1m", 400), ("no-store, s-maxage=5", 400), ("max-age=0", 200), ("no-store", 200)]
     {
@@ -102,7 +106,8 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
         let answer = http.request_with(hyper::Method::POST, &url, &headers, Some(other.into())).await.unwrap();
         assert_eq!(answer.status, status, "{control}: {}", answer.text());
     }
-    let (nats, mut headers) = (async_nats::connect(server.url()).await.unwrap(), async_nats::HeaderMap::new());
+    let nats = async_nats::connect(server.url()).await.unwrap();
+    let mut headers = async_nats::HeaderMap::new();
     headers.insert("Nats-Ring-Ttl", "60");
     let twice = json!({"key": "other", "value": 1, "ttl": 60});
     for (to, body, is_refused) in [("batch", json!([set]), true), ("set", set, true), ("set", twice, false)] {
@@ -120,7 +125,8 @@ async fn commands_on_one_key_take_effect_in_order_and_a_full_response_keeps_its_
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, nats) = (Http::new(), async_nats::connect(server.url()).await.unwrap());
+    let http = Http::new();
+    let nats = async_nats::connect(server.url()).await.unwrap();
     // More commands for each owner than fit in one message.
     let keys = || (0..600).map(|n| format!("key-{n}"));
     let steps = ["set", "incr", "get", "delete", "exists"];

@@ -47,7 +47,8 @@ impl UnreadNode {
         command.env("NATS_RING_WATCHED", "false").env("RUST_LOG", "info,nats_ring::node::ingress=debug");
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut node = Self { stderr: BufReader::new(child.stderr.take().unwrap()), child };
-        let (mut address, mut incarnation) = (None, None);
+        let mut address = None;
+        let mut incarnation = None;
         while address.is_none() || incarnation.is_none() {
             let mut line = String::new();
             assert!(node.stderr.read_line(&mut line).unwrap() > 0, "the node has exited");
@@ -57,7 +58,8 @@ impl UnreadNode {
         }
         // Each message on an unknown subject is logged with that subject.
         let subject = format!("cache-platform.node.node-1.{}.{}", incarnation.unwrap(), "x".repeat(2000));
-        let (client, url) = (async_nats::connect(server.url()).await.unwrap(), format!("http://{}", address.unwrap()));
+        let client = async_nats::connect(server.url()).await.unwrap();
+        let url = format!("http://{}", address.unwrap());
         eventually(LIMIT, "the node drops log lines", || async {
             for _ in 0..200 {
                 client.publish(subject.clone(), "".into()).await.unwrap();
@@ -108,8 +110,10 @@ async fn responds_to_handshake(address: SocketAddr) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_file_that_blocks_does_not_stop_https() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
-    let (certificate, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let certificate = folder.path().join("cert.pem");
+    let key = folder.path().join("key.pem");
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(&certificate, made.cert.pem()).unwrap();
     std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
@@ -138,8 +142,10 @@ async fn assert_stops_while_reading(node: &NodeProcess, file: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_stops_while_the_nats_client_is_blocked_on_the_systems_certificates() {
-    let (listener, folder) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
-    let (certificates, fifo) = (folder.path().join("system.pem"), folder.path().join("fifo"));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let certificates = folder.path().join("system.pem");
+    let fifo = folder.path().join("fifo");
     std::fs::write(&certificates, "").unwrap();
     assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
     let mut command = command(&format!("tls://{}", listener.local_addr().unwrap()));
@@ -162,8 +168,10 @@ async fn a_node_stops_while_the_nats_client_is_blocked_on_the_systems_certificat
 #[cfg(feature = "postgres")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_stops_while_the_ca_file_of_its_database_blocks() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
-    let (ca_file, settings) = (folder.path().join("ca.pem"), folder.path().join("node.toml"));
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let ca_file = folder.path().join("ca.pem");
+    let settings = folder.path().join("node.toml");
     assert!(Command::new("mkfifo").arg(&ca_file).status().unwrap().success());
     let url = format!("postgres://127.0.0.1/shop?sslrootcert={}", ca_file.display());
     std::fs::write(&settings, format!("[store]\nurl = '{url}'\ntable = 'carts'\nkey = 'id'\n")).unwrap();

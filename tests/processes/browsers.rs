@@ -62,8 +62,8 @@ async fn an_allowed_page_gets_preflights_without_a_token_and_can_read_every_resp
     let flags = ["--partitions", "4", "--http-token", "secret", "--cors-origin", SHOP.1, "--allowed-host", "localhost"];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
     node.wait_ready(LIMIT).await;
-    let (method, names) =
-        (("access-control-request-method", "PUT"), ("access-control-request-headers", "authorization"));
+    let method = ("access-control-request-method", "PUT");
+    let names = ("access-control-request-headers", "authorization");
     let preflight = send(&node, "OPTIONS /v1/keys/k", &[SHOP, method, names]).await;
     assert_eq!(preflight.status, 204);
     for (name, value) in [("origin", SHOP.1), ("methods", "PUT"), ("headers", "authorization"), ("credentials", "true")]

@@ -91,7 +91,8 @@ async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, url) = (Http::new(), nodes[0].url("/health?scope=ring").await);
+    let http = Http::new();
+    let url = nodes[0].url("/health?scope=ring").await;
     eventually(READY, "all partitions are served", || async {
         let answer = http.get(&url).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
@@ -133,7 +134,8 @@ asyncio.run(check())
 
 #[tokio::test]
 async fn the_python_loader_returns_its_permit_on_failure_and_accepts_a_cached_absence() {
-    let (python, server) = (&LANGUAGES[0], NatsServer::start());
+    let python = &LANGUAGES[0];
+    let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
     node.wait_ready(READY).await;
     let program = program(python).split_once("if __name__").unwrap().0.to_owned() + FAILING_LOADER;

@@ -333,13 +333,14 @@ fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
     let output = Command::new(env!("CARGO_BIN_EXE_nats-ring")).arg("--help").output().unwrap();
     assert_eq!(output.status.code(), Some(0));
     let help = String::from_utf8(output.stdout).unwrap();
-    let (settings, commands) =
-        (include_str!("../../docs/reference/settings.md"), include_str!("../../docs/reference/cli.md"));
+    let settings = include_str!("../../docs/reference/settings.md");
+    let commands = include_str!("../../docs/reference/cli.md");
     let documented: Vec<&str> = settings.lines().filter_map(|line| line.strip_prefix("| `--")).collect();
     assert_eq!(documented.len(), help.matches("[env: ").count(), "settings.md and --help list different settings");
     for line in documented {
         let mut cells = line.split('`');
-        let (flag, variable) = (cells.next().unwrap(), cells.nth(1).unwrap());
+        let flag = cells.next().unwrap();
+        let variable = cells.nth(1).unwrap();
         let is_listed = [" ", "[="].iter().any(|next| help.contains(&format!("--{flag}{next}")));
         assert!(is_listed && help.contains(variable), "--{flag} is not in --help:\n{help}");
     }

@@ -51,7 +51,9 @@ struct Shop {
 
 impl Shop {
     async fn start(postgres: Option<PostgresServer>) -> Self {
-        let (folder, server, http) = (tempfile::tempdir().unwrap(), NatsServer::start(), Http::new());
+        let folder = tempfile::tempdir().unwrap();
+        let server = NatsServer::start();
+        let http = Http::new();
         let (url, database) = match postgres {
             Some(postgres) => {
                 postgres.query(TABLES);
@@ -152,7 +154,8 @@ impl Shop {
     async fn a_unique_value_passes_to_a_row_that_is_flushed_first(&self) {
         self.put("seat:2", 7).await;
         // A later write of the same partition reaches the table only after the database has seen this one.
-        let (partition, mut id) = (self.partition_of("seat:2").await, 100);
+        let partition = self.partition_of("seat:2").await;
+        let mut id = 100;
         while self.partition_of(&format!("seat:{id}")).await != partition {
             id += 1;
         }

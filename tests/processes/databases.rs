@@ -280,7 +280,9 @@ create trigger sale before update on stock when exists(select 1 from closed)
 /// Nodes are killed right after the rejections: one of three, then all of them, to restart from disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
-    let (folder, server, http) = (tempfile::tempdir().unwrap(), NatsServer::start(), Http::new());
+    let folder = tempfile::tempdir().unwrap();
+    let server = NatsServer::start();
+    let http = Http::new();
     let database = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
     database.execute_batch(STOCK).unwrap();
     let store = "[store]\nurl = 'sqlite:shop.db'\nprefix = 'stock:'\ntable = 'stock'\nkey = 'id'\nvalue = 'n'\n\
@@ -360,7 +362,9 @@ const PNG: &[u8] = b"\x89PNG\r\n\x1a\n\0\0\xff";
 /// Runs `store retry` on the database at `url`. `sql` runs statements there and returns the first column. The tables
 /// `files` and `Übung` reject all rows until `allow_all` has run.
 async fn check_retry(url: &str, sql: impl Fn(&str) -> String, allow_all: &str) {
-    let (folder, server, http) = (tempfile::tempdir().unwrap(), NatsServer::start(), Http::new());
+    let folder = tempfile::tempdir().unwrap();
+    let server = NatsServer::start();
+    let http = Http::new();
     let settings = folder.path().join("ring.toml");
     std::fs::write(&settings, RETRY_STORES.replace("URL", url)).unwrap();
     let program = |arguments: &[&str]| {
@@ -372,7 +376,8 @@ async fn check_retry(url: &str, sql: impl Fn(&str) -> String, allow_all: &str) {
     node.wait_ready(READY).await;
     let keys = node.url("/v1/keys").await;
     let put = async |key: &str, content_type: &str, value: &'static [u8]| {
-        let (url, headers) = (format!("{keys}/{key}"), [("content-type", content_type)]);
+        let url = format!("{keys}/{key}");
+        let headers = [("content-type", content_type)];
         http.request_with(Method::PUT, &url, &headers, Some(value.into())).await.unwrap().status
     };
     let exact: [(&str, &str, &[u8]); 3] = [

@@ -153,7 +153,8 @@ impl Container {
 
     /// Repeats a request to the node, at `quorum`, until it succeeds.
     async fn until_ok(&self, method: Method, path: &str, body: Option<&'static str>) -> Answer {
-        let (url, authorization) = (format!("http://127.0.0.1:{}{path}", self.ports[&8080]), format!("Bearer {TOKEN}"));
+        let url = format!("http://127.0.0.1:{}{path}", self.ports[&8080]);
+        let authorization = format!("Bearer {TOKEN}");
         let headers = [("authorization", &*authorization), ("consistency", "quorum")];
         eventually(LIMIT, &format!("{} {path}", self.name), || async {
             let answer = Http::new().request_with(method.clone(), &url, &headers, body.map(Into::into)).await?;
@@ -218,7 +219,8 @@ fn the_manifests_match_the_kubernetes_schemas() {
     let validate = |files: &[PathBuf]| python().args(["-m", "kubernetes_validate", "--strict"]).args(files).output();
     let files = ["kubernetes.yaml", "kubernetes-nats.yaml"];
     let Output { status, stdout, .. } = validate(&files.map(deploy)).unwrap();
-    let (report, count) = (String::from_utf8(stdout).unwrap(), files.map(documents).concat().len());
+    let report = String::from_utf8(stdout).unwrap();
+    let count = files.map(documents).concat().len();
     // A resource of an unknown kind is only a warning, so count the resources that were validated.
     assert!(status.success() && report.matches("passed for resource").count() == count, "{report}");
 
@@ -232,8 +234,10 @@ fn the_manifests_match_the_kubernetes_schemas() {
 fn both_statefulsets_are_spread_have_volumes_and_lose_one_pod_at_a_time() {
     for file in ["kubernetes.yaml", "kubernetes-nats.yaml"] {
         let documents = documents(file);
-        let (set, budget) = (find(&documents, "kind", "StatefulSet"), find(&documents, "kind", "PodDisruptionBudget"));
-        let (selector, pod) = (&set["spec"]["selector"], &set["spec"]["template"]["spec"]);
+        let set = find(&documents, "kind", "StatefulSet");
+        let budget = find(&documents, "kind", "PodDisruptionBudget");
+        let selector = &set["spec"]["selector"];
+        let pod = &set["spec"]["template"]["spec"];
         assert_eq!(budget["spec"], json!({ "maxUnavailable": 1, "selector": selector }), "{file}");
         let apart = &pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
         assert_eq!(&find(items(apart), "topologyKey", "kubernetes.io/hostname")["labelSelector"], selector);
@@ -247,10 +251,12 @@ fn both_statefulsets_are_spread_have_volumes_and_lose_one_pod_at_a_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_kubernetes_pods_form_a_ring_and_are_not_restarted_while_unready() {
-    let (of_nats, of_ring) = (documents("kubernetes-nats.yaml"), documents("kubernetes.yaml"));
+    let of_nats = documents("kubernetes-nats.yaml");
+    let of_ring = documents("kubernetes.yaml");
     let [nats_pod, node_pod] =
         [&of_nats, &of_ring].map(|all| &find(all, "kind", "StatefulSet")["spec"]["template"]["spec"]);
-    let (nats, node) = (&nats_pod["containers"][0], &node_pod["containers"][0]);
+    let nats = &nats_pod["containers"][0];
+    let node = &node_pod["containers"][0];
     let servers = ["nats-0", "nats-1", "nats-2"].map(Container::new);
     let pods = ["nats-ring-0", "nats-ring-1"].map(Container::new);
     let limit_mib = mebibytes(node["resources"]["limits"]["memory"].as_str().unwrap());
@@ -285,8 +291,8 @@ async fn the_kubernetes_pods_form_a_ring_and_are_not_restarted_while_unready() {
     assert!(pods[0].until_ok(Method::GET, "/ring", None).await.text().contains(r#""zone-a""#));
 
     let monitor = &documents("kubernetes-monitoring.yaml")[0]["spec"];
-    let (scrape, token) =
-        (&monitor["podMetricsEndpoints"][0], find(items(&node["env"]), "name", "NATS_RING_HTTP_TOKEN"));
+    let scrape = &monitor["podMetricsEndpoints"][0];
+    let token = find(items(&node["env"]), "name", "NATS_RING_HTTP_TOKEN");
     assert_eq!(monitor["selector"], find(&of_ring, "kind", "StatefulSet")["spec"]["selector"]);
     assert_eq!(scrape["authorization"]["credentials"], token["valueFrom"]["secretKeyRef"]);
     assert_eq!(scrape["port"], node["ports"][0]["name"]);
@@ -299,8 +305,8 @@ fn compose_needs_a_token_and_its_prometheus_scrapes_every_node() {
     let without_token = compose_config().env_remove("NATS_RING_HTTP_TOKEN").output().unwrap();
     assert!(!without_token.status.success() && String::from_utf8_lossy(&without_token.stderr).contains("_HTTP_TOKEN"));
     let config: Value = serde_json::from_str(&stdout(&mut compose_config())).unwrap();
-    let (services, job) =
-        (config["services"].as_object().unwrap(), &documents("prometheus.yaml")[0]["scrape_configs"][0]);
+    let services = config["services"].as_object().unwrap();
+    let job = &documents("prometheus.yaml")[0]["scrape_configs"][0];
     for mount in
         services.values().flat_map(|service| items(&service["volumes"])).filter(|mount| mount["type"] == "bind")
     {
@@ -319,7 +325,8 @@ fn compose_needs_a_token_and_its_prometheus_scrapes_every_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_compose_services_pass_their_health_checks_and_keep_entries_across_a_restart() {
     let config: Value = serde_json::from_str(&stdout(&mut compose_config())).unwrap();
-    let (services, servers) = (&config["services"], [Container::new("nats")]);
+    let services = &config["services"];
+    let servers = [Container::new("nats")];
     let nodes = ["node-1", "node-2", "node-3"].map(Container::new);
     let environment = |node: &Container| -> Environment {
         serde_json::from_value(services[&node.name]["environment"].clone()).unwrap()

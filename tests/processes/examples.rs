@@ -183,7 +183,8 @@ async fn session_store_knows_its_sessions_at_every_process_and_after_the_first_w
         ids.push(login.text());
     }
     let visit = |id: &str| {
-        let (http, url) = (http.clone(), format!("{}/visit/{id}", bases[1]));
+        let http = http.clone();
+        let url = format!("{}/visit/{id}", bases[1]);
         async move { http.get(&url).await }
     };
     for id in &ids {
@@ -212,7 +213,8 @@ async fn rate_limiter_refuses_the_sixth_request_of_one_caller_and_no_other() {
     let url = format!("{}/hello", line.strip_prefix("listening on ").unwrap());
     let http = Http::new();
     let ask = |caller: &'static str| {
-        let (http, url) = (http.clone(), url.clone());
+        let http = http.clone();
+        let url = url.clone();
         async move { http.request_with(hyper::Method::GET, &url, &[("x-api-key", caller)], None).await.unwrap().status }
     };
     for _ in 0..5 {

@@ -59,7 +59,8 @@ fn node(number: u64) -> NodeId {
 
 /// One record for each kind of key, as this release writes it.
 fn records() -> Vec<(Key, Record)> {
-    let (one, two) = (node(1), node(2));
+    let one = node(1);
+    let two = node(2);
     let member = Member {
         incarnation: one.incarnation,
         since: Revision(7),
@@ -132,7 +133,8 @@ fn head<T: Serialize + DeserializeOwned + std::fmt::Debug>(name: &'static str, h
 
 /// One message of each kind between nodes, as this release writes it.
 fn heads() -> Vec<Head> {
-    let (partition, epoch) = (PartitionId::new(7), Epoch::new(300));
+    let partition = PartitionId::new(7);
+    let epoch = Epoch::new(300);
     let call = CallHead {
         partition,
         epoch,
@@ -144,7 +146,9 @@ fn heads() -> Vec<Head> {
         trace: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
         once: None,
     };
-    let (stream, revision, chunks) = (u64::MAX, Revision(1000), 3);
+    let stream = u64::MAX;
+    let revision = Revision(1000);
+    let chunks = 3;
     let verdict: Verdict = Err("full".to_owned());
     let once = DedupHead { id: serde_json::from_str(&(u128::MAX - 6).to_string()).unwrap(), age_ms: 1500 };
     let named = CallHead { once: Some(once), ..call.clone() };

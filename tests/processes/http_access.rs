@@ -50,7 +50,8 @@ async fn get(node: &NodeProcess, tls: &TlsConnector, path: &str, authorization: 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_over_tls_need_the_token_but_probes_do_not() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let tls = certificate(folder.path());
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let flags = ["--http-token", "secret", "--http-cert", &file("cert.pem"), "--http-key", &file("key.pem")];
@@ -181,7 +182,8 @@ async fn oversized_paths_and_headers_get_json_errors_and_lookalike_values_are_un
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(LIMIT).await;
     let exchange = async |request: String| {
-        let (mut stream, mut answer) = (TcpStream::connect(node.address().await).await.unwrap(), String::new());
+        let mut stream = TcpStream::connect(node.address().await).await.unwrap();
+        let mut answer = String::new();
         stream.write_all(request.as_bytes()).await.unwrap();
         tokio::time::timeout(LIMIT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
         answer

@@ -106,7 +106,8 @@ async fn the_last_entries_are_written_even_if_an_acknowledgement_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_journalled_and_every_front_end_reads_the_same_pages() {
     let server = NatsServer::start();
-    let (nats, http) = (server.url(), Http::new());
+    let nats = server.url();
+    let http = Http::new();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
     node.wait_ready(LIMIT).await;
     let get = async |path: &str| http.get(&node.url(path).await).await.unwrap();
@@ -142,7 +143,8 @@ async fn a_full_journal_does_not_block_requests_and_catches_up_later() {
     let server = NatsServer::start();
     let nats = server.url();
     let jetstream = async_nats::jetstream::new(async_nats::connect(&nats).await.unwrap());
-    let (name, subjects) = ("journal-cache-platform".to_owned(), vec!["cache-platform.journal.>".to_owned()]);
+    let name = "journal-cache-platform".to_owned();
+    let subjects = vec!["cache-platform.journal.>".to_owned()];
     let roomy = stream::Config { name, subjects, discard: stream::DiscardPolicy::New, ..Default::default() };
     jetstream.create_stream(stream::Config { max_messages: 1, ..roomy.clone() }).await.unwrap();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
@@ -207,7 +209,8 @@ async fn read_repeatedly(jetstream: &str, more: &str) {
     let store = tempfile::tempdir().unwrap();
     let server = server_with(&store, jetstream, more);
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
-    let (name, subjects) = ("journal-cache-platform".to_owned(), vec!["cache-platform.journal.>".to_owned()]);
+    let name = "journal-cache-platform".to_owned();
+    let subjects = vec!["cache-platform.journal.>".to_owned()];
     jetstream.create_stream(stream::Config { name, subjects, ..Default::default() }).await.unwrap();
     for number in 0..30 {
         let entry = json!({ "type": "node.started", "node": "node-1", "start": number }).to_string();
@@ -235,10 +238,12 @@ async fn a_pull_that_finds_no_consumer_is_repeated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alert_names_the_archive_that_blocks_the_journal_until_it_is_removed() {
-    let (server, http) = (NatsServer::start(), Http::new());
+    let server = NatsServer::start();
+    let http = Http::new();
     let nats = server.url();
     let jetstream = async_nats::jetstream::new(async_nats::connect(&nats).await.unwrap());
-    let (name, subjects) = ("ARCHIVE".to_owned(), vec!["cache-platform.>".to_owned()]);
+    let name = "ARCHIVE".to_owned();
+    let subjects = vec!["cache-platform.>".to_owned()];
     jetstream.create_stream(stream::Config { name, subjects, no_ack: true, ..Default::default() }).await.unwrap();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h", "--partitions", "4"]);
     node.wait_ready(LIMIT).await;

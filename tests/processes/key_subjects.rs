@@ -161,7 +161,8 @@ async fn set_uses_payload_and_headers_and_rejects_invalid_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_the_mapping_the_owner_gets_the_request_at_the_first_hop() {
     let ring = Ring::start(MAPPING, &["--key-hash", "nats"]).await;
-    let (between, partitions) = (ring.between_nodes().await, ring.overheard("cache-platform.p.>").await);
+    let between = ring.between_nodes().await;
+    let partitions = ring.overheard("cache-platform.p.>").await;
     let keys: Vec<String> = (0..320).map(|n| format!("{}:{n}", ["user", "ключ", "a-b_c", "{"][n % 4])).collect();
     let mut answered = BTreeSet::new();
     for key in &keys {
@@ -198,7 +199,8 @@ async fn the_header_command_generates_a_mapping_for_another_ring() {
     let server = NatsServer::start_with(ServerOptions { extra: mapping_of_orders(), ..ServerOptions::default() });
     let flags = ["--platform", "orders", "--partitions", "256", "--key-hash", "nats"];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
-    let (http, url) = (Http::new(), node.url("/health?scope=ring").await);
+    let http = Http::new();
+    let url = node.url("/health?scope=ring").await;
     eventually(READY, "all partitions are served", || async {
         let answer = http.get(&url).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }

@@ -26,8 +26,10 @@ async fn lease(server: &NatsServer) -> Vec<serde_json::Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_node_ends_its_predecessors_lease_but_a_copy_of_its_volume_does_not() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
-    let (file, copy) = (folder.path().join("life"), folder.path().join("copy"));
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("life");
+    let copy = folder.path().join("copy");
     let node = start(&server, &file);
     crate::eventually::eventually(LIMIT, "the incarnation is recorded", || async {
         std::fs::read_to_string(&file).ok().filter(|text| text.ends_with('}')).ok_or("empty")

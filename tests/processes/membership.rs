@@ -99,7 +99,8 @@ async fn crash(cluster: &Cluster, node: NodeProcess, incarnation_file: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_keeps_crashing_is_held_back_and_named_until_it_is_forgotten() {
-    let (cluster, folder) = (Cluster::new(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("incarnation");
     let file = file.to_str().unwrap();
     // The long leases keep a busy machine from causing evictions of its own.
@@ -135,7 +136,8 @@ async fn a_node_that_keeps_crashing_is_held_back_and_named_until_it_is_forgotten
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forgetting_a_dead_node_ends_its_reservation_cordon_and_pins() {
-    let (cluster, folder) = (Cluster::new(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("incarnation");
     let file = file.to_str().unwrap();
     let mut others = Vec::new();

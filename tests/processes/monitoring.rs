@@ -23,7 +23,8 @@ const RULES: &str = "deploy/prometheus-rules.yaml";
 /// The rows of the tables whose first column has this title, each with the heading above it.
 fn rows<const N: usize>(title: &str) -> Vec<(String, [String; N])> {
     let page = std::fs::read_to_string(cli::root().join("docs/reference/metrics.md")).unwrap();
-    let (mut heading, mut rows) = ("", Vec::new());
+    let mut heading = "";
+    let mut rows = Vec::new();
     for block in page.split("\n\n") {
         heading = block.strip_prefix("## ").unwrap_or(heading);
         for row in block.lines().skip(2).filter(|_| block.starts_with(&format!("| {title} |"))) {
@@ -55,7 +56,8 @@ fn metrics() -> Vec<Metric> {
 impl Metric {
     /// Title, query and unit.
     fn plotted(&self, by: &str) -> (String, String, &'static str) {
-        let (name, selector) = (&self.name, r#"{job=~"$job",instance=~"$instance"}"#);
+        let name = &self.name;
+        let selector = r#"{job=~"$job",instance=~"$instance"}"#;
         let title = name.trim_start_matches("nats_ring_").trim_end_matches("_total").replace('_', " ");
         let units = [("_bytes_total", "Bps"), ("_bytes", "bytes"), ("_seconds", "s"), ("_ratio", "percentunit")];
         let unit = units.iter().find(|(end, _)| name.ends_with(end)).map_or("short", |(_, unit)| unit);
@@ -94,7 +96,8 @@ fn datasource() -> Value {
 }
 
 fn board() -> Value {
-    let (mut panels, mut top) = (Vec::new(), 0);
+    let mut panels = Vec::new();
+    let mut top = 0;
     for section in metrics().chunk_by(|one, next| one.section == next.section) {
         let place = json!({ "x": 0, "y": top, "w": 24, "h": 1 });
         panels.push(json!({ "type": "row", "title": section[0].section, "collapsed": false, "gridPos": place }));
@@ -136,7 +139,8 @@ fn rules_and_board_are_those_of_the_page() {
         }
         assert!(std::fs::read_to_string(&file).unwrap() == made, "{file:?} is outdated: make monitoring");
     }
-    let (rules, known) = (rules(), metrics());
+    let rules = rules();
+    let known = metrics();
     for name in rules.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| word.starts_with("nats_ring_")) {
         assert!(known.iter().any(|metric| metric.name == name), "a rule asks for {name}");
     }
@@ -155,7 +159,8 @@ pub fn promtool() -> Command {
 
 #[test]
 fn promtool_loads_the_rules_and_the_queries_of_the_board() {
-    let (board, file) = (board(), tempfile::NamedTempFile::new().unwrap());
+    let board = board();
+    let file = tempfile::NamedTempFile::new().unwrap();
     let as_rule = |panel: &Value| {
         let expr = panel["targets"][0]["expr"].as_str()?.replace("$__rate_interval", "1m");
         Some(json!({ "record": format!("panel_{}", panel["id"]), "expr": expr }))
@@ -209,7 +214,9 @@ fn rules_fire_when_nodes_leave_the_scrape_targets() {
 
 #[tokio::test]
 async fn promtool_accepts_the_prometheus_text_format_with_the_same_series() {
-    let (server, folder, http) = (NatsServer::start(), tempfile::tempdir().unwrap(), Http::new());
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let http = Http::new();
     let flags = ["--near-cache", "8MiB", "--config", &crate::traces::notes_table(folder.path())];
     let node = NodeProcess::spawn("node-1", &server.url(), &[&flags[..], &["--consistency", "quorum"]].concat());
     node.wait_ready(LIMIT).await;
@@ -259,7 +266,8 @@ async fn consumer_scrape(server: &NatsServer, folder: &Path) -> String {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_node_exports_exactly_the_documented_metrics() {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let flags = ["--near-cache", "8MiB", "--config", &crate::traces::notes_table(folder.path())];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
     node.wait_ready(LIMIT).await;
@@ -280,11 +288,13 @@ async fn a_node_exports_exactly_the_documented_metrics() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_nats_is_away_reads_are_counted_as_their_clients_saw_them() {
-    let (mut server, http) = (NatsServer::start(), Http::with_limit(LIMIT));
+    let mut server = NatsServer::start();
+    let http = Http::with_limit(LIMIT);
     // The node is evicted after ten leases without NATS.
     let node = NodeProcess::spawn("node-1", &server.url(), &["--lease", "6s", "--partitions", "4"]);
     node.wait_ready(LIMIT).await;
-    let (entry, metrics) = (node.url("/v1/keys/k").await, node.url("/metrics").await);
+    let entry = node.url("/v1/keys/k").await;
+    let metrics = node.url("/metrics").await;
     assert_eq!(http.post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap().status, 200);
     server.kill9();
     eventually(LIMIT, "the node is suspended", || async {
@@ -305,7 +315,8 @@ async fn while_nats_is_away_reads_are_counted_as_their_clients_saw_them() {
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
-    let (server, http) = (NatsServer::start(), Http::new());
+    let server = NatsServer::start();
+    let http = Http::new();
     let other = NodeProcess::spawn("node-1", &server.url(), &["--degraded-above", "never"]);
     // Pin the node to one core, so that 1% means the same load on any machine.
     let mut command = Command::new("bash");
@@ -317,9 +328,11 @@ async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
     ]);
     command.args(["--node", "node-2", "--http", ":0", "--nats", &server.url(), "--degraded-above", "1%"]);
     let busy = NodeProcess::spawn_command("node-2", command);
-    let (metrics, alerts) = (busy.url("/metrics").await, other.url("/alerts").await);
+    let metrics = busy.url("/metrics").await;
+    let alerts = other.url("/alerts").await;
     eventually(LIMIT, "node-2 is degraded", || async {
-        let (scraped, heard) = (http.get(&metrics).await?.text(), http.get(&alerts).await?.json());
+        let scraped = http.get(&metrics).await?.text();
+        let heard = http.get(&alerts).await?.json();
         let is_told =
             scraped.contains("alert_active{alert=\"node-degraded\"} 1") && heard["load"][1]["degraded"].is_string();
         is_told.then_some(()).ok_or(heard.to_string())

@@ -42,7 +42,8 @@ fn program() -> PathBuf {
 impl Nginx {
     /// Runs nginx as a single process, with `site` in its `http` block and all its files in a temporary folder.
     async fn start(site: &str, node: &NodeProcess) -> Self {
-        let (folder, address) = (tempfile::tempdir().unwrap(), format!("127.0.0.1:{}", free_ports(1)[0]));
+        let folder = tempfile::tempdir().unwrap();
+        let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let mut site = site.to_owned();
         for (shown, actual) in [
@@ -70,8 +71,8 @@ impl Nginx {
     }
 
     async fn send(&self, method: Method, key: &str, headers: &[(&str, &str)]) -> Answer {
-        let (url, body) =
-            (format!("http://{}/v1/keys/{key}", self.address), (method == Method::PUT).then(|| "1".into()));
+        let url = format!("http://{}/v1/keys/{key}", self.address);
+        let body = (method == Method::PUT).then(|| "1".into());
         self.http.request_with(method, &url, headers, body).await.unwrap()
     }
 

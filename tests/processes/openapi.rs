@@ -30,7 +30,8 @@ async fn responses_conform_to_the_openapi_document() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, strong) = (Http::new(), nodes[0].url("/v1/count?consistency=strong").await);
+    let http = Http::new();
+    let strong = nodes[0].url("/v1/count?consistency=strong").await;
     eventually(READY, "every partition has all its copies", || async {
         let answer = http.get(&strong).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }

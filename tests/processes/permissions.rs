@@ -62,9 +62,11 @@ async fn whole(nodes: &[NodeProcess]) {
     let http = Http::new();
     for node in nodes {
         node.wait_ready(LIMIT).await;
-        let (health, ring) = (node.url("/health?scope=ring").await, node.url("/ring").await);
+        let health = node.url("/health?scope=ring").await;
+        let ring = node.url("/ring").await;
         eventually(LIMIT, &format!("{} sees a ring that these nodes share out", node.name), || async {
-            let (health, ring) = (http.get(&health).await?, http.get(&ring).await?.json());
+            let health = http.get(&health).await?;
+            let ring = http.get(&ring).await?.json();
             let live = |partition: &Value| nodes.iter().any(|node| partition["owner"] == *node.name);
             let shared = ring["partitions"].as_array().unwrap().iter().all(live);
             if health.status == 200 && shared { Ok(()) } else { Err(format!("{} {ring}", health.text())) }

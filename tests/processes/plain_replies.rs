@@ -73,7 +73,8 @@ async fn one_shot_clients_of_a_cluster_all_get_responses() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn same_named_rings_joined_by_a_leaf_node_are_reported_at_both_sites() {
-    let (folders, port) = (tempfile::tempdir().unwrap(), free_ports(1)[0]);
+    let folders = tempfile::tempdir().unwrap();
+    let port = free_ports(1)[0];
     let site = |domain: &str, leaf: String| {
         let store = folders.path().join(domain);
         let extra = format!("jetstream {{ store_dir: {store:?}, domain: {domain} }}\n{leaf}\n");
@@ -96,7 +97,9 @@ async fn same_named_rings_joined_by_a_leaf_node_are_reported_at_both_sites() {
 async fn one_shot_clients_across_a_gateway_all_get_responses() {
     let ports = free_ports(4);
     let sites = [(0, 1), (1, 0)].map(|(own, other)| {
-        let (route, gateway, remote) = (ports[2 + own], ports[own], ports[other]);
+        let route = ports[2 + own];
+        let gateway = ports[own];
+        let remote = ports[other];
         let extra = format!(
             r#"server_name: site-{own}
             cluster {{ name: C{own}, listen: "127.0.0.1:{route}", routes: ["nats://127.0.0.1:{route}"] }}

@@ -204,8 +204,10 @@ async fn libpq_parameters_connect_and_failed_logins_are_configuration_errors() {
         path.display().to_string()
     };
     let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["db.example".to_owned()]).unwrap());
-    let (certificate, key) = (own.cert.pem(), own.signing_key.serialize_pem());
-    let (ca, key_file) = (file("ca.pem", &certificate), file("key.pem", &key));
+    let certificate = own.cert.pem();
+    let key = own.signing_key.serialize_pem();
+    let ca = file("ca.pem", &certificate);
+    let key_file = file("key.pem", &key);
     let other_ca = file("other.pem", &other.cert.pem());
     let check = async |server: &PostgresServer, role: &str, parameters: &str| {
         connect(server, role, parameters).check_notify().await

@@ -264,7 +264,8 @@ async fn sighup_drains_a_node_unless_it_is_ignored() {
         ]);
         NodeProcess::spawn_command(name, command)
     };
-    let (leaves, stays) = (spawn("node-1", "--default-signal=HUP"), spawn("node-2", "--ignore-signal=HUP"));
+    let leaves = spawn("node-1", "--default-signal=HUP");
+    let stays = spawn("node-2", "--ignore-signal=HUP");
     wait_held(&connection, &[("node-1", 32), ("node-2", 32)]).await;
     for node in [&stays, &leaves] {
         node.signal(Signal::HUP);
@@ -278,7 +279,8 @@ async fn sighup_drains_a_node_unless_it_is_ignored() {
 async fn sigterm_hands_all_partitions_to_the_other_node_and_exits_with_code_0() {
     let server = NatsServer::start();
     let connection = server.connect().await;
-    let (leaves, stays) = (("node-1", 32), ("node-2", 32));
+    let leaves = ("node-1", 32);
+    let stays = ("node-2", 32);
     let first = NodeProcess::spawn(leaves.0, &server.url(), &[]);
     let second = NodeProcess::spawn(stays.0, &server.url(), &[]);
     wait_held(&connection, &[leaves, stays]).await;
@@ -311,9 +313,11 @@ async fn during_the_drain_delay_a_node_is_not_ready_but_keeps_serving() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--drain-delay", "3s"]);
     node.wait_ready(Duration::from_secs(30)).await;
-    let (http, begun) = (crate::common::http::Http::new(), std::time::Instant::now());
+    let http = crate::common::http::Http::new();
+    let begun = std::time::Instant::now();
     node.sigterm();
-    let (ready, set) = (node.url("/ready").await, node.url("/set").await);
+    let ready = node.url("/ready").await;
+    let set = node.url("/set").await;
     crate::common::eventually::eventually(Duration::from_secs(2), "it is not ready", || async {
         let answer = http.get(&ready).await?;
         if answer.status == 503 && answer.text().contains("shutting down") { Ok(()) } else { Err(answer.text()) }

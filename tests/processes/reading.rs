@@ -37,7 +37,8 @@ impl Ring {
         for node in &nodes {
             node.wait_ready(READY).await;
         }
-        let (http, strong) = (Http::new(), nodes[0].url("/v1/count?consistency=strong").await);
+        let http = Http::new();
+        let strong = nodes[0].url("/v1/count?consistency=strong").await;
         eventually(READY, "every partition has all its copies", || async {
             let answer = http.get(&strong).await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
@@ -77,7 +78,9 @@ async fn reads_survive_a_node_crash_and_replica_reads_are_marked_stale() {
         if ring.is_connected(NODES[0]).await { Err("still connected") } else { Ok(()) }
     })
     .await;
-    let (began, mut took, mut stale) = (Instant::now(), Vec::new(), [0, 0]);
+    let began = Instant::now();
+    let mut took = Vec::new();
+    let mut stale = [0, 0];
     while began.elapsed() < WATCHED_FOR {
         for number in 0..KEYS {
             let url = format!("{}/v1/keys/k{number}", urls[number % 2].trim_end_matches('/'));
@@ -107,12 +110,15 @@ async fn the_near_cache_serves_remote_keys_within_the_staleness_bound() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, nats) = (Http::new(), async_nats::connect(server.url()).await.unwrap());
+    let http = Http::new();
+    let nats = async_nats::connect(server.url()).await.unwrap();
     let value = |number: usize| json!({"key": "k", "value": number});
     let urls = [nodes[0].url("/v1/keys/k").await, nodes[1].url("/v1/keys/k").await];
     for number in 0..3 {
         assert_eq!(http.post(&nodes[number % 2].url("/set").await, &value(number)).await.unwrap().status, 200);
-        let (written, mut stale, mut plain_stale) = (Instant::now(), 0, 0);
+        let written = Instant::now();
+        let mut stale = 0;
+        let mut plain_stale = 0;
         while written.elapsed() < Duration::from_millis(1500) {
             for url in &urls {
                 let asked = written.elapsed();
@@ -146,7 +152,8 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
     assert_eq!(format!("\"{}\"", to_load.json()["permit"].as_str().unwrap()), permit);
     // All other callers wait, over both HTTP and NATS.
     let others = futures::stream::iter(0..20).map(|number| {
-        let (ring, url) = (&ring, format!("{url}/get-or-load"));
+        let ring = &ring;
+        let url = format!("{url}/get-or-load");
         async move {
             if number % 2 == 0 {
                 return ring.http.post(&url, &json!(null)).await.unwrap().text();

@@ -57,7 +57,8 @@ impl Bed {
     }
 
     async fn two_copies(&self) {
-        let (http, url) = (Http::with_limit(Duration::from_secs(5)), self.nodes[0].url("/ring").await);
+        let http = Http::with_limit(Duration::from_secs(5));
+        let url = self.nodes[0].url("/ring").await;
         eventually(LIMIT, "two copies in sync", || async {
             let ring = http.get(&url).await?.json();
             let copies = ring["partitions"][0]["replicas"].as_array().map_or(0, Vec::len);
@@ -99,7 +100,8 @@ impl Bed {
 }
 
 fn report(what: &str, (before, after): ((u64, u64), (u64, u64))) -> u64 {
-    let (copied, missed) = (after.0 - before.0, after.1 - before.1);
+    let copied = after.0 - before.0;
+    let missed = after.1 - before.1;
     println!("{what}: {copied} bytes of copies and {missed} of what was missed, of {} in all", ENTRIES * VALUE_BYTES);
     copied + missed
 }

@@ -136,7 +136,8 @@ fn sets(ring: &Value) -> Sets {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
     let mut bed = Bed::start("5m").await;
-    let (before, sent_before) = (bed.at_rest(4).await, bed.sent(&bed.nodes[..3]).await);
+    let before = bed.at_rest(4).await;
+    let sent_before = bed.sent(&bed.nodes[..3]).await;
     bed.stop_last().await;
     let ring = bed.ring().await;
     let kept = &ring["places_kept"][0];
@@ -149,7 +150,8 @@ async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
     bed.nodes[3].wait_ready(LIMIT).await;
     assert_eq!(bed.at_rest(4).await, before, "as before");
     let sent = bed.sent(&bed.nodes[..3]).await;
-    let (copied, missed) = (sent.0 - sent_before.0, sent.1 - sent_before.1);
+    let copied = sent.0 - sent_before.0;
+    let missed = sent.1 - sent_before.1;
     println!(
         "restarted: {copied} bytes of copies and {missed} of what was missed, of {} in all",
         ENTRIES * VALUE_BYTES

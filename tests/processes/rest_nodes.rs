@@ -209,7 +209,8 @@ async fn plain_nats_clients_have_the_same_operations() {
 async fn increments_at_both_nodes_over_http_and_nats_add_up_exactly() {
     let ring = Ring::start().await;
     for key in ring.keys().await {
-        let (line, plain) = (format!("POST /v1/keys/{key}/incr?by=3"), key.replace("%20", " "));
+        let line = format!("POST /v1/keys/{key}/incr?by=3");
+        let plain = key.replace("%20", " ");
         let http = (0..40).map(|number| ring.ask(number % 2, &line, &[], ""));
         let nats = (0..20).map(|_| ring.over_nats("incr", json!({"key": plain, "by": -1})));
         let (http, nats) = futures::join!(futures::future::join_all(http), futures::future::join_all(nats));

@@ -58,7 +58,8 @@ async fn the_first_node_sets_ring_wide_settings_and_later_conflicts_are_logged()
         if words.iter().all(|word| log.contains(word)) { Ok(()) } else { Err(log) }
     })
     .await;
-    let (log, first_log) = (second.log(), first.log());
+    let log = second.log();
+    let first_log = first.log();
     assert_eq!(
         log.matches("is a ring-wide setting").count(),
         1,
@@ -93,7 +94,8 @@ async fn syncing_a_joining_node_is_counted_and_ends_fully_replicated() {
     let server = NatsServer::start();
     let first = NodeProcess::spawn("node-1", &server.url(), &[]);
     first.wait_ready(LIMIT).await;
-    let (http, url) = (Http::new(), first.url("/set").await);
+    let http = Http::new();
+    let url = first.url("/set").await;
     let value = "v".repeat(VALUE_BYTES as usize);
     for number in 0..VALUES {
         let body = json!({ "key": format!("k{number}"), "value": value });
@@ -130,7 +132,9 @@ async fn every_front_end_rejects_a_consistency_level_that_lacks_replicas() {
         node.wait_ready(LIMIT).await;
     }
     all_have(&nodes[1], 2).await;
-    let (http, base, nats) = (Http::new(), nodes[0].url("").await, async_nats::connect(server.url()).await.unwrap());
+    let http = Http::new();
+    let base = nodes[0].url("").await;
+    let nats = async_nats::connect(server.url()).await.unwrap();
     let put = async |key: &str, levels: &[&str]| {
         let headers: Vec<_> = levels.iter().map(|level| ("Consistency", *level)).collect();
         let url = format!("{base}/v1/keys/{key}");
@@ -187,7 +191,9 @@ async fn the_default_ttl_applies_only_to_new_entries_without_a_ttl() {
     node.wait_ready(LIMIT).await;
     let http = Http::new();
     let ask = |method: Method, path: &str| {
-        let (http, node, path) = (http.clone(), &node, path.to_owned());
+        let http = http.clone();
+        let node = &node;
+        let path = path.to_owned();
         async move { http.request(method, &node.url(&path).await, None).await.unwrap() }
     };
     let command = |ttl: &str| {

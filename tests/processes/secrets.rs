@@ -45,7 +45,8 @@ fn assert_logs_in(home: &Home, server: &NatsServer, arguments: &[&str], variable
 }
 
 async fn status_with_token(node: &NodeProcess, token: &str) -> u16 {
-    let (url, header) = (node.url("/stats").await, format!("Bearer {token}"));
+    let url = node.url("/stats").await;
+    let header = format!("Bearer {token}");
     Http::new().request_with(Method::GET, &url, &[("authorization", &header)], None).await.unwrap().status
 }
 
@@ -56,7 +57,8 @@ fn embedded(contents: &str) -> String {
 
 #[tokio::test]
 async fn a_null_secret_in_a_settings_file_is_an_error() {
-    let (home, server) = (Home::new(), server(""));
+    let home = Home::new();
+    let server = server("");
     for (name, text, says) in [
         ("r.yaml", "node: a\nhttp-token: #s3cret", "line 2: http-token has no value"),
         ("r.yaml", "http-token: &s3cret", "http-token has no value"),
@@ -74,7 +76,8 @@ async fn a_null_secret_in_a_settings_file_is_an_error() {
 
 #[tokio::test]
 async fn errors_in_a_settings_file_do_not_quote_a_secret() {
-    let (home, server) = (Home::new(), server(""));
+    let home = Home::new();
+    let server = server("");
     let store = |url: &str| format!("store: {{url: '{url}', table: t, key: k}}");
     for (name, text, says) in [
         ("r.yaml", "http-token:s3cret", "a space must follow each colon"),
@@ -100,8 +103,10 @@ async fn errors_in_a_settings_file_do_not_quote_a_secret() {
 
 #[tokio::test]
 async fn errors_in_flags_do_not_quote_a_secret() {
-    let (home, server) = (Home::new(), server(""));
-    let (pem, seed) = ("-----BEGIN PRIVATE KEY-----\ns3cret\n", KeyPair::new_user().seed().unwrap());
+    let home = Home::new();
+    let server = server("");
+    let pem = "-----BEGIN PRIVATE KEY-----\ns3cret\n";
+    let seed = KeyPair::new_user().seed().unwrap();
     for (arguments, says) in [
         (&["--nats-password", "-s3cret"][..], "--nats-password=VALUE"),
         (&["--nats-password", "-5s3cret"], "--nats-password=VALUE"),
@@ -153,7 +158,8 @@ fn a_database_is_named_without_any_part_of_its_password() {
 
 #[tokio::test]
 async fn secrets_are_read_from_files() {
-    let (home, server) = (Home::new(), server(&format!("authorization {{ user: ann, password: {SECRET:?} }}")));
+    let home = Home::new();
+    let server = server(&format!("authorization {{ user: ann, password: {SECRET:?} }}"));
     home.write("secret", &format!("\u{feff}{SECRET}\r\n"));
     home.write("ring.yaml", "nats-user: ann\nnats-password-file: ~/secret");
     let started = node(&home, &server, &["--config", "ring.yaml"], &[("NATS_RING_HTTP_TOKEN_FILE", "secret")]);
@@ -174,7 +180,8 @@ async fn secrets_are_read_from_files() {
 
 #[tokio::test]
 async fn an_empty_secret_in_the_environment_gets_a_warning() {
-    let (home, server) = (Home::new(), server(""));
+    let home = Home::new();
+    let server = server("");
     // The empty variable does not hide the file's token, which keeps its leading zero.
     home.write("ring.yaml", "http-token:\n  0123");
     let variables = [("NATS_RING_HTTP_TOKEN", ""), ("NATS_RING_NATS_TOKEN", ""), ("NATS_RING_HTTP_KEY_FILE", "a")];
@@ -192,7 +199,8 @@ async fn an_empty_secret_in_the_environment_gets_a_warning() {
 
 #[tokio::test]
 async fn a_context_with_embedded_credentials_works_and_they_are_never_shown() {
-    let (home, operator) = (Home::new(), Operator::new());
+    let home = Home::new();
+    let operator = Operator::new();
     let server = server(&operator.server_lines);
     let file = home.write("keys/user.creds", "");
     operator.creds(file.as_ref());
@@ -234,7 +242,8 @@ async fn a_context_with_embedded_credentials_works_and_they_are_never_shown() {
 
 #[test]
 fn a_context_may_embed_an_nkey_or_refer_to_a_password() {
-    let (home, key) = (Home::new(), KeyPair::new_user());
+    let home = Home::new();
+    let key = KeyPair::new_user();
     let users = format!("{{ nkey: {} }}, {{ user: ann, password: {SECRET:?} }}", key.public_key());
     let server = server(&format!("authorization {{ users: [ {users} ] }}"));
     let file = home.write("password", &format!("{SECRET}\n"));

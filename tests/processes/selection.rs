@@ -26,7 +26,8 @@ async fn tagged_entries_are_listed_counted_and_invalidated_and_stay_gone_when_th
     for node in &nodes {
         node.wait_ready(READY).await;
     }
-    let (http, nats) = (Http::new(), async_nats::connect(server.url()).await.unwrap());
+    let http = Http::new();
+    let nats = async_nats::connect(server.url()).await.unwrap();
     let set = |n: usize| json!({"command": "set", "key": format!("item-{n}"), "value": n, "tags": [format!("shelf:{}", n % 4), "item"]});
     eventually(READY, "there are copies enough", || async {
         let stored = http.post(&nodes[0].url("/v1/batch").await, &json!((0..400).map(set).collect::<Vec<_>>())).await?;
@@ -36,7 +37,8 @@ async fn tagged_entries_are_listed_counted_and_invalidated_and_stay_gone_when_th
     assert_eq!((count(&http, &nodes[1], "").await, count(&http, &nodes[1], "tag=shelf:1").await), (400, 100));
     assert_eq!(count(&http, &nodes[2], "prefix=item-39").await, 11);
 
-    let (mut keys, mut cursor) = (Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut cursor = String::new();
     loop {
         let page = http.get(&nodes[2].url(&format!("/v1/keys?limit=70{cursor}")).await).await.unwrap().json();
         keys.extend(page["keys"].as_array().unwrap().iter().map(Value::to_string));

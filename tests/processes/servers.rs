@@ -44,7 +44,8 @@ impl World {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         for node in &self.nodes {
             node.wait_ready(LIMIT).await;
-            let (health, ring) = (node.url("/health?scope=ring").await, node.url("/ring").await);
+            let health = node.url("/health?scope=ring").await;
+            let ring = node.url("/ring").await;
             eventually(LIMIT, &format!("{} sees a whole ring of {names:?}", node.name), || async {
                 let health = self.http.get(&health).await?;
                 let ring = self.http.get(&ring).await?.json();

@@ -62,7 +62,8 @@ async fn acks_from_a_later_stream_are_not_mistaken_for_responses() {
     let mut status = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     status.args(["status", "--check", "--nats", &server.url()]).args(RING);
     let told = status.output().await.unwrap();
-    let (out, err) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
+    let out = String::from_utf8_lossy(&told.stdout);
+    let err = String::from_utf8_lossy(&told.stderr);
     assert_eq!(told.status.code(), Some(11), "{out}{err}");
     assert!(out.contains(": unavailable: ") && out.contains("'ORDERS'"), "{out}");
 }

@@ -79,7 +79,8 @@ fn parent(id: u8, flags: &str) -> String {
 
 /// Creates a SQLite table that backs `note:` keys in write-through mode, and returns the path of its settings file.
 pub(crate) fn notes_table(folder: &std::path::Path) -> String {
-    let (database, settings) = (folder.join("notes.db"), folder.join("notes.toml"));
+    let database = folder.join("notes.db");
+    let settings = folder.join("notes.toml");
     let table = "create table note(id text primary key, body text); insert into note values ('old', 'hello')";
     rusqlite::Connection::open(&database).unwrap().execute_batch(table).unwrap();
     let store = "prefix = 'note:'\ntable = 'note'\nkey = 'id'\nvalue = 'body'\nmode = 'write-through'";
@@ -89,11 +90,14 @@ pub(crate) fn notes_table(folder: &std::path::Path) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_trace_spans_all_hops_with_request_and_user_ids_but_no_key() {
-    let (server, collector, folder, http) =
-        (NatsServer::start(), Collector::start().await, tempfile::tempdir().unwrap(), Http::new());
+    let server = NatsServer::start();
+    let collector = Collector::start().await;
+    let folder = tempfile::tempdir().unwrap();
+    let http = Http::new();
     let flags = ["--otlp", &collector.url, "--config", &notes_table(folder.path())];
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
-    let (whole, url) = (nodes[0].url("/v1/count?consistency=strong").await, nodes[0].url("/v1/keys/note:secret").await);
+    let whole = nodes[0].url("/v1/count?consistency=strong").await;
+    let url = nodes[0].url("/v1/keys/note:secret").await;
     eventually(LIMIT, "all have their copies", || async {
         (http.get(&whole).await?.status == 200).then_some(()).ok_or(String::new())
     })
@@ -115,7 +119,8 @@ async fn one_trace_spans_all_hops_with_request_and_user_ids_but_no_key() {
     let client = async_nats::connect(server.url()).await.unwrap();
     client.request_with_headers("cache-platform.key.get.note:old", headers, "".into()).await.unwrap();
     let gets: Vec<_> = (0..30).map(|key| serde_json::json!({ "command": "get", "key": key.to_string() })).collect();
-    let (batch, body) = (nodes[0].url("/v1/batch").await, serde_json::to_vec(&gets).unwrap().into());
+    let batch = nodes[0].url("/v1/batch").await;
+    let body = serde_json::to_vec(&gets).unwrap().into();
     http.request_with(Method::POST, &batch, &[("traceparent", &parent(4, "01"))], Some(body)).await.unwrap();
     // Shutdown flushes the buffered spans.
     for node in &nodes {
@@ -144,8 +149,9 @@ async fn one_trace_spans_all_hops_with_request_and_user_ids_but_no_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unresponsive_collector_blocks_neither_requests_nor_shutdown() {
-    let (server, silent, http) =
-        (NatsServer::start(), std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Http::new());
+    let server = NatsServer::start();
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let http = Http::new();
     let node =
         NodeProcess::spawn("node-1", &server.url(), &["--otlp", &format!("http://{}", silent.local_addr().unwrap())]);
     node.wait_ready(LIMIT).await;
@@ -167,7 +173,8 @@ fn exporting_node(server: &NatsServer, collector: &Collector, variables: &[(&str
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_standard_variables_turn_tracing_off() {
-    let (server, collector) = (NatsServer::start(), Collector::start().await);
+    let server = NatsServer::start();
+    let collector = Collector::start().await;
     for (name, value) in [("OTEL_SDK_DISABLED", "TRUE"), ("OTEL_TRACES_EXPORTER", "none")] {
         let node = exporting_node(&server, &collector, &[(name, value)]);
         node.wait_ready(LIMIT).await;
@@ -214,7 +221,8 @@ async fn ignored_variables_and_rejected_spans_are_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificate_for_traces_overrides_the_one_for_all_signals() {
-    let (server, collector) = (NatsServer::start(), Collector::start().await);
+    let server = NatsServer::start();
+    let collector = Collector::start().await;
     let variables = [
         ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/absent/all.pem"),
         ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "/absent/traces.pem"),
@@ -226,7 +234,8 @@ async fn the_certificate_for_traces_overrides_the_one_for_all_signals() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sidecar_exports_its_spans_and_is_the_parent_of_the_workers() {
-    let (server, collector) = (NatsServer::start(), Collector::start().await);
+    let server = NatsServer::start();
+    let collector = Collector::start().await;
     let respond = async |headers: hyper::HeaderMap| {
         let parent = headers.get("traceparent").map(|value| value.to_str().unwrap());
         let body = serde_json::json!({ "operations": ["echo"], "hooks": [], "parent": parent });
@@ -240,7 +249,8 @@ async fn a_sidecar_exports_its_spans_and_is_the_parent_of_the_workers() {
     command.args(["--worker", &worker, "--otlp", &collector.url]);
     let node = NodeProcess::spawn_command("w1", command);
     node.wait_ready(LIMIT).await;
-    let (url, caller) = (node.url("/v1/call/echo?key=k").await, parent(1, "01"));
+    let url = node.url("/v1/call/echo?key=k").await;
+    let caller = parent(1, "01");
     let response = Http::new().request_with(Method::POST, &url, &[("traceparent", &caller)], None).await.unwrap();
     node.sigterm();
     assert_eq!(node.wait_exit(LIMIT).await, Some(0));

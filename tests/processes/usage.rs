@@ -89,7 +89,8 @@ impl Ring {
 
 #[test]
 fn short_help_fits_in_60_lines_of_100_columns_and_names_every_command() {
-    let (short, long) = (run("-h").success(), run("--help").success());
+    let short = run("-h").success();
+    let long = run("--help").success();
     assert!(short.lines().count() <= 60, "{short}");
     assert!(short.lines().chain(long.lines()).all(|line| line.chars().count() <= 100), "{short}\n{long}");
     let sections = long.split("\n\n").filter(|section| section.lines().next().unwrap().ends_with(" commands:"));
@@ -183,7 +184,8 @@ fn both_names_of_a_variable_are_known_and_a_misspelling_is_reported() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_supervised_node_uses_the_new_flags_in_preference_to_the_old_variables() {
     let folder = tempfile::tempdir().unwrap();
-    let (used, unused) = (folder.path().join("used"), folder.path().join("unused"));
+    let used = folder.path().join("used");
+    let unused = folder.path().join("unused");
     let variables = format!("NATS_RING_WATCHED=false NATS_RING_KEEP={}", unused.display());
     let flags = format!("--data-dir {} --snapshot-interval 1m --supervise", used.display());
     let ring = Ring::start(&format!("{variables} {flags}")).await;

@@ -67,7 +67,8 @@ pub fn discover() -> Vec<Test> {
 /// The name and the path of a test program, from one of cargo's build messages.
 fn test_program(message: &str) -> Option<(String, String)> {
     let message: Value = serde_json::from_str(message).ok()?;
-    let (target, executable) = (&message["target"], message["executable"].as_str()?);
+    let target = &message["target"];
+    let executable = message["executable"].as_str()?;
     let name = if target["kind"][0] == "lib" { "lib" } else { target["name"].as_str()? };
     (message["profile"]["test"] == true).then(|| (name.to_owned(), executable.to_owned()))
 }

@@ -18,7 +18,8 @@ pub fn execute(mut command: Command, limit: Duration) -> Outcome {
     // A file, because a pipe would stay open as long as any process that the test left behind.
     let mut log = tempfile::tempfile().unwrap();
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
-    let (mut child, started) = (command.spawn().unwrap(), Instant::now());
+    let mut child = command.spawn().unwrap();
+    let started = Instant::now();
     let (ending, timed_out) = loop {
         match child.try_wait().unwrap() {
             Some(status) if status.success() => return Outcome::Passed,

@@ -31,7 +31,9 @@ impl Report {
 
     /// Prints the summary and returns whether the run succeeded.
     pub fn finish(self, allows_skips: bool) -> bool {
-        let (mut passed, mut failed, mut skipped) = (0, 0, 0);
+        let mut passed = 0;
+        let mut failed = 0;
+        let mut skipped = 0;
         println!("\nfinished in {} s", self.started.elapsed().as_secs());
         for (name, outcome) in self.finished.into_inner().unwrap() {
             match outcome {

@@ -100,15 +100,18 @@ impl Campaign {
     /// Runs the remaining seeds.
     #[allow(clippy::disallowed_methods)] // Wall time is only reported and affects no result.
     pub(crate) fn run(mut self) -> Self {
-        let (started, before) = (Instant::now(), self.wall_seconds);
-        let (done_before, simulated_before) = (self.done, self.simulated_seconds);
+        let started = Instant::now();
+        let before = self.wall_seconds;
+        let done_before = self.done;
+        let simulated_before = self.simulated_seconds;
         let next = AtomicU64::new(self.next);
         let to = self.to;
         let (outcomes, received) = mpsc::sync_channel(WORKERS);
         let received = Mutex::new(received);
         std::thread::scope(|scope| {
             for _ in 0..WORKERS {
-                let (outcomes, next) = (outcomes.clone(), &next);
+                let outcomes = outcomes.clone();
+                let next = &next;
                 scope.spawn(move || {
                     loop {
                         let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -120,7 +123,8 @@ impl Campaign {
             }
             drop(outcomes);
             let received = received.lock().expect("locked once");
-            let (mut reported, mut kept) = (Instant::now(), self.done);
+            let mut reported = Instant::now();
+            let mut kept = self.done;
             let mut ahead = std::collections::BTreeSet::new();
             while let Ok(outcome) = received.recv() {
                 self.add(&outcome);

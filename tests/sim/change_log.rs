@@ -50,7 +50,9 @@ impl Told {
 
 impl ChangeLog for Told {
     fn append(&self, change: ReplicatedChange) {
-        let (partition, term, version) = (self.grant.partition, Term::from(&self.grant.token), change.version);
+        let partition = self.grant.partition;
+        let term = Term::from(&self.grant.token);
+        let version = change.version;
         self.witness.note(Some(self.process), || What::Wrote { partition, version });
         let what = (self.key.clone(), self.deletes, may_end(&self.key));
         self.witness.ask(|judge| {
@@ -85,8 +87,11 @@ impl ChangeLog for Told {
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         let Some(log) = self.grant.log() else { return std::future::ready(Err(NotCommitted)).boxed() };
-        let (heard, witness, process) = (log.committed(version), Arc::clone(&self.witness), self.process);
-        let (partition, term) = (self.grant.partition, Term::from(&self.grant.token));
+        let heard = log.committed(version);
+        let witness = Arc::clone(&self.witness);
+        let process = self.process;
+        let partition = self.grant.partition;
+        let term = Term::from(&self.grant.token);
         async move {
             let copies = heard.await?;
             witness.note(Some(process), || What::Committed { partition, version });

@@ -35,7 +35,8 @@ pub(crate) async fn copies_agree(world: &Arc<World>) -> Result<(), Broken> {
     let until = world.witness.now() + AT_REST_WITHIN;
     loop {
         world.witness.broken().map_or(Ok(()), Err)?;
-        let (wanted, known) = (wanted(world).await, world.plans_known());
+        let wanted = wanted(world).await;
+        let known = world.plans_known();
         let disagree = world.witness.ask(|judge| {
             let untold = judge.plans.latest.as_ref().and_then(|plan| untold(plan, wanted.as_ref(), &known));
             untold.or_else(|| disagree(world, judge))
@@ -58,7 +59,8 @@ async fn wanted(world: &World) -> Option<RingConfig> {
 /// Describes an update that a watch has yet to deliver: the configuration to the coordinator, or the plan to a node.
 /// Until it arrives, an owner's replica count may differ from that of this plan or the next.
 fn untold(plan: &PlanRecord, wanted: Option<&RingConfig>, known: &[u64]) -> Option<String> {
-    let (version, config) = (plan.version, &plan.config);
+    let version = plan.version;
+    let config = &plan.config;
     let told = wanted.is_none_or(|wanted| wanted == config) && known.iter().all(|known| *known == version);
     (!told).then(|| format!("plan {version} is for {config:?}, wanted is {wanted:?}, nodes know plans {known:?}"))
 }
@@ -68,7 +70,8 @@ pub(crate) fn strongest(world: &World) -> Option<Consistency> {
     world.scenario.copying?;
     world.witness.ask(|judge| {
         let plan = judge.plans.latest.as_ref()?;
-        let (factor, nodes) = (plan.config.factor().get(), plan.members.len());
+        let factor = plan.config.factor().get();
+        let nodes = plan.members.len();
         Consistency::ALL.into_iter().rev().find(|level| level.replicas_needed(factor) <= nodes)
     })
 }
@@ -102,7 +105,8 @@ fn as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Optio
 /// Checks that all replicas hold the same entries. An entry with a TTL may have expired on only some of them.
 fn same(world: &World, judge: &Judge, partition: PartitionId, claim: &Claim) -> Option<String> {
     let copies = judge.copies.as_ref()?;
-    let (owner, others) = (&claim.owner, claim.replicas.iter().filter(|id| **id != claim.owner));
+    let owner = &claim.owner;
+    let others = claim.replicas.iter().filter(|id| **id != claim.owner);
     let others: Vec<&NodeId> = others.collect();
     for (n, key) in world.keys.iter().enumerate().filter(|(n, _)| world.partition_of_key(*n) == partition) {
         let held = copies.held(owner, partition, key);
@@ -134,8 +138,12 @@ mod tests {
     fn a_plan_counts_once_it_matches_the_config_and_every_node_knows_it() {
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(1) };
         let author = NodeId { node: NodeName::new("n1").unwrap(), incarnation };
-        let (generation, config) = (Generation::new(1), copies(1));
-        let (members, gone, rows, kept) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let generation = Generation::new(1);
+        let config = copies(1);
+        let members = Vec::new();
+        let gone = Vec::new();
+        let rows = Vec::new();
+        let kept = Vec::new();
         let plan = PlanRecord { version: 13, author, generation, members, gone, rows, config, kept };
         let counts = |factor, known: &[u64]| untold(&plan, Some(&copies(factor)), known).is_none();
         assert!(counts(1, &[13, 13]));

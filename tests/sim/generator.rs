@@ -99,7 +99,8 @@ impl Rare {
         if !percent(&mut rng, RARE_PERCENT) {
             return Self { nameless: false, watch_lag: Duration::ZERO };
         }
-        let (nameless, lag_ms) = (percent(&mut rng, 50), one_of(&mut rng, &[0, 20, 100]));
+        let nameless = percent(&mut rng, 50);
+        let lag_ms = one_of(&mut rng, &[0, 20, 100]);
         Self { nameless, watch_lag: Duration::from_millis(lag_ms) }
     }
 }

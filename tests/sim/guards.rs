@@ -165,7 +165,8 @@ fn on_threads<T: Send>(work: impl Fn() -> T + Sync) -> Vec<T> {
 
 /// Finds the lowest seed that needs these guards.
 fn search((guard, others): (Guard, &[Guard]), seeds: &Range<u64>) -> Option<Caught> {
-    let (next, lowest) = (AtomicU64::new(seeds.start), AtomicU64::new(u64::MAX));
+    let next = AtomicU64::new(seeds.start);
+    let lowest = AtomicU64::new(u64::MAX);
     let found = on_threads(|| {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -198,7 +199,8 @@ fn names(guards: &[Guard]) -> String {
 
 #[test]
 fn without_any_one_guard_a_seed_breaks() {
-    let (next, stale) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let stale = Mutex::new(Vec::new());
     on_threads(|| {
         while let Some((guard, shown)) = SHOWN.get(next.fetch_add(sampled(), Ordering::Relaxed)) {
             let (others, seed): (&[Guard], u64) = match *shown {

@@ -207,7 +207,8 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
         Some(level) => cache.with_consistency(level),
         None => cache,
     };
-    let (partition, key) = (world.partition_of_key(key), world.keys[key].clone());
+    let partition = world.partition_of_key(key);
+    let key = world.keys[key].clone();
     let tag = String::from_utf8_lossy(&key).into_owned();
     let cache = if invalidates(world) { cache.with_tags([&tag[..]]).expect("a key of digits") } else { cache };
     let near = through.near.map(|near| level.map_or(near.clone(), |level| near.with_consistency(level)));

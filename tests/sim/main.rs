@@ -72,7 +72,8 @@ fn the_same_seed_produces_the_same_history() {
     for seed in [2, 3, 5, link_faults::FIRST_SEED] {
         let [first, second] = [replay(seed, Timeline::Kept), replay(seed, Timeline::Kept)];
         let text = |outcome: &run::Outcome| outcome.timeline.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let (first, second) = (text(&first), text(&second));
+        let first = text(&first);
+        let second = text(&second);
         assert!(first.len() > 1000, "{}", first.len());
         let differs = first.iter().zip(&second).find(|(one, other)| one != other);
         assert_eq!(differs, None, "seed {seed}");

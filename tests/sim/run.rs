@@ -273,7 +273,8 @@ async fn happen(world: &Arc<World>, began: Duration) -> Result<(), Broken> {
 }
 
 async fn settle(world: &Arc<World>, when: &str) -> Result<(), Broken> {
-    let (began, mut within) = (world.witness.now(), AT_REST_WITHIN);
+    let began = world.witness.now();
+    let mut within = AT_REST_WITHIN;
     loop {
         for (_, end) in world.take_ends() {
             if let End::Start { .. } = end {

@@ -123,7 +123,8 @@ pub(crate) fn draw(rng: &mut SmallRng, climate: Climate, timing: &Timing, until:
         drawn.push((at, action));
         // A burst during a move causes many requests to be parked.
         if matches!(action, Action::Join { .. } | Action::Drain { .. }) && percent(rng, 25) {
-            let (key, count) = (rng.random_range(0..1000), one_of(rng, &[8, 24]));
+            let key = rng.random_range(0..1000);
+            let count = one_of(rng, &[8, 24]);
             drawn.push((at + Duration::from_millis(rng.random_range(0..400)), Action::Burst { key, count }));
         }
         // Cluster some actions, because overlapping faults expose the most defects.
@@ -203,7 +204,8 @@ fn process(rng: &mut SmallRng, timing: &Timing) -> Action {
 }
 
 fn network(rng: &mut SmallRng, timing: &Timing) -> Action {
-    let (who, lasts) = (rng.random_range(0..1000), span(rng, timing));
+    let who = rng.random_range(0..1000);
+    let lasts = span(rng, timing);
     let links = [Link::Mute, Link::Deaf, Link::Silent, Link::Down, Link::Down];
     match rng.random_range(0..10) {
         0..4 => {

@@ -97,7 +97,9 @@ struct Running<'a> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        let (process, hook, ok) = (self.of.process, self.hook, self.ok);
+        let process = self.of.process;
+        let hook = self.hook;
+        let ok = self.ok;
         for (partition, term) in self.places.iter().copied() {
             self.of.witness.note(Some(process), || What::HookEnded { hook, partition, term, ok });
             let at = self.of.witness.now();
@@ -128,7 +130,8 @@ impl Recorded {
 
     /// Checks that owner-only hooks are called only while the node's gate is open.
     fn may_call(&self, hook: Hook, places: &[(PartitionId, Term)]) {
-        let (of, local) = (&self.of, self.clock.now());
+        let of = &self.of;
+        let local = self.clock.now();
         let partitions: Vec<PartitionId> = places.iter().map(|(partition, _)| *partition).collect();
         self.witness.judge(|judge, at| {
             let waited = judge.hooks.have_waited(self.process, &partitions, at) || judge.leases.stopped_at(of) == at;
@@ -141,10 +144,13 @@ impl Recorded {
 impl Recorded {
     /// Records an execution, and returns the grant through which its writes are recorded.
     fn record_execution(&self, grant: &Grant, request: &Request) -> Grant {
-        let (process, partition, term) = (self.process, grant.partition, Term::from(&grant.token));
+        let process = self.process;
+        let partition = grant.partition;
+        let term = Term::from(&grant.token);
         self.witness.note(Some(process), || What::Executed { partition, term });
         let local = self.clock.now();
-        let (of, token) = (&self.of, &grant.token);
+        let of = &self.of;
+        let token = &grant.token;
         let execution = Execution { process, of, partition, token, local, request: request.once };
         self.witness.judge(|judge, at| judge.executed(&execution, at));
         let (key, deletes) = match &*request.operation {
@@ -175,7 +181,8 @@ impl Recorded {
 
     /// Records the start of a discard, which has no grant because the partition is no longer owned.
     fn began_discard(&self, partition: PartitionId) -> Running<'_> {
-        let (hook, term) = (Hook::Discard, Term::default());
+        let hook = Hook::Discard;
+        let term = Term::default();
         self.witness.note(Some(self.process), || What::HookBegan { hook, partition, term });
         self.witness.judge(|judge, _| judge.hooks.began((self.process, partition), hook, (None, term)));
         Running { of: self, hook, places: vec![(partition, term)], ok: false }
@@ -211,7 +218,8 @@ impl Service for Recorded {
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-        let (seen, takes) = (self.record_execution(grant, &request), self.execution_ms(&request));
+        let seen = self.record_execution(grant, &request);
+        let takes = self.execution_ms(&request);
         let answer = self.cache.handle(&seen, request).await;
         if takes > 0 {
             tokio::time::sleep(Duration::from_millis(takes)).await;

@@ -139,7 +139,8 @@ impl Clock for Rated {
 
 /// The bus settings without injected faults.
 fn usual_bus(scenario: &Scenario) -> BusFaults {
-    let (delay, subscribe) = (scenario.bus_delay, scenario.subscribe_delay);
+    let delay = scenario.bus_delay;
+    let subscribe = scenario.subscribe_delay;
     BusFaults { delay, delay_in: delay, subscribe, ..BusFaults::default() }
 }
 
@@ -232,7 +233,9 @@ impl World {
         let state = self.state();
         let up: Vec<&Member> = state.members.iter().filter(|member| !member.paused && !member.draining).collect();
         let member = up.get(who % up.len().max(1))?;
-        let (ring, near, gone) = (member.ring.clone(), member.near.clone(), member.gone.clone());
+        let ring = member.ring.clone();
+        let near = member.near.clone();
+        let gone = member.gone.clone();
         Some(Through { ring, near, gone, _call: member.calls.token() })
     }
 
@@ -308,14 +311,19 @@ impl World {
             self.witness.note(Some(process), || What::Ended { how: "did not start".to_owned() });
             return self.later(RESTART_AFTER, End::Start { name, spec });
         };
-        let (gone, calls) = (CancellationToken::new(), TaskTracker::new());
-        let (draining, paused, cut, wedged) = (false, false, false, false);
+        let gone = CancellationToken::new();
+        let calls = TaskTracker::new();
+        let draining = false;
+        let paused = false;
+        let cut = false;
+        let wedged = false;
         let near = self.has_near_caches().then(|| {
             let cache = CacheClient::new(Arc::new(ring.clone()), LIMITS);
             cache.with_near_cache_in(NEAR_CACHE, self.ring.clock(), Process::real())
         });
         let _comparer = self.compares_copies().then(|| {
-            let (cache, of) = (CacheClient::new(Arc::new(ring.clone()), LIMITS), ring.clone());
+            let cache = CacheClient::new(Arc::new(ring.clone()), LIMITS);
+            let of = ring.clone();
             let comparing = Arc::clone(&service.cache).run_repair(cache, move || of.copies_held());
             AbortOnDropHandle::new(tokio::spawn(comparing))
         });

@@ -46,7 +46,8 @@ pub struct Told {
 
 impl Load {
     pub fn start(doors: &[(&'static str, Arc<dyn Door>)]) -> Self {
-        let (stop, mut clients) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut clients = JoinSet::new();
         for (name, door) in doors {
             for number in 0..CLIENTS {
                 let client =

@@ -89,7 +89,8 @@ struct Heard {
 
 /// Polls a node's status until `stop` is set.
 async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
-    let (http, mut heard) = (Http::with_limit(Duration::from_secs(3)), Heard::default());
+    let http = Http::with_limit(Duration::from_secs(3));
+    let mut heard = Heard::default();
     while !stop.load(Ordering::SeqCst) {
         tokio::time::sleep(Duration::from_millis(250)).await;
         let ready = http.get(&format!("{base}/ready")).await.unwrap();
@@ -167,7 +168,8 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
     let heard = futures::future::try_join_all(listeners).await.unwrap();
     whole(&nodes).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let (outcome, mut confirmed) = (load.stop().await, Vec::new());
+    let outcome = load.stop().await;
+    let mut confirmed = Vec::new();
     for node in &nodes {
         confirmed.push(figure(node, "nats_ring_confirmed_requests_total").await);
     }

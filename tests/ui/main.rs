@@ -11,7 +11,8 @@ use std::env;
 use std::process::Command;
 
 fn run(file: &str) {
-    let (name, path) = (env::var_os("CHROMIUM").unwrap_or_else(|| "chromium".into()), env::var_os("PATH").unwrap());
+    let name = env::var_os("CHROMIUM").unwrap_or_else(|| "chromium".into());
+    let path = env::var_os("PATH").unwrap();
     let chromium = env::split_paths(&path).map(|folder| folder.join(&name)).find(|program| program.is_file());
     let libraries = cli::root().join("target/tools/browser/node_modules");
     let Some(chromium) = chromium.filter(|_| libraries.is_dir()) else { skip::skip("Chromium with Playwright") };

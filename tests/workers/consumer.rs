@@ -151,7 +151,8 @@ async fn moves_keep_the_backlog_of_an_interest_stream_on_server_2_11() {
 #[tokio::test]
 async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
     let group = Group::new(1).await;
-    let (first, _second) = (group.join("a").await, group.join("b").await);
+    let first = group.join("a").await;
+    let _second = group.join("b").await;
     group.site.publish("orders.k", "slow").await;
     group.site.publish("orders.k", "next").await;
     group.handled(1).await;

@@ -32,7 +32,8 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
     let site = Site::new(server.url()).await;
     let start =
         |name, command| site.sidecar(name, &free_url(), &format!("--lease 10s --worker-timeout 20s -- {command}"));
-    let (mut node, is_done) = (start("first", "python3 counter.py"), Cell::new(false));
+    let mut node = start("first", "python3 counter.py");
+    let is_done = Cell::new(false);
     settled(&[&node]).await;
     let count = async |key: &str| {
         for expected in (2..).step_by(2).take_while(|_| !is_done.get()) {
@@ -63,8 +64,10 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
 
 /// Deleting the ring's JetStream consumers makes it deliver every message again.
 async fn assert_exactly_once(command: impl Fn(&Site) -> Command) {
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
-    let (site, path) = (Site::new(server.url()).await, folder.path().join("totals.db"));
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(server.url()).await;
+    let path = folder.path().join("totals.db");
     site.add_orders(64, json!({})).await;
     let database = rusqlite::Connection::open(&path).unwrap();
     let number = |query| database.query_row(query, [], |row| row.get::<_, i64>(0));

@@ -61,7 +61,8 @@ struct Load<'a> {
 
 impl Load<'_> {
     fn distinct_messages(&self) -> u64 {
-        let (requests, mut check) = (std::mem::take(&mut *self.log.lock().unwrap()), self.check.borrow_mut());
+        let requests = std::mem::take(&mut *self.log.lock().unwrap());
+        let mut check = self.check.borrow_mut();
         for message in requests.iter().filter(|request| request.path == "/message") {
             check
                 .add(&message.headers["ring-key"], message.number("ring-epoch"), message.body.parse().unwrap())
@@ -72,7 +73,8 @@ impl Load<'_> {
 
     /// Runs `event` amid `rounds` messages per key. Returns the number of duplicates.
     async fn during(&mut self, rounds: u64, event: impl Future<Output = ()>) -> usize {
-        let (start, end) = (self.published, self.published + rounds);
+        let start = self.published;
+        let end = self.published + rounds;
         let under_load = async {
             until("messages are flowing", || self.distinct_messages() > (start + 1) * KEYS as u64).await;
             event.await;
@@ -89,14 +91,17 @@ impl Load<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any() {
     let mut cluster = NatsCluster::start();
-    let (site, log) = (Site::new(cluster.url()).await, RequestLog::default());
+    let site = Site::new(cluster.url()).await;
+    let log = RequestLog::default();
     site.add_orders(64, json!({ "num_replicas": 3 })).await;
     let workers = futures::future::join_all((0..5).map(|_| FakeWorker::logging_to(log.clone()))).await;
     workers.iter().for_each(|worker| worker.state().message_ms = 100);
     let start = |index: usize| {
         site.sidecar(&format!("w{index}"), &workers[index].url, "--consume ORDERS --lease 6s --worker-timeout 20s")
     };
-    let (a, b, mut later) = (start(0), start(1), Vec::new());
+    let a = start(0);
+    let b = start(1);
+    let mut later = Vec::new();
     settled(&[&a, &b]).await;
     let mut load = Load { site: &site, log, check: RefCell::default(), published: 0 };
 

@@ -62,7 +62,8 @@ impl FakeWorker {
 
     pub async fn logging_to(log: RequestLog) -> Self {
         let state = Arc::<Mutex<WorkerState>>::default();
-        let (shared_state, shared_log) = (state.clone(), log.clone());
+        let shared_state = state.clone();
+        let shared_log = log.clone();
         let serve = move |uri: Uri, headers: HeaderMap, body: String| async move {
             let headers = headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()));
             let request = Received { path: uri.path().to_owned(), headers: headers.collect(), body };

@@ -32,7 +32,8 @@ async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_
         (json!({ "retention": "workqueue" }), 2, "work-queue retention"),
     ] {
         let server = NatsServer::start();
-        let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+        let site = Site::new(server.url()).await;
+        let worker = FakeWorker::start().await;
         site.add_stream("ORDERS", config.clone()).await;
         site.publish_numbers(1, 0..stored).await;
         let before = site.api("STREAM.INFO.ORDERS", Value::Null).await;
@@ -56,7 +57,8 @@ async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_
 #[tokio::test]
 async fn messages_from_before_the_transform_are_not_skipped_silently() {
     let server = NatsServer::start();
-    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    let site = Site::new(server.url()).await;
+    let worker = FakeWorker::start().await;
     site.add_stream("ORDERS", json!({})).await;
     site.publish("orders.old", "1").await;
     assert!(site.run("prepare-stream ORDERS", 2).await.contains("--into ORDERS_BY_KEY"));
@@ -73,7 +75,8 @@ async fn messages_from_before_the_transform_are_not_skipped_silently() {
 #[tokio::test]
 async fn a_ring_with_another_hash_cannot_consume() {
     let server = NatsServer::start();
-    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    let site = Site::new(server.url()).await;
+    let worker = FakeWorker::start().await;
     site.add_orders(1, json!({})).await;
     let node = site.sidecar("w1", &worker.url, "--partitions 1");
     settled(&[&node]).await;
@@ -90,7 +93,8 @@ async fn the_documented_permissions_suffice() {
     let users = users.replacen("publish: [", &of_stream, 1).replacen("users: [", "users: [\n{user: test}", 1);
     let server =
         NatsServer::start_with(ServerOptions { extra: format!("{users}\nno_auth_user: test"), ..Default::default() });
-    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    let site = Site::new(server.url()).await;
+    let worker = FakeWorker::start().await;
     site.add_orders(1, json!({})).await;
     let flags = "--consume ORDERS --partitions 1 --nats-user node --nats-password change-me-node --nats-inbox-prefix _INBOX_node";
     for round in 0..2 {

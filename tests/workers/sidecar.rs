@@ -28,7 +28,8 @@ struct Pair {
 impl Pair {
     async fn start(flags: &str) -> Self {
         let server = NatsServer::start();
-        let (site, flags) = (Site::new(server.url()).await, format!("{ONE_PARTITION} {flags}"));
+        let site = Site::new(server.url()).await;
+        let flags = format!("{ONE_PARTITION} {flags}");
         let workers = [FakeWorker::start().await, FakeWorker::start().await];
         let first = site.sidecar("w1", &workers[0].url, &flags);
         settled(&[&first]).await;
@@ -55,7 +56,8 @@ fn paths(worker: &FakeWorker) -> Vec<String> {
 #[tokio::test]
 async fn a_handoff_calls_the_hooks_in_order_and_moves_the_grant() {
     let pair = Pair::start("").await;
-    let ([old, new], grant) = (&pair.workers, pair.workers[0].grants().remove(0));
+    let [old, new] = &pair.workers;
+    let grant = pair.workers[0].grants().remove(0);
     assert!(is_current(&pair.nodes[0], &grant).await && !is_current(&pair.nodes[1], &grant).await);
     pair.site.run("move 0 w2", 0).await;
     until("the old owner discards", || paths(old).len() == 4).await;
@@ -91,7 +93,8 @@ async fn a_call_carries_its_key_grant_and_trace_and_is_counted() {
 #[tokio::test]
 async fn an_instant_restart_gives_no_wrong_count_and_leads_to_own_at_a_new_epoch() {
     let pair = Pair::start("").await;
-    let (node, worker) = (&pair.nodes[0], &pair.workers[0]);
+    let node = &pair.nodes[0];
+    let worker = &pair.workers[0];
     drain(&pair.nodes[1]).await;
     for restart in 1..=3 {
         worker.state().instance += 1;
@@ -186,7 +189,8 @@ async fn the_old_owner_resumes_when_the_new_one_hangs_in_restore() {
 
 #[tokio::test]
 async fn a_supervised_worker_is_restarted_and_does_not_outlive_a_killed_sidecar() {
-    let (server, port) = (NatsServer::start(), free_ports(1)[0]);
+    let server = NatsServer::start();
+    let port = free_ports(1)[0];
     let flags = format!("{ONE_PARTITION} -- python3 counter.py");
     let node = Site::new(server.url()).await.sidecar("w1", &format!("http://127.0.0.1:{port}"), &flags);
     for (epoch, signal) in [(1, Some(Signal::KILL)), (2, Some(Signal::STOP)), (3, None)] {
@@ -202,13 +206,15 @@ async fn a_supervised_worker_is_restarted_and_does_not_outlive_a_killed_sidecar(
 #[tokio::test]
 async fn bad_settings_are_rejected_with_their_cause() {
     let server = NatsServer::start();
-    let (site, worker, anonymous) =
-        (Site::new(server.url()).await, FakeWorker::start().await, FakeWorker::start().await);
+    let site = Site::new(server.url()).await;
+    let worker = FakeWorker::start().await;
+    let anonymous = FakeWorker::start().await;
     anonymous.state().faults.insert("/health", Fault::NoInstance);
     let cache = NodeProcess::spawn("cache", &server.url(), &["--partitions", "1"]);
     cache.wait_ready(LIMIT).await;
     site.add_orders(64, json!({})).await;
-    let (good, absent) = (&worker.url, &format!("http://127.0.0.1:{}", free_ports(1)[0]));
+    let good = &worker.url;
+    let absent = &format!("http://127.0.0.1:{}", free_ports(1)[0]);
     for (url, flags, code, text) in [
         (&"9000".to_owned(), "", 2, "expected a URL such as"),
         (good, "--memory 1GiB", 2, "--memory applies only to cache nodes"),
@@ -239,7 +245,8 @@ async fn bad_settings_are_rejected_with_their_cause() {
 #[tokio::test]
 async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
     let server = NatsServer::start();
-    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    let site = Site::new(server.url()).await;
+    let worker = FakeWorker::start().await;
     site.add_orders(1, json!({})).await;
     worker.state().faults.insert("/message", Fault::Status(500));
     let node = site.sidecar("w1", &worker.url, &format!("{ONE_PARTITION} --consume ORDERS --lag-alert 2"));
@@ -285,7 +292,8 @@ async fn a_worker_that_fails_during_its_drain_fails_the_drain() {
 #[tokio::test]
 async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
     let server = NatsServer::start();
-    let (site, worker) = (Site::new(server.url()).await, FakeWorker::start().await);
+    let site = Site::new(server.url()).await;
+    let worker = FakeWorker::start().await;
     site.add_orders(1, json!({})).await;
     site.add_stream("DEAD", json!({})).await;
     worker.state().message_ms = 50;

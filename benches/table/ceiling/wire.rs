@@ -68,7 +68,8 @@ pub(super) fn add_frame(bundle: &mut Vec<u8>, token: u64, parts: &[&[u8]]) {
 /// The tokens and payloads of a bundle.
 pub(super) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     std::iter::from_fn(move || {
-        let (token, length) = (bundle.try_get_u64_le().ok()?, bundle.try_get_u32_le().ok()? as usize);
+        let token = bundle.try_get_u64_le().ok()?;
+        let length = bundle.try_get_u32_le().ok()? as usize;
         (length <= bundle.len()).then(|| (token, bundle.split_to(length)))
     })
 }

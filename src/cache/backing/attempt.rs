@@ -108,7 +108,9 @@ pub(super) struct FlushAttempt<'a> {
 impl FlushAttempt<'_> {
     /// Settles the next window of writes.
     pub(super) async fn run(&self, state: &mut FlushState) -> Result<FlushOutcome, FlushOutcome> {
-        let (partition, prefix, epoch) = (self.partition, self.prefix, Some(self.fence.epoch));
+        let partition = self.partition;
+        let prefix = self.prefix;
+        let epoch = Some(self.fence.epoch);
         if state.batching_epoch != epoch {
             (state.batching_epoch, state.batching) = (epoch, Batching::default());
         }
@@ -127,7 +129,8 @@ impl FlushAttempt<'_> {
         // Finish evicting any rejected write first. It must not be sent again, because an earlier request to evict it
         // may still be executed at any moment.
         self.evict_rejected().await?;
-        let (batching, now) = (&mut state.batching, self.store.now());
+        let batching = &mut state.batching;
+        let now = self.store.now();
         let pace = self.backing.retry_pace(now);
         self.update_held(batching);
         let step = batching.next_step(partition.read().outbox.keys(prefix), now, pace);
@@ -233,7 +236,8 @@ impl FlushAttempt<'_> {
         if !self.source.settings.reads_back_writes {
             return;
         }
-        let (converted, client) = (read_back::find_converted(self.source, writes).await, self.own_client());
+        let converted = read_back::find_converted(self.source, writes).await;
+        let client = self.own_client();
         let mut requests = Vec::new();
         for write in &converted {
             requests.push(client.evict_if(write.key.clone().into(), Condition::if_version(write.version)));
@@ -271,7 +275,8 @@ impl FlushAttempt<'_> {
         self.writer.keep_refused(self.fence, &to_written(write, write.version), reason).await?;
         add(&self.backing.rejected_writes, 1);
         if let Some(suppressed) = self.source.rejection_warnings.pass(now) {
-            let (key, version) = (String::from_utf8_lossy(&write.key), write.version);
+            let key = String::from_utf8_lossy(&write.key);
+            let version = write.version;
             tracing::warn!(%key, %version, reason, held_back = suppressed, "the backing database rejected a write");
         }
         {
@@ -324,7 +329,8 @@ impl FlushAttempt<'_> {
 
     fn warn_delayed(&self, reason: &str) {
         if let Some(suppressed) = self.source.delay_warnings.pass(self.store.now()) {
-            let (partition, prefix) = (self.partition.id, String::from_utf8_lossy(self.prefix));
+            let partition = self.partition.id;
+            let prefix = String::from_utf8_lossy(self.prefix);
             tracing::warn!(
                 %partition,
                 %prefix,

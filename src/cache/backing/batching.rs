@@ -193,7 +193,8 @@ mod tests {
 
     #[test]
     fn a_held_key_is_requeued_only_if_it_delays_another_and_is_retried_alone() {
-        let (mut batching, now) = (Batching::default(), Time::ZERO);
+        let mut batching = Batching::default();
+        let now = Time::ZERO;
         assert_eq!(batching.window_len(queue("abac"), WriteMode::Through), 2);
         assert_eq!(batching.window_len(queue("abac"), WriteMode::Behind(Duration::ZERO)), 4);
         batching.hold(b"a", None, now);
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_hurry_shortens_only_the_wait_for_another_row_and_keeps_its_minimum_pause() {
-        let (now, min_pause) = (Time::ZERO, Duration::from_secs(2));
+        let now = Time::ZERO;
+        let min_pause = Duration::from_secs(2);
         let pace = RetryPace { hurry: Some(Hurry { at: now, min_pause }), ..PACE };
         for (lacked_row, pause) in [(Some((Version::default(), now)), min_pause), (None, MAX_BACKOFF)] {
             let mut batching = Batching::default();

@@ -57,7 +57,8 @@ impl FlushHandler<'_> {
 
     /// Runs at most one flush at a time per partition and prefix, with exponential back-off after failures.
     async fn run_flushes(&self, client: &CacheClient) {
-        let (mut in_flight, mut flushes) = (BTreeSet::<Destination>::new(), FuturesUnordered::new());
+        let mut in_flight = BTreeSet::<Destination>::new();
+        let mut flushes = FuturesUnordered::new();
         let mut states = BTreeMap::<Destination, FlushState>::new();
         // After a restart of this loop, resume the flushes that were in flight.
         for partition in self.store.partitions() {
@@ -129,7 +130,8 @@ impl FlushHandler<'_> {
     /// Waits until a held key is due.
     async fn wait_for_held_key(&self, batching: &Batching) {
         loop {
-            let (hurried, now) = (self.backing.orphans.hurried.notified(), self.store.now());
+            let hurried = self.backing.orphans.hurried.notified();
+            let now = self.store.now();
             let Some(due_at) = batching.next_due_at(self.backing.retry_pace(now)) else { return };
             if tokio::time::timeout(due_at.since(now), hurried).await.is_err() {
                 return;
@@ -161,7 +163,9 @@ impl FlushHandler<'_> {
             epoch: token.epoch,
         });
         let Some(fence) = fence else { return (destination, FlushState::default()) };
-        let (store, backing, prefix) = (&**self.store, self.backing, &*destination.prefix);
+        let store = &**self.store;
+        let backing = self.backing;
+        let prefix = &*destination.prefix;
         let attempt = FlushAttempt {
             store,
             backing,

@@ -118,8 +118,10 @@ impl Orphans {
     }
 
     async fn search(&self, store: &CacheStore, client: &CacheClient, is_superseded: bool) {
-        let (searches, began_at) = (self.searches(is_superseded), store.now());
-        let (mut horizons, mut detector) = (BTreeMap::new(), StandstillDetector::default());
+        let searches = self.searches(is_superseded);
+        let began_at = store.now();
+        let mut horizons = BTreeMap::new();
+        let mut detector = StandstillDetector::default();
         loop {
             let sent_at = store.now();
             if let Some(backlogs) = poll_owners(client, &mut horizons).await
@@ -152,7 +154,8 @@ async fn poll_owners(client: &CacheClient, horizons: &mut BTreeMap<u16, Version>
             resend: Resend::Read,
         });
     }
-    let (mut backlogs, mut is_complete) = (Vec::new(), true);
+    let mut backlogs = Vec::new();
+    let mut is_complete = true;
     for (partition, reply) in partitions.zip(client.caller.call_many(calls, POLL_TIMEOUT).await) {
         match reply.as_ref().map(decode_response) {
             Ok(Ok(CacheResponse::Backlog(backlog))) => {

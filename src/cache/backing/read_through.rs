@@ -191,7 +191,8 @@ impl LoadHandler<'_> {
             return None;
         }
         let loaded = self.satisfy(KeyNeed::Entry, source, key, now)?;
-        let (source, clock) = (Arc::clone(source), Arc::clone(self.store.clock()));
+        let source = Arc::clone(source);
+        let clock = Arc::clone(self.store.clock());
         Some(Box::pin(async move {
             if let Err(error) = loaded.await {
                 // The request is prepared again next, and must not start another load.

@@ -198,7 +198,9 @@ mod tests {
 
     #[test]
     fn a_release_cuts_the_delays_of_all_partitions_short_for_a_limited_time() {
-        let (releases, clock, partition) = (Releases::new(), ManualClock::default(), PartitionId::new(0));
+        let releases = Releases::new();
+        let clock = ManualClock::default();
+        let partition = PartitionId::new(0);
         let mut waiting = Box::pin(releases.urgent(&clock));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(releases.begin(&grant(0, 1), clock.now()));

@@ -90,7 +90,8 @@ struct LoadCounters {
 
 impl BackingSource {
     pub(super) fn new(store: BackingStore) -> Self {
-        let (load_slots, write_slots) = (Semaphore::new(store.concurrency), Semaphore::new(store.concurrency));
+        let load_slots = Semaphore::new(store.concurrency);
+        let write_slots = Semaphore::new(store.concurrency);
         let max_batch_keys = AtomicUsize::new(MAX_LOADED_AT_ONCE);
         Self {
             settings: store,
@@ -263,7 +264,8 @@ impl BackingSource {
 
     /// Calls the loader, which is user code and may hang or panic.
     pub(super) async fn call_loader(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
-        let (timeout, count) = (self.settings.timeout, keys.len());
+        let timeout = self.settings.timeout;
+        let count = keys.len();
         let loading = AssertUnwindSafe(async { self.settings.loader.load(keys).await }).catch_unwind();
         match tokio::time::timeout(timeout, loading).await {
             Ok(Ok(found)) => {

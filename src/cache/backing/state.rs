@@ -59,7 +59,8 @@ impl BackingState {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
         sources.sort_by_key(|source| std::cmp::Reverse(source.settings.prefix.len()));
         let (load_sender, load_receiver) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
-        let (in_flight, load_receiver) = (Mutex::default(), tokio::sync::Mutex::new(load_receiver));
+        let in_flight = Mutex::default();
+        let load_receiver = tokio::sync::Mutex::new(load_receiver);
         Self {
             sources,
             in_flight,

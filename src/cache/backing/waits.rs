@@ -205,7 +205,8 @@ impl FlushHandler<'_> {
         version: Version,
     ) -> Option<BackingWait> {
         let prefix_len = self.backing.write_through_prefix_len(key)?;
-        let (partition, key) = (self.store.partition(id).as_ref().map(Arc::downgrade).unwrap_or_default(), key.clone());
+        let partition = self.store.partition(id).as_ref().map(Arc::downgrade).unwrap_or_default();
+        let key = key.clone();
         let rejection = check_until(partition, move |partition| {
             let data = partition.read();
             match data.outbox.status(&key[..prefix_len], &key, version) {

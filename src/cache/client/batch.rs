@@ -243,7 +243,8 @@ impl<'a> BatchExecution<'a> {
 
     /// Executes the commands that need no routing, places the others in waves, and runs the rest of the first round.
     async fn start(&mut self, max_bytes: usize) {
-        let (client, items) = (self.client, self.items);
+        let client = self.client;
+        let items = self.items;
         if now() < self.deadline {
             // These results share a buffer, which is freed only after the response has been built.
             let failures = local_batch::run(client, items, round_bytes(items.len()), &mut self.results).await;
@@ -251,7 +252,8 @@ impl<'a> BatchExecution<'a> {
                 self.fail(index, key, &error);
             }
         }
-        let (local_bytes, mut planner) = (self.results.fetched_bytes(), WavePlanner::new());
+        let local_bytes = self.results.fetched_bytes();
+        let mut planner = WavePlanner::new();
         for (index, item) in items.iter().enumerate() {
             match item {
                 Err(error) => self.results.set(index, render_error(&error.code, &error.message)),
@@ -272,7 +274,9 @@ impl<'a> BatchExecution<'a> {
 
     /// Makes calls until their responses exceed `max_bytes`. The others remain for the next round.
     async fn run_round(&mut self, max_bytes: usize) {
-        let (client, mut slice_calls, mut received_bytes) = (self.client, SLICE_CALLS, 0);
+        let client = self.client;
+        let mut slice_calls = SLICE_CALLS;
+        let mut received_bytes = 0;
         while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
             if let Some(copied_bytes) = self.copy_next_result() {
                 received_bytes += copied_bytes;
@@ -309,7 +313,8 @@ impl<'a> BatchExecution<'a> {
     /// Completes the next command if it repeats a read, and returns the size of its result.
     fn copy_next_result(&mut self) -> Option<usize> {
         let result = self.results.copy(self.unsent.front()?.placement.copy_of?);
-        let (index, bytes) = (self.unsent.pop_front()?.index, result.len());
+        let index = self.unsent.pop_front()?.index;
+        let bytes = result.len();
         self.results.set(index, result);
         Some(bytes)
     }
@@ -317,7 +322,8 @@ impl<'a> BatchExecution<'a> {
     /// Takes up to `max_calls` commands of the earliest wave, with their calls. Those that must not be sent get their
     /// error instead.
     fn take_slice(&mut self, max_calls: usize) -> (Vec<UnsentCommand<'a>>, Vec<OneCall>) {
-        let (mut commands, mut calls) = (Vec::new(), Vec::new());
+        let mut commands = Vec::new();
+        let mut calls = Vec::new();
         let placement = self.unsent.front().map(|command| command.placement);
         while calls.len() < max_calls && self.unsent.front().map(|command| command.placement) == placement {
             let Some(command) = self.unsent.pop_front() else { break };

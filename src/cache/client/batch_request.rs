@@ -150,7 +150,8 @@ pub(super) fn parse_items<'a>(
         if !spec.is_batchable {
             return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
         }
-        let (key, command) = (fields.borrowed_key(spec.name)?, fields.parse_arguments(spec, &limits)?);
+        let key = fields.borrowed_key(spec.name)?;
+        let command = fields.parse_arguments(spec, &limits)?;
         let may_differ = fields.has_rare_fields() || batch_client.request_id.is_some();
         let own_client = if may_differ { own_client(batch_client, index, fields)? } else { None };
         Ok(BatchItem { command, own_client, key })
@@ -165,7 +166,8 @@ fn own_client(
     index: usize,
     fields: &RequestFields<'_>,
 ) -> Result<Option<Box<CacheClient>>, ServiceError> {
-    let (consistency, request_id) = (fields.consistency()?, fields.request_id()?);
+    let consistency = fields.consistency()?;
+    let request_id = fields.request_id()?;
     let mut client = match batch_client.request_id() {
         Some(batch_id) => {
             let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());

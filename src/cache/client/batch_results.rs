@@ -190,7 +190,9 @@ impl<'a> BatchResults<'a> {
 
     /// Replaces the results that do not fit, and returns the size of the response.
     fn make_room(&mut self) -> usize {
-        let (local, max_bytes, mut results_bytes) = (&self.local[..], self.response_max_bytes, 0);
+        let local = &self.local[..];
+        let max_bytes = self.response_max_bytes;
+        let mut results_bytes = 0;
         for (result, item) in self.results.iter_mut().zip(self.items) {
             if results_bytes + result.bytes(local).len() + RESPONSE_RESERVE_BYTES > max_bytes {
                 result.shorten(local, is_write(item));

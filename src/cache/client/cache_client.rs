@@ -89,9 +89,14 @@ impl fmt::Debug for CacheClient {
 impl CacheClient {
     /// Creates a client with the default timeouts. Requests that exceed `limits` are rejected before they are sent.
     pub fn new(caller: Arc<dyn Caller>, limits: Limits) -> Self {
-        let (read_timeout, write_timeout) = (READ_TIMEOUT, WRITE_TIMEOUT);
-        let (consistency, read_from, is_routed) = (None, None, false);
-        let (request_id, tags, near) = (None, Bytes::new(), None);
+        let read_timeout = READ_TIMEOUT;
+        let write_timeout = WRITE_TIMEOUT;
+        let consistency = None;
+        let read_from = None;
+        let is_routed = false;
+        let request_id = None;
+        let tags = Bytes::new();
+        let near = None;
         Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id, tags, near, is_routed }
     }
 
@@ -226,7 +231,8 @@ impl CacheClient {
             return reply;
         }
         let (payload, resend) = self.prepare_payload(&key, command)?;
-        let (payload, timeout) = (crate::cache::protocol::native::ask_for_ttl(&payload), self.write_timeout);
+        let payload = crate::cache::protocol::native::ask_for_ttl(&payload);
+        let timeout = self.write_timeout;
         match self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await {
             Err(CallError::Service(error)) if is_unknown_command(&error) => {
                 Box::pin(self.request_owner(&key, command, timeout)).await
@@ -304,8 +310,8 @@ impl CacheClient {
 
     fn queue(&self, key: &[u8], command: &Command<'_>, from: ReadFrom, timeout: Duration) -> Option<QueuedCall<'_>> {
         let router = RouterRef::of(&*self.caller).filter(|_| matches!(from, ReadFrom::Owner | ReadFrom::Available))?;
-        let (options, bytes) =
-            (CallOptions { timeout, resend: self.retry_policy(key, command).ok()? }, value_bytes(command));
+        let options = CallOptions { timeout, resend: self.retry_policy(key, command).ok()? };
+        let bytes = value_bytes(command);
         router.queue(key, command.name(), options, bytes, |out| {
             append_command(out, command, self.consistency, bytes).ok()
         })
@@ -407,7 +413,8 @@ impl CacheClient {
         let placements: Vec<_> = placements.collect();
         let mut results: Vec<_> = calls.iter().map(|call| call.as_ref().err().cloned().map(Err)).collect();
         let valid = calls.into_iter().enumerate().filter_map(|(index, call)| Some((index, call.ok()?)));
-        let (mut calls_by_wave, mut copies) = (BTreeMap::<usize, Vec<_>>::new(), Vec::new());
+        let mut calls_by_wave = BTreeMap::<usize, Vec<_>>::new();
+        let mut copies = Vec::new();
         for (WavePosition { wave, copy_of }, (index, call)) in placements.into_iter().zip(valid) {
             match copy_of {
                 Some(original) => copies.push((index, original)),
@@ -439,7 +446,8 @@ impl CacheClient {
         command: &Command<'_>,
     ) -> Result<Reply, CallError> {
         let (payload, resend) = self.prepare_payload(&[], command)?;
-        let (key, operation) = (Bytes::new(), command.name().to_owned());
+        let key = Bytes::new();
+        let operation = command.name().to_owned();
         let call = OneCall { key, partition: Some(partition), operation, payload, resend };
         let missing =
             || CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a call returned no result"));

@@ -89,7 +89,9 @@ mod tests {
 
     #[test]
     fn one_command_per_key_is_sent_in_a_wave_and_a_repeated_read_is_copied() {
-        let (get, exists, write) = (Some("get"), Some("exists"), None);
+        let get = Some("get");
+        let exists = Some("exists");
+        let write = None;
         let commands = [
             ("a", write, 0, None),
             ("b", get, 0, None),

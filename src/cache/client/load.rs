@@ -103,7 +103,9 @@ impl<'a> LoadPermitGuard<'a> {
 impl Drop for LoadPermitGuard<'_> {
     fn drop(&mut self) {
         if let (false, Ok(runtime)) = (self.is_used, tokio::runtime::Handle::try_current()) {
-            let (client, key, condition) = (self.client.clone(), self.key.clone(), self.condition());
+            let client = self.client.clone();
+            let key = self.key.clone();
+            let condition = self.condition();
             runtime.spawn(async move { client.run(key, &Command::GiveUp { condition }).await });
         }
     }
@@ -160,7 +162,8 @@ pub(super) async fn store_loaded(
     guard: LoadPermitGuard<'_>,
     new_entry: NewEntry,
 ) -> Result<CacheEntry, CallError> {
-    let (key, permit) = (guard.key, guard.permit);
+    let key = guard.key;
+    let permit = guard.permit;
     let NewEntry { value, content_type, ttl } = new_entry.clone();
     let version = match client.put(key.clone(), new_entry, guard.condition()).await {
         Ok(reply) => {

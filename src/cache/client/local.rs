@@ -95,7 +95,8 @@ pub(crate) async fn put_local(
     if client.near.is_some() || !is_valid || condition.check_size().is_err() {
         return None;
     }
-    let (content_type, ttl_ms) = (client.content_type_with_tags(&entry.content_type), entry.ttl_ms().ok()?);
+    let content_type = client.content_type_with_tags(&entry.content_type);
+    let ttl_ms = entry.ttl_ms().ok()?;
     let command =
         Command::Set { value: &entry.value, content_type: &content_type, ttl_ms, condition: condition.clone() };
     let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| match *response {
@@ -132,7 +133,8 @@ async fn run_as<T>(
     tokio::task::coop::consume_budget().await;
     let partition = node.router.partition(key);
     let execution = LocalExecution::begin(&node.server, partition)?;
-    let (grant, started_at) = (execution.grant(), node.server.now());
+    let grant = execution.grant();
+    let started_at = node.server.now();
     if !command.is_read_only() && WriteLimit::remaining(started_at, timeout).is_zero() {
         return None;
     }

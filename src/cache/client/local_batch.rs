@@ -45,7 +45,8 @@ impl<'s> EnteredPartition<'s> {
     /// Returns `None` if the results stand. Otherwise returns the partition, and the error of its commands if they
     /// cannot be executed again because one of them may have changed it.
     async fn confirm(&self, deadline: Time) -> Option<(PartitionId, Option<CallError>)> {
-        let (partition, reason) = (self.execution.grant().partition, self.execution.confirm(deadline).await.err()?);
+        let partition = self.execution.grant().partition;
+        let reason = self.execution.confirm(deadline).await.err()?;
         Some((partition, self.is_written.then_some(CallError::Unknown { partition, reason })))
     }
 }
@@ -65,7 +66,9 @@ pub(super) async fn run<'a>(
     results: &mut BatchResults<'_>,
 ) -> Option<Failures<'a>> {
     let node = LocalNode::of(client)?;
-    let (engine, node_name, started_at) = (node.engine()?, node.server.node_name(), node.server.now());
+    let engine = node.engine()?;
+    let node_name = node.server.node_name();
+    let started_at = node.server.now();
     // The routed path rejects the writes, and serves the reads.
     if WriteLimit::remaining(started_at, client.write_timeout).is_zero() {
         return None;
@@ -73,14 +76,18 @@ pub(super) async fn run<'a>(
 
     // For each partition, its position in `partitions` plus one.
     let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
-    let (mut partitions, mut failures, mut near_guards) = (Vec::new(), Failures::new(), Vec::new());
+    let mut partitions = Vec::new();
+    let mut failures = Failures::new();
+    let mut near_guards = Vec::new();
     let mut executed_count = 0;
     for (index, item) in items.iter().enumerate() {
         let Ok(item) = item else { continue };
         if results.local_bytes() > max_bytes {
             break;
         }
-        let (key, command, client) = (&*item.key, &item.command, item.client(client));
+        let key = &*item.key;
+        let command = &item.command;
+        let client = item.client(client);
         let id = node.router.partition(key);
         let Some(position) = positions.get_mut(id.index()) else { break };
         if *position == 0 {
@@ -88,7 +95,8 @@ pub(super) async fn run<'a>(
             *position = partitions.len() as u32;
         }
         let Some(partition) = &mut partitions[*position as usize - 1] else { continue };
-        let (grant, level) = (partition.execution.grant(), client.consistency.unwrap_or(partition.default_level));
+        let grant = partition.execution.grant();
+        let level = client.consistency.unwrap_or(partition.default_level);
         partition.is_open &= has_bounded_cost(command)
             && (command.is_read_only() || !grant.log().is_some_and(|log| log.is_far_ahead()))
             && !needs_dedup(client, command)
@@ -103,7 +111,8 @@ pub(super) async fn run<'a>(
         executed_count += 1;
         let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
         let executed = results.write_local(index, |buffer| {
-            let (start, buffer) = (buffer.len(), RefCell::new(buffer));
+            let start = buffer.len();
+            let buffer = RefCell::new(buffer);
             engine.execute(grant, key, command, &|response: &CacheResponse<'_>| {
                 let buffer = &mut **buffer.borrow_mut();
                 buffer.truncate(start);

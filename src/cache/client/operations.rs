@@ -103,7 +103,8 @@ impl CacheClient {
     pub async fn set(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<SetReply, CallError> {
         // Calling `put` would double the size of this future.
         self.limits.check_value(&value)?;
-        let (ttl_ms, condition) = (ttl.map(checked_ttl_ms).transpose()?, Condition::NONE);
+        let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
+        let condition = Condition::NONE;
         let content_type = &self.content_type_with_tags(&ContentType::JSON);
         decode_set_reply(self.run(key, &Command::Set { value: &value, content_type, ttl_ms, condition }).await?)
     }
@@ -231,8 +232,9 @@ impl CacheClient {
         condition: Condition,
     ) -> Result<GetReply, CallError> {
         self.check_entry(&new_entry)?;
-        let (value, content_type, ttl_ms) =
-            (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..], new_entry.ttl_ms()?);
+        let value = &new_entry.value[..];
+        let content_type = &self.content_type_with_tags(&new_entry.content_type)[..];
+        let ttl_ms = new_entry.ttl_ms()?;
         self.run_replace(key, &Command::GetAndSet { value, content_type, ttl_ms, condition }).await
     }
 
@@ -252,8 +254,9 @@ impl CacheClient {
     /// As [`CacheClient::put`], or if the two values are of different kinds.
     pub async fn append(&self, key: Bytes, new_entry: NewEntry, condition: Condition) -> Result<SetReply, CallError> {
         self.check_entry(&new_entry)?;
-        let (value, content_type, ttl_ms) =
-            (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..], new_entry.ttl_ms()?);
+        let value = &new_entry.value[..];
+        let content_type = &self.content_type_with_tags(&new_entry.content_type)[..];
+        let ttl_ms = new_entry.ttl_ms()?;
         decode_set_reply(self.run(key, &Command::Append { value, content_type, ttl_ms, condition }).await?)
     }
 
@@ -409,10 +412,11 @@ impl CacheClient {
     /// while others fail. Entries with the same key are stored in the order given.
     pub async fn set_many(&self, entries: Vec<(Bytes, NewEntry)>) -> Vec<Result<SetReply, CallError>> {
         let call = |(key, new_entry): (Bytes, NewEntry)| {
-            let (ttl_ms, condition) = (new_entry.ttl_ms()?, Condition::NONE);
+            let ttl_ms = new_entry.ttl_ms()?;
+            let condition = Condition::NONE;
             self.limits().check_value(&new_entry.value)?;
-            let (value, content_type) =
-                (&new_entry.value[..], &self.content_type_with_tags(&new_entry.content_type)[..]);
+            let value = &new_entry.value[..];
+            let content_type = &self.content_type_with_tags(&new_entry.content_type)[..];
             self.batch_call(key, &Command::Set { value, content_type, ttl_ms, condition })
         };
         let calls = entries.into_iter().map(call).collect();

@@ -153,7 +153,8 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
     /// # Errors
     /// As [`CacheClient::keys`].
     pub async fn keys(&self) -> Result<Vec<String>, CallError> {
-        let (mut keys, mut cursor) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut cursor = None;
         loop {
             let page = self.cache.keys(&self.selection(), cursor.as_deref(), KEYS_PER_PAGE).await?;
             let names = page.keys.iter().filter_map(|key| std::str::from_utf8(key).ok()?.strip_prefix(&*self.prefix));

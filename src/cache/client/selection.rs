@@ -134,8 +134,11 @@ impl CacheClient {
     pub async fn keys(&self, selection: &Selection, cursor: Option<&str>, limit: usize) -> Result<KeysPage, CallError> {
         selection.check()?;
         let start = cursor.map_or(Ok(Cursor { partition: 0, after: None }), Cursor::decode)?;
-        let (limit, partitions) = (limit.clamp(1, MAX_PAGE_KEYS), self.require_partition_count()?);
-        let (mut keys, mut position, mut fan_out) = (Vec::new(), start, 1);
+        let limit = limit.clamp(1, MAX_PAGE_KEYS);
+        let partitions = self.require_partition_count()?;
+        let mut keys = Vec::new();
+        let mut position = start;
+        let mut fan_out = 1;
         while position.partition < partitions {
             let remaining = u32::try_from(limit - keys.len()).unwrap_or(u32::MAX);
             let end = partitions.min(position.partition.saturating_add(fan_out));
@@ -250,10 +253,12 @@ impl CacheClient {
         &self,
         commands: impl Iterator<Item = (u16, Command<'_>)>,
     ) -> Result<BTreeMap<u16, Result<Reply, CallError>>, CallError> {
-        let (mut partitions, mut calls) = (Vec::new(), Vec::new());
+        let mut partitions = Vec::new();
+        let mut calls = Vec::new();
         for (partition, command) in commands {
             let (payload, resend) = self.prepare_payload(&[], &command)?;
-            let (key, operation) = (Bytes::new(), command.name().to_owned());
+            let key = Bytes::new();
+            let operation = command.name().to_owned();
             calls.push(OneCall { key, partition: Some(PartitionId::new(partition)), operation, payload, resend });
             partitions.push(partition);
         }
@@ -272,7 +277,8 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
     let is_rejection = |error: &CallError| {
         ErrorCode::named(error.code()).is_some_and(|code| matches!(code.executed(), Executed::No | Executed::NotNow))
     };
-    let (mut first_error, mut may_be_applied) = (None, false);
+    let mut first_error = None;
+    let mut may_be_applied = false;
     for (result, number) in results.zip(0..) {
         may_be_applied |= !result.as_ref().is_err_and(is_rejection);
         first_error = first_error.or(result.err().map(|error| (PartitionId::new(number), error)));
@@ -325,7 +331,8 @@ mod tests {
 
     #[test]
     fn a_partly_applied_invalidation_has_an_unknown_outcome() {
-        let (partition, reason) = (PartitionId::new(3), "no owner".to_owned());
+        let partition = PartitionId::new(3);
+        let reason = "no owner".to_owned();
         let unknown = CallError::Unknown { partition, reason: reason.clone() };
         let rejections = [
             CallError::Unavailable { partition, waited: std::time::Duration::from_secs(1), reason },

@@ -205,7 +205,8 @@ impl EntryWatch {
         bus.publish(Message { subject: announce_subject.clone(), ..Message::default() }).await?;
         let mut timer = tokio::time::interval(TICK);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (connects, delayed) = (bus.connects(), after_announce_delay(EntryEvent::Watching));
+        let connects = bus.connects();
+        let delayed = after_announce_delay(EntryEvent::Watching);
         let (nodes, newest_versions, ready_events) = Default::default();
         let is_established = false;
         Ok(Self {
@@ -339,7 +340,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_gap_is_reported_exactly_when_a_node_may_have_unreported_changes() {
-        let (idle, owner) = (Some(true), Some(false));
+        let idle = Some(true);
+        let owner = Some(false);
         assert!(!reports_gap(&[("a", 1, idle), ("a", 2, owner), ("a", 3, idle)], 60).await, "join and drain");
         assert!(!reports_gap(&[("a", 1, idle), ("b", 1, idle)], 60).await, "restart after a drain");
         assert!(reports_gap(&[("a", 1, idle), ("a", 2, owner)], 5).await, "crash");

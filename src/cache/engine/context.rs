@@ -136,7 +136,8 @@ impl<'a> CommandContext<'a> {
     /// Drops a rejected write from the outbox, the queue of writes that the database does not have yet. The replication
     /// log carries the same change to the replicas and to disk.
     pub(super) fn log_rejection(&self, data: &mut PartitionData, now: Time, rejection: &DatabaseRejection) {
-        let (prefix, upto) = (&*rejection.prefix, rejection.version);
+        let prefix = &*rejection.prefix;
+        let upto = rejection.version;
         data.outbox.mark_rejected(prefix, upto, &rejection.reason);
         data.outbox.mark_flushed(prefix, upto);
         if let Some(log) = self.grant.log() {

@@ -66,7 +66,9 @@ impl ChangeFeed {
         }
         let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
         let tags: Vec<String> = tags_of(type_and_tags).map(quote).collect();
-        let (key, partition, tags) = (quote(context.key), context.grant.partition, tags.join(","));
+        let key = quote(context.key);
+        let partition = context.grant.partition;
+        let tags = tags.join(",");
         self.add(format!(
             r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#
         ));

@@ -53,13 +53,15 @@ fn replay(store: &CacheStore, context: &CommandContext<'_>, dedup_key: &DedupKey
 
 /// Records the rejection of a retry, and returns the record's version.
 fn record(store: &CacheStore, context: &CommandContext<'_>, dedup_key: &DedupKey, code: &str) -> Option<Version> {
-    let (grant, dedup) = (context.grant, dedup_key.dedup);
+    let grant = context.grant;
+    let dedup = dedup_key.dedup;
     let (_, bits) = RECORDED_CODES.into_iter().find(|(recorded, _)| dedup.again && recorded.as_str() == code)?;
     // Without a replica, a write can reach the database and still lose its record in a crash.
     if context.backing_prefix_len.is_some() && replica_status(grant).factor < 2 {
         return None;
     }
-    let (partition, now) = (store.partition(grant.partition)?, store.now());
+    let partition = store.partition(grant.partition)?;
+    let now = store.now();
     let mut data = partition.write();
     ensure_serving(&data, grant).ok()?;
     // A user may repeat a rejected request with the same ID, and expects a new evaluation. Give that up only if the

@@ -123,7 +123,8 @@ mod tests {
 
     #[test]
     fn hot_key_is_reported_with_its_rate_until_it_goes_cold() {
-        let (hot, at) = (HotKeys::default(), |seconds: u64| Time::ZERO + Duration::from_secs(seconds));
+        let hot = HotKeys::default();
+        let at = |seconds: u64| Time::ZERO + Duration::from_secs(seconds);
         for number in 0..100_000_u32 {
             let other = format!("other:{}", number % 9973);
             let key = if number % 2 == 0 { "hot" } else { &other };

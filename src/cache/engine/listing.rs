@@ -38,11 +38,14 @@ pub(super) fn list(
     max_bytes: usize,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), ServiceError> {
-    let (now, partition) = (store.now(), store.owned(grant)?);
+    let now = store.now();
+    let partition = store.owned(grant)?;
     let cached = after.and_then(|cursor| Some((cursor.listing, store.listings.find(cursor.listing, grant, now)?)));
     let (listing, entries) = cached.map_or_else(|| start_listing(store, grant, &partition, selector, now), Ok)?;
     let start = after.map_or(0, |cursor| entries.partition_point(|(hash, _)| *hash <= cursor.hash));
-    let (mut keys, mut bytes, mut last_hash) = (Vec::new(), 0, None);
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    let mut last_hash = None;
     let remaining = entries[start..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
         let data = partition.read();
         let live = |(hash, digest): &(u64, KeyDigest)| {
@@ -93,7 +96,8 @@ fn start_listing(
         }
     });
     entries.sort_unstable();
-    let (id, entries) = (store.random_u64(), Arc::new(entries));
+    let id = store.random_u64();
+    let entries = Arc::new(entries);
     store.listings.insert(CachedListing {
         id,
         partition: partition.id,
@@ -111,7 +115,8 @@ pub(super) fn count(
     selector: Selector<'_>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), ServiceError> {
-    let (now, partition) = (store.now(), store.owned(grant)?);
+    let now = store.now();
+    let partition = store.owned(grant)?;
     let mut count = 0;
     for_each_live(&partition, now, |_, item| count += u64::from(selector.matches(item)));
     let version = partition.read().last_version();
@@ -126,7 +131,8 @@ pub(super) fn invalidate(
     selector: Selector<'_>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (grant, now) = (context.grant, store.now());
+    let grant = context.grant;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     ensure_serving(&data, grant)?;

@@ -37,7 +37,8 @@ pub(super) fn get_or_permit(
     refresh_ahead: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (CommandContext { grant, key, dedup_key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, dedup_key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let is_due = |item: &Item<'_>| refresh_ahead.is_some_and(|refresh_ahead| needs_refresh(item, refresh_ahead, now));
     let data = partition.read();
@@ -93,7 +94,8 @@ pub(super) fn release_permit(
     negative_ttl: Option<Duration>,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     ensure_serving(&data, grant)?;
@@ -124,7 +126,8 @@ pub(in crate::cache) fn release_rejected_permit(
 
 /// Waits briefly for the key's load in flight, if there is one.
 pub(in crate::cache) async fn wait_for_load(store: &CacheStore, context: &CommandContext<'_>) {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let Some(partition) = store.partition(grant.partition) else { return };
     let in_flight = || partition.read().permits.in_flight(key, now);
     let Some((ended, expires_at)) = in_flight() else { return };

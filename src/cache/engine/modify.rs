@@ -286,7 +286,8 @@ pub(super) fn take_entry(
     condition: &Condition,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;
@@ -393,8 +394,8 @@ fn appended(item: &Item<'_>, operand: &NewValue<'_>) -> Result<Vec<u8>, ServiceE
             return Ok([item.value, operand.bytes].concat());
         }
 
-        let (entry_type, operand_type) =
-            (content_type::as_str(item.content_type), content_type::as_str(operand.content_type));
+        let entry_type = content_type::as_str(item.content_type);
+        let operand_type = content_type::as_str(operand.content_type);
         return Err(bad_request(format!(
             "not executed: cannot append {operand_type} to an entry of type {entry_type}"
         )));

@@ -18,7 +18,8 @@ pub(super) fn get<T>(
     context: &CommandContext<'_>,
     respond: impl FnOnce(Option<Item<'_>>, Time) -> T,
 ) -> Result<(T, Version), ServiceError> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let data = partition.read();
     context.ensure_serving(&data, now)?;
@@ -35,7 +36,8 @@ pub(super) fn inspect<T>(
     context: &CommandContext<'_>,
     respond: impl FnOnce(Option<Item<'_>>, Time) -> T,
 ) -> Result<(T, Version), ServiceError> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let data = partition.read();
     context.ensure_serving(&data, now)?;

@@ -215,7 +215,8 @@ pub(in crate::cache) fn read_replica(
 ) -> Result<Bytes, ServiceError> {
     let owner_only =
         || ServiceError::new(UNAVAILABLE, format!("only the owner of partition {id} can serve this request"));
-    let (partition, now) = (store.partition(id).ok_or_else(owner_only)?, store.now());
+    let partition = store.partition(id).ok_or_else(owner_only)?;
+    let now = store.now();
     let data = partition.read();
     if !data.is_readable() || (is_written_through && data.outbox.pending(key).is_some()) {
         return Err(owner_only());

@@ -208,7 +208,8 @@ impl CacheStore {
     }
 
     pub(in crate::cache) fn stats(&self) -> CacheStats {
-        let (hits, misses) = (self.counters.hits.sum(), self.counters.misses.sum());
+        let hits = self.counters.hits.sum();
+        let misses = self.counters.misses.sum();
         let mut stats = CacheStats {
             hits,
             misses,
@@ -221,7 +222,8 @@ impl CacheStore {
         };
         for partition in self.table.all() {
             let data = partition.read();
-            let (entries, with_ttl) = (data.map.len() as u64, data.map.deadline_count() as u64);
+            let entries = data.map.len() as u64;
+            let with_ttl = data.map.deadline_count() as u64;
             let totals = if data.is_replica() { &mut stats.copied } else { &mut stats.owned };
             totals.add(stats::EntryTotals { entries, with_ttl, bytes: data.map.weight() });
         }
@@ -302,14 +304,16 @@ impl CacheStore {
 
     /// The version of a live entry, in an owned or replicated partition.
     pub(in crate::cache) fn local_version(&self, id: PartitionId, key: &[u8]) -> Option<Version> {
-        let (partition, now) = (self.partition(id)?, self.clock().now());
+        let partition = self.partition(id)?;
+        let now = self.clock().now();
         live_version(&partition.read(), key, now)
     }
 
     /// An entry's version and value, in an owned or replicated partition.
     #[cfg(feature = "testing")]
     pub(in crate::cache) fn local_entry(&self, id: PartitionId, key: &[u8]) -> Option<(Version, Bytes)> {
-        let (partition, now) = (self.partition(id)?, self.clock().now());
+        let partition = self.partition(id)?;
+        let now = self.clock().now();
         let data = partition.read();
         data.map.peek_key(key, now).map(|item| (item.version, Bytes::copy_from_slice(item.value)))
     }

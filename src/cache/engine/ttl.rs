@@ -64,7 +64,8 @@ pub(in crate::cache) fn is_renewal_due(data: &PartitionData, key: &[u8], ttl: Du
 /// the node must then make no writes on its own initiative.
 pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) -> Option<Version> {
     let ttl = context.sliding_ttl().filter(|_| context.grant.is_current())?;
-    let (partition, now) = (store.partition(context.grant.partition)?, store.now());
+    let partition = store.partition(context.grant.partition)?;
+    let now = store.now();
     if !is_renewal_due(&partition.read(), context.key, ttl, now) {
         return None;
     }
@@ -109,7 +110,8 @@ pub(super) fn set_ttl(
     ttl: Option<Duration>,
     condition: &Condition,
 ) -> Result<(Option<Version>, Version), RejectedRequest> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = match ttl {
         Some(_) => lock_for_deadline(store, &partition, key, condition, now),
@@ -125,7 +127,8 @@ pub(super) fn set_ttl(
         let no_op_version = context.finish_no_op(&mut data, now, None);
         return Ok((None, no_op_version.unwrap_or(data.last_version())));
     };
-    let (current_version, has_no_ttl) = (item.version, item.deadline == NEVER);
+    let current_version = item.version;
+    let has_no_ttl = item.deadline == NEVER;
     check_condition(&data, condition, Some(current_version))?;
     if ttl.is_none() && has_no_ttl {
         let no_op_version = context.finish_no_op(&mut data, now, Some(current_version));
@@ -184,7 +187,8 @@ fn write_expiry(
     let change = context.prepare(DedupOutcome::Lifetime, &effect);
     let type_and_tags = if store.feed.is_watched() { content_type.to_vec() } else { Vec::new() };
     let version = data.next_version(context.grant.epoch());
-    let (key, deadline) = (context.key, deadline(ttl, now));
+    let key = context.key;
+    let deadline = deadline(ttl, now);
     let removals = match new_content_type {
         Some(content_type) => {
             let value = &value.to_vec();
@@ -206,7 +210,8 @@ pub(super) fn get_and_touch(
     ttl: Duration,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = lock_for_deadline(store, &partition, key, &Condition::default(), now);
     context.ensure_serving(&data, now)?;

@@ -102,7 +102,8 @@ pub(super) fn replace(
     let CommandContext { grant, key, .. } = *context;
     let version = data.next_version(grant.epoch());
     let NewValue { bytes: value, content_type, ttl } = value;
-    let (deadline, written) = (deadline(ttl, now), WrittenAt::before(now, Duration::ZERO));
+    let deadline = deadline(ttl, now);
+    let written = WrittenAt::before(now, Duration::ZERO);
     store.insert_at(lookup, data, &Item { key, value, content_type, version, deadline, written }, now)?;
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
     context.finish(data, version, now, outcome, &effect);
@@ -118,7 +119,8 @@ pub(in crate::cache) fn delete(
     context: &CommandContext<'_>,
     condition: &Condition,
 ) -> Result<(bool, Version), RejectedRequest> {
-    let (CommandContext { grant, key, .. }, now) = (*context, store.now());
+    let CommandContext { grant, key, .. } = *context;
+    let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     context.ensure_serving(&data, now)?;

@@ -23,7 +23,8 @@ pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> 
         return Ok(level);
     }
     let ReplicationState { in_sync, factor, .. } = replicas;
-    let (partition, needed) = (grant.partition, level.replicas_needed(factor));
+    let partition = grant.partition;
+    let needed = level.replicas_needed(factor);
     Err(ServiceError::new(
         NOT_ENOUGH_REPLICAS,
         format!(
@@ -118,7 +119,8 @@ pub(in crate::cache) async fn confirm_rejection(
     if await_replication(grant, level, based_on).await.is_ok() {
         return rejection;
     }
-    let (partition, code) = (grant.partition, rejection.code);
+    let partition = grant.partition;
+    let code = rejection.code;
     let message = format!(
         "not executed: the request was rejected ({code}) based on a write that has not reached enough replicas of \
          partition {partition} for {level}; retry"

@@ -79,7 +79,8 @@ fn take_number(bytes: &mut &[u8], width: usize) -> u64 {
 fn take_fields(record: &mut &[u8], widths: Widths) -> ([u64; 5], WrittenAt) {
     // One bounds check covers all fields.
     let (fields, rest) = record.split_at(fields_len(widths));
-    let (mut fields, mut numbers) = (&fields[1..], [0; 5]);
+    let mut fields = &fields[1..];
+    let mut numbers = [0; 5];
     for (number, width) in numbers.iter_mut().zip(widths) {
         *number = take_number(&mut fields, width);
     }
@@ -177,7 +178,8 @@ impl<'a> Item<'a> {
     /// Decodes the record at the start of `record`, as written by [`Item::write`].
     #[inline(always)] // Most callers use only a few fields.
     pub(in crate::cache) fn read(record: &'a [u8]) -> Self {
-        let (flags, mut rest) = (record[0], record);
+        let flags = record[0];
+        let mut rest = record;
         let ([epoch, sequence, key_len, type_len, value_len], written) =
             if flags & IS_WIDE == 0 { take_fields(&mut rest, NARROW) } else { take_fields(&mut rest, WIDE) };
         let deadline = if flags & HAS_DEADLINE == 0 { NEVER } else { Time::from_nanos(take_number(&mut rest, 8)) };
@@ -231,19 +233,22 @@ mod tests {
     #[test]
     fn a_record_is_read_back_as_it_was_written_and_rewritten() {
         let version = Version { epoch: Epoch::new(u64::MAX - 3), sequence: 1 << 40 };
-        let (written, deadline) = (WrittenAt(-5), Time::from_nanos(77));
+        let written = WrittenAt(-5);
+        let deadline = Time::from_nanos(77);
         let item = Item { key: b"k", value: b"[1,2]", content_type: b"text/html", version, deadline, written };
         let mut record = Vec::new();
         item.write(&mut record);
         assert_eq!(record.len(), item.record_len());
         record.extend_from_slice(b"the next record");
         assert_eq!(Item::read(&record), item);
-        let (key, content_type) = (vec![7; 1024], vec![b't'; 2319]);
+        let key = vec![7; 1024];
+        let content_type = vec![b't'; 2319];
         let longest = Item { key: &key, content_type: &content_type, ..item };
         let mut record_of_longest = Vec::new();
         longest.write(&mut record_of_longest);
         assert_eq!(Item::read(&record_of_longest), longest);
-        let (version, deadline) = (version.next(), Time::from_nanos(78));
+        let version = version.next();
+        let deadline = Time::from_nanos(78);
         assert!(rewrite_expiry(&mut record, version, deadline));
         assert!(!rewrite_expiry(&mut record, version, NEVER));
         assert!(!rewrite_expiry(&mut record, Version::default(), deadline));

@@ -82,13 +82,15 @@ impl Limits {
         if value.len() <= self.max_value_bytes {
             return Ok(());
         }
-        let (size, limit) = (value.len(), self.max_value_bytes);
+        let size = value.len();
+        let limit = self.max_value_bytes;
         Err(too_large(format!("field \"value\": {size} bytes is over the limit of {limit} bytes")))
     }
 
     /// Checks the size of a JSON response, in which escaping or base64 can inflate a non-JSON value.
     pub(in crate::cache) fn check_response(&self, response: &[u8]) -> Result<(), ServiceError> {
-        let (size, limit) = (response.len(), self.max_value_bytes + MESSAGE_OVERHEAD_BYTES);
+        let size = response.len();
+        let limit = self.max_value_bytes + MESSAGE_OVERHEAD_BYTES;
         if size <= limit {
             return Ok(());
         }

@@ -108,7 +108,8 @@ impl<'de> Deserialize<'de> for OrderedFields<'de> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<OrderedFields<'de>, A::Error> {
-                let (mut fields, mut indexes) = (Vec::<(String, &RawValue)>::new(), HashMap::new());
+                let mut fields = Vec::<(String, &RawValue)>::new();
+                let mut indexes = HashMap::new();
                 while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
                     match indexes.get(&name) {
                         Some(index) => fields[*index] = (name, value),

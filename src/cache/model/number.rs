@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn the_stated_limits_are_accepted() {
-        let (integer_part, fraction) = ("9".repeat(DIGITS_MAX - DECIMAL_PLACES_MAX), "9".repeat(DECIMAL_PLACES_MAX));
+        let integer_part = "9".repeat(DIGITS_MAX - DECIMAL_PLACES_MAX);
+        let fraction = "9".repeat(DECIMAL_PLACES_MAX);
         assert!(parse_number(&format!("{integer_part}.{fraction}")).is_some());
     }
 }

@@ -87,7 +87,8 @@ pub(in crate::cache) fn is_tagged(stored: &[u8]) -> bool {
 /// # Errors
 /// `bad_request` or `too_large`, naming tag and limit.
 pub(crate) fn suffix<'t>(tags: impl IntoIterator<Item = &'t str>) -> Result<Vec<u8>, ServiceError> {
-    let (mut suffix, mut trimmed) = (Vec::new(), Vec::new());
+    let mut suffix = Vec::new();
+    let mut trimmed = Vec::new();
     for tag in tags {
         check(tag.as_bytes())?;
         suffix.push(SEPARATOR);

@@ -76,7 +76,8 @@ mod tests {
     fn numbers_of_every_length_have_the_bytes_that_postcard_gives_them() {
         let patterns = [u128::MAX, 1 << 127, 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c834, 0];
         for number in (0..128).flat_map(|shift| patterns.map(|pattern| pattern >> shift)) {
-            let (expected, mut out) = (postcard::to_stdvec(&number).unwrap(), [0; 32]);
+            let expected = postcard::to_stdvec(&number).unwrap();
+            let mut out = [0; 32];
             let written = out.len() - put(&mut out, number).len();
             assert_eq!(out[..written], expected);
             assert!(u64::try_from(number).ok().is_none_or(|number| len(number) == written));

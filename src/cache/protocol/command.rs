@@ -491,7 +491,8 @@ impl<'a> Command<'a> {
         if let Self::GetOrLoad { lasts_ms, .. } = self
             && Duration::from_millis(*lasts_ms) > MAX_PERMIT
         {
-            let (requested_secs, max_secs) = (Duration::from_millis(*lasts_ms).as_secs_f64(), MAX_PERMIT.as_secs());
+            let requested_secs = Duration::from_millis(*lasts_ms).as_secs_f64();
+            let max_secs = MAX_PERMIT.as_secs();
             return Err(bad_request(format!(
                 "get-or-load: a permit can last at most {max_secs} s, got {requested_secs} s"
             )));

@@ -105,8 +105,8 @@ fn with_value(
         },
         Some(_) => {
             limits.check_value(payload)?;
-            let (content_type, value) =
-                (json_string(content_type.unwrap_or_default().trim()), STANDARD.encode(payload));
+            let content_type = json_string(content_type.unwrap_or_default().trim());
+            let value = STANDARD.encode(payload);
             Ok(format!(r#"{json_start},"content_type":{content_type},"value_base64":"{value}"}}"#).into())
         }
     }

@@ -125,7 +125,8 @@ pub(crate) fn reject_options_outside_body<'n>(
             (None, None) => continue,
         };
         if !fields.iter().any(|field| has_field(json, field)) {
-            let (name, fields) = (name.escape_debug(), fields.join("\" or \""));
+            let name = name.escape_debug();
+            let fields = fields.join("\" or \"");
             return Err(ServiceError::bad_request(format!(
                 "{kind} \"{name}\" is not supported here; set the field \"{fields}\" in the command instead"
             )));

@@ -87,7 +87,8 @@ fn parse_value(operation: &str, body: &[u8], limits: &Limits) -> Result<SetReque
             Ok(SetRequest { key, value: Bytes::copy_from_slice(value), ttl, condition })
         }
         Command::GetOrSet { value, ttl_ms, .. } => {
-            let (ttl, condition) = (ttl_ms.map(Duration::from_millis), Condition::NONE);
+            let ttl = ttl_ms.map(Duration::from_millis);
+            let condition = Condition::NONE;
             Ok(SetRequest { key, value: Bytes::copy_from_slice(value), ttl, condition })
         }
         _ => Err(bad_request(format!("{operation} does not store a value"))),
@@ -166,7 +167,9 @@ fn encode_response(command: &Command<'_>, response: &CacheResponse<'_>, node: &N
 /// `{"found":true,"value":…,"node":…,"version":…}`. A value that is not JSON is a string, with its `content_type`
 /// beside it, and `"encoding":"base64"` where it is not text.
 pub fn found(entry: &CacheEntry, node: &NodeName) -> Bytes {
-    let (value, content_type, version) = (&entry.value[..], entry.content_type.stored(), entry.version);
+    let value = &entry.value[..];
+    let content_type = entry.content_type.stored();
+    let version = entry.version;
     let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
     encode_response(&Command::Get, &CacheResponse::Got(Some(found)), node)
 }

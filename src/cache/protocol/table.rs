@@ -409,7 +409,8 @@ mod tests {
 
     #[test]
     fn every_spec_builds_its_command_and_declares_its_arguments() {
-        let (ttl, condition) = (Some(Duration::from_millis(5)), Condition::if_version("4.17".parse().unwrap()));
+        let ttl = Some(Duration::from_millis(5));
+        let condition = Condition::if_version("4.17".parse().unwrap());
         for spec in &COMMANDS {
             let condition = if spec.condition { condition.clone() } else { Condition::NONE };
             let input =

@@ -254,7 +254,8 @@ impl CacheService {
     /// Runs the loads and writes of the backing stores until the future is dropped. `client` must be a client of this
     /// service's ring. Requests that need a backing store wait until this runs.
     pub async fn run_backing_stores(self: Arc<Self>, client: CacheClient) {
-        let (loader, flusher) = (self.loader(), self.flusher());
+        let loader = self.loader();
+        let flusher = self.flusher();
         let loading = async { while run_catching_panic("loader", loader.load_loop(client.clone())).await {} };
         let flushing = async { while run_catching_panic("flusher", flusher.write_loop(&client)).await {} };
         tokio::join!(loading, flushing);

@@ -48,7 +48,8 @@ pub(super) async fn serve_comparison(
         Err(error) => return Some(Err(error)),
     };
     // Twice the value limit leaves room for the largest entry with its key and metadata.
-    let (clock, max_bytes) = (store.clock().clone(), 2 * limits.max_value_bytes);
+    let clock = store.clock().clone();
+    let max_bytes = 2 * limits.max_value_bytes;
     let scan = move || match comparison {
         Comparison::Digests { bits } => {
             native::encode(&CacheResponse::Digests(partition.digests(bits, clock.now())), 0)

@@ -19,7 +19,9 @@ pub(crate) fn export_entries(
     partition: PartitionId,
 ) -> impl Iterator<Item = Result<Vec<(Bytes, NewEntry)>, BoxError>> {
     cache.copy_chunks(partition, CHUNK_BYTES).into_iter().flatten().map(|chunk| {
-        let (chunk, now, mut entries) = (chunk?, cache.now(), Vec::new());
+        let chunk = chunk?;
+        let now = cache.now();
+        let mut entries = Vec::new();
         if !snapshot::each_pending(&chunk, |_| {})? {
             snapshot::each_entry(&chunk, now, Duration::ZERO, |item| {
                 let [key, value, content_type] = [item.key, item.value, item.content_type].map(Bytes::copy_from_slice);

@@ -149,7 +149,9 @@ impl ChangePublisher<'_> {
 
     fn next_payload(&mut self, changes: &str, missed: bool, is_idle: bool) -> Bytes {
         self.sequence += 1;
-        let (node, id, sequence) = (self.node, self.incarnation, self.sequence);
+        let node = self.node;
+        let id = self.incarnation;
+        let sequence = self.sequence;
         let head = format_args!(r#""node":"{node}","life":"{id:016x}","number":{sequence},"missed":{missed}"#);
         Bytes::from(format!(r#"{{{head},"changes":[{changes}],"idle":{is_idle}}}"#))
     }

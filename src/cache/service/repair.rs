@@ -191,7 +191,8 @@ impl RepairHandler<'_> {
         partition: &Arc<Partition>,
         groups: &[KeyGroup],
     ) -> Result<(), CallError> {
-        let (mut groups, mut missing) = (groups.iter().copied(), Vec::new());
+        let mut groups = groups.iter().copied();
+        let mut missing = Vec::new();
         for _ in 0..MAX_REFILL_FETCHES {
             if !self.store.has_spare_memory() {
                 break;
@@ -202,7 +203,8 @@ impl RepairHandler<'_> {
                 missing.extend(differences.iter().filter(|(_, sides)| sides.local.is_none()).map(|(hash, _)| *hash));
             }
             let keys = missing[..missing.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
-            let (requested, command) = (keys.len(), Command::Entries { keys });
+            let requested = keys.len();
+            let command = Command::Entries { keys };
             let on_done = |key: &[u8]| {
                 let done = key_hash(key);
                 missing.retain(|hash| *hash != done);
@@ -220,7 +222,8 @@ impl RepairHandler<'_> {
         partition: &Arc<Partition>,
         scan_fn: impl FnOnce(&Partition, Time) -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        let (partition, now) = (Arc::clone(partition), self.store.now());
+        let partition = Arc::clone(partition);
+        let now = self.store.now();
         let result = self.process.run_blocking(move || scan_fn(&partition, now)).await;
         result.map_err(|error| CallError::Service(ServiceError::internal(error)))
     }
@@ -297,7 +300,8 @@ impl RepairHandler<'_> {
         differences: &Differences,
         to_fetch: &mut Vec<u64>,
     ) -> Result<usize, CallError> {
-        let (now, mut installed) = (self.store.now(), 0);
+        let now = self.store.now();
+        let mut installed = 0;
         let result = snapshot::each_entry(chunk, now, Duration::ZERO, |item| {
             let key = key_hash(item.key);
             let compared_version =

@@ -146,7 +146,8 @@ impl CacheService {
         grant: &Grant,
         request: &Request,
     ) -> Option<BoxFuture<'static, Result<(), ServiceError>>> {
-        let (source, now) = (self.backing.source_of(&request.key)?, self.now());
+        let source = self.backing.source_of(&request.key)?;
+        let now = self.now();
         if let Err(error) = self.store.missing_stores.check_backed_key(&request.key) {
             return Some(Box::pin(std::future::ready(Err(error))));
         }
@@ -240,7 +241,8 @@ impl CacheService {
             return Ok(None);
         }
         check_key(&request.key)?;
-        let (start, out) = (out.len(), RefCell::new(out));
+        let start = out.len();
+        let out = RefCell::new(out);
         let encode = |response: &CacheResponse<'_>| {
             let out = &mut **out.borrow_mut();
             // If the engine encodes several responses, the last one counts.
@@ -261,7 +263,8 @@ impl CacheService {
         if applied.is_final(grant) {
             return Ok(Some(ExecutedNow::Finished(applied.result.map(drop).map_err(|rejected| rejected.error))));
         }
-        let (grant, store) = (grant.clone(), Arc::clone(&self.store));
+        let grant = grant.clone();
+        let store = Arc::clone(&self.store);
         Ok(Some(ExecutedNow::Waiting(Box::pin(async move {
             applied.confirm(&grant).await.map(drop).inspect_err(|_| add(&store.counters.failures, 1))
         }))))
@@ -464,7 +467,8 @@ impl CacheService {
         let fields = RequestFields::read_without_key("get", &request.payload).ok()?;
         let level = fields.parse_command(table::find("get").ok()?, &self.limits).ok()?.consistency;
         let client = near.reader(level, request.remaining)?;
-        let (key, limits) = (request.key.clone(), self.limits());
+        let key = request.key.clone();
+        let limits = self.limits();
         let read = async move {
             let (reply, staleness) = client.read(key).await?;
             let text = match &reply.found {

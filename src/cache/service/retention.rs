@@ -146,13 +146,16 @@ pub(super) fn resend_newly_read(store: &CacheStore, grant: &Grant) {
     }
     // Each poll starts a read period, and a replica may still be fetching the keys of its previous poll.
     let periods = u8::try_from(2 * followers + 1).unwrap_or(u8::MAX);
-    let (mut data, now, mut bytes) = (partition.write(), store.now(), 0);
+    let mut data = partition.write();
+    let now = store.now();
+    let mut bytes = 0;
     if !data.serves(grant.epoch()) {
         return;
     }
     let renewal = |item: Item<'_>| {
         let Item { key, value, content_type, version, written, .. } = item;
-        let (ttl_ns, age_ns) = (item.remaining(now).map(nanos), nanos(written.age(now)));
+        let ttl_ns = item.remaining(now).map(nanos);
+        let age_ns = nanos(written.age(now));
         let body = Effect::Set { key, value, content_type, ttl_ns, age_ns }.encode_renewal(version);
         bytes += body.len();
         (bytes <= RESEND_MAX_BYTES).then_some(body)

@@ -168,7 +168,8 @@ impl Service for CacheService {
     }
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, chunk_age: Duration) -> Result<(), BoxError> {
-        let (store, grant) = (self.store.clone(), grant.clone());
+        let store = self.store.clone();
+        let grant = grant.clone();
         // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
         let received_at = store.now();
         Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, received_at, chunk_age)).await??)
@@ -184,7 +185,8 @@ impl Service for CacheService {
 
     fn clear(&self, partition: PartitionId) {
         if let Some(data) = self.store.take(partition) {
-            let (process, store) = (self.process.clone(), Arc::clone(&self.store));
+            let process = self.process.clone();
+            let store = Arc::clone(&self.store);
             // Freeing millions of entries is slow.
             self.process.spawn(async move { process.run_blocking(move || store.free(partition, Some(data))).await });
         }

@@ -432,7 +432,8 @@ impl BoundedMap {
         let Some((index, _)) = self.find(key).1.filter(|(_, item)| !self.is_dead(item, now)) else {
             return RemovalCounts::default();
         };
-        let (digest, location) = (self.entries.digest(index), self.entries.location(index));
+        let digest = self.entries.digest(index);
+        let location = self.entries.location(index);
         if location.has_deadline() {
             self.deadlines.mark_one_stale();
         }
@@ -567,7 +568,8 @@ impl BoundedMap {
     /// Drops stale deadlines, and moves live records out of sparse segments so that those can be freed.
     fn compact(&mut self) {
         if self.deadlines.is_mostly_stale() {
-            let (entries, log) = (&self.entries, &self.log);
+            let entries = &self.entries;
+            let log = &self.log;
             self.deadlines.retain(|digest| Some(log.read(entries.find(digest)?.1).deadline).filter(|at| *at != NEVER));
         }
         while let Some(segment) = self.log.take_sparse() {
@@ -608,11 +610,13 @@ mod tests {
     fn keys_with_the_same_hash_behave_as_in_a_plain_map() {
         assert_eq!(KeyDigest::of(&colliding_key(1), 0), KeyDigest::of(&colliding_key(4), 0));
         for seed in 0..4 {
-            let (mut rng, mut map) = (SmallRng::seed_from_u64(seed), BoundedMap::new(0));
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut map = BoundedMap::new(0);
             let mut model = BTreeMap::<Vec<u8>, (Vec<u8>, Version, Time)>::new();
             map.resize(200_000, Time::ZERO);
             for step in 1..1000 {
-                let (now, key) = (Time::from_nanos(step), colliding_key(rng.random_range(0..40)));
+                let now = Time::from_nanos(step);
+                let key = colliding_key(rng.random_range(0..40));
                 let value = vec![step as u8; [0, 200, 200, 400, 900][rng.random_range(0..5)]];
                 let version = Version { sequence: step, ..Version::default() };
                 let deadline = if rng.random() { NEVER } else { Time::from_nanos(step + rng.random_range(1..90)) };
@@ -650,7 +654,8 @@ mod tests {
         for deadlines in [&[10, 20, 30][..], &[30, 10], &[10, 30, 20], &zigzag] {
             let mut map = BoundedMap::new(0);
             map.resize(10_000, Time::ZERO);
-            let (version, written) = (Version::default(), WrittenAt::before(Time::ZERO, Duration::ZERO));
+            let version = Version::default();
+            let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
             for deadline in deadlines.iter().copied().map(Time::from_nanos) {
                 map.insert(&Item { key: b"k", value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
             }
@@ -663,9 +668,11 @@ mod tests {
     fn extended_deadlines_count_against_the_limit_of_a_sweep() {
         let mut map = BoundedMap::new(0);
         map.resize(10_000, Time::ZERO);
-        let (version, written) = (Version::default(), WrittenAt::before(Time::ZERO, Duration::ZERO));
+        let version = Version::default();
+        let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
         for number in 0..20_u8 {
-            let (key, deadline) = (&[number % 10], Time::from_nanos(if number < 10 { 5 } else { 50 }));
+            let key = &[number % 10];
+            let deadline = Time::from_nanos(if number < 10 { 5 } else { 50 });
             map.insert(&Item { key, value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
         }
         for (now, examined, removed) in [(5, 7, 0), (5, 3, 0), (49, 0, 0), (50, 7, 7), (50, 3, 3)] {

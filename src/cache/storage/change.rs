@@ -182,7 +182,8 @@ impl<'a> Effect<'a> {
 
     /// Encodes a `Set` that renews the TTL of the entry with `entry_version`, which the entry keeps.
     pub(in crate::cache) fn encode_renewal(&self, entry_version: Version) -> Bytes {
-        let (epoch, sequence) = (entry_version.epoch.get().to_le_bytes(), entry_version.sequence.to_le_bytes());
+        let epoch = entry_version.epoch.get().to_le_bytes();
+        let sequence = entry_version.sequence.to_le_bytes();
         [&self.encode(None, Some(RENEWAL_MARKER))[..], &epoch, &sequence].concat().into()
     }
 
@@ -314,7 +315,8 @@ mod tests {
 
     #[test]
     fn the_longest_trailing_values_have_the_bytes_that_postcard_gives_them() {
-        let (id, max) = (RequestId::from_u128(u128::MAX), u64::MAX);
+        let id = RequestId::from_u128(u128::MAX);
+        let max = u64::MAX;
         let record = |outcome| Some(ExecutedWrite { id, fingerprint: max, outcome });
         let set = Effect::Set { key: b"k", value: b"1", content_type: b"", ttl_ns: Some(max), age_ns: max };
         let increment = record(DedupOutcome::Incremented(i64::MIN));
@@ -370,7 +372,9 @@ mod tests {
     #[test]
     fn release_0_2_reads_a_requeue_as_an_eviction_and_queues_only_the_latest_write() {
         let at = |sequence| Version { epoch: Epoch::new(2), sequence };
-        let (prefix, key, content_type) = (&b"p"[..], &b"pk"[..], &b""[..]);
+        let prefix = &b"p"[..];
+        let key = &b"pk"[..];
+        let content_type = &b""[..];
         let set = PendingWrite { prefix, version: at(9), since: at(3), key, exists: true, value: b"1", content_type };
         let delete = PendingWrite { exists: false, value: b"", ..set.clone() };
         let expired = Effect::Set { key, value: b"1", content_type, ttl_ns: Some(0), age_ns: 0 };

@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn compaction_removes_duplicate_deadlines() {
         let mut deadlines = Deadlines::default();
-        let (deadline, digest) = (Time::from_nanos(7), KeyDigest::default());
+        let deadline = Time::from_nanos(7);
+        let digest = KeyDigest::default();
         for _ in 0..1000 {
             deadlines.add(deadline, digest);
         }

@@ -27,7 +27,8 @@ impl Partition {
         let digests = self.read().map.digests();
         let mut unvisited = digests.iter().peekable();
         while unvisited.peek().is_some() {
-            let (data, mut bytes) = (self.read(), 0);
+            let data = self.read();
+            let mut bytes = 0;
             for digest in unvisited.by_ref().take(SCAN_BATCH_ENTRIES) {
                 if let Some(item) = data.map.peek(*digest, now) {
                     bytes += item.value.len();
@@ -66,7 +67,8 @@ impl Partition {
 
     /// Finds the entries with these key hashes.
     pub(in crate::cache) fn with_hashes(&self, key_hashes: &[u64], now: Time) -> Vec<KeyDigest> {
-        let (key_hashes, mut found) = (BTreeSet::from_iter(key_hashes), Vec::new());
+        let key_hashes = BTreeSet::from_iter(key_hashes);
+        let mut found = Vec::new();
         self.for_each_live(now, |digest, item| {
             if key_hashes.contains(&key_hash(item.key)) {
                 found.push(digest);
@@ -84,11 +86,13 @@ impl Partition {
     /// Returns up to `max_bytes` of the keys read in `period` or later, and the period to ask for next time.
     pub(in crate::cache) fn read_since(&self, period: u32, max_bytes: usize, now: Time) -> (Vec<Vec<u8>>, u32) {
         let data = self.read();
-        let (next_period, len) = (data.map.start_read_period(), data.map.len());
+        let next_period = data.map.start_read_period();
+        let len = data.map.len();
         drop(data);
         // Start at a different position each time, so that the limit does not always cut off the same keys.
         let start = (key_hash(&next_period.to_le_bytes()) % len.max(1) as u64) as usize;
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for part in [start..len, 0..start] {
             for from in part.clone().step_by(READS_BATCH_ENTRIES) {
                 let data = self.read();

@@ -200,7 +200,8 @@ impl EntryTable {
             // Doubling would exceed the overhead that an entry's weight allows for.
             self.slots.reserve_exact(self.len() / 4 + MIN_SLOTS);
         }
-        let (index, bucket) = (self.len() as u32, self.bucket(hash));
+        let index = self.len() as u32;
+        let bucket = self.bucket(hash);
         let chain = std::mem::replace(&mut self.buckets[bucket], index);
         let (read_in, periods_read, state) = Default::default();
         self.slots.push(Slot { hash, tag, location, chain, older: NONE, newer: NONE, read_in, periods_read, state });

@@ -141,7 +141,8 @@ impl PartitionData {
         let Some(log) = self.log.as_ref()?.upgrade() else {
             return Some(std::future::ready(Err(NotCommitted)).boxed());
         };
-        let (displaced, synced_displaced) = (self.outbox.displaced(), &self.synced_displaced);
+        let displaced = self.outbox.displaced();
+        let synced_displaced = &self.synced_displaced;
         let needs_sync = displaced > synced_displaced.load(Ordering::Relaxed);
         let Some(synced) = needs_sync.then(|| log.synced()).flatten() else { return Some(log.committed(upto)) };
         let synced_displaced = Arc::clone(synced_displaced);
@@ -247,7 +248,8 @@ impl Partition {
         } else {
             DedupTable::with_unknown_history(seed, now)
         };
-        let (map, last_version) = (BoundedMap::new(seed), Version::default());
+        let map = BoundedMap::new(seed);
+        let last_version = Version::default();
         let (permits, recent) = Default::default();
         let outbox = Outbox::new(id, Arc::clone(pending_writes));
         let data = PartitionData {
@@ -292,7 +294,8 @@ pub(in crate::cache) fn ensure_serving(data: &PartitionData, grant: &Grant) -> R
 }
 
 pub(in crate::cache) fn not_held(grant: &Grant) -> ServiceError {
-    let (partition, epoch) = (grant.partition, grant.epoch());
+    let partition = grant.partition;
+    let epoch = grant.epoch();
     ServiceError::new(UNAVAILABLE, format!("this node does not hold partition {partition} at epoch {epoch}"))
 }
 

@@ -217,7 +217,8 @@ mod tests {
     }
 
     fn acquire(permits: &mut Permits, key: &str, now: u64, request_id: Option<RequestId>) -> Option<Version> {
-        let (key, epoch) = (key.as_bytes(), Epoch::new(3));
+        let key = key.as_bytes();
+        let epoch = Epoch::new(3);
         permits
             .acquire(&PermitRequest { key, request_id, now: at(now), duration: DURATION, epoch, nonce: now })
             .unwrap()
@@ -225,7 +226,8 @@ mod tests {
 
     #[test]
     fn a_key_has_one_permit_at_a_time_and_a_retry_gets_the_same_one() {
-        let (mut permits, request_id) = (Permits::default(), Some(RequestId::generate(&RandomSource::seeded(1))));
+        let mut permits = Permits::default();
+        let request_id = Some(RequestId::generate(&RandomSource::seeded(1)));
         let first = acquire(&mut permits, "a", 1, request_id).unwrap();
         assert!(is_permit(&first));
         assert_eq!(

@@ -53,20 +53,23 @@ mod tests {
 
     #[test]
     fn a_prefetch_is_not_a_read_and_does_not_wait_for_a_writer() {
-        let (id, now) = (PartitionId::new(0), Time::ZERO);
+        let id = PartitionId::new(0);
+        let now = Time::ZERO;
         let partitions =
             [0, 1, 2].map(|seed| Arc::new(Partition::new(id, PartitionRole::Replica, seed, now, &Arc::default())));
         let [filled, locked, _empty] = &partitions;
         let keys = Vec::from_iter((0..100_u8).map(|number| [number]));
         filled.write().map.resize(100_000, now);
         for key in &keys[..50] {
-            let (version, written) = (Version::default(), WrittenAt::before(now, Duration::ZERO));
+            let version = Version::default();
+            let written = WrittenAt::before(now, Duration::ZERO);
             filled
                 .write()
                 .map
                 .insert(&Item { key, value: b"", content_type: b"", version, deadline: NEVER, written }, now);
         }
-        let (_writer, request_id) = (locked.write(), Some(RequestId::from_u128(1)));
+        let _writer = locked.write();
+        let request_id = Some(RequestId::from_u128(1));
         let upcoming = keys.iter().map(|key| UpcomingKey { partition: id, key, request_id });
         prefetch(partitions.iter().cycle().cloned().zip(upcoming));
         assert_eq!(filled.read().map.read_since(0, 0..50, now).count(), 0);

@@ -277,7 +277,8 @@ mod tests {
 
     #[test]
     fn records_on_both_sides_of_the_longest_shared_length_are_read_back() {
-        let (mut log, bytes) = (SegmentLog::default(), vec![7; 1 << 20]);
+        let mut log = SegmentLog::default();
+        let bytes = vec![7; 1 << 20];
         log.size_for(u64::MAX);
         let header_and_key_len = item(b"k", b"").record_len();
         // The first nine records fill the largest segment almost to its last offset.

@@ -178,8 +178,13 @@ impl SnapshotWriter {
 
     fn of(partition: Arc<Partition>, unwritten: Vec<KeyDigest>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let started_at = clock.now();
-        let (hash, chunks, entries, done) = (Xxh3::new(), 0, 0, false);
-        let (for_replica, pending, dedup) = (false, None, None);
+        let hash = Xxh3::new();
+        let chunks = 0;
+        let entries = 0;
+        let done = false;
+        let for_replica = false;
+        let pending = None;
+        let dedup = None;
         Self {
             partition,
             unwritten,

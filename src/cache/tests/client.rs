@@ -51,13 +51,15 @@ async fn responses_are_typed_and_carry_node_version_and_remaining_ttl() {
     caller.node.clock.advance(Duration::from_millis(500));
     let reply = client.get(key.clone()).await.unwrap();
     let remaining_ttl = Some(Duration::from_secs(1));
-    let (content_type, age) = (ContentType::JSON, Duration::from_millis(500));
+    let content_type = ContentType::JSON;
+    let age = Duration::from_millis(500);
     let value = Bytes::from_static(b"[1]");
     let entry = CacheEntry { value, content_type, version: version(9, 1), age, remaining_ttl };
     assert_eq!((reply.node.as_str(), reply.found), ("node-1", Some(entry)));
     let deleted = client.delete(key).await.unwrap();
     assert_eq!((deleted.existed, deleted.version), (true, version(9, 2)));
-    let (read, write) = (Duration::from_secs(5), Duration::from_secs(5));
+    let read = Duration::from_secs(5);
+    let write = Duration::from_secs(5);
     let expected = [("get", read), ("set", write), ("get", read), ("delete", write)];
     let calls = caller.calls.lock().unwrap().clone();
     assert_eq!(calls, expected.map(|(operation, timeout)| (operation.to_owned(), timeout)));
@@ -99,7 +101,8 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
 #[tokio::test]
 async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
     let (client, caller) = client(None).await;
-    let (key, value) = (Bytes::from_static(b"k"), Bytes::from_static(b"1"));
+    let key = Bytes::from_static(b"k");
+    let value = Bytes::from_static(b"1");
     let excessive_ttl = Some(Duration::from_secs(u64::MAX / 4));
     let rejected = [
         (client.get(Bytes::new()).await.unwrap_err(), "bad_request"),
@@ -137,7 +140,8 @@ async fn a_read_that_is_repeated_in_a_batch_is_sent_once() {
     let values: Vec<_> = replies.into_iter().map(|reply| reply.unwrap().found.map(|entry| entry.value)).collect();
     assert_eq!((values, caller.call_count()), (vec![Some("1".into()), None, Some("1".into())], 3));
 
-    let (get, incr) = (r#"{"command":"get","key":"a"}"#, r#"{"command":"incr","key":"a"}"#);
+    let get = r#"{"command":"get","key":"a"}"#;
+    let incr = r#"{"command":"incr","key":"a"}"#;
     let body = format!("[{get},{get},{incr},{get},{get}]");
     let response = crate::cache::client::batch::run(&client, body.as_bytes(), 1 << 20).await.unwrap();
     let response: serde_json::Value = serde_json::from_slice(&response).unwrap();

@@ -21,10 +21,12 @@ fn put<'a>(value: &'a [u8], content_type: &'a [u8], condition: Condition) -> Com
 
 #[tokio::test]
 async fn a_failed_precondition_leaves_no_trace() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     node.set(&grant, b"k", b"1", Some(1000)).await;
-    let (stale, absent) = (Condition::if_version(version(1, 9)), Condition::if_absent());
+    let stale = Condition::if_version(version(1, 9));
+    let absent = Condition::if_absent();
     let before = node.cache.stats();
     for operation in [
         put(b"2", b"", stale.clone()),
@@ -48,7 +50,8 @@ async fn a_failed_precondition_leaves_no_trace() {
 #[tokio::test]
 async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
     let log = FakeChangeLog::new(2, 3);
-    let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
+    let node = node();
+    let grant = grant(0, 1).with_log(log.clone());
     node.own(&grant).await;
     let stale = Condition::if_version(version(1, 99));
     for (operation, code) in [
@@ -74,7 +77,9 @@ async fn a_rejection_that_reveals_an_entry_waits_for_its_commit() {
 
 #[tokio::test]
 async fn a_rejected_write_evicts_nothing() {
-    let (node, full, empty) = (node_with_memory(200_000), grant(0, 1), grant(1, 1));
+    let node = node_with_memory(200_000);
+    let full = grant(0, 1);
+    let empty = grant(1, 1);
     node.cache.on_own(&[full.clone(), empty.clone()]).await.unwrap();
     for number in 0..1000 {
         node.set(&full, format!("key:{number}").as_bytes(), &json_string(1000), None).await;
@@ -91,7 +96,8 @@ async fn a_rejected_write_evicts_nothing() {
 
 #[tokio::test]
 async fn an_expired_entry_counts_as_absent() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     let old = node.set(&grant, b"k", b"1", Some(10)).await;
     node.clock.advance(Duration::from_millis(10));
@@ -107,7 +113,8 @@ async fn an_expired_entry_counts_as_absent() {
 
 #[tokio::test]
 async fn touch_and_persist_change_the_expiry_and_the_sweeper_honours_it() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     for key in [b"a", b"b", b"c"] {
         node.set(&grant, key, b"1", Some(1000)).await;
@@ -128,7 +135,8 @@ async fn touch_and_persist_change_the_expiry_and_the_sweeper_honours_it() {
 #[tokio::test]
 async fn the_memory_limit_holds_with_content_types_and_ttls() {
     const BOUND_BYTES: u64 = 300_000;
-    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
+    let node = node_with_memory(BOUND_BYTES);
+    let grant = grant(0, 1);
     node.own(&grant).await;
     let content_type = format!("text/{}", "x".repeat(250));
     for number in 0..3000_u64 {
@@ -151,7 +159,8 @@ async fn the_memory_limit_holds_with_content_types_and_ttls() {
 
 #[tokio::test]
 async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
-    let (node, grant) = (node(), grant(3, 7));
+    let node = node();
+    let grant = grant(3, 7);
     node.own(&grant).await;
     let send = async |operation: &str, body: &str| node.plain(&grant, operation, "k", body).await;
     let touched = |version: &str| json!({"touched": true, "node": "node-1", "version": version});
@@ -182,7 +191,8 @@ async fn plain_clients_touch_persist_inspect_and_write_under_conditions() {
 
 #[tokio::test]
 async fn a_value_too_large_for_a_json_response_is_rejected_with_a_pointer_to_http() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     let bytes = vec![0xff; 100_000];
     node.native(&grant, b"k", &put(&bytes, b"image/png", Condition::NONE)).await.unwrap();
@@ -196,7 +206,8 @@ async fn a_value_too_large_for_a_json_response_is_rejected_with_a_pointer_to_htt
 
 #[tokio::test]
 async fn a_condition_with_too_many_versions_is_rejected() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     let if_match = Some(Matching::OneOf(vec![version(1, 1); MAX_VERSIONS + 1]));
     let condition = Condition { if_match, if_none_match: None };
@@ -210,7 +221,8 @@ async fn a_condition_with_too_many_versions_is_rejected() {
 fn exactly_one_racing_conditional_write_wins_each_version() {
     const WRITERS: u64 = 2;
     const ROUNDS: u64 = 20_000;
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     block_on(node.own(&grant));
     let first = block_on(node.set(&grant, b"k", b"0", None));
     let arrived = AtomicU64::new(0);

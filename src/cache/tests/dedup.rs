@@ -55,7 +55,8 @@ impl Node {
 
 async fn owner(epoch: u64) -> (Node, Grant, Arc<FakeChangeLog>) {
     let log = FakeChangeLog::new(1, 1);
-    let (node, grant) = (node(), grant(0, epoch).with_log(log.clone()));
+    let node = node();
+    let grant = grant(0, epoch).with_log(log.clone());
     node.own(&grant).await;
     (node, grant, log)
 }
@@ -157,7 +158,8 @@ async fn a_late_attempt_is_rejected_like_the_retry_at_this_owner_and_the_next() 
     owner.clock.advance(Duration::from_secs(10));
     assert!(!is_final(owner.send_with_id(&epoch_1, &lock, retry_of(&owner, 2)).await.unwrap_err()));
     owner.delete(&epoch_1, b"k").await;
-    let (replica, epoch_2) = (node(), grant(0, 2));
+    let replica = node();
+    let epoch_2 = grant(0, 2);
     replica.cache.copy_changes(PARTITION, &log.take()).unwrap();
     replica.own(&epoch_2).await;
     for (node, grant) in [(&owner, &epoch_1), (&replica, &epoch_2)] {
@@ -170,7 +172,8 @@ async fn a_late_attempt_is_rejected_like_the_retry_at_this_owner_and_the_next() 
 #[tokio::test]
 async fn a_retry_at_another_level_is_deduplicated_and_waits_for_that_level() {
     let log = FakeChangeLog::new(2, 3);
-    let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
+    let node = node();
+    let grant = grant(0, 1).with_log(log.clone());
     node.own(&grant).await;
     let first_id = first_attempt(&node, 1);
     let first = node.send_with_id(&grant, &INCR, first_id).await.unwrap();
@@ -253,7 +256,8 @@ async fn a_handoff_transfers_the_records_with_their_ages() {
     let first = owner.send_with_id(&epoch_1, &INCR, early).await.unwrap();
     owner.clock.advance(Duration::from_secs(20));
     let chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.clock.advance(Duration::from_secs(1000));
     next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
     next.own(&epoch_2).await;
@@ -272,7 +276,8 @@ async fn data_from_an_earlier_release_leaves_earlier_requests_unknown() {
     owner.set(&epoch_1, b"k", b"1", None).await;
     let mut chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
     chunks.pop();
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.clock.advance(Duration::from_secs(100));
     let before = next.clock.now();
     next.cache.clear(PARTITION);
@@ -307,7 +312,8 @@ fn encode_without_id(effect: &Effect<'_>) -> Bytes {
 
 #[tokio::test]
 async fn requests_sent_before_a_takeover_from_an_owner_without_ids_are_unknown() {
-    let (second, third) = (node(), node());
+    let second = node();
+    let third = node();
     let body = encode_without_id(&Effect::Delete { key: b"x" });
     for replica in [&second, &third] {
         replica.cache.clear(PARTITION);
@@ -315,7 +321,8 @@ async fn requests_sent_before_a_takeover_from_an_owner_without_ids_are_unknown()
         replica.cache.copy_changes(PARTITION, &[change]).unwrap();
         replica.clock.advance(Duration::from_secs(20));
     }
-    let (log, sent) = (FakeChangeLog::new(1, 1), second.clock.now());
+    let log = FakeChangeLog::new(1, 1);
+    let sent = second.clock.now();
     let epoch_2 = grant(0, 2).with_log(log.clone());
     second.own(&epoch_2).await;
     let retry = DedupInfo { id: id(9), first_sent: sent, again: true };
@@ -339,7 +346,8 @@ async fn a_persisted_replica_older_than_the_retention_leaves_earlier_requests_un
     let early = retry_of(&owner, 1);
     owner.send_with_id(&epoch_1, &INCR, early).await.unwrap();
     let chunks: Vec<Bytes> = owner.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap();
-    let (restarted, epoch_2) = (node(), grant(0, 2));
+    let restarted = node();
+    let epoch_2 = grant(0, 2);
     restarted.clock.advance(Duration::from_secs(1000));
     for chunk in chunks {
         restarted.cache.copy_chunk(PARTITION, chunk, DEDUP_RETENTION * 2).unwrap();
@@ -355,8 +363,8 @@ async fn a_persisted_replica_older_than_the_retention_leaves_earlier_requests_un
 #[tokio::test]
 async fn a_late_first_attempt_of_a_no_op_is_also_a_no_op() {
     let none = Condition::NONE;
-    let (touch, persist) =
-        (Command::Touch { ttl_ms: 1000, condition: none.clone() }, Command::Persist { condition: none });
+    let touch = Command::Touch { ttl_ms: 1000, condition: none.clone() };
+    let persist = Command::Persist { condition: none };
     let get_or_set = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
     let (owner, epoch_1, log) = owner(1).await;
     let retry = |number| retry_of(&owner, number);
@@ -395,7 +403,8 @@ async fn a_late_retry_does_not_take_effect_after_the_first_attempt_changed_nothi
     let (owner, epoch_1, log) = owner(1).await;
     let rng = RandomSource::seeded(1);
     let first = || DedupInfo { id: RequestId::generate(&rng), ..first_attempt(&owner, 0) };
-    let (take_id, get_or_set_id) = (first(), first());
+    let take_id = first();
+    let get_or_set_id = first();
     let take = Command::Take { condition: Condition::NONE };
     let get_or_set = Command::GetOrSet { value: b"5", content_type: b"", ttl_ms: None };
     let missing = owner.send_with_id(&epoch_1, &take, take_id).await.unwrap();

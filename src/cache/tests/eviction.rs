@@ -43,7 +43,8 @@ fn an_entry_whose_successor_was_not_admitted_stays() {
     let mut map = BoundedMap::new(1);
     map.resize(2000, now);
     let mut put = |len| {
-        let (value, written) = (json_string(len), WrittenAt::before(now, Duration::ZERO));
+        let value = json_string(len);
+        let written = WrittenAt::before(now, Duration::ZERO);
         let item =
             Item { key: b"k", value: &value, content_type: b"", version: version(1, 1), deadline: NEVER, written };
         map.insert(&item, now)
@@ -59,7 +60,8 @@ async fn a_new_write_is_readable_however_full_the_cache_is() {
     let grants: Vec<_> = (0..16).map(|partition| grant(partition, 1)).collect();
     node.cache.on_own(&grants).await.unwrap();
     for number in 0..2000_usize {
-        let (grant, key) = (&grants[number * 7 % 16], format!("key:{}", number % 90));
+        let grant = &grants[number * 7 % 16];
+        let key = format!("key:{}", number % 90);
         // Rewrite the same keys with other lengths, so that existing entries grow.
         let value = json_string(100 + number * 7919 % 60_000);
         node.set(grant, key.as_bytes(), &value, None).await;
@@ -89,7 +91,9 @@ async fn a_busy_partition_uses_what_idle_ones_leave_and_yields_when_they_become_
 #[tokio::test]
 async fn memory_of_expired_and_of_discarded_entries_is_used_by_others() {
     let node = node_with_memory(BOUND_BYTES);
-    let (first, second, third) = (grant(1, 1), grant(2, 1), grant(3, 1));
+    let first = grant(1, 1);
+    let second = grant(2, 1);
+    let third = grant(3, 1);
     node.cache.on_own(&[first.clone(), second.clone(), third.clone()]).await.unwrap();
     for number in 0..700 {
         node.set(&first, format!("key:{number}").as_bytes(), &json_string(1000), Some(1)).await;
@@ -106,7 +110,8 @@ async fn memory_of_expired_and_of_discarded_entries_is_used_by_others() {
 
 #[tokio::test]
 async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
-    let (node, grant) = (node_with_memory(50_000), grant(0, 1));
+    let node = node_with_memory(50_000);
+    let grant = grant(0, 1);
     node.own(&grant).await;
     node.set(&grant, b"k", b"1", None).await;
     let rejected = node.try_set(&grant, b"k", &json_string(60_000), None).await.unwrap_err();
@@ -119,7 +124,8 @@ async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
 
 #[tokio::test]
 async fn entries_read_again_outlive_a_scan_of_entries_written_once() {
-    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
+    let node = node_with_memory(BOUND_BYTES);
+    let grant = grant(0, 1);
     node.own(&grant).await;
     for number in 0..100 {
         let key = format!("hot:{number}");
@@ -165,7 +171,8 @@ async fn unread_entries_are_evicted_oldest_first_even_while_the_capacity_changes
 
 #[tokio::test]
 async fn new_entries_have_room_when_all_old_ones_were_read() {
-    let (node, grants) = (node_with_memory(BOUND_BYTES), [grant(0, 1)]);
+    let node = node_with_memory(BOUND_BYTES);
+    let grants = [grant(0, 1)];
     node.own(&grants[0]).await;
     for number in 0..1040 {
         let key = format!("key:{number}");
@@ -181,14 +188,16 @@ async fn new_entries_have_room_when_all_old_ones_were_read() {
 
 #[tokio::test]
 async fn a_smaller_node_keeps_the_read_and_the_newest_entries_of_a_snapshot() {
-    let (owner, epoch_1) = (node(), grant(0, 1));
+    let owner = node();
+    let epoch_1 = grant(0, 1);
     owner.own(&epoch_1).await;
     fill(&owner, &epoch_1, 400, 1000).await;
     for number in 200..220 {
         owner.get(&epoch_1, format!("key:{number}").as_bytes()).await;
     }
     let chunks = owner.cache.snapshot(&epoch_1, 100_000).await.unwrap().try_collect().await.unwrap();
-    let (successor, epoch_2) = (node_with_memory(100_000), [grant(0, 2)]);
+    let successor = node_with_memory(100_000);
+    let epoch_2 = [grant(0, 2)];
     successor.cache.restore(&epoch_2[0], chunks, Duration::ZERO).await.unwrap();
     let kept = stored(&successor, 0..400, &epoch_2);
     assert!((60..100).contains(&kept.len()), "{kept:?}");
@@ -263,8 +272,11 @@ async fn a_write_that_finds_no_memory_leaves_every_entry_in_place() {
 #[tokio::test]
 async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
     let log = FakeChangeLog::new(1, 3);
-    let (owner, replica, epoch_1) = (node(), node(), grant(0, 1).with_log(log.clone()));
-    let (id, store) = (epoch_1.partition, &replica.cache.store);
+    let owner = node();
+    let replica = node();
+    let epoch_1 = grant(0, 1).with_log(log.clone());
+    let id = epoch_1.partition;
+    let store = &replica.cache.store;
     owner.own(&epoch_1).await;
     let replicate = || replica.cache.copy_changes(id, &log.take()).unwrap();
     let evict = || store.partition(id).unwrap().write().map.remove(b"k", Time::ZERO).unwrap();

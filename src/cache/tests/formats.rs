@@ -61,7 +61,9 @@ fn commands() -> Vec<Command<'static>> {
 
 fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
     let version = version(4, 17);
-    let (content_type, age_ms, remaining_ttl_ms): (&[u8], _, _) = (b"text/plain", 300, Some(1200));
+    let content_type: &[u8] = b"text/plain";
+    let age_ms = 300;
+    let remaining_ttl_ms = Some(1200);
     let found = FoundEntry { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
     let metadata = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
     let backlog = WriteBacklog { upto: version, uncommitted: 300, tried_within_ms: Some(1200), has_superseded: true };
@@ -104,7 +106,8 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
 
 /// A snapshot of one entry with a content type and a TTL, taken 300 ms after it was written.
 async fn snapshot() -> Vec<Bytes> {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     let set = Command::Set { value: b"x", content_type: b"text/plain", ttl_ms: Some(1500), condition: Condition::NONE };
     node.native(&epoch_1, b"user:1", &set).await.unwrap();
@@ -177,7 +180,8 @@ async fn messages_and_snapshots_decode_from_the_golden_lines() {
         let lines = golden_lines(release);
         let chunks = lines.iter().filter(|(name, _)| *name == "snapshot");
         let chunks: Vec<Bytes> = chunks.map(|(_, bytes)| Bytes::copy_from_slice(bytes)).collect();
-        let (node, epoch_2) = (node(), grant(0, 2));
+        let node = node();
+        let epoch_2 = grant(0, 2);
         node.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
         node.own(&epoch_2).await;
         let expected =

@@ -18,7 +18,8 @@ async fn release(node: &Node, grant: &Grant, reason: Release) {
 /// Returns a node that has handed off its partition in epoch 1, and the snapshot. Besides `entries` permanent keys, it
 /// wrote `short` (10 s TTL, 4 s ago) and `over` (expired).
 async fn handed_off(entries: usize) -> (Node, Vec<Bytes>) {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     for number in 0..entries {
         node.set(&epoch_1, format!("key:{number}").as_bytes(), &json_string(1000), None).await;
@@ -35,7 +36,8 @@ async fn handed_off(entries: usize) -> (Node, Vec<Bytes>) {
 async fn the_next_owner_has_all_live_entries_with_their_versions_and_writes_in_its_own_epoch() {
     let (_, chunks) = handed_off(100).await;
     assert!(chunks.len() > 20 && chunks.iter().all(|chunk| chunk.len() <= CHUNK_BYTES));
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.clock.advance(Duration::from_secs(1_000_000));
     next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
     assert_eq!(next.native(&epoch_2, b"key:7", &Command::Get).await.unwrap_err().code, "unavailable");
@@ -56,7 +58,8 @@ async fn the_next_owner_has_all_live_entries_with_their_versions_and_writes_in_i
 
 #[tokio::test]
 async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_live() {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     node.set(&epoch_1, b"short", b"1", Some(10_000)).await;
     let mut stream = node.cache.snapshot(&epoch_1, CHUNK_BYTES).await.unwrap();
@@ -64,7 +67,8 @@ async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_liv
     node.clock.advance(Duration::from_secs(3));
     let trailer = stream.try_next().await.unwrap().unwrap();
     assert!(stream.try_next().await.unwrap().is_none());
-    let (next, epoch_2) = (super::node(), grant(0, 2));
+    let next = super::node();
+    let epoch_2 = grant(0, 2);
     next.cache.restore(&epoch_2, vec![first, trailer], Duration::ZERO).await.unwrap();
     next.own(&epoch_2).await;
     let short = next.get(&epoch_2, b"short").await.unwrap();
@@ -74,7 +78,8 @@ async fn time_that_a_chunk_waits_for_the_rest_is_subtracted_from_the_time_to_liv
 #[tokio::test]
 async fn an_incomplete_or_corrupt_snapshot_is_rejected_and_existing_data_stays() {
     let (_, chunks) = handed_off(20).await;
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.own(&epoch_2).await;
     next.set(&epoch_2, b"mine", b"1", None).await;
     let mut damaged: Vec<(String, Vec<Bytes>)> = vec![("none".into(), Vec::new())];
@@ -111,7 +116,8 @@ async fn an_incomplete_or_corrupt_snapshot_is_rejected_and_existing_data_stays()
 
 #[tokio::test]
 async fn an_empty_partition_has_a_snapshot_too_and_an_entry_over_the_chunk_size_gets_its_own_chunk() {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     let chunks = snapshot(&node, &epoch_1).await;
     assert_eq!(chunks.len(), 1);
@@ -168,7 +174,8 @@ async fn a_lost_partition_is_dropped_at_once_and_a_handed_off_one_when_discarded
 #[tokio::test]
 async fn the_delay_after_the_last_chunk_is_subtracted_from_the_ttl() {
     let (_, chunks) = handed_off(1).await;
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.cache.restore(&epoch_2, chunks, Duration::from_secs(5)).await.unwrap();
     next.own(&epoch_2).await;
     // Of the 10 s TTL, 4 s passed before the handoff and 5 s in transit. This node's clock has only just started, so
@@ -184,7 +191,8 @@ fn the_wait_for_a_blocking_thread_is_subtracted_from_the_ttl() {
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
         let (_, chunks) = handed_off(1).await;
-        let (next, epoch_2) = (node(), grant(0, 2));
+        let next = node();
+        let epoch_2 = grant(0, 2);
         let (free, busy) = std::sync::mpsc::sync_channel::<()>(1);
         let occupied = tokio::task::spawn_blocking(move || busy.recv());
         let later = async {
@@ -201,7 +209,8 @@ fn the_wait_for_a_blocking_thread_is_subtracted_from_the_ttl() {
 
 /// Returns an owner in epoch 1 with the keys `flushed` and `pending`. The backing database lacks the latter.
 async fn owner_with_a_pending_write() -> Node {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     node.set(&epoch_1, b"flushed", b"1", None).await;
     let version = node.set(&epoch_1, b"pending", b"2", None).await;
@@ -213,7 +222,8 @@ async fn owner_with_a_pending_write() -> Node {
 #[tokio::test]
 async fn a_handoff_with_pending_writes_keeps_every_entry_except_theirs() {
     let chunks = snapshot(&owner_with_a_pending_write().await, &grant(0, 1)).await;
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
     next.own(&epoch_2).await;
     assert_eq!(next.get(&epoch_2, b"flushed").await.unwrap().value, b"1");
@@ -222,7 +232,8 @@ async fn a_handoff_with_pending_writes_keeps_every_entry_except_theirs() {
 
 #[tokio::test]
 async fn the_retry_of_a_write_abandoned_in_a_handoff_has_an_unknown_outcome() {
-    let (owner, epoch_1) = (node(), grant(0, 1));
+    let owner = node();
+    let epoch_1 = grant(0, 1);
     owner.own(&epoch_1).await;
     let write = |node: &Node, key: &[u8], again| {
         let id = crate::types::RequestId::named(b"id", "set", key).unwrap();
@@ -235,7 +246,8 @@ async fn the_retry_of_a_write_abandoned_in_a_handoff_has_an_unknown_outcome() {
     }
     let partition = owner.cache.store.partition(epoch_1.partition).unwrap();
     partition.write().outbox.add(b"", version(1, 2), b"pending", Some((b"1", b"")));
-    let (next, epoch_2) = (node(), grant(0, 2));
+    let next = node();
+    let epoch_2 = grant(0, 2);
     next.clock.advance(Duration::from_secs(10));
     next.cache.restore(&epoch_2, snapshot(&owner, &epoch_1).await, Duration::ZERO).await.unwrap();
     next.own(&epoch_2).await;
@@ -245,7 +257,8 @@ async fn the_retry_of_a_write_abandoned_in_a_handoff_has_an_unknown_outcome() {
 
 #[tokio::test]
 async fn full_syncs_and_files_carry_pending_writes_and_their_entries() {
-    let (owner, epoch_1) = (owner_with_a_pending_write().await, grant(0, 1));
+    let owner = owner_with_a_pending_write().await;
+    let epoch_1 = grant(0, 1);
     let synced = owner.cache.copy_snapshot(&epoch_1, CHUNK_BYTES).await.unwrap().try_collect().await.unwrap();
     let saved = owner.cache.copy_chunks(epoch_1.partition, CHUNK_BYTES).unwrap().map(Result::unwrap).collect();
     for chunks in [synced, saved] as [Vec<Bytes>; 2] {

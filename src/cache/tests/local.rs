@@ -66,7 +66,8 @@ impl Owner {
     ) -> Self {
         let ring_clock: Arc<dyn Clock> = Arc::new(RuntimeClock(Instant::now()));
         let gate = Gate::with_suspension(Arc::clone(&ring_clock), Duration::from_secs(60));
-        let (log, token) = (FakeChangeLog::new(1, 1), grant(0, 1).token);
+        let log = FakeChangeLog::new(1, 1);
+        let token = grant(0, 1).token;
         log.commit(version(1, u64::MAX));
         let clock = Arc::new(TrippingClock { gate: Arc::clone(&gate), is_armed: AtomicBool::new(false) });
         let me = NodeId { node: NodeName::new("node-1").unwrap(), incarnation: token.incarnation };
@@ -76,8 +77,10 @@ impl Owner {
         let new_grant = |id| Grant::new(PartitionId::new(id), grant(id, 1).token, Validity::new(Arc::clone(&gate)));
         let grants: Vec<_> = (0..count).map(|id| new_grant(id).with_log(Arc::clone(&shared_log))).collect();
         service.on_own(&grants).await.unwrap();
-        let (partitions, bus) = (PartitionCount::new(count).unwrap(), Arc::new(MemSwitch::new(1).bus()));
-        let (table, notices) = (RouteTable::new(RingName::new("r").unwrap(), partitions), Arc::<Notices>::default());
+        let partitions = PartitionCount::new(count).unwrap();
+        let bus = Arc::new(MemSwitch::new(1).bus());
+        let table = RouteTable::new(RingName::new("r").unwrap(), partitions);
+        let notices = Arc::<Notices>::default();
         let server = Server::new(ServerParts {
             me,
             partitions,
@@ -94,7 +97,8 @@ impl Owner {
         for grant in grants {
             server.serve_partition(grant);
         }
-        let (chance, key_hash) = (RandomSource::seeded(1), KeyHash::Xxh3);
+        let chance = RandomSource::seeded(1);
+        let key_hash = KeyHash::Xxh3;
         let router = Router::new(RouterParts { bus, table, clock: ring_clock, chance, key_hash, partitions });
         router.set_server(Some(Arc::clone(&server)));
         let owner = Self { client: CacheClient::new(Arc::new(router), service.limits()), server, notices, clock, log };

@@ -20,7 +20,8 @@ async fn fill(node: &Node, grant: &Grant) {
 
 #[tokio::test]
 async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() {
-    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
+    let node = node_with_memory(BOUND_BYTES);
+    let grant = grant(0, 1);
     assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "free memory is unknown before the first partition");
     node.own(&grant).await;
     node.sweep(10);
@@ -31,7 +32,8 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
     let allowance = node.cache.share_memory(BOUND_BYTES / 2).unwrap();
     assert!((BOUND_BYTES / 8..BOUND_BYTES / 6).contains(&allowance), "{allowance}");
     node.sweep(10);
-    let (used_bytes, bound) = (node.cache.stats().bytes, BOUND_BYTES * 7 / 8);
+    let used_bytes = node.cache.stats().bytes;
+    let bound = BOUND_BYTES * 7 / 8;
     assert!(used_bytes <= bound && used_bytes > bound * 8 / 10, "{used_bytes}");
     assert_eq!(node.cache.stats().capacity_bytes, bound);
     node.cache.share_memory(0);
@@ -42,7 +44,8 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
 
 #[tokio::test]
 async fn entries_yield_to_replication_logs_that_cannot_shrink() {
-    let (node, grant) = (node_with_memory(BOUND_BYTES), grant(0, 1));
+    let node = node_with_memory(BOUND_BYTES);
+    let grant = grant(0, 1);
     node.own(&grant).await;
     fill(&node, &grant).await;
     for (required_mib, capacity_mib) in [(8, 8), (11, 5), (100, 4), (0, 8)] {
@@ -82,7 +85,8 @@ impl ChangeLog for LaggingLog {
 #[tokio::test(start_paused = true)]
 async fn lagging_replicas_delay_a_write_briefly_and_never_a_read() {
     let log = Arc::new(LaggingLog { inner: FakeChangeLog::new(2, 2), is_lagging: AtomicBool::new(false) });
-    let (node, grant) = (node(), grant(0, 1).with_log(log.clone()));
+    let node = node();
+    let grant = grant(0, 1).with_log(log.clone());
     node.own(&grant).await;
     assert!(node.set(&grant, b"k", b"1", None).now_or_never().is_some(), "an eventual write does not wait");
     log.is_lagging.store(true, Ordering::Relaxed);

@@ -71,7 +71,8 @@ impl Model {
         if ttl_ms.is_none() && current.remaining_ttl_ms.is_none() {
             return Some(current.version);
         }
-        let (version, now_ms) = (self.next_version(), self.now_ms);
+        let version = self.next_version();
+        let now_ms = self.now_ms;
         let entry = self.entries.get_mut(&key)?;
         (entry.version, entry.deadline_ms) = (version, ttl_ms.map(|ttl| now_ms + ttl));
         Some(version)
@@ -79,14 +80,16 @@ impl Model {
 }
 
 async fn run(steps: Vec<Step>) {
-    let (mut node, mut model) = (node(), Model { epoch: 1, ..Model::default() });
+    let mut node = node();
+    let mut model = Model { epoch: 1, ..Model::default() };
     let mut grant = super::grant(0, 1);
     node.own(&grant).await;
     for step in steps {
         match step {
             Step::Set { key, len, ttl_ms } => {
                 let version = model.next_version();
-                let (written_ms, deadline_ms) = (model.now_ms, ttl_ms.map(|ttl| model.now_ms + ttl));
+                let written_ms = model.now_ms;
+                let deadline_ms = ttl_ms.map(|ttl| model.now_ms + ttl);
                 model.entries.insert(key, Expected { len, version, written_ms, deadline_ms });
                 assert_eq!(node.set(&grant, &[key], &json_string(len), ttl_ms).await, version);
             }

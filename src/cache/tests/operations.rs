@@ -6,7 +6,8 @@ use super::*;
 
 #[tokio::test]
 async fn plain_requests_get_the_documented_json() {
-    let (node, grant) = (node(), grant(3, 7));
+    let node = node();
+    let grant = grant(3, 7);
     node.own(&grant).await;
     let get = r#"{"key":"user:1"}"#;
     assert_eq!(node.plain(&grant, "get", "user:1", get).await.unwrap(), r#"{"found":false,"node":"node-1"}"#);
@@ -23,7 +24,8 @@ async fn plain_requests_get_the_documented_json() {
 
 #[tokio::test]
 async fn an_expired_entry_is_invisible_at_once_and_swept_and_counted_once() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     node.set(&grant, b"short", b"1", Some(1000)).await;
     node.set(&grant, b"long", b"2", Some(5000)).await;
@@ -59,7 +61,8 @@ async fn a_sweep_respects_its_limit_and_resumes_in_the_next_partition() {
 
 #[tokio::test]
 async fn an_expired_entry_is_not_deleted_and_writing_over_it_counts_it_as_expired() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     node.set(&grant, b"a", b"1", Some(10)).await;
     node.set(&grant, b"b", b"1", Some(10)).await;
@@ -73,7 +76,8 @@ async fn an_expired_entry_is_not_deleted_and_writing_over_it_counts_it_as_expire
 
 #[tokio::test]
 async fn writes_are_numbered_per_epoch_and_a_repeated_on_own_keeps_the_sequence() {
-    let (node, epoch_5) = (node(), grant(0, 5));
+    let node = node();
+    let epoch_5 = grant(0, 5);
     node.own(&epoch_5).await;
     assert_eq!(node.set(&epoch_5, b"a", b"1", None).await, version(5, 1));
     assert_eq!(node.delete(&epoch_5, b"x").await, (false, version(5, 2)));
@@ -99,9 +103,12 @@ async fn requests_for_a_partition_or_epoch_that_is_not_held_are_unavailable_and_
 
 #[tokio::test]
 async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
-    let (node, grant) = (node_with_memory(200_000), grant(0, 1));
+    let node = node_with_memory(200_000);
+    let grant = grant(0, 1);
     node.own(&grant).await;
-    let (long_key, large, long_type) = ([b'k'; 1025], json_string(100_001), format!("text/{}", "x".repeat(251)));
+    let long_key = [b'k'; 1025];
+    let large = json_string(100_001);
+    let long_type = format!("text/{}", "x".repeat(251));
     let typed = |value, content_type| Command::Set { value, content_type, ttl_ms: None, condition: Condition::NONE };
     let cases = [
         (&b""[..], Command::Get, "bad_request", "\"key\""),
@@ -134,7 +141,8 @@ async fn bad_requests_are_rejected_with_a_code_and_a_reason() {
 
 #[tokio::test]
 async fn reads_are_counted_as_hits_and_misses() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     assert_eq!(node.cache.stats().hit_rate, 0.0);
     node.set(&grant, b"k", b"1", None).await;
@@ -149,7 +157,8 @@ async fn reads_are_counted_as_hits_and_misses() {
 
 #[tokio::test]
 async fn a_ttl_out_of_range_is_reported_under_the_name_of_its_field() {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     for (operation, field) in [("incr", "ttl"), ("incr", "new_ttl"), ("get-or-load", "refresh")] {
         let rejected =

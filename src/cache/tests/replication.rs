@@ -49,7 +49,8 @@ impl ChangeLog for FakeChangeLog {
     }
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
-        let (mut committed, state) = (self.committed.subscribe(), self.copies());
+        let mut committed = self.committed.subscribe();
+        let state = self.copies();
         async move {
             committed.wait_for(|upto| upto.is_some_and(|upto| upto >= version)).await.map_err(|_| NotCommitted)?;
             Ok(state)
@@ -61,7 +62,8 @@ impl ChangeLog for FakeChangeLog {
 const PARTITION: PartitionId = PartitionId::new(0);
 
 async fn owner(epoch: u64, log: &Arc<FakeChangeLog>) -> (Node, Grant) {
-    let (node, grant) = (node(), grant(0, epoch).with_log(log.clone()));
+    let node = node();
+    let grant = grant(0, epoch).with_log(log.clone());
     node.own(&grant).await;
     (node, grant)
 }

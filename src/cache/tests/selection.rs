@@ -33,7 +33,8 @@ impl Node {
 
 #[tokio::test]
 async fn an_invalidation_is_immediate_and_spares_later_writes() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     for n in 0..1000 {
         let stored = [b"\x1feven".to_vec(), format!("\x1fn:{}", n % 10).into_bytes()].concat();
@@ -52,7 +53,8 @@ async fn an_invalidation_is_immediate_and_spares_later_writes() {
     assert!(node.get(&grant, b"key:23").await.is_some(), "it was written after the invalidation");
     node.invalidate(&grant, Selector::Prefix(b"key:1")).await;
     assert_eq!(node.count(&grant, Selector::Prefix(b"key:1")).await, 0);
-    let (visible, stored_count) = (node.count(&grant, Selector::All).await, node.cache.stats().entries);
+    let visible = node.count(&grant, Selector::All).await;
+    let stored_count = node.cache.stats().entries;
     assert!(visible < stored_count, "{visible} {stored_count}");
     for _ in 0..10 {
         node.sweep(1000);
@@ -70,7 +72,8 @@ async fn an_invalidation_is_immediate_and_spares_later_writes() {
 #[tokio::test]
 async fn invalidations_reach_replicas_and_the_next_owner() {
     let log = FakeChangeLog::new(2, 2);
-    let (node, epoch_1) = (node(), grant(0, 1).with_log(log.clone()));
+    let node = node();
+    let epoch_1 = grant(0, 1).with_log(log.clone());
     node.own(&epoch_1).await;
     for key in [b"a:1", b"a:2", b"b:1"] {
         node.set(&epoch_1, key, b"1", None).await;
@@ -101,7 +104,8 @@ async fn invalidations_reach_replicas_and_the_next_owner() {
 #[tokio::test]
 async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
     let log = FakeChangeLog::new(2, 2);
-    let (node, epoch_1) = (node(), grant(0, 1).with_log(log.clone()));
+    let node = node();
+    let epoch_1 = grant(0, 1).with_log(log.clone());
     node.own(&epoch_1).await;
     node.set(&epoch_1, b"a", b"1", None).await;
     let chunks: Vec<Bytes> =
@@ -121,7 +125,8 @@ async fn an_invalidated_entry_that_reaches_a_replica_late_stays_invalid() {
 
 #[tokio::test]
 async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
-    let (node, epoch_1) = (node(), grant(0, 1));
+    let node = node();
+    let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
     for n in 0..500 {
         node.set(&epoch_1, format!("key:{n}").as_bytes(), b"1", None).await;
@@ -132,7 +137,8 @@ async fn pages_list_each_key_once_and_resume_at_the_next_owner() {
     let (second, next) = node.list(&epoch_1, next, 200).await;
     let chunks =
         futures::TryStreamExt::try_collect(node.cache.snapshot(&epoch_1, 16_384).await.unwrap()).await.unwrap();
-    let (next_owner, epoch_2) = (super::node(), grant(0, 2));
+    let next_owner = super::node();
+    let epoch_2 = grant(0, 2);
     next_owner.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
     next_owner.own(&epoch_2).await;
     let (third, end) = next_owner.list(&epoch_2, next, 200).await;
@@ -162,7 +168,8 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
             NodeName::new("node-2").ok()
         }
     }
-    let (node, grant) = (node(), grant(0, 1).with_log(Arc::new(OutdatedMemberLog)));
+    let node = node();
+    let grant = grant(0, 1).with_log(Arc::new(OutdatedMemberLog));
     node.own(&grant).await;
     for (key, command) in [(&b"k"[..], tagged(b"1", b"\x1ftag")), (b"", Command::Invalidate(Selector::All))] {
         let rejected = node.native(&grant, key, &command).await.unwrap_err();
@@ -174,7 +181,8 @@ async fn tags_and_invalidations_are_rejected_while_a_member_is_outdated() {
 
 #[tokio::test]
 async fn merge_keeps_the_tags_of_json_that_was_stored_as_a_form() {
-    let (node, grant) = (node(), grant(0, 1));
+    let node = node();
+    let grant = grant(0, 1);
     node.own(&grant).await;
     node.native(&grant, b"cart", &tagged(br#"{"a":1}"#, b"application/x-www-form-urlencoded\x1fshop")).await.unwrap();
     let merge = Command::Merge { value: br#"{"b":2}"#, content_type: b"", ttl_ms: None, condition: Condition::NONE };
@@ -184,7 +192,9 @@ async fn merge_keeps_the_tags_of_json_that_was_stored_as_a_form() {
 
 #[tokio::test]
 async fn a_listing_resumes_after_its_partition_has_left_the_node_and_returned() {
-    let (node, before, after) = (node(), grant(0, 1), grant(0, 3));
+    let node = node();
+    let before = grant(0, 1);
+    let after = grant(0, 3);
     node.own(&before).await;
     for n in 0..500 {
         node.set(&before, format!("key:{n}").as_bytes(), b"1", None).await;

@@ -9,9 +9,11 @@ use crate::cache::engine::writes;
 #[tokio::test]
 async fn the_rejection_of_a_write_is_reported_even_if_the_key_has_no_entry() {
     for entry in [None, Some((&b"1"[..], &b""[..]))] {
-        let (owner, epoch_1) = (node(), grant(0, 1));
+        let owner = node();
+        let epoch_1 = grant(0, 1);
         owner.own(&epoch_1).await;
-        let (store, written) = (&owner.cache.store, owner.set(&epoch_1, b"other", b"1", None).await);
+        let store = &owner.cache.store;
+        let written = owner.set(&epoch_1, b"other", b"1", None).await;
         store.feed.is_watched.store(true, Ordering::Relaxed);
         let partition = store.partition(epoch_1.partition).unwrap();
         partition.write().outbox.add(b"", written, b"k", entry);

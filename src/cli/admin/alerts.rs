@@ -37,7 +37,8 @@ pub(super) async fn health_or_default(client: &ClientArgs) -> Health {
 }
 
 pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {
-    let (health, mut output) = (health(&args.client).await?, args.client.output());
+    let health = health(&args.client).await?;
+    let mut output = args.client.output();
     match &health.alerts[..] {
         _ if output.json => output.document(&health),
         [] => output.line("no alerts in the last hour"),

@@ -54,7 +54,8 @@ pub(in crate::cli) struct JournalArgs {
 
 impl JournalArgs {
     async fn query(&self) -> Result<JournalQuery, CliError> {
-        let (mut key_hash, mut partitions) = (KeyHash::default(), PartitionCount::DEFAULT);
+        let mut key_hash = KeyHash::default();
+        let mut partitions = PartitionCount::DEFAULT;
         if self.key.is_some() {
             // Read the settings from the bucket, which works even if no node is running.
             let overview = self.client.admin().await?.overview(Duration::ZERO).await?;
@@ -77,7 +78,8 @@ impl JournalArgs {
 
 pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
-    let (mut query, mut output) = (args.query().await?, args.client.output());
+    let mut query = args.query().await?;
+    let mut output = args.client.output();
     let journal = Journal::of(&args.client.connect().await?, &args.client.platform);
     let print_entries = async {
         if write_all(&journal, &mut query, &mut output).await? == 0 && !output.json {
@@ -107,7 +109,8 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
 /// Prints all matching entries and returns their number. Advances the query past them by time, which stays valid if the
 /// stream is recreated.
 async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Output) -> CommandResult<usize> {
-    let (mut next, mut written) = (query.clone(), 0);
+    let mut next = query.clone();
+    let mut written = 0;
     loop {
         let page = journal.read(&next).await.map_err(to_cli_error)?;
         for entry in &page.entries {

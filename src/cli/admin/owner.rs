@@ -33,7 +33,8 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
     }
     let field_text =
         |name: &str| Ok::<_, CliError>(field(&response, name)?.map_or_else(|| "?".to_owned(), display_text));
-    let (partition, epoch) = (field_text("partition")?, field_text("epoch")?);
+    let partition = field_text("partition")?;
+    let epoch = field_text("epoch")?;
     let loss_wait = optional_field::<LossWait>(&response, "waits")?;
     match field_text("owner")?.as_str() {
         owner if loss_wait.is_some() && owner != "null" => {

@@ -48,7 +48,9 @@ pub(in crate::cli) async fn run(args: PrepareStreamArgs) -> CommandResult {
     if !args.dry_run {
         plan.apply().await.map_err(CliError::from)?;
     }
-    let (mut output, stream, partitions) = (args.client.output(), plan.stream(), plan.partitions().get());
+    let mut output = args.client.output();
+    let stream = plan.stream();
+    let partitions = plan.partitions().get();
     let is_ready = !args.dry_run || plan.changes().is_empty();
     if output.json {
         return output.document(

@@ -71,7 +71,8 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         ClientError::Connect(error) => error.into(),
         error => CliError::new(Code::NoRing, error.to_string()),
     })?;
-    let (timeout, limits) = (args.client.timeout(), Limits { max_value_bytes: MAX_VALUE_BYTES });
+    let timeout = args.client.timeout();
+    let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };
     let client = CacheClient::new(Arc::new(ring), limits).with_timeouts(timeout, timeout);
     let node = NodeName::new("restore").map_err(|error| CliError::internal("cannot name the local cache", error))?;
     let config = CacheConfig { memory_bytes: u64::MAX >> 16, max_value_bytes: MAX_VALUE_BYTES, node };
@@ -87,7 +88,9 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         if share.is_empty() {
             continue;
         }
-        let (task_files, task_cache, task_share) = (Arc::clone(&files), Arc::clone(&cache), share.clone());
+        let task_files = Arc::clone(&files);
+        let task_cache = Arc::clone(&cache);
+        let task_share = share.clone();
         let salvaged = tokio::task::spawn_blocking(move || task_files.load(&*task_cache, task_share)).await;
         let salvaged = salvaged.map_err(|error| CliError::internal("cannot load the files", error))?;
         let salvaged = salvaged.map_err(read_error)?;

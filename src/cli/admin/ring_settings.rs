@@ -119,7 +119,8 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
     let new_ttl = match args.ttl.as_deref() {
         None => {
             let admin = args.change.admin().await?;
-            let (ttl, sliding) = (admin.default_ttl().await?, admin.is_ttl_sliding().await?);
+            let ttl = admin.default_ttl().await?;
+            let sliding = admin.is_ttl_sliding().await?;
             let seconds = ttl.map(|ttl| ttl.as_secs_f64());
             return args
                 .change

@@ -151,7 +151,8 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
 }
 
 async fn retry(selection: StoreSelectionArgs) -> CommandResult {
-    let (mut output, mut pending) = (selection.client.output(), Vec::new());
+    let mut output = selection.client.output();
+    let mut pending = Vec::new();
     for store in selection.writable_stores().await? {
         let writer = store.writer()?;
         let rejected = own_table_query(writer.rejected_writes()).await?;
@@ -216,16 +217,19 @@ impl Retrier {
             ClientError::Connect(error) => error.into(),
             error => CliError::new(Code::NoRing, error.to_string()),
         })?;
-        let (timeout, limits) = (args.timeout(), Limits { max_value_bytes: MAX_VALUE_BYTES });
+        let timeout = args.timeout();
+        let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };
         Ok(Self { ring, cache: CacheClient::new(Arc::new(client), limits).with_timeouts(timeout, timeout), timeout })
     }
 
     /// A write may need the row of any other, also of another store. So this retries the writes that are rejected again
     /// until a pass settles none of them.
     async fn retry_all(&self, writes: &[(RowWriter, RejectedWrite)]) -> RetryReport {
-        let (mut report, mut pending) = (RetryReport::default(), Vec::from_iter(writes));
+        let mut report = RetryReport::default();
+        let mut pending = Vec::from_iter(writes);
         loop {
-            let (mut still_pending, mut rejections) = (Vec::new(), Vec::new());
+            let mut still_pending = Vec::new();
+            let mut rejections = Vec::new();
             for &write in &pending {
                 let (writer, rejected) = write;
                 match self.retry(writer, rejected).await {
@@ -293,8 +297,10 @@ async fn warm(WarmArgs { selection, query }: WarmArgs) -> CommandResult {
         return Err(CliError::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
     let keys = store.database.first_column(&query).await.map_err(database_error)?;
-    let (started, mut last_progress, mut stats, key_count) =
-        (Instant::now(), Instant::now(), WarmStats::default(), keys.len());
+    let started = Instant::now();
+    let mut last_progress = Instant::now();
+    let mut stats = WarmStats::default();
+    let key_count = keys.len();
     let load_batch = |batch_keys: &[String]| {
         let get = |key: &String| json!({ "command": "get", "key": format!("{}{key}", store.prefix) });
         warm_batch(&selection.client, batch_keys.iter().map(get).collect())
@@ -361,7 +367,8 @@ fn report_warm_stats(output: &mut Output, stats: &WarmStats, elapsed: Duration) 
 }
 
 async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
-    let (mut output, stores) = (selection.client.output(), selection.writable_stores().await?);
+    let mut output = selection.client.output();
+    let stores = selection.writable_stores().await?;
     let ring = selection.client.admin().await?.ring_id().await?;
     for store in stores {
         let adopted = own_table_query(store.writer()?.adopt(ring)).await?;

@@ -70,7 +70,9 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
     if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() {
         warn_if_pattern(args.key.as_deref().or(args.prefix.as_deref()), args.tag.as_deref());
 
-        let (key, prefix, tag) = (args.key, args.prefix.filter(|prefix| !prefix.is_empty()), args.tag);
+        let key = args.key;
+        let prefix = args.prefix.filter(|prefix| !prefix.is_empty());
+        let tag = args.tag;
         let mut filter = WatchFilter::default();
         (filter.key, filter.prefix, filter.tag) = (key, prefix, tag);
         let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
@@ -166,7 +168,8 @@ fn timestamp(at: OffsetDateTime) -> String {
 
 /// Formats an event as one human-readable line.
 fn describe_event(event: &RingEvent) -> (Style, String) {
-    let (good, attention) = (AnsiColor::Green.on_default(), AnsiColor::Yellow.on_default());
+    let good = AnsiColor::Green.on_default();
+    let attention = AnsiColor::Yellow.on_default();
     match event {
         RingEvent::Watching { plan_version, members } => {
             (Style::new().dimmed(), format!("watching: plan {plan_version}, members {}", names(members)))

@@ -111,7 +111,8 @@ impl BenchClient {
                             ("set", body)
                         }
                     };
-                    let (subject, body) = (subject::entry(ring, operation), body.to_string().into());
+                    let subject = subject::entry(ring, operation);
+                    let body = body.to_string().into();
                     let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
                     parse_nats_response(&response.map_err(|error| error.to_string())?.payload)
                 })

@@ -59,7 +59,9 @@ impl Measurements {
     pub(super) fn new() -> Result<Self, String> {
         let histogram =
             || Histogram::new_with_max(LATENCY_MAX_MICROS, SIGNIFICANT_DIGITS).map_err(|error| error.to_string());
-        let (not_found, errors, elapsed) = (0, BTreeMap::new(), Duration::ZERO);
+        let not_found = 0;
+        let errors = BTreeMap::new();
+        let elapsed = Duration::ZERO;
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
@@ -107,7 +109,8 @@ impl Measurements {
                 max_ms: histogram.max() as f64 / 1000.0,
             })
         };
-        let (reads, writes) = (latencies(&self.reads), latencies(&self.writes));
+        let reads = latencies(&self.reads);
+        let writes = latencies(&self.writes);
         BenchReport { seconds, reads, writes, not_found: self.not_found, errors: self.errors.clone() }
     }
 }
@@ -119,7 +122,8 @@ mod tests {
 
     #[test]
     fn measurements_combine_all_clients_and_failures_have_no_latency() {
-        let (read, write) = (BenchOperation::Read, BenchOperation::Write);
+        let read = BenchOperation::Read;
+        let write = BenchOperation::Write;
         let mut measurements = Measurements::new().unwrap();
         for client in 0..10 {
             for ms in 1..=100 {
@@ -131,7 +135,8 @@ mod tests {
         }
         measurements.elapsed = Duration::from_secs(2);
         let results = measurements.results();
-        let (reads, writes) = (results.reads.unwrap(), results.writes.unwrap());
+        let reads = results.reads.unwrap();
+        let writes = results.writes.unwrap();
         assert_eq!((reads.count, reads.per_second, writes.count, results.not_found), (1010, 505.0, 10, 10));
         assert!((reads.p50_ms - 50.0).abs() < 0.1 && (reads.max_ms - 100.0).abs() < 0.2, "{reads:?}");
         assert!((writes.p50_ms - 7000.0).abs() < 10.0, "{writes:?}");

@@ -105,7 +105,8 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     if !args.http_at.is_empty() && args.by != BenchClientKind::Http {
         return Err(CliError::new(Code::Usage, "--http-at requires --by http").into());
     }
-    let (token, mut output) = (args.token()?, args.client.output());
+    let token = args.token()?;
+    let mut output = args.client.output();
     retain_freed_pages();
     let mut signals = Signals::listen()?;
     let workload = Arc::new(Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf));

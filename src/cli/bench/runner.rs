@@ -44,7 +44,8 @@ pub(super) async fn fill(
     duration: Duration,
     progress: ProgressFn<'_>,
 ) -> CommandResult {
-    let (ttl, stored) = (duration + TTL_MARGIN, AtomicU64::new(0));
+    let ttl = duration + TTL_MARGIN;
+    let stored = AtomicU64::new(0);
     let filling = stream::iter((0..workload.keys).map(Ok)).try_for_each_concurrent(FILL_CONCURRENCY, |number| {
         let stored = &stored;
         async move {
@@ -90,7 +91,8 @@ pub(super) async fn measure(
     // With a task for each caller, as in a server, the connection sends while other callers are still running.
     let callers: JoinSet<()> = (0..pace.in_flight).map(|_| send_until_end(Arc::clone(&run))).collect();
     let progress_text = || {
-        let (seconds, succeeded) = (run.started.elapsed().as_secs_f64(), run.measurements().succeeded());
+        let seconds = run.started.elapsed().as_secs_f64();
+        let succeeded = run.measurements().succeeded();
         format!("{seconds:.0} s  {:.0} requests/s", succeeded as f64 / seconds)
     };
     with_progress(callers.join_all(), progress, progress_text).await?;
@@ -103,7 +105,8 @@ pub(super) async fn measure(
 async fn send_until_end(run: Arc<BenchRun>) {
     let BenchRun { ref client, ref workload, ref pace, ref started, ref sent, .. } = *run;
     let mut rng = SmallRng::from_rng(&mut rand::rng());
-    let (end, ttl) = (*started + pace.duration, pace.duration + TTL_MARGIN);
+    let end = *started + pace.duration;
+    let ttl = pace.duration + TTL_MARGIN;
     let mut now = Instant::now();
     loop {
         let due = match pace.rate {

@@ -68,7 +68,9 @@ mod tests {
     use super::*;
 
     fn sample(workload: &Workload, count: usize) -> (BTreeMap<String, usize>, usize) {
-        let (mut rng, mut keys, mut writes) = (StdRng::seed_from_u64(1), BTreeMap::new(), 0);
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut keys = BTreeMap::new();
+        let mut writes = 0;
         for _ in 0..count {
             *keys.entry(workload.next_request(&mut rng).1).or_default() += 1;
         }

@@ -226,7 +226,9 @@ async fn send_with_retries(
     timeout: Duration,
     backoff_factor: u32,
 ) -> Result<Message, RequestError> {
-    let (mut attempts, mut resend_after, mut remaining) = (FuturesUnordered::new(), RESEND_AFTER, timeout);
+    let mut attempts = FuturesUnordered::new();
+    let mut resend_after = RESEND_AFTER;
+    let mut remaining = timeout;
     let mut best: Option<Result<Message, RequestError>> = None;
     loop {
         let Message { subject, mut headers, payload, .. } = request.clone();

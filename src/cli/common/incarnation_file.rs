@@ -100,7 +100,8 @@ impl IncarnationFile {
 
     /// Identifies the running kernel and the file within it. `None` on systems other than Linux.
     fn identity(&self) -> Option<String> {
-        let (boot, file) = (std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?, self.0.metadata().ok()?);
+        let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let file = self.0.metadata().ok()?;
         Some(format!("{}:{}:{}", boot.trim(), file.dev(), file.ino()))
     }
 

@@ -115,7 +115,8 @@ mod tests {
     #[test]
     fn each_line_is_written_whole_and_in_order_or_reported_as_dropped() {
         const LINES: u64 = 5000;
-        let ((reader, writer), (reports, reported)) = (io::pipe().unwrap(), sync_channel(16));
+        let (reader, writer) = io::pipe().unwrap();
+        let (reports, reported) = sync_channel(16);
         let queue = LogQueue::start(writer, move |dropped| reports.send(dropped).unwrap()).unwrap();
         for number in 0..LINES {
             (&*queue).write_all(format!("{number:0999}\n").as_bytes()).unwrap();

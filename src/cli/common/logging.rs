@@ -71,7 +71,8 @@ pub(in crate::cli) fn start(format: LogFormat) -> Result<(), CliError> {
     install(format, Arc::clone(&queue))?;
     let main_thread = std::thread::current().id();
     std::panic::set_hook(Box::new(move |panic| {
-        let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+        let thread = std::thread::current();
+        let backtrace = Backtrace::capture();
         let frames =
             if backtrace.status() == BacktraceStatus::Captured { backtrace.to_string() } else { String::new() };
         let name = thread.name().unwrap_or("<unnamed>");

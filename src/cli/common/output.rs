@@ -340,7 +340,8 @@ pub(in crate::cli) mod tests {
 
     #[test]
     fn progress_is_one_line_per_change_or_redrawn_in_place() {
-        let (lines, redrawn) = (CapturedOutput::default(), CapturedOutput::default());
+        let lines = CapturedOutput::default();
+        let redrawn = CapturedOutput::default();
         for (captured, redraw) in [(&lines, false), (&redrawn, true)] {
             let mut output = captured.output(OutputMode { redraw, ..OutputMode::default() });
             output.progress("2 left").unwrap();

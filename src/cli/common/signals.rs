@@ -27,7 +27,8 @@ impl Signals {
     pub(in crate::cli) fn listen() -> Result<Self, CliError> {
         let install = |kind| signal(kind).map_err(|error| CliError::internal("cannot install signal handlers", error));
         let hang_up = if ignores_hang_up() { None } else { Some(install(SignalKind::hangup())?) };
-        let (interrupt, terminate) = (install(SignalKind::interrupt())?, install(SignalKind::terminate())?);
+        let interrupt = install(SignalKind::interrupt())?;
+        let terminate = install(SignalKind::terminate())?;
         Ok(Self { last_signal_at: None, interrupt, terminate, hang_up })
     }
 

@@ -91,7 +91,8 @@ fn show(
 /// The error to exit with. Scripts retry after [`Code::TryAgain`], so an unknown outcome takes precedence, and then a
 /// failure that a retry would repeat.
 fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<CliError>, CliError> {
-    let (mut permanent, mut temporary) = (None, None);
+    let mut permanent = None;
+    let mut temporary = None;
     for (key, response) in keys.iter().zip(responses) {
         let Some(error) = field(response, "error")? else { continue };
         let text = |name| field(error, name).map(|value| value.map(display_text).unwrap_or_default());

@@ -185,7 +185,8 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
     }
     if let Some(permit) = field(response, "permit")? {
         let seconds = field(response, "permit_seconds")?.and_then(|seconds| display_text(seconds).parse::<f64>().ok());
-        let (permit, seconds) = (display_text(permit), seconds.unwrap_or_default());
+        let permit = display_text(permit);
+        let seconds = seconds.unwrap_or_default();
         let permit_hint =
             format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
         if field(response, "version")?.is_none() {

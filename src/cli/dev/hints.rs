@@ -28,7 +28,8 @@ pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
         let (_, address) = context.nodes[index.min(context.nodes.len() - 1)];
         address.port()
     };
-    let (ring, ring_flags) = (context.ring, flags(context));
+    let ring = context.ring;
+    let ring_flags = flags(context);
     let server = if is_default_url(context.nats) { String::new() } else { format!(" -s {}", context.nats) };
     let program = quoted(context.program);
     let with_comment = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");

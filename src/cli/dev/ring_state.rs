@@ -100,7 +100,8 @@ impl MergedRingState {
 
     /// Returns a line when all partitions are first served, and when a later outage starts or ends.
     fn track_outage(&mut self, now: Time) -> Option<String> {
-        let (total, missing) = (self.cells.len(), self.cells.len() - self.served());
+        let total = self.cells.len();
+        let missing = self.cells.len() - self.served();
         match (self.outage_since, missing) {
             (None, 1..) if self.was_complete => {
                 self.outage_since = Some(now);
@@ -167,7 +168,8 @@ fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CatchUpProgress {
         let from = NodeName::new(node).ok();
         let numbered = polled.partitions.iter().zip(0_u16..);
         let syncs = numbered.flat_map(|(polled_partition, number)| {
-            let (from, partition) = (from.clone(), PartitionId::new(number));
+            let from = from.clone();
+            let partition = PartitionId::new(number);
             let to_sync = move |learner: &LearnerStatus| {
                 Some(PartitionLearner { partition, from: from.clone()?, learner: learner.clone() })
             };
@@ -234,7 +236,8 @@ mod tests {
         let parse = |text: &&str| {
             let parts: Vec<&str> = text.split(':').collect();
             let owner = (!parts[0].is_empty()).then(|| parts[0].to_owned());
-            let (epoch, state) = (parts[1].parse().unwrap(), parts[2].to_owned());
+            let epoch = parts[1].parse().unwrap();
+            let state = parts[2].to_owned();
             PolledPartition { owner, epoch, state, ..PolledPartition::default() }
         };
         let partitions = partitions.iter().map(parse).collect();

@@ -266,7 +266,9 @@ impl Dev {
     }
 
     fn draw(&mut self) -> Result<(), CliError> {
-        let (uptime, hints, ui_url) = (self.uptime(), self.hints(), self.ui_url());
+        let uptime = self.uptime();
+        let hints = self.hints();
+        let ui_url = self.ui_url();
         let Some(screen) = &mut self.screen else { return Ok(()) };
         let seconds = uptime.as_secs_f64();
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, seconds);

@@ -160,7 +160,8 @@ fn row_count(cells: &[PartitionCell]) -> usize {
 
 fn draw_partitions(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let cells = &view.ring_state.cells;
-    let (total, served) = (cells.len(), view.ring_state.served());
+    let total = cells.len();
+    let served = view.ring_state.served();
     let title = match (total, total - served) {
         (0, _) => Line::from(" partitions ").fg(Color::DarkGray),
         (_, 0) => Line::from(format!(" {total} partitions, all served ")),
@@ -361,7 +362,8 @@ mod tests {
         assert!(line_with(&buffer, "moves in progress: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
         line_with(&buffer, "0: node-1 → node-2 ");
         let index = lines(&buffer).iter().position(|line| line.starts_with("│  16 ")).unwrap();
-        let (x, y) = (LABEL_COLUMNS + 2, u16::try_from(index).unwrap());
+        let x = LABEL_COLUMNS + 2;
+        let y = u16::try_from(index).unwrap();
         assert_eq!((buffer[(x, y)].symbol(), buffer[(x, y)].bg), ("1", COLOURS[0]));
         assert_eq!((buffer[(x + 3, y)].symbol(), buffer[(x + 3, y)].bg), ("2", COLOURS[1]));
     }
@@ -385,7 +387,8 @@ mod tests {
     #[test]
     fn hints_are_shown_below_or_instead_of_the_latest_events() {
         let names = ["node-1", "node-2"];
-        let (members, mut ring_state) = (members(&names), ring_state(64, &names, &names));
+        let members = members(&names);
+        let mut ring_state = ring_state(64, &names, &names);
         (0..50).for_each(|n| ring_state.record_event(Duration::from_secs(n), format!("event {n}.")));
         let long = format!("curl {} end", "x".repeat(100));
         let hints = ["curl localhost:8081/ring".to_owned(), long];
@@ -405,7 +408,8 @@ mod tests {
 
     #[test]
     fn the_build_notice_is_shown_in_full_below_the_title() {
-        let (title, ring_state) = ("nats-ring dev".to_owned(), MergedRingState::default());
+        let title = "nats-ring dev".to_owned();
+        let ring_state = MergedRingState::default();
         let notice = Some(UNOPTIMISED);
         let view = ViewState {
             title,

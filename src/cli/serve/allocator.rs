@@ -50,7 +50,8 @@ pub(in crate::cli) fn retain_freed_pages() {
 /// Lets jemalloc reuse freed pages while the process is well below `memory_bytes` and the entries are not growing.
 /// Never returns.
 pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl Fn() -> u64) {
-    let (mut is_retaining, mut last_bytes) = (false, 0);
+    let mut is_retaining = false;
+    let mut last_bytes = 0;
     for check in (0..PURGE_EVERY_CHECKS).cycle() {
         let previous_bytes = std::mem::replace(&mut last_bytes, entries_bytes());
         let is_filling = previous_bytes + FILLING_BYTES < last_bytes;

@@ -135,7 +135,9 @@ impl NodeRole for CacheRole {
             client = client.with_near_cache(max_bytes, max_staleness);
         }
         self.cache.register_near_cache(&client);
-        let (ring, cache, metrics) = (self.ring.clone(), Arc::clone(&self.cache), Arc::clone(&self.metrics));
+        let ring = self.ring.clone();
+        let cache = Arc::clone(&self.cache);
+        let metrics = Arc::clone(&self.metrics);
         ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
         let view = CacheNodeView { ring: ring.clone(), cache, metrics };
         let hub = WatchHub::new(ring.bus(), ring.status().ring);

@@ -69,7 +69,8 @@ struct HttpFrontEnd {
 
 impl HttpFrontEnd {
     fn open(listener: TcpListener, extended: &ExtendedConfig) -> Result<Self, CliError> {
-        let (leaving, stop) = (CancellationToken::new(), CancellationToken::new());
+        let leaving = CancellationToken::new();
+        let stop = CancellationToken::new();
         let (app, app_slot) = AppSlot::pending();
         let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
         let shutdown = stop.clone().cancelled_owned();
@@ -80,7 +81,8 @@ impl HttpFrontEnd {
             HttpLogin::Token(token) => Some(Access::Token(token)),
             HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
         };
-        let (browser_policy, drain_delay) = (browser_policy(extended)?, extended.drain_delay);
+        let browser_policy = browser_policy(extended)?;
+        let drain_delay = extended.drain_delay;
         Ok(Self { server_task, app, access, browser_policy, serves_ui: extended.ui, leaving, stop, drain_delay })
     }
 }
@@ -160,7 +162,9 @@ async fn run_until_left(
     reporter: &mut IncarnationReporter,
     parent_exited: impl Future<Output = ()>,
 ) -> Result<(), CliError> {
-    let (ring, leaving, drain_delay) = (node.ring().clone(), &front_end.leaving, front_end.drain_delay);
+    let ring = node.ring().clone();
+    let leaving = &front_end.leaving;
+    let drain_delay = front_end.drain_delay;
     tokio::spawn(cancel_on_drain(ring.events(), leaving.clone()));
     let app = node.app(front_end.access.clone(), front_end.browser_policy.clone(), leaving.clone());
     front_end.app.send_replace(Some(app.with_ui(front_end.serves_ui)));
@@ -189,7 +193,8 @@ async fn run_until_left(
 
 /// Reports each new incarnation to the parent and the `--life-file`. Never returns.
 async fn report_incarnations(ring: &Ring, reporter: &mut IncarnationReporter) {
-    let (mut events, mut reported) = (ring.events(), None);
+    let mut events = ring.events();
+    let mut reported = None;
     loop {
         let incarnation = ring.node_id();
         if incarnation != reported {

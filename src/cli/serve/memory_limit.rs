@@ -53,7 +53,9 @@ fn limit_warning(memory_bytes: u64, limit_bytes: u64) -> Option<String> {
     if needed_bytes <= limit_bytes {
         return None;
     }
-    let (memory_mib, limit_mib, needed_mib) = (memory_bytes / MIB, limit_bytes / MIB, needed_bytes.div_ceil(MIB));
+    let memory_mib = memory_bytes / MIB;
+    let limit_mib = limit_bytes / MIB;
+    let needed_mib = needed_bytes.div_ceil(MIB);
     let fits_mib = memory_budget_within(limit_bytes) / MIB;
     let alternative = if fits_mib < MIN_MIB { String::new() } else { format!("use --memory {fits_mib}MiB, or ") };
     Some(format!(

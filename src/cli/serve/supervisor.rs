@@ -93,7 +93,8 @@ async fn wait_for_child(
     signals: &mut Signals,
 ) -> io::Result<(ExitStatus, Option<NodeId>)> {
     let mut lines = BufReader::new(from_node).lines();
-    let (mut incarnation, mut socket_open) = (None, true);
+    let mut incarnation = None;
+    let mut socket_open = true;
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,

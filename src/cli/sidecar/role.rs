@@ -90,7 +90,8 @@ impl NodeRole for SidecarRole {
     }
 
     fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App {
-        let (service, metrics) = (Arc::clone(&self.supervisor.service), Arc::clone(&self.metrics));
+        let service = Arc::clone(&self.supervisor.service);
+        let metrics = Arc::clone(&self.metrics);
         App::for_sidecar(
             SidecarState::new(self.ring.clone(), service, metrics, self.body_max_bytes, leaving),
             access,

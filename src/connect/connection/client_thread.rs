@@ -22,7 +22,8 @@ pub(super) struct ClientThread {
 
 impl ClientThread {
     pub(super) async fn start() -> Result<Self, ConnectError> {
-        let ((started, runtime), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
+        let (started, runtime) = oneshot::channel();
+        let (stop, stopped) = oneshot::channel();
         let run = move || match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = started.send(Ok(runtime.handle().clone()));

@@ -44,9 +44,11 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// unanswered.
 pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &Connection, silence_limit: Duration) {
     let weak = |connection: &Connection| std::sync::Arc::downgrade(&connection.inner);
-    let (heartbeat, data) = (weak(heartbeat), weak(data));
+    let heartbeat = weak(heartbeat);
+    let data = weak(data);
     tokio::spawn(async move {
-        let (silence, healthy_at) = (SilenceTimer::default(), Instant::now());
+        let silence = SilenceTimer::default();
+        let healthy_at = Instant::now();
         let mut monitor = FailoverMonitor { silence, silence_limit, tries: 0, healthy_at, missed_probes: 0 };
         while let Some((heartbeat, data)) = upgrade_both(&heartbeat, &data) {
             run_catching_panic("server selection", monitor.check(&heartbeat, &data)).await;
@@ -171,7 +173,8 @@ impl Connection {
     /// Reconnects, to another server of the cluster if there is one. Logs `reason` if given.
     pub(super) async fn change_server(&self, reason: Option<&str>) {
         let Ok(Ok(pool)) = tokio::time::timeout(CHANGE_TIMEOUT, self.client().server_pool()).await else { return };
-        let (events, previous) = (&self.inner.events, self.client().server_info());
+        let events = &self.inner.events;
+        let previous = self.client().server_info();
         // One address may front a whole cluster, as a Kubernetes service or load balancer does.
         let has_one_address = pool.len() < 2;
         if has_one_address && previous.cluster.is_none() {
@@ -243,7 +246,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_starts_at_the_first_unanswered_request_and_ends_at_any_response() {
-        let (mut silence, started) = (SilenceTimer::default(), Instant::now());
+        let mut silence = SilenceTimer::default();
+        let started = Instant::now();
         let mut silence_at = |ms: u64, requests, responses| {
             silence.update(started + Duration::from_millis(ms), requests, responses).as_millis()
         };

@@ -112,7 +112,8 @@ impl Connection {
             if resolved.client_reads_system_certificates() { Some(ClientThread::start().await?) } else { None };
         // The client may outlive this connection, so the client is what keeps its thread running.
         let client_options = events.install(resolved.client_options()?, thread.clone());
-        let (max_wait, target) = (options.wait, Arc::clone(&resolved));
+        let max_wait = options.wait;
+        let target = Arc::clone(&resolved);
         let connecting =
             async move { connect_with_retry(max_wait, &target.credentials, &target.addresses, client_options).await };
         let client = match thread {
@@ -151,7 +152,8 @@ impl Connection {
             tasks: Mutex::default(),
         };
         let connection = Self { inner: Arc::new(inner) };
-        let (weak, events) = (Arc::downgrade(&connection.inner), Arc::clone(&connection.inner.events));
+        let weak = Arc::downgrade(&connection.inner);
+        let events = Arc::clone(&connection.inner.events);
         connection.spawn(async move {
             while run_catching_panic("connection recovery", recovery::recover(&weak, &events)).await {}
         });
@@ -164,7 +166,8 @@ impl Connection {
             // A client does not reveal the address that it dialled.
             None => "the supplied client's address".to_owned(),
         };
-        let (domain, max_wait) = (self.configured_domain(), self.startup_timeout());
+        let domain = self.configured_domain();
+        let max_wait = self.startup_timeout();
         check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started).await
     }
 

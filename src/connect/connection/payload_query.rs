@@ -45,7 +45,8 @@ impl PayloadQuery {
 
     /// Repeats the query whenever the limit may have changed. `is_known` says whether the first query succeeded.
     pub(super) async fn follow(&self, mut connected: watch::Receiver<bool>, mut is_known: bool) {
-        let (mut current, mut interval) = (self.limit.bytes(), REPEAT_MIN);
+        let mut current = self.limit.bytes();
+        let mut interval = REPEAT_MIN;
         let mut highest = current;
         loop {
             let is_repeat = tokio::select! {

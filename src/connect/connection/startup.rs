@@ -25,14 +25,16 @@ pub(super) async fn connect_with_retry(
     addresses: &[ServerAddr],
     client_options: async_nats::ConnectOptions,
 ) -> Result<Client, ConnectError> {
-    let (servers, started) = (format_addresses(addresses), Instant::now());
+    let servers = format_addresses(addresses);
+    let started = Instant::now();
     let mut log = WaitLog::new(format!("waiting for NATS at {servers}"));
     loop {
         let error = match client_options.clone().connect(addresses).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
-        let (servers, mut reason) = (servers.clone(), error.to_string());
+        let servers = servers.clone();
+        let mut reason = error.to_string();
         if is_auth_failure(&error) {
             return Err(ConnectError::Authorization { servers, kind: format!("{credentials:?}") });
         }

@@ -84,11 +84,13 @@ mod tests {
 
     #[test]
     fn a_lost_subscription_is_retried_with_backoff_until_no_rejection_follows() {
-        let (mut lost, start) = (LostSubscriptions::default(), Instant::now());
+        let mut lost = LostSubscriptions::default();
+        let start = Instant::now();
         let subject = || Resubscribe::Subject("ring.get".to_owned());
         lost.add(start, subject(), "denied".to_owned());
         assert_eq!((lost.reason_under("ring.").as_deref(), lost.reason_under("other.")), (Some("denied"), None));
-        let (mut retries, mut restored_at) = (Vec::new(), None);
+        let mut retries = Vec::new();
+        let mut restored_at = None;
         for second in 0..30 {
             let now = start + Duration::from_secs(second);
             if lost.take_due(now) == [subject()] {

@@ -68,7 +68,8 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
             () = events.changed() => {}
             _ = poll.tick() => {}
         }
-        let (connected, current_connects) = (is_connected(&client), statistics.connects.load(Ordering::Relaxed));
+        let connected = is_connected(&client);
+        let current_connects = statistics.connects.load(Ordering::Relaxed);
         // Notify even if the connection dropped and recovered between two checks, because watches on the ring's bucket
         // must reread it after every reconnect.
         let changed = connected != *tx.borrow() || current_connects != connects;

@@ -24,7 +24,8 @@ pub(super) fn admit(message: RawMessage) -> (RawMessage, Option<BudgetPermit>) {
         Err(permit) => {
             // Copied, because a slice would keep the whole read buffer alive.
             let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
-            let (subject, reply) = (copy(&message.subject), message.reply.as_ref().map(copy));
+            let subject = copy(&message.subject);
+            let reply = message.reply.as_ref().map(copy);
             let headers = format!("NATS/1.0\r\n{OVERLOADED_HEADER}: 1\r\n\r\n").into();
             (RawMessage { subject, reply, headers, payload: Bytes::new() }, Some(permit))
         }

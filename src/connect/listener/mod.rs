@@ -88,7 +88,9 @@ impl std::fmt::Debug for Listener {
 impl Listener {
     /// Creates a listener that follows `data`. Returns `None` for a supplied client, whose options are not known.
     pub(super) fn beside(data: &Connection, name: String) -> Option<Self> {
-        let (subscriptions, wake_writer, dropped) = (Mutex::default(), Notify::new(), AtomicU64::new(0));
+        let subscriptions = Mutex::default();
+        let wake_writer = Notify::new();
+        let dropped = AtomicU64::new(0);
         let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
         let is_rejected = watch::Sender::new(false);
         let shared = Arc::new(ListenerShared {
@@ -237,7 +239,8 @@ impl ListenerShared {
 /// Keeps the listener connected for as long as the data connection is up.
 async fn run(shared: Arc<ListenerShared>) {
     let mut data_connected = shared.data.connected();
-    let (mut attempt, reconnect_delay_max) = (0, shared.resolved.options.reconnect_delay_max);
+    let mut attempt = 0;
+    let reconnect_delay_max = shared.resolved.options.reconnect_delay_max;
     loop {
         if data_connected.wait_for(|connected| *connected).await.is_err() {
             return;

@@ -93,7 +93,8 @@ impl ListenerSubscriptions {
     ) -> (u64, mpsc::Receiver<BufferedMessage>) {
         self.last_sid += 1;
         let (sender, messages) = mpsc::channel(capacity);
-        let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
+        let subject = subject.to_owned();
+        let queue = queue.map(str::to_owned);
         let subscription =
             SubscriptionState { subject, queue, sender, received: 0, is_pending: false, auto_unsubscribe: None };
         self.by_sid.insert(self.last_sid, subscription);

@@ -121,7 +121,8 @@ impl UserJwt {
         let is_word = |line: &str| !line.is_empty() && !is_delimiter(line) && line.bytes().all(is_word_byte);
         let mut blocks =
             lines.windows(3).filter(|block| is_delimiter(block[0]) && is_word(block[1]) && is_delimiter(block[2]));
-        let (jwt, seed) = (blocks.next()?[1], blocks.next()?[1]);
+        let jwt = blocks.next()?[1];
+        let seed = blocks.next()?[1];
         nkeys::KeyPair::from_seed(seed).ok().map(|_| Self { jwt: jwt.to_owned(), seed: seed.to_owned() })
     }
 }
@@ -158,7 +159,8 @@ mod tests {
     async fn a_creds_file_is_read_for_each_attempt_and_an_incomplete_one_is_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("user.creds");
-        let (old, new) = (KeyPair::new_user(), KeyPair::new_user());
+        let old = KeyPair::new_user();
+        let new = KeyPair::new_user();
         std::fs::write(&file, creds("eyJ0.old.x_-", &old)).unwrap();
         let login = Login::new(&Credentials::CredsFile(file.clone())).await.unwrap();
         let renewed = creds("eyJ0.new.x_-", &new);

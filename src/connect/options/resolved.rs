@@ -25,7 +25,8 @@ pub(in crate::connect) struct ResolvedOptions {
 
 impl ResolvedOptions {
     pub(in crate::connect) async fn new(options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let ((addresses, credentials), domain) = (options.resolve()?, options.domain()?);
+        let (addresses, credentials) = options.resolve()?;
+        let domain = options.domain()?;
         // If one URL requires TLS, require it for all servers, including those discovered through that one.
         let required = options.tls.required || addresses.iter().any(ServerAddr::tls_required);
         let tls = Tls { required, ..options.tls.clone() };
@@ -51,7 +52,8 @@ impl ResolvedOptions {
 
     /// Builds the `async_nats` options, except those that need per-connection state.
     pub(in crate::connect) fn client_options(&self) -> Result<async_nats::ConnectOptions, ConnectError> {
-        let (options, login) = (&self.options, Arc::clone(&self.login));
+        let options = &self.options;
+        let login = Arc::clone(&self.login);
         let authenticate = move |nonce: Vec<u8>| {
             let login = Arc::clone(&login);
             async move { login.auth(&nonce).await.map_err(AuthError::new) }

@@ -34,7 +34,8 @@ pub(in crate::connect) async fn dial_beside(
     resolved: &ResolvedOptions,
     name: &str,
 ) -> Result<Dialled, String> {
-    let (addresses, server_id) = (known_addresses(client, resolved).await, client.server_info().server_id);
+    let addresses = known_addresses(client, resolved).await;
+    let server_id = client.server_info().server_id;
     resolved.tls.reload().await;
     let mut reason = TIMED_OUT.to_owned();
     for round in 0..=ROUNDS {
@@ -44,7 +45,8 @@ pub(in crate::connect) async fn dial_beside(
         let handshakes = addresses.iter().map(|address| {
             timeout(resolved.options.connection_timeout, handshake(address, resolved, name, wanted_server_id))
         });
-        let (mut handshakes, mut timeouts) = (handshakes.collect::<FuturesUnordered<_>>(), 0);
+        let mut handshakes = handshakes.collect::<FuturesUnordered<_>>();
+        let mut timeouts = 0;
         while let Some(result) = handshakes.next().await {
             match result {
                 Ok(Ok(Some(dialled))) => return Ok(dialled),

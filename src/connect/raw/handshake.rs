@@ -48,7 +48,8 @@ pub(super) async fn handshake(
     let tls = resolved.tls.settings();
     let tcp = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
     tcp.set_nodelay(true).map_err(|error| error.to_string())?;
-    let (mut socket, mut buffer): (Socket, _) = (Box::new(tcp), BytesMut::new());
+    let mut socket: Socket = Box::new(tcp);
+    let mut buffer = BytesMut::new();
     if tls.first {
         socket = start_tls(socket, address, resolved).await?;
     }
@@ -68,7 +69,8 @@ pub(super) async fn handshake(
     let line = connect_line(name, resolved.login.auth(server.nonce.as_bytes()).await?, encrypt);
     // The `INFO` with this user's limit follows the first `PONG`, so wait for a second one.
     send(&mut socket, format!("{line}PING\r\nPING\r\n").as_bytes()).await?;
-    let (mut max_payload, mut pongs) = (server.max_payload, 0);
+    let mut max_payload = server.max_payload;
+    let mut pongs = 0;
     while pongs < 2 {
         match read_op(&mut socket, &mut buffer).await? {
             ServerOp::Pong => pongs += 1,

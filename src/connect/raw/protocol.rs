@@ -127,7 +127,9 @@ impl MessageLine {
 
 /// Returns the ranges of a line's words and their count, or `None` if there are too many.
 fn split_words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
-    let (mut words, mut count, mut offset) = ([const { 0..0 }; WORDS_MAX], 0, 0);
+    let mut words = [const { 0..0 }; WORDS_MAX];
+    let mut count = 0;
+    let mut offset = 0;
     for word in line.split(|byte| *byte == b' ' || *byte == b'\t') {
         if !word.is_empty() {
             *words.get_mut(count)? = offset..offset + word.len();
@@ -198,7 +200,8 @@ mod tests {
 
     /// Parses input that arrives in these pieces.
     fn parse_pieces(pieces: &[&[u8]]) -> Result<Vec<ServerOp>, String> {
-        let (mut buffer, mut ops) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut ops = Vec::new();
         for piece in pieces {
             buffer.extend_from_slice(piece);
             while let Some(next) = next(&mut buffer)? {

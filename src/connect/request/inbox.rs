@@ -101,7 +101,8 @@ impl Inbox {
         let pending = Arc::new(PendingRequests::default());
         let bundler = Bundler::start(client.clone(), payload_limit, prefix.clone(), Arc::clone(&pending));
         let reader = tokio::spawn({
-            let (pending, bundler) = (Arc::clone(&pending), bundler.clone());
+            let pending = Arc::clone(&pending);
+            let bundler = bundler.clone();
             async move {
                 let mut parts = Reassembly::default();
                 let mut on_message = |message| {

@@ -44,7 +44,8 @@ impl Reassembly {
     /// Adds a part that arrived on `subject`. Returns the message if it is now complete.
     pub(crate) fn add(&mut self, subject: &str, mut part: Bytes) -> Option<Bytes> {
         let checksum = part.try_get_u64_le().ok()?;
-        let (offset, length) = (part.try_get_u32_le().ok()? as usize, part.try_get_u32_le().ok()? as usize);
+        let offset = part.try_get_u32_le().ok()? as usize;
+        let length = part.try_get_u32_le().ok()? as usize;
         let continues = |message: &IncompleteMessage| {
             message.checksum == checksum && message.data.len() == offset && message.subject == subject
         };
@@ -90,7 +91,8 @@ mod tests {
 
     #[test]
     fn a_message_with_a_lost_part_is_dropped_and_its_retry_arrives() {
-        let (parts, mut reassembly) = (split_into_parts(&message(1), 46).unwrap(), Reassembly::default());
+        let parts = split_into_parts(&message(1), 46).unwrap();
+        let mut reassembly = Reassembly::default();
         let mut receive = |numbers: &[usize]| -> Vec<Bytes> {
             numbers.iter().filter_map(|number| reassembly.add("s", parts[*number].clone())).collect()
         };
@@ -100,7 +102,8 @@ mod tests {
 
     #[test]
     fn incomplete_messages_are_bounded() {
-        let (parts, mut reassembly) = (split_into_parts(&message(1), 46).unwrap(), Reassembly::default());
+        let parts = split_into_parts(&message(1), 46).unwrap();
+        let mut reassembly = Reassembly::default();
         (0..2 * INCOMPLETE_MAX).for_each(|_| assert_eq!(reassembly.add("s", parts[0].clone()), None));
         assert_eq!(reassembly.incomplete.len(), INCOMPLETE_MAX);
         assert!(split_into_parts(&vec![0; MESSAGE_BYTES_MAX + 1], 46).is_none());

@@ -75,7 +75,8 @@ impl InboxResponse {
     fn into_message(self) -> Message {
         match self {
             Self::Payload(payload) => {
-                let (subject, length) = (Subject::from_static(""), payload.len());
+                let subject = Subject::from_static("");
+                let length = payload.len();
                 Message { subject, reply: None, payload, headers: None, status: None, description: None, length }
             }
             Self::Message(message) => *message,
@@ -109,7 +110,8 @@ struct TokenBlock {
 impl RequestEntries {
     /// The token must be unused.
     fn insert(&mut self, token: u64, entry: RequestEntry) {
-        let (block, index) = (self.blocks.entry(token / BLOCK_TOKENS).or_default(), (token % BLOCK_TOKENS) as usize);
+        let block = self.blocks.entry(token / BLOCK_TOKENS).or_default();
+        let index = (token % BLOCK_TOKENS) as usize;
         if index > 0 {
             block.entries.reserve_exact(BLOCK_TOKENS as usize - block.entries.len());
         }
@@ -199,7 +201,8 @@ impl PendingRequests {
     /// Gives requests their results. A request keeps its first result, and one that has given up gets none.
     pub(super) fn complete(&self, results: impl IntoIterator<Item = (u64, InboxResult)>) {
         let results = results.into_iter();
-        let (mut wakers, mut table) = (Vec::with_capacity(results.size_hint().0), self.table());
+        let mut wakers = Vec::with_capacity(results.size_hint().0);
+        let mut table = self.table();
         for (token, result) in results {
             if let Some(entry) = table.entries.get_mut(token).filter(|entry| entry.result.is_none()) {
                 entry.result = Some(result);
@@ -220,7 +223,9 @@ impl PendingRequests {
 
     /// Counts `sweeps` against every request and wakes those that become late. Returns whether any can still do so.
     fn sweep(&self, sweeps: u8) -> bool {
-        let (mut table, mut wakers, mut any_left) = (self.table(), Vec::new(), false);
+        let mut table = self.table();
+        let mut wakers = Vec::new();
+        let mut any_left = false;
         for entry in table.entries.values_mut().filter(|entry| entry.sweeps_left > 0) {
             entry.sweeps_left = entry.sweeps_left.saturating_sub(sweeps);
             match entry.sweeps_left {
@@ -347,7 +352,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_keeps_its_first_result() {
         let (requests, _sweeper) = swept_table();
-        let (mut answered, mut failed) = (requests.add_swept(0), requests.add_swept(1));
+        let mut answered = requests.add_swept(0);
+        let mut failed = requests.add_swept(1);
         respond(&requests, 0, "first");
         requests.fail(0..2, &InboxError::NoResponders);
         respond(&requests, 1, "second");
@@ -369,10 +375,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_block_whose_requests_have_all_given_up_is_freed_and_can_take_later_ones() {
         let (requests, _sweeper) = swept_table();
-        let (first, other_block) = (requests.reserve(), requests.reserve());
+        let first = requests.reserve();
+        let other_block = requests.reserve();
         drop(requests.add_swept(first));
         assert!(requests.table().entries.blocks.is_empty());
-        let (mut second, mut other) = (requests.add_swept(first + 1), requests.add_swept(other_block));
+        let mut second = requests.add_swept(first + 1);
+        let mut other = requests.add_swept(other_block);
         for (token, payload) in
             [(first, "abandoned"), (first + 2, "unused"), (first + 1, "second"), (other_block, "other")]
         {

@@ -128,7 +128,8 @@ async fn watch_faults_repeat_changes_or_put_a_snapshot_in_their_place() {
     watch.next().await.unwrap();
     store.set_faults(Faults { watch_repeat: 1.0, ..Faults::default() });
     put(&store, "own.1", 0).await.unwrap();
-    let (first, second) = (watch.next().await, watch.next().await);
+    let first = watch.next().await;
+    let second = watch.next().await;
     assert!(first.is_some() && first == second);
     store.set_faults(Faults { watch_gap: 1.0, ..Faults::default() });
     put(&store, "own.1", 1).await.unwrap();

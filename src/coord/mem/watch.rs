@@ -25,7 +25,8 @@ impl MemStoreState {
 /// Starts a watch.
 pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> WatchStream {
     let state = store.state();
-    let (incarnation, rollbacks_seen) = (state.incarnation, state.rollbacks.len());
+    let incarnation = state.incarnation;
+    let rollbacks_seen = state.rollbacks.len();
     drop(state);
     let disconnects = store.disconnects();
     let watch = MemWatch {

@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn repeated_losses_back_off_and_a_stable_feed_resets_the_backoff() {
-        let (mut backoff, started_at) = (WatchBackoff::new(Duration::from_millis(500)), Instant::now());
+        let mut backoff = WatchBackoff::new(Duration::from_millis(500));
+        let started_at = Instant::now();
         let mut lose_after = |opened_at: Instant, uptime: Duration| {
             backoff.record_open(opened_at);
             (backoff.record_loss(opened_at + uptime), backoff.silence_max())

@@ -55,7 +55,8 @@ pub(super) async fn find_capturing(
 
 /// Whether any subject matches both patterns.
 fn overlap(left: &str, right: &str) -> bool {
-    let (mut left, mut right) = (left.split('.'), right.split('.'));
+    let mut left = left.split('.');
+    let mut right = right.split('.');
     loop {
         match (left.next(), right.next()) {
             (Some(">"), Some(_)) | (Some(_), Some(">")) | (None, None) => return true,

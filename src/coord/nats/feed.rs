@@ -146,7 +146,8 @@ impl FeedSource {
         if let Some(reason) = leader::unreliable_reason(info.cluster.as_ref()) {
             return Err(OpenError::Transient(reason));
         }
-        let (created, head) = (info.created.to_string(), Revision(info.state.last_sequence));
+        let created = info.created.to_string();
+        let head = Revision(info.state.last_sequence);
         let counts = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
         let consumers = try_join_all(self.filters.iter().map(|filter| self.create_consumer(filter)));
         let (counts, consumers) = try_join(counts, consumers).await?;
@@ -306,7 +307,8 @@ impl Drop for KvFeed {
         if !self.connection.is_connected() {
             return;
         }
-        let (jetstream, stream) = (self.jetstream.clone(), self.stream.clone());
+        let jetstream = self.jetstream.clone();
+        let stream = self.stream.clone();
         let names: Vec<String> = self.consumers.drain(..).map(|consumer| consumer.name).collect();
         runtime.spawn(async move {
             for name in names {

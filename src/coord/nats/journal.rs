@@ -117,7 +117,8 @@ impl JournalStream {
             return Ok(());
         }
         let account = self.jetstream.query_account().await.map_err(|error| self.error(error))?;
-        let (mut replicas, mut max_bytes) = (self.replicas, fitted_bytes(&account, self.replicas));
+        let mut replicas = self.replicas;
+        let mut max_bytes = fitted_bytes(&account, self.replicas);
         loop {
             if max_bytes < BYTES_MIN {
                 return Err(self.error("the account's JetStream storage quota has too little room for the stream"));
@@ -210,7 +211,8 @@ impl JournalStream {
         };
         let consumer: PullConsumer = stream.create_consumer(config).await.map_err(|error| self.error(error))?;
         let pending = consumer.cached_info().num_pending;
-        let (client, jetstream) = (self.connection.client().clone(), self.jetstream.clone());
+        let client = self.connection.client().clone();
+        let jetstream = self.jetstream.clone();
         Ok(Some(StreamReader { client, jetstream, consumer, fetched: VecDeque::new(), pending }))
     }
 }
@@ -273,7 +275,8 @@ impl StreamReader {
             let message = Message { message, context: self.jetstream.clone() };
             let info = message.info()?;
             self.pending = info.pending;
-            let (at, sequence) = (info.published.into(), info.stream_sequence);
+            let at = info.published.into();
+            let sequence = info.stream_sequence;
             self.fetched.push_back(StoredJournalEntry { published_at: at, sequence, entry: message.payload.clone() });
         }
         Ok(true)

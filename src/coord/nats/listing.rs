@@ -110,7 +110,8 @@ impl FeedListing {
 
 /// NATS subject matching, where `*` matches one token.
 fn matches(filter: &str, key: &str) -> bool {
-    let (mut filter_tokens, mut key_tokens) = (filter.split('.'), key.split('.'));
+    let mut filter_tokens = filter.split('.');
+    let mut key_tokens = key.split('.');
     loop {
         match (filter_tokens.next(), key_tokens.next()) {
             (None, None) => return true,
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn a_key_rewritten_during_the_listing_is_awaited() {
-        let (mut listing, now) = (listing(3), Instant::now());
+        let mut listing = listing(3);
+        let now = Instant::now();
         for (key, revision) in [("own.1", 3), ("own.2", 8), ("own.2", 10), ("own.2", 11)] {
             listing.add(0, delivery(key, revision), now);
             assert!(!listing.is_complete(now), "own.3 is missing after {key} at {revision}");
@@ -150,7 +152,8 @@ mod tests {
 
     #[test]
     fn a_missing_key_times_out_and_counts_as_removed_only_once_the_consumer_is_idle() {
-        let (mut listing, now) = (listing(2), Instant::now());
+        let mut listing = listing(2);
+        let now = Instant::now();
         listing.add(0, delivery("own.1", 10), now);
         assert!(!listing.is_complete(now) && listing.is_complete(now + LATE_KEYS_WAIT));
         assert_eq!(listing.complete_up_to("own.2"), Revision::NONE);

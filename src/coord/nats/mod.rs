@@ -93,8 +93,9 @@ impl NatsStore {
     pub async fn open(connection: &Connection, ring: &RingName, replicas: Option<usize>) -> Result<Self, StoreError> {
         let jetstream = jetstream_context(connection);
         let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
-        let (connection, tuning, warnings) =
-            (connection.clone(), WatchTuning::default(), warnings::BucketWarnings::default());
+        let connection = connection.clone();
+        let tuning = WatchTuning::default();
+        let warnings = warnings::BucketWarnings::default();
         Ok(Self {
             connection,
             jetstream,
@@ -169,7 +170,8 @@ impl NatsStore {
     ) -> Result<Revision, CasError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, expected.0.to_string());
-        let (inbox, subject) = (self.connection.inbox(), self.write_subject(key).into());
+        let inbox = self.connection.inbox();
+        let subject = self.write_subject(key).into();
         match inbox.request(ExpectedResponder::Server, subject, Some(headers), value, timeout).await {
             Ok(message) => {
                 let response = decode_ack(&message.payload)?;

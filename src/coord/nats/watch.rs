@@ -93,7 +93,8 @@ pub(super) async fn start(
     tuning: WatchTuning,
     position: Position,
 ) -> Result<WatchStream, StoreError> {
-    let (position_at_open, backoff) = (position.get(), WatchBackoff::new(tuning.idle_heartbeat));
+    let position_at_open = position.get();
+    let backoff = WatchBackoff::new(tuning.idle_heartbeat);
     let opened = open(&source, backoff.silence_max()).await;
     let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, describe(&error))))?;
     let (items, reader) = mpsc::channel(ITEMS_MAX);
@@ -210,7 +211,8 @@ impl KvWatch {
         match event {
             Ok(FeedEvent::Delivery(delivery)) => self.forward(delivery).await.map(|()| None),
             Ok(FeedEvent::Heartbeat(server_revision)) => {
-                let (now, max_lag) = (Instant::now(), self.idle_heartbeat * HEARTBEATS_BEHIND_MAX);
+                let now = Instant::now();
+                let max_lag = self.idle_heartbeat * HEARTBEATS_BEHIND_MAX;
                 let due = self.lag.due(now, self.position.get(), max_lag).filter(|due| server_revision < *due);
                 let describe_lag = |due: Revision| {
                     format!(
@@ -290,7 +292,9 @@ impl KvWatch {
         }
         opened.listing.iter().find_map(|listed| {
             let seen = self.seen.get(&listed.entry.key)?;
-            let (key, listed_revision, seen_revision) = (&listed.entry.key, listed.entry.revision, seen.entry.revision);
+            let key = &listed.entry.key;
+            let listed_revision = listed.entry.revision;
+            let seen_revision = seen.entry.revision;
             let rolled_back = listed_revision < seen_revision && seen_revision <= opened.listing.complete_up_to(key);
             let rewritten = listed_revision == seen_revision && listed.published_nanos != seen.published_nanos;
             (rolled_back || rewritten).then(|| {
@@ -402,7 +406,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_due_revision_is_three_heartbeats_old_even_after_a_reader_stall() {
-        let (mut lag, started_at) = (LagTracker::default(), Instant::now());
+        let mut lag = LagTracker::default();
+        let started_at = Instant::now();
         let mut due = |ms: u64, highest_revision: u64| {
             lag.due(started_at + Duration::from_millis(ms), Revision(highest_revision), Duration::from_millis(1500))
                 .map(|due| due.0)

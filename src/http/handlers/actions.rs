@@ -241,7 +241,8 @@ fn permit_response(permit: Version, lifetime_ms: u64) -> Response {
 /// Builds the response for an entry without copying its value.
 fn entry_response(reply: &Reply, found: &FoundEntry<'_>) -> Result<Response, ApiError> {
     let mut response = typed_response(Body::from(reply.payload.slice_ref(found.value)), content_type_of(reply, found)?);
-    let (age, remaining_ttl) = (Duration::from_millis(found.age_ms), found.remaining_ttl_ms.map(Duration::from_millis));
+    let age = Duration::from_millis(found.age_ms);
+    let remaining_ttl = found.remaining_ttl_ms.map(Duration::from_millis);
     set_entry_headers(response.headers_mut(), found.version, age, remaining_ttl);
     Ok(response)
 }

@@ -58,7 +58,8 @@ pub(in crate::http) async fn set(
     for (name, json) in &defaults {
         fields.set_default(name, json);
     }
-    let (key, request) = (fields.key("set")?, fields.parse_command(find("set")?, &state.cache.limits())?);
+    let key = fields.key("set")?;
+    let request = fields.parse_command(find("set")?, &state.cache.limits())?;
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
     let cache =
         state.writer(&uri, &headers, &BodyOptions { request_id: request.request_id, ..BodyOptions::default() })?;
@@ -104,7 +105,8 @@ pub(in crate::http) async fn get(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     reject_unsupported(find("get")?, &uri, &headers, &["key", "cacheable", "if_version"], &BodyOptions::default())?;
-    let (condition, cacheable_for) = (condition(&uri, &headers)?, seconds_parameter(&uri, "cacheable")?);
+    let condition = condition(&uri, &headers)?;
+    let cacheable_for = seconds_parameter(&uri, "cacheable")?;
     let AdmittedRead { reply, staleness, permit } =
         state.read(Some(&state.reader(&uri, &headers)?), key.as_bytes()).await?;
     let (status, body) = match &reply.found {
@@ -208,7 +210,9 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
         })
     });
     let all = bool_parameter(query, "all")?;
-    let (prefix, tag, cursor) = (parameter(query, "prefix")?, parameter(query, "tag")?, parameter(query, "cursor")?);
+    let prefix = parameter(query, "prefix")?;
+    let tag = parameter(query, "tag")?;
+    let cursor = parameter(query, "cursor")?;
     let level = consistency(uri, headers)?;
     reject_preconditions(operation, headers)?;
     let mut options = headers.keys().map(|name| name.as_str()).filter(|name| Field::of_header(name).is_some());

@@ -287,7 +287,8 @@ fn multi_key_paths() -> Map<String, Value> {
     let page_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 10_000 }));
     let hot_limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
     let hot = json_operation("hot", "List the most requested keys", json!([hot_limit]), &INPUT_ERRORS);
-    let (tag, level) = (query("tag", schema("Tag")), query("consistency", schema("Consistency")));
+    let tag = query("tag", schema("Tag"));
+    let level = query("consistency", schema("Consistency"));
     let all = query("all", json!({ "type": "boolean", "description": "If true, excludes prefix and tag" }));
     let cursor = query("cursor", json!({ "type": "string", "description": "From the previous page" }));
     let list_parameters = json!([prefix, tag, all, page_limit, cursor, level]);

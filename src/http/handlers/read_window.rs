@@ -88,7 +88,8 @@ mod tests {
 
     /// Starts 300 fetches at once, and returns the most that ran at the same time.
     async fn peak_concurrency(window: &ReadWindow, value_bytes: usize, latency: Duration) -> usize {
-        let (running, peak) = (Cell::new(0), Cell::new(0));
+        let running = Cell::new(0);
+        let peak = Cell::new(0);
         let fetch = || async {
             running.set(running.get() + 1);
             peak.set(peak.get().max(running.get()));
@@ -102,7 +103,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_window_opens_for_small_values_and_closes_for_large_ones() {
-        let (window, latency) = (ReadWindow::new(), Duration::from_millis(5));
+        let window = ReadWindow::new();
+        let latency = Duration::from_millis(5);
         assert!(peak_concurrency(&window, 1_000_000, latency).await <= 20);
         assert!(peak_concurrency(&window, 100, latency).await > 40);
         peak_concurrency(&window, 1_000_000, latency).await;

@@ -42,7 +42,9 @@ pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Re
 pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Result<Response, ApiError> {
     let Parts { method, uri, headers, .. } = head;
     let key = key_of(uri)?;
-    let (mut wanted, mut cacheable_for, mut reader) = (Condition::NONE, None, None);
+    let mut wanted = Condition::NONE;
+    let mut cacheable_for = None;
+    let mut reader = None;
     if has_options(uri, headers) {
         wanted = condition(uri, headers)?;
         cacheable_for = check_read(uri, headers)?;
@@ -69,7 +71,8 @@ pub(in crate::http) async fn head(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let (key, condition) = (key_of(&uri)?, condition(&uri, &headers)?);
+    let key = key_of(&uri)?;
+    let condition = condition(&uri, &headers)?;
     let cacheable_for = check_read(&uri, &headers)?;
     let (reply, staleness) = state.reader(&uri, &headers)?.head(owned(key)).await?;
     let Some(entry) = decode_inspect_reply(reply)?.found else {
@@ -122,8 +125,11 @@ pub(in crate::http) async fn put_entry(
     let Parts { uri, headers, .. } = head;
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.body_reader.read(headers, body).await?;
-    let (key, has_options) = (key_of(uri)?, has_options(uri, headers));
-    let (mut condition, mut entry_ttl, mut writer) = (Condition::NONE, None, None);
+    let key = key_of(uri)?;
+    let has_options = has_options(uri, headers);
+    let mut condition = Condition::NONE;
+    let mut entry_ttl = None;
+    let mut writer = None;
     if has_options {
         condition = preconditions(headers)?;
         reject_unsupported(find("set")?, uri, headers, &[], &BodyOptions::default())?;
@@ -134,7 +140,8 @@ pub(in crate::http) async fn put_entry(
         writer = Some(state.writer(uri, headers, &BodyOptions::default())?);
     }
     let is_stored_as_sent = value.len() == body.bytes.len();
-    let (cache, entry) = (writer.as_ref().unwrap_or(&state.cache), NewEntry { value, content_type, ttl: entry_ttl });
+    let cache = writer.as_ref().unwrap_or(&state.cache);
+    let entry = NewEntry { value, content_type, ttl: entry_ttl };
     let reply = match put_local(cache, key.as_bytes(), &entry, &condition).await {
         Some(reply) => reply?,
         None => after_local_attempt(cache).put(owned(key), entry, condition).await?,

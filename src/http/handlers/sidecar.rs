@@ -56,7 +56,8 @@ pub(in crate::http) async fn call(
     body: Body,
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
-    let (operation, query) = (uri.path().trim_start_matches(CALL_PREFIX), uri.query().unwrap_or_default());
+    let operation = uri.path().trim_start_matches(CALL_PREFIX);
+    let query = uri.query().unwrap_or_default();
     state.service.check_operation(operation)?;
     reject_unknown(query, &["key"])?;
     let key = match parameter(query, "key")? {

@@ -23,7 +23,8 @@ pub(super) fn owner_view(ring: &Ring, key: &[u8]) -> OwnerView {
     let epoch = route.as_ref().map_or(Epoch::ZERO, |route| route.epoch);
     let replicas = ring.replicas(partition);
     let owner = route.map(|route| route.owner.node);
-    let (waits, suspended) = (ring.waits(partition), ring.suspended());
+    let waits = ring.waits(partition);
+    let suspended = ring.suspended();
     OwnerView { partition, owner, epoch, replicas, waits, suspended }
 }
 

@@ -112,7 +112,8 @@ fn partition_body(status: &PartitionStatus) -> PartitionBody<'_> {
 /// `{"key","partition","owner","is_local","epoch","in_sync","waits","suspended","node"}`.
 pub fn owner(view: &dyn NodeView, key: &str) -> String {
     let OwnerView { partition, owner, epoch, replicas, waits, suspended } = view.owner(key.as_bytes());
-    let (node, in_sync) = (view.node(), replicas.clone());
+    let node = view.node();
+    let in_sync = replicas.clone();
     let is_local = owner.as_ref() == Some(&node);
     let this_node = node.clone();
     to_json(&OwnerBody {

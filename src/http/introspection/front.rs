@@ -141,12 +141,16 @@ pub struct CacheQueries {
 
 impl Queries for CacheQueries {
     fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<bytes::Bytes, ServiceError> {
-        let (ring, cache, metrics) = (ring.clone(), Arc::clone(&self.cache), Arc::clone(&self.metrics));
+        let ring = ring.clone();
+        let cache = Arc::clone(&self.cache);
+        let metrics = Arc::clone(&self.metrics);
         answer_query(&CacheNodeView { ring, cache, metrics }, &queries(), query, payload)
     }
 
     fn answer_later(&self, ring: &Ring, query: &str, message: &Message) -> Option<LaterAnswer> {
-        let (ring, limits, payload) = (ring.clone(), self.cache.limits(), message.payload.clone());
+        let ring = ring.clone();
+        let limits = self.cache.limits();
+        let payload = message.payload.clone();
         if query == JOURNAL {
             return Some(async move { journal(&ring, &payload).await }.boxed());
         }
@@ -215,7 +219,8 @@ impl RequestObserver for RequestCounter {
 
 /// Records ring events in `metrics`, from this call until the node's handle is dropped.
 pub fn count_events(ring: &Ring, metrics: Arc<Metrics>) -> impl Future<Output = ()> + Send + use<> {
-    let (mut events, ring) = (ring.events(), ring.downgrade());
+    let mut events = ring.events();
+    let ring = ring.downgrade();
     async move {
         loop {
             match events.recv().await {

@@ -136,7 +136,9 @@ impl<'a> ReportingMember<'a> {
 
 pub(in crate::http) fn overview(ring: &Ring, health: RingHealth, service: &'static str) -> String {
     let status = &health.status;
-    let (moves, config, mut alerts) = (ring.planned_moves(status), ring.config(), ring.health().alerts);
+    let moves = ring.planned_moves(status);
+    let config = ring.config();
+    let mut alerts = ring.health().alerts;
     alerts.retain(Alert::is_active);
     let members = Vec::from_iter(status.members.iter().map(|member| ReportingMember::new(ring, member)));
     let mut hot_keys = Vec::from_iter(members.iter().flat_map(ReportingMember::hot_keys));

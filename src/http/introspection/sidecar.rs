@@ -73,7 +73,8 @@ impl Queries for SidecarQueries {
     }
 
     fn answer_later(&self, ring: &Ring, query: &str, message: &Message) -> Option<LaterAnswer> {
-        let (ring, payload) = (ring.clone(), message.payload.clone());
+        let ring = ring.clone();
+        let payload = message.payload.clone();
         (query == JOURNAL).then(|| async move { journal(&ring, &payload).await }.boxed())
     }
 

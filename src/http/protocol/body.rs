@@ -74,7 +74,8 @@ impl BodyReader {
             return Err(self.too_large(&format!("of {size} bytes")));
         }
         let size = content_length.or_else(|| body.is_end_stream().then_some(0)).unwrap_or(self.body_max_bytes);
-        let (body_timeout, mut reservation) = (self.body_timeout, None);
+        let body_timeout = self.body_timeout;
+        let mut reservation = None;
         if size > UNCOUNTED_BYTES {
             let memory_timeout = MEMORY_TIMEOUT.min(body_timeout);
             let queued_at = BootClock.now();
@@ -166,7 +167,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_small_body_is_copied_only_if_it_arrives_in_pieces() {
-        let (reader, sent) = (BodyReader::new(RequestLimits::default(), 100), Bytes::from_static(b"abcd"));
+        let reader = BodyReader::new(RequestLimits::default(), 100);
+        let sent = Bytes::from_static(b"abcd");
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, sent.len().into())]);
         let whole = reader.read(&headers, Body::from(sent.clone())).await.unwrap().bytes;
         assert_eq!(whole.as_ptr_range(), sent.as_ptr_range());

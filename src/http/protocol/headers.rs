@@ -175,7 +175,8 @@ fn next_tag(list: &[u8]) -> Option<Option<(EntityTag<'_>, &[u8])>> {
     let (weak, rest) = rest.strip_prefix(b"W/").map_or((false, rest), |rest| (true, rest));
     let rest = rest.strip_prefix(b"\"")?;
     let end = rest.iter().position(|b| *b == b'"')?;
-    let (opaque, after) = (&rest[..end], rest[end + 1..].trim_ascii_start());
+    let opaque = &rest[..end];
+    let after = rest[end + 1..].trim_ascii_start();
     let is_terminated = matches!(after.first(), None | Some(b','));
     // `etagc` in RFC 9110: any visible ASCII character except the quote, or a non-ASCII byte.
     let is_valid = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
@@ -323,7 +324,9 @@ pub(super) fn value(
 /// A strong entity tag.
 pub(in crate::http) fn etag(version: Version) -> HeaderValue {
     // Two numbers of up to 20 digits, a dot and two quotes.
-    let (mut text, mut len, mut digits) = ([b'"'; 43], 1, itoa::Buffer::new());
+    let mut text = [b'"'; 43];
+    let mut len = 1;
+    let mut digits = itoa::Buffer::new();
     for (number, end) in [(version.epoch.get(), b'.'), (version.sequence, b'"')] {
         let digits = digits.format(number).as_bytes();
         text[len..len + digits.len()].copy_from_slice(digits);

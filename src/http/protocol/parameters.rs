@@ -79,7 +79,8 @@ pub(in crate::http) fn has_options(uri: &Uri, headers: &HeaderMap) -> bool {
 /// Unlike common form decoders, this rejects invalid UTF-8, because replacing bytes would make distinct keys collide.
 pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
     let mut values = pairs(query).filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
-    let (value, duplicate) = (values.next(), values.next());
+    let value = values.next();
+    let duplicate = values.next();
     if duplicate.is_some() {
         return Err(ApiError::bad_request(format!("parameter \"{name}\" is specified more than once")));
     }

@@ -264,7 +264,8 @@ fn preflight_response<B>(request: &Request<B>) -> Option<Response> {
 
 /// The origin of a URL, as a browser would send it.
 fn origin_of(url: &Uri) -> Option<String> {
-    let (scheme, authority) = (url.scheme_str()?, url.authority()?);
+    let scheme = url.scheme_str()?;
+    let authority = url.authority()?;
     let host = authority.host();
     let port = match (scheme, authority.port_u16()) {
         (_, None) if authority.as_str() != host => return None,

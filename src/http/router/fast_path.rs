@@ -37,7 +37,8 @@ impl FastPath {
     /// Handles a request that `accepts` has admitted.
     pub(super) async fn handle(&self, request: Request<impl RequestBody>) -> Response {
         let guard = RequestGuard::new(&request, self.state.limits.request_timeout);
-        let (state, (mut head, body)) = (&*self.state, request.into_parts());
+        let state = &*self.state;
+        let (mut head, body) = request.into_parts();
         if head.method == Method::GET {
             guard.run(pin!(rest::get_entry(state, &mut head)), state.budget()).await
         } else {

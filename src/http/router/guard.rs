@@ -47,7 +47,8 @@ impl Service<Request> for GuardedRoute {
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let (guard, handler) = (RequestGuard::new(&request, self.timeout), self.route.call(request));
+        let guard = RequestGuard::new(&request, self.timeout);
+        let handler = self.route.call(request);
         let budget = Arc::clone(&self.budget);
         Box::pin(async move { Ok(guard.run(pin!(handler), &budget).await) })
     }

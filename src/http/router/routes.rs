@@ -83,7 +83,8 @@ pub fn app(state: AppState) -> Router {
 
 /// The routes of [`app`], for a caller that applies a `BrowserPolicy` itself.
 pub(super) fn unprotected_app(state: AppState) -> Router {
-    let (timeout, budget) = (state.limits.request_timeout, Arc::clone(state.budget()));
+    let timeout = state.limits.request_timeout;
+    let budget = Arc::clone(state.budget());
     Router::new()
         .route("/set", post(json_api::set))
         .route("/get", get(json_api::get))
@@ -106,7 +107,8 @@ pub(super) fn unprotected_app(state: AppState) -> Router {
 /// The routes of a sidecar, for a caller that applies a `BrowserPolicy`.
 #[cfg(feature = "cli")]
 pub(super) fn sidecar_routes(state: sidecar::SidecarState) -> Router {
-    let (timeout, budget) = (RequestLimits::default().request_timeout, AdmissionBudget::process());
+    let timeout = RequestLimits::default().request_timeout;
+    let budget = AdmissionBudget::process();
     let endpoints = || {
         let own = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
         Vec::from_iter(own.into_iter().chain(STATUS_ENDPOINTS).map(str::to_owned))

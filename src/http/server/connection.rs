@@ -234,11 +234,15 @@ impl HttpConnections {
     {
         let _active = traffic::ACTIVE_CONNECTIONS.count();
         // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
-        let (closing, stopping) = (self.closing.child_token(), self.stopping.child_token());
-        let (app, activity) = (self.app_slot.current(), Arc::new(Activity::default()));
+        let closing = self.closing.child_token();
+        let stopping = self.stopping.child_token();
+        let app = self.app_slot.current();
+        let activity = Arc::new(Activity::default());
         let stream =
             ObservedStream::new(idle.stream, Bytes::from(idle.unread), Arc::clone(&activity), Arc::clone(&self.budget));
-        let (app, closing, observed) = (&app, &closing, &*activity);
+        let app = &app;
+        let closing = &closing;
+        let observed = &*activity;
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();
             async move {
@@ -265,7 +269,9 @@ impl HttpConnections {
             // A client that has finished sending may still be waiting for the response (RFC 9112, 9.6).
             .half_close(true)
             .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
-        let (mut stopped, mut is_registered, mut is_stopping) = (pin!(stopping.cancelled()), false, false);
+        let mut stopped = pin!(stopping.cancelled());
+        let mut is_registered = false;
+        let mut is_stopping = false;
         let mut watchdog = ConnectionWatchdog::new(&self.budget);
         let end = poll_fn(|cx| {
             observed.record_wake();
@@ -348,7 +354,8 @@ impl<'a> ConnectionWatchdog<'a> {
             if self.is_armed {
                 break;
             }
-            let (now, deadline) = (Instant::now(), self.since + limit);
+            let now = Instant::now();
+            let deadline = self.since + limit;
             if now >= deadline {
                 return true;
             }
@@ -443,7 +450,8 @@ mod tests {
     }
 
     async fn connect(connections: &Arc<HttpConnections>, request: &str) -> (DuplexStream, JoinHandle<()>) {
-        let ((mut client, server), connections) = (duplex(4096), Arc::clone(connections));
+        let (mut client, server) = duplex(4096);
+        let connections = Arc::clone(connections);
         let serving = tokio::spawn(async move {
             let mut slot = connections.slots.spare().await;
             connections.slots.promote(&mut slot).await;

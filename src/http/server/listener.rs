@@ -168,7 +168,8 @@ pub(crate) async fn serve_with(
         stopping: CancellationToken::new(),
         limit_log: Throttle::new(LIMIT_LOG_INTERVAL),
     });
-    let (tasks, mut shutdown) = (TaskTracker::new(), pin!(shutdown));
+    let tasks = TaskTracker::new();
+    let mut shutdown = pin!(shutdown);
     loop {
         let (stream, slot) = tokio::select! {
             () = &mut shutdown => break,

@@ -56,7 +56,8 @@ pub(super) struct ConnectionSlots {
 
 impl ConnectionSlots {
     pub(super) fn new(count: usize) -> Self {
-        let (regular, spare) = (Arc::new(Semaphore::new(count)), Arc::new(Semaphore::new(SPARE_SLOTS)));
+        let regular = Arc::new(Semaphore::new(count));
+        let spare = Arc::new(Semaphore::new(SPARE_SLOTS));
         Self { regular, spare, idle: Mutex::default() }
     }
 

@@ -81,7 +81,8 @@ fn modified_times(files: [&PathBuf; 2]) -> [Option<SystemTime>; 2] {
 }
 
 fn load(certificate: &Path, key: &Path) -> Result<TlsAcceptor, String> {
-    let (chain, private_key) = (pem::certificates(certificate)?, pem::private_key(key)?);
+    let chain = pem::certificates(certificate)?;
+    let private_key = pem::private_key(key)?;
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key));

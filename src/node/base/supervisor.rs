@@ -71,7 +71,8 @@ impl Supervisor {
     /// Spawns a task that is not restarted. It is cancelled if still running when the supervisor closes.
     pub(in crate::node) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or each enclosing future would reserve space for the task, and all of it would be moved on spawn.
-        let (stop, task) = (self.stop.clone(), Box::pin(task));
+        let stop = self.stop.clone();
+        let task = Box::pin(task);
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(task).await;
         });
@@ -166,7 +167,8 @@ mod tests {
         let (supervisor, mut inputs, clock) = supervisor();
         let (run_sender, mut runs) = mpsc::channel(1);
         supervisor.supervise("rare", move || {
-            let (run_sender, clock) = (run_sender.clone(), clock.clone());
+            let run_sender = run_sender.clone();
+            let clock = clock.clone();
             async move {
                 clock.advance(RESTART_WINDOW);
                 run_sender.send(()).await.map_err(|error| error.to_string())

@@ -22,7 +22,8 @@ pub(in crate::node) struct Withdrawal {
 impl Withdrawal {
     /// Withdraws the node. The future resolves once the node holds nothing.
     pub(in crate::node) fn withdraw(&self, reason: String) -> impl Future<Output = ()> + Send + use<> {
-        let (mut number, mut completed) = (0, self.completed.subscribe());
+        let mut number = 0;
+        let mut completed = self.completed.subscribe();
         self.requested.send_modify(|request| {
             number = request.number + u64::from(request.reason.is_none());
             *request = WithdrawalRequest { number, reason: Some(reason) };

@@ -145,7 +145,8 @@ impl Executor {
 
     /// Runs `input` as a task, and sends its result to the state machine.
     fn spawn_input(&self, input: impl Future<Output = Input> + Send + 'static) {
-        let (inputs, input) = (self.ingress.inputs.clone(), Box::pin(input));
+        let inputs = self.ingress.inputs.clone();
+        let input = Box::pin(input);
         self.supervisor.spawn(async move {
             let _ = inputs.send(input.await).await;
         });
@@ -159,7 +160,8 @@ impl Executor {
     /// claimed: its subject is subscribed to first, so that no request finds the new owner without a subscription.
     fn cas(&self, write: CasWrite, is_heartbeat: bool, subscribe_to: Option<PartitionId>) {
         let parts = Arc::clone(&self.parts);
-        let (subscriptions, position) = (Arc::clone(&self.subscriptions), self.position.clone());
+        let subscriptions = Arc::clone(&self.subscriptions);
+        let position = self.position.clone();
         let is_own_lease = matches!(&write.key, Key::Lease(node) if *node == self.me.node);
         let inputs = self.ingress.inputs.clone();
         self.spawn_input(async move {
@@ -336,7 +338,9 @@ impl Executor {
     fn request_leave(&mut self, partition: PartitionId, epoch: Epoch) {
         // The route to the owner may still be buffered from this iteration.
         self.publish_routes();
-        let (table, replicas, stop) = (self.table.clone(), Arc::clone(&self.replicas), CancellationToken::new());
+        let table = self.table.clone();
+        let replicas = Arc::clone(&self.replicas);
+        let stop = CancellationToken::new();
         self.leave_tasks.insert(partition, stop.clone());
         self.supervisor.spawn(async move {
             let owner = || table.route(partition).filter(|route| route.epoch == epoch).map(|route| route.owner);
@@ -396,10 +400,12 @@ impl Executor {
         let stop = CancellationToken::new();
         let summary = Arc::new(Mutex::new(None));
         self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), summary: Arc::clone(&summary) });
-        let (bus, service) = (Arc::clone(&self.parts.bus), Arc::clone(self.hooks.service()));
+        let bus = Arc::clone(&self.parts.bus);
+        let service = Arc::clone(self.hooks.service());
         let subject = subject::node(&self.parts.ring, to);
         let stream = self.parts.chance.number();
-        let (clock, timing) = (Arc::clone(&self.parts.clock), self.parts.timing.clone());
+        let clock = Arc::clone(&self.parts.clock);
+        let timing = self.parts.timing.clone();
         let activity = self.transfer_activity.clone();
         let window = self.replicas.chunk_window(to);
         let work = async move {
@@ -457,7 +463,8 @@ impl Executor {
         head: impl Serialize + Send + Sync + 'static,
         payload: &'static [u8],
     ) {
-        let (bus, inputs) = (Arc::clone(&self.parts.bus), self.ingress.inputs.clone());
+        let bus = Arc::clone(&self.parts.bus);
+        let inputs = self.ingress.inputs.clone();
         let subject = subject::node(&self.parts.ring, to);
         self.supervisor.spawn(async move {
             if let Err(reason) = transfer::offer(&*bus, &subject, intent, &head, payload, OFFER_TIMEOUT).await {
@@ -499,8 +506,10 @@ impl Executor {
     /// The last step of a drain: ends the subscriptions, and waits until `peers` no longer route to this node and
     /// accepted queries have their responses. The state machine limits the wait.
     fn disconnect(&self, peers: Vec<NodeId>) {
-        let (subscriptions, parts) = (Arc::clone(&self.subscriptions), Arc::clone(&self.parts));
-        let (epochs, ingress) = (self.table.epochs(), Arc::clone(&self.ingress));
+        let subscriptions = Arc::clone(&self.subscriptions);
+        let parts = Arc::clone(&self.parts);
+        let epochs = self.table.epochs();
+        let ingress = Arc::clone(&self.ingress);
         self.spawn_input(async move {
             subscriptions.unsubscribe_all().await;
             let peers = peers.iter().filter(|_| guard::holds(Guard::Farewell));

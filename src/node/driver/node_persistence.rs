@@ -186,7 +186,8 @@ impl NodePersistence {
             other_leases,
             alert: self.alert.clone(),
         };
-        let (shape, alert) = (agreed.shape.clone(), self.alert.clone());
+        let shape = agreed.shape.clone();
+        let alert = self.alert.clone();
         let load = move |parts: &NodeParts| {
             data_dir::load(&dir, parts, &shape, options).inspect(|_| report_unused(&dir, &alert))
         };
@@ -262,7 +263,8 @@ impl NodePersistence {
     ) -> bool {
         let (Some(dir), alert) = (self.dir.clone(), self.alert.clone()) else { return false };
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
-        let (meta, highest_revision) = (Meta { nonce, generation, partitions, key_hash }, agreed.position.get());
+        let meta = Meta { nonce, generation, partitions, key_hash };
+        let highest_revision = agreed.position.get();
         let file = RingFile { meta, highest_revision, previous_membership, backup };
         let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
         let write = move || {
@@ -292,7 +294,8 @@ impl NodePersistence {
             }
         }
         while self.alert.unused_files().is_some() && poller.sleep(UNUSED_CHECK_INTERVAL).await.is_some() {
-            let (dir, alert) = (Arc::clone(dir), self.alert.clone());
+            let dir = Arc::clone(dir);
+            let alert = self.alert.clone();
             poller.finish(self.parts.process.run_blocking(move || report_unused(&dir, &alert))).await;
         }
     }
@@ -353,10 +356,13 @@ impl NodePersistence {
     pub(super) async fn save(&self, agreed: &AgreedMeta, state: FinalState) -> bool {
         let Some(dir) = self.dir.clone() else { return true };
         let FinalState { incarnation, replicas, previous_membership, backup } = state;
-        let (held, versions) = (replicas.partitions(), replicas.versions());
+        let held = replicas.partitions();
+        let versions = replicas.versions();
         let last_replicas: BTreeSet<PartitionId> =
             held.iter().copied().filter(|partition| backup.depends_on(*partition, &self.parts.node)).collect();
-        let (wal, shape, task_last_replicas) = (self.wal.clone(), agreed.shape.clone(), last_replicas.clone());
+        let wal = self.wal.clone();
+        let shape = agreed.shape.clone();
+        let task_last_replicas = last_replicas.clone();
         let write = move |parts: &NodeParts| {
             Ok(match wal {
                 Some(wal) => wal.finish(parts, &shape, &replicas),

@@ -196,7 +196,8 @@ impl NodeRunner {
 
     /// Puts the latest request to withdraw or rejoin into effect, after an incarnation has ended.
     async fn apply_withdrawal(&mut self, hooks: &Hooks, shape: &RingShape) -> Result<(), NodeError> {
-        let (request, timing) = (self.withdrawal.latest(), &self.parts.timing);
+        let request = self.withdrawal.latest();
+        let timing = &self.parts.timing;
         if request.number == self.withdrawal_in_force.number {
             return Ok(());
         }

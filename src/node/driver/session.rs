@@ -151,7 +151,8 @@ impl Session {
     }
 
     fn watch_connection(&self, supervisor: &Supervisor, inputs: &mpsc::Sender<Input>) {
-        let (mut connected, inputs) = (self.parts.connected.clone(), inputs.clone());
+        let mut connected = self.parts.connected.clone();
+        let inputs = inputs.clone();
         supervisor.spawn(async move {
             loop {
                 let is_connected = *connected.borrow_and_update();
@@ -224,7 +225,8 @@ impl SessionLoop {
             pin!(self.session.withdrawal.after(self.session.withdrawal_in_force.number).fuse());
         let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
         loop {
-            let (sleep, was_draining) = (self.time_to_next_wake(), self.drain_requested);
+            let sleep = self.time_to_next_wake();
+            let was_draining = self.drain_requested;
             tokio::select! {
                 // Biased, to keep simulations deterministic. No branch starves another: a command arrives once, and
                 // notices stop when their moves end.
@@ -319,7 +321,8 @@ impl SessionLoop {
     /// Extends the drain while the owners of the followed partitions make progress with their full syncs.
     fn follow_owner_syncs(&self) {
         let Session { parts, shape, timing, .. } = &self.session;
-        let (parts, machine) = (Arc::clone(parts), self.machine.clone());
+        let parts = Arc::clone(parts);
+        let machine = self.machine.clone();
         self.supervisor.spawn(owner_syncs::extend_drain(parts, machine, shape.partitions, timing.drain_timeout));
     }
 
@@ -367,7 +370,8 @@ impl SessionLoop {
         match action {
             Action::Route { partition, owner } => self.session.router.table().update([(partition, owner)]),
             Action::Cas { op, key, expected, record, timeout, .. } => {
-                let (store, inputs) = (Arc::clone(&self.session.parts.heartbeat_store), self.inputs.clone());
+                let store = Arc::clone(&self.session.parts.heartbeat_store);
+                let inputs = self.inputs.clone();
                 let position = self.session.position.clone();
                 self.supervisor.spawn(async move {
                     let result = store.cas(&key.text(), expected, record.encode(), timeout).await;
@@ -495,8 +499,11 @@ impl SessionLoop {
         );
         replicas.prune_restored(&self.machine.lock());
         if let Some((wal, checkpoint_interval)) = session.wal.clone() {
-            let (replicas, parts, shape) = (Arc::clone(&replicas), Arc::clone(parts), session.shape.clone());
-            let (sync_wal, sync_parts) = (Arc::clone(&wal), Arc::clone(&parts));
+            let replicas = Arc::clone(&replicas);
+            let parts = Arc::clone(parts);
+            let shape = session.shape.clone();
+            let sync_wal = Arc::clone(&wal);
+            let sync_parts = Arc::clone(&parts);
             self.supervisor.supervise("disk", move || write_log(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
             self.supervisor.supervise("snapshot writer", move || {
                 let replicas = Arc::clone(&replicas);
@@ -534,9 +541,12 @@ impl SessionLoop {
     /// Starts the tasks that read this node's own subject, serve discovery and expire parked requests.
     fn listen(&self, me: &NodeId, ingress: &Arc<Ingress>) {
         let node_subject = own_subject(&self.session.parts.ring, me);
-        let (bus, reader) = (Arc::clone(&self.session.parts.bus), Arc::clone(ingress));
+        let bus = Arc::clone(&self.session.parts.bus);
+        let reader = Arc::clone(ingress);
         self.supervisor.supervise("node subject", move || {
-            let (bus, ingress, node_subject) = (Arc::clone(&bus), Arc::clone(&reader), node_subject.clone());
+            let bus = Arc::clone(&bus);
+            let ingress = Arc::clone(&reader);
+            let node_subject = node_subject.clone();
             async move {
                 let messages = bus
                     .subscribe(&node_subject, None, SUBSCRIPTION_CAPACITY)

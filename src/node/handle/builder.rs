@@ -363,7 +363,8 @@ impl NodeBuilder {
             Arc::clone(ring.inner.self_probe.get_or_init(|| SelfProbe::new(nats.clone(), parts.ring.clone())));
         ring.spawn_background("self-probe", self_probe.run(ring.inner.view.clone(), ring.bus()));
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
-        let (reader, (errors, write_error)) = (Journal::of(nats.data(), &parts.ring), watch::channel(None));
+        let reader = Journal::of(nats.data(), &parts.ring);
+        let (errors, write_error) = watch::channel(None);
         let writer_finished =
             journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer, errors));
         let _ = ring.inner.journal.set(NodeJournal { reader, writer_finished, write_error });
@@ -376,7 +377,8 @@ impl NodeBuilder {
 
     /// Opens the connections. Returns the builder, the node's name, and the server's maximum message size in bytes.
     pub(crate) async fn open_connections(mut self) -> Result<(Self, NodeName, usize), StartError> {
-        let (max_payload, name) = (self.connect().await?.max_payload(), self.node.clone());
+        let max_payload = self.connect().await?.max_payload();
+        let name = self.node.clone();
         Ok((self, name, max_payload))
     }
 
@@ -429,7 +431,8 @@ impl NodeBuilder {
 
     /// Replaces the default name and reconnect delay with ones that suit this node.
     fn own_options(&self, given: &ConnectOptions) -> ConnectOptions {
-        let (mut options, defaults) = (given.clone(), ConnectOptions::new([""]));
+        let mut options = given.clone();
+        let defaults = ConnectOptions::new([""]);
         if given.name == defaults.name {
             options.name = format!("{} {}", self.ring, self.node);
         }
@@ -509,7 +512,8 @@ mod tests {
     #[test]
     fn zero_weight_and_too_short_a_lease_are_rejected_by_name() {
         let node = || {
-            let (ring, node) = (RingName::new("r").unwrap(), NodeName::new("n").unwrap());
+            let ring = RingName::new("r").unwrap();
+            let node = NodeName::new("n").unwrap();
             NodeBuilder::new(ConnectOptions::new(["nats://localhost:4222"]), ring, node)
         };
         let lease = |ms| node().timing(Timing::for_lease(Duration::from_millis(ms)));
@@ -552,7 +556,8 @@ mod tests {
     /// A node must survive starting while its server is isolated from the stream's leader.
     #[tokio::test(start_paused = true)]
     async fn startup_retries_an_unreadable_bucket_until_the_deadline_but_not_a_rejection() {
-        let (short, long) = (Duration::from_secs(10), Duration::from_secs(30));
+        let short = Duration::from_secs(10);
+        let long = Duration::from_secs(30);
         let unreadable = || MetaError::Store("no leader".to_owned());
         let (started, after) = started_after(short, long, unreadable()).await;
         assert!(started && after < short + Duration::from_secs(2), "{started} {after:?}");

@@ -79,7 +79,8 @@ impl Ring {
     /// Starts health monitoring, which runs until the node ends. `meter` measures resource usage. The node is degraded
     /// above the utilisation `degraded_above`, or never if that is `None`.
     pub(super) fn monitor(&self, mut meter: impl FnMut(Time) -> Usage + Send + 'static, degraded_above: Option<f64>) {
-        let (weak, parts) = (self.downgrade(), &self.inner.parts);
+        let weak = self.downgrade();
+        let parts = &self.inner.parts;
         let mut monitor = Monitor::new(self, degraded_above);
         self.spawn_background(
             "health reports",
@@ -90,7 +91,8 @@ impl Ring {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let Some(ring) = weak.upgrade() else { return };
                 let now = ring.inner.parts.clock.now();
-                let (message, bus) = (monitor.check(&ring, now, meter(now)), ring.bus());
+                let message = monitor.check(&ring, now, meter(now));
+                let bus = ring.bus();
                 drop(ring);
                 if let Some(message) = message {
                     // A lost report is soon replaced by the next.
@@ -185,7 +187,8 @@ impl Monitor {
         if now >= self.next_report_at.max(self.next_reading_at) {
             // A rate that lasted less than this could fall between two samples of the history.
             self.next_reading_at = now + SAMPLE_INTERVAL;
-            let (requests, resident_bytes) = (ring.inner.parts.observer.request_totals(), Meter::resident_bytes());
+            let requests = ring.inner.parts.observer.request_totals();
+            let resident_bytes = Meter::resident_bytes();
             let reading =
                 ActivityReading { at: now, requests, vitals, resident_bytes, lease_margin: signals.lease_margin };
             (self.activity, self.reading) = (reading.since(&self.reading), reading);
@@ -242,7 +245,8 @@ impl Monitor {
 /// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
 /// partitions.
 fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
-    let (view, lease_margin) = (ring.inner.view.borrow().clone(), ring.inner.gates.borrow().margin());
+    let view = ring.inner.view.borrow().clone();
+    let lease_margin = ring.inner.gates.borrow().margin();
     let machine = view.machine.as_ref().map(|machine| machine.lock());
     let crash_loops = machine.as_ref().and_then(|machine| machine.describe_crash_loops());
     let lease_difference = machine.as_ref().and_then(|machine| machine.describe_lease_difference());

@@ -89,7 +89,8 @@ impl Ring {
     /// Describes the initial sync while it is incomplete.
     fn initial_sync_reason(&self) -> Option<String> {
         let view = self.inner.view.borrow().clone();
-        let (machine, replicas) = (view.machine?, view.replicas?);
+        let machine = view.machine?;
+        let replicas = view.replicas?;
         let machine = machine.lock();
         if replicas.facts().check_initial_sync(&machine) {
             return None;

@@ -153,7 +153,8 @@ impl Ring {
         let (gate_sender, gates) = watch::channel(Gate::closed(Arc::clone(&clock)));
         let (commands, command_receiver) = watch::channel(NodeCommand::Run);
         let (ended_sender, ended) = watch::channel(None);
-        let (queries, withdrawal) = (Arc::new(QueryContext::default()), Withdrawal::default());
+        let queries = Arc::new(QueryContext::default());
+        let withdrawal = Withdrawal::default();
         let identity = RingIdentity::new(shape.clone());
         let identity_task =
             parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone(), view.clone()));

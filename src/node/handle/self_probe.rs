@@ -172,7 +172,8 @@ mod tests {
     #[test]
     fn only_repeated_failures_make_a_node_unreachable() {
         let timeout = RequestError::Timeout("s".to_owned(), PROBE_TIMEOUT);
-        let (no_responders, disconnected) = (RequestError::NoResponders("s".to_owned()), BusError::Disconnected.into());
+        let no_responders = RequestError::NoResponders("s".to_owned());
+        let disconnected = BusError::Disconnected.into();
         let mut results = ProbeResults::default();
         let mut fails_after = |outcomes: &[Result<(), &RequestError>]| {
             outcomes.iter().for_each(|outcome| results.record(*outcome));

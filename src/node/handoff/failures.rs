@@ -54,9 +54,11 @@ mod tests {
 
     #[test]
     fn a_failure_counts_until_that_hook_succeeds_or_it_expires() {
-        let (mut failures, start) = (HookFailures::new(Duration::from_secs(60)), Time::ZERO);
+        let mut failures = HookFailures::new(Duration::from_secs(60));
+        let start = Time::ZERO;
         for (hook, number) in [("restore", 0), ("snapshot", 1), ("on_release", 2)] {
-            let (partitions, reason) = (vec![PartitionId::new(number)], "no disk".to_owned());
+            let partitions = vec![PartitionId::new(number)];
+            let reason = "no disk".to_owned();
             failures.observe(start, &Event::HookFailed { hook, partitions, reason });
         }
         let described =

@@ -150,7 +150,8 @@ mod tests {
     async fn calls_for_one_partition_run_in_enqueue_order() {
         let hooks = Hooks::new(Arc::new(StubService), PartitionCount::DEFAULT);
         let order = Mutex::new(Vec::new());
-        let (partition_1, partition_2) = (PartitionId::new(1), PartitionId::new(2));
+        let partition_1 = PartitionId::new(1);
+        let partition_2 = PartitionId::new(2);
         let first = hooks.enqueue(&[partition_1, partition_2], async { order.lock().unwrap().push(1) });
         let second = hooks.enqueue(&[partition_2], async { order.lock().unwrap().push(2) });
         tokio::join!(second, first);

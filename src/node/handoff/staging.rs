@@ -113,7 +113,8 @@ mod tests {
     use crate::types::{Epoch, ManualClock};
 
     fn chunk(stream: u64, sequence: u32, payload: &[u8]) -> ChunkHead {
-        let (partition, epoch) = (PartitionId::new(1), Epoch::new(1));
+        let partition = PartitionId::new(1);
+        let epoch = Epoch::new(1);
         ChunkHead { partition, epoch, stream, sequence, checksum: xxh3_64(payload) }
     }
 

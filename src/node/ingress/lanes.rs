@@ -278,7 +278,8 @@ mod tests {
             dispatcher.end_backlog();
         }
         assert_eq!(received.len(), 3, "the reader executes a few calls itself, unless they would overtake others");
-        let (mut next_tokens, mut tasks) = ([0, 1, 2], std::collections::HashSet::new());
+        let mut next_tokens = [0, 1, 2];
+        let mut tasks = std::collections::HashSet::new();
         for _ in 0..48 {
             let (token, _, task) =
                 tokio::time::timeout(Duration::from_secs(1), received.recv()).await.unwrap().unwrap();
@@ -290,7 +291,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn probes_pass_calls_that_wait_for_room_which_time_out_or_continue_in_order() {
-        let ((reports, mut received), budget) = (mpsc::channel(64), AdmissionBudget::new(1 << 20));
+        let (reports, mut received) = mpsc::channel(64);
+        let budget = AdmissionBudget::new(1 << 20);
         let mut next = async || {
             let (token, outcome, _) = tokio::time::timeout(Duration::from_secs(5), received.recv()).await.ok()??;
             Some((token, outcome))
@@ -314,12 +316,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_whose_deadline_passes_in_its_lane_does_not_wait_for_room() {
-        let ((reports, mut received), budget) = (mpsc::channel(64), AdmissionBudget::new(1 << 20));
+        let (reports, mut received) = mpsc::channel(64);
+        let budget = AdmissionBudget::new(1 << 20);
         let handler = Arc::new(Reporter(reports, ManualClock::default()));
         let mut dispatcher = CallDispatcher::new(Arc::clone(&handler), Arc::clone(&budget), 1);
         let unsent = budget.charge(BudgetShare::Outgoing, 1 << 20);
         let calls = [4999, 5000, 5001].map(|remaining_ms| {
-            let (partition, epoch, operation, key) = (PartitionId::new(0), Epoch::ZERO, String::new(), Vec::new());
+            let partition = PartitionId::new(0);
+            let epoch = Epoch::ZERO;
+            let operation = String::new();
+            let key = Vec::new();
             let head = CallHead {
                 partition,
                 epoch,

@@ -102,7 +102,8 @@ impl CallHandler for Ingress {
     }
 
     async fn handle_call(&self, call: ReceivedCall<'_>) {
-        let (reply, is_retry) = (call.reply_subject(), call.is_retry());
+        let reply = call.reply_subject();
+        let is_retry = call.is_retry();
         if call.envelope == LIVENESS_PROBE {
             return self.handle_liveness_probe(reply).await;
         }
@@ -161,7 +162,8 @@ impl Ingress {
     }
 
     async fn reject_call(&self, reply: Option<String>, head: CallHead, rejection: Refusal) {
-        let (target, is_retry) = (response_target(reply, head.form()), false);
+        let target = response_target(reply, head.form());
+        let is_retry = false;
         self.server.reject(Job::from_head(head, Bytes::new(), self.clock.now(), is_retry, target), rejection).await;
     }
 
@@ -176,7 +178,9 @@ impl Ingress {
             return self.reject_call(reply, head, Refusal::no_memory()).await;
         };
         let (Some(subject), trace) = (reply, head.trace) else { return };
-        let (server, bus, node) = (Arc::clone(&self.server), Arc::clone(&self.bus), self.me.node.clone());
+        let server = Arc::clone(&self.server);
+        let bus = Arc::clone(&self.bus);
+        let node = self.me.node.clone();
         self.tasks.spawn(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
             let sealed = match server.execute_batch(&payload, trace, timing).await {
@@ -353,7 +357,8 @@ impl Ingress {
             // Send no response. The leaving node then waits for its full timeout, which lets in-flight messages arrive.
             Err(error) => return self.log_undecodable(&error),
         };
-        let (table, bus) = (self.table.clone(), Arc::clone(&self.bus));
+        let table = self.table.clone();
+        let bus = Arc::clone(&self.bus);
         self.tasks.spawn(async move {
             let routes_are_current = async {
                 table.reached(&head.epochs).await;

@@ -52,7 +52,8 @@ impl Ingress {
             return self.reject(message.reply, error).await;
         }
         let parsed = subject::parse_plain(&message.subject);
-        let (operation, key) = (parsed.operation.to_owned(), parsed.key.map(str::to_owned));
+        let operation = parsed.operation.to_owned();
+        let key = parsed.key.map(str::to_owned);
         let rejection = self.plain_request(&operation, key.as_deref(), message, arrival).await;
         // For forwarded or still running requests, only the time spent here is recorded. The node that responds counts
         // their errors.
@@ -118,8 +119,10 @@ impl Ingress {
             if let Some(cached_read) = cached_read
                 && let Ok(permit) = Arc::clone(&failover.near_cache_permits).try_acquire_owned()
             {
-                let (bus, client) = (Arc::clone(&self.bus), client.clone());
-                let (micro, operation) = (Arc::clone(&self.micro), job.request.operation.clone());
+                let bus = Arc::clone(&self.bus);
+                let client = client.clone();
+                let micro = Arc::clone(&self.micro);
+                let operation = job.request.operation.clone();
                 return self.tasks.spawn(async move {
                     let result = cached_read.await.inspect_err(|error| micro.record_error(&operation, &error.message));
                     respond_to_read(&*bus, client, result).await;
@@ -231,7 +234,9 @@ impl Ingress {
             self.micro.record_error(query, rejection.message());
             return self.respond(plain_message(reply, Err(rejection))).await;
         };
-        let (bus, micro, query) = (Arc::clone(&self.bus), Arc::clone(&self.micro), query.to_owned());
+        let bus = Arc::clone(&self.bus);
+        let micro = Arc::clone(&self.micro);
+        let query = query.to_owned();
         self.tasks.spawn(async move {
             let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
                            before retrying";

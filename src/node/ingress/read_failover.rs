@@ -97,7 +97,8 @@ impl ReadFailover {
 
     /// Chooses the route for a read, and tracks the read if it is forwarded.
     pub(super) fn route_read(&self, owner: &NodeId, job: &Job, client: &str) -> ReadRouting {
-        let (partition, deadline) = (job.partition, job.deadline);
+        let partition = job.partition;
+        let deadline = job.deadline;
         let read = || ForwardedRead { partition, request: job.request.clone(), deadline, client: client.to_owned() };
         let now = self.clock.now();
         let mut owners = self.owners();

@@ -106,7 +106,8 @@ impl Subscriptions {
         for subject in subjects.chain([subject::keyed(ring)]) {
             let signal = UnsubscribeSignal::default();
             locked(&self.plain).push(signal.clone());
-            let (subscriptions, count_guard) = (Arc::clone(self), SubscriptionGuard::new(self, &subject));
+            let subscriptions = Arc::clone(self);
+            let count_guard = SubscriptionGuard::new(self, &subject);
             self.spawn(async move {
                 while let Err(error) = subscriptions.read(&subject, signal.clone()).await {
                     tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
@@ -119,7 +120,8 @@ impl Subscriptions {
 
     fn spawn(self: &Arc<Self>, reader: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or each enclosing future would reserve space for the reader, and all of it would be moved on spawn.
-        let (stop, reader) = (self.stop.clone(), Box::pin(reader));
+        let stop = self.stop.clone();
+        let reader = Box::pin(reader);
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(reader).await;
         });
@@ -169,7 +171,8 @@ impl Subscriptions {
     pub(in crate::node) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
         let Some(signal) = locked(&self.partitions).remove(&partition) else { return };
         signal.unsubscribe();
-        let (subscriptions, subject) = (Arc::clone(self), subject::partition(ring, partition));
+        let subscriptions = Arc::clone(self);
+        let subject = subject::partition(ring, partition);
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
             let _permit = subscriptions.nop_permits.acquire().await;

@@ -80,7 +80,8 @@ impl RingIdentity {
         ring: RingName,
         view: watch::Receiver<IncarnationView>,
     ) {
-        let (warning_throttle, announce_throttle) = (Throttle::new(WARNING_INTERVAL), Throttle::new(WARNING_INTERVAL));
+        let warning_throttle = Throttle::new(WARNING_INTERVAL);
+        let announce_throttle = Throttle::new(WARNING_INTERVAL);
         loop {
             if let Ok(mut requests) = bus.subscribe(&subject::identity(&ring), None, SUBSCRIPTION_CAPACITY).await {
                 while let Some(request) = requests.next().await {

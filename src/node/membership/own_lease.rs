@@ -166,7 +166,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_a_metadata_leader_only_a_newer_lease_is_taken_from_a_replica() {
-        let (store, key) = (WithoutMetadataLeader(MemStore::new(1)), Key::Lease(NodeName::new("n").unwrap()));
+        let store = WithoutMetadataLeader(MemStore::new(1));
+        let key = Key::Lease(NodeName::new("n").unwrap());
         let revision = renew_five_times(&store.0, &key).await;
         let (inputs, mut received) = mpsc::channel(4);
         let mut input_for = async |key, expected| {
@@ -182,7 +183,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn older_lease_signals_a_rollback_and_newer_lease_is_forwarded() {
-        let (store, key) = (MemStore::new(1), Key::Lease(NodeName::new("n").unwrap()));
+        let store = MemStore::new(1);
+        let key = Key::Lease(NodeName::new("n").unwrap());
         let revision = renew_five_times(&store, &key).await;
         let (inputs, mut received) = mpsc::channel(4);
         let timeout = Duration::from_secs(1);

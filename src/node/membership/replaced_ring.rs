@@ -97,7 +97,8 @@ pub(super) fn is_of(voided: &[NodeId], update: &Update) -> bool {
 /// Rewrites each claim and plan so that it ranks below any that a node remembers. Skips records that have changed since
 /// they were read.
 pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
-    let (generation, state) = (Generation::new(1), ClaimState::Released);
+    let generation = Generation::new(1);
+    let state = ClaimState::Released;
     let void_one = |Update { key, revision, record }| async move {
         let voided = match record {
             Record::Own(claim) => {

@@ -130,7 +130,8 @@ mod tests {
         watcher.next().await.unwrap();
         let owner =
             NodeId { node: NodeName::new("n").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
-        let (generation, epoch) = (Generation::new(1), Epoch::new(1));
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(1);
         let claim = Claim { generation, epoch, owner, replicas: Vec::new(), state: ClaimState::Held };
         let mut inputs = async |claims: std::ops::Range<u16>| {
             for n in claims {

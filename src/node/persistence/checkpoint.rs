@@ -43,12 +43,14 @@ async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), Str
         let task_wal = Arc::clone(wal);
         let mut flush = pin!(parts.process.run_blocking(move || task_wal.flush()));
         // Two waits, so that a process that was frozen for the whole time does not blame the disk.
-        let (mut has_timed_out, mut is_marked) = (false, false);
+        let mut has_timed_out = false;
+        let mut is_marked = false;
         let flushed = loop {
             match tokio::time::timeout(WRITE_TIMEOUT / 2, &mut flush).await {
                 Ok(flushed) => break flushed,
                 Err(_) if has_timed_out => {
-                    let (ticket, task_wal) = (wal.abandon_stalled_write(), Arc::clone(wal));
+                    let ticket = wal.abandon_stalled_write();
+                    let task_wal = Arc::clone(wal);
                     // Once is enough: the mark stays until a flush has returned.
                     if !std::mem::replace(&mut is_marked, true) {
                         let mark = parts.process.run_blocking(move || task_wal.write_stamp());
@@ -86,8 +88,10 @@ pub(in crate::node) async fn write_checkpoints(
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let is_full_round = parts.clock.now() >= next_full_round_at || wal.needs_full_round();
-        let (wal, position, task_parts, shape) =
-            (Arc::clone(&wal), position.clone(), Arc::clone(&parts), shape.clone());
+        let wal = Arc::clone(&wal);
+        let position = position.clone();
+        let task_parts = Arc::clone(&parts);
+        let shape = shape.clone();
         let work = move || {
             let _round = lock(&wal.checkpoint_round);
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
@@ -117,7 +121,8 @@ impl Wal {
         let unsaved = round.checkpoint_new();
         let is_logging = self.sync();
         let log = self.log();
-        let (is_outdated, log_path) = (log.is_outdated, self.dir.numbered_path(FileKind::Log, log.end.log));
+        let is_outdated = log.is_outdated;
+        let log_path = self.dir.numbered_path(FileKind::Log, log.end.log);
         drop(log);
         if is_logging && !is_outdated && log_path.exists() {
             return unsaved;
@@ -234,7 +239,9 @@ impl CheckpointRound<'_> {
         // Read the replica's version after taking `replay_from`, so that every write after that version is logged after
         // `replay_from`.
         let Some((promised, at)) = (self.position)(partition) else { return Ok(None) };
-        let (dir, parts, shape) = (&*self.wal.dir, self.parts, self.shape);
+        let dir = &*self.wal.dir;
+        let parts = self.parts;
+        let shape = self.shape;
         let writer = SnapshotWriter { incarnation: uuid::Uuid::nil(), dir, parts, shape };
         let staged = writer.stage(partition, &SnapshotMeta { promised, at, replay_from: Some(replay_from) }, None);
 

@@ -177,7 +177,8 @@ fn continue_logs(dir: &DataDir, files: &[DataFile], state: &RecoveredState, stam
 /// Writes a checkpoint for each replica that was loaded from a snapshot, so that a kill at any later moment loses none.
 fn convert_snapshots(writer: &SnapshotWriter<'_>, state: &RecoveredState) -> io::Result<WalStart> {
     remove_logs(writer.dir)?;
-    let (replay_from, mut recoverable) = (WalPosition { log: 1, bytes: 0 }, BTreeSet::new());
+    let replay_from = WalPosition { log: 1, bytes: 0 };
+    let mut recoverable = BTreeSet::new();
     for (partition, follower) in &state.followers {
         let Some(at) = follower.at() else { continue };
         let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: Some(replay_from) };

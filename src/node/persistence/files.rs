@@ -49,7 +49,8 @@ impl DataFile {
         let kinds = [FileKind::Snapshot, FileKind::Checkpoint, FileKind::Log];
         let kind = kinds.into_iter().find(|kind| kind.extension() == extension)?;
         let (prefix, number) = stem.rsplit_once('.')?;
-        let (prefix, number) = (prefix.to_owned(), number.parse().ok()?);
+        let prefix = prefix.to_owned();
+        let number = number.parse().ok()?;
         Some(Self { kind, number, prefix, path })
     }
 

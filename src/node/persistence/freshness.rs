@@ -90,7 +90,8 @@ pub(super) struct RecoveredState {
 impl RecoveredState {
     /// Checks the content's freshness against the last lease, and rejects all replicas if it is outdated.
     pub(super) fn check_freshness(mut self, previous: &PreviousIncarnation, folder: &Path) -> Self {
-        let (count, folder) = (self.followers.len(), folder.display());
+        let count = self.followers.len();
+        let folder = folder.display();
         let incarnation = self.incarnation.or_else(|| previous.drained_incarnation().filter(|_| count > 0));
         self.freshness = self
             .freshness

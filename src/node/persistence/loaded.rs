@@ -145,7 +145,8 @@ impl LoadedFiles {
         // Taken first, so that concurrent updates never record older verdicts over newer ones.
         let mut archive = lock(&self.archive);
         let verdicts = lock(&self.verdicts);
-        let (open, undecided_count) = (verdicts.open.clone(), verdicts.undecided.len());
+        let open = verdicts.open.clone();
+        let undecided_count = verdicts.undecided.len();
         drop(verdicts);
         let Some(open) = &open else { return Ok(()) };
         let recorded = if open.len() > undecided_count {
@@ -185,7 +186,9 @@ mod tests {
         let mut descendants = Descendants(members(sets[0]));
         let mut verdict = None;
         for set in &sets[1..] {
-            let (replicas, generation, state) = (members(set), Generation::new(1), ClaimState::Held);
+            let replicas = members(set);
+            let generation = Generation::new(1);
+            let state = ClaimState::Held;
             let claim = Claim { generation, epoch: Epoch::new(5), owner: replicas[0].clone(), replicas, state };
             verdict = descendants.observe(&id("a2"), &claim, replaced_at.map(Epoch::new), &[]);
         }

@@ -46,7 +46,8 @@ struct LogReader(BufReader<File>);
 
 impl LogReader {
     fn open(path: &Path) -> Result<Self, LogError> {
-        let (mut reader, mut magic) = (Self(BufReader::new(File::open(path)?)), [0; MAGIC.len()]);
+        let mut reader = Self(BufReader::new(File::open(path)?));
+        let mut magic = [0; MAGIC.len()];
         if reader.fill(&mut magic)? && magic != MAGIC {
             return Err(LogError::Corrupt("not a write-ahead log, or written in a newer format"));
         }
@@ -160,7 +161,8 @@ pub(super) fn replay(
 /// Reads the ring's identity from the header of the last log. Used after metadata loss when no running node can supply
 /// it.
 pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
-    let (folder, prefix) = (parts.returning.keep.clone()?, file_prefix(parts));
+    let folder = parts.returning.keep.clone()?;
+    let prefix = file_prefix(parts);
     let read_header = move || {
         let files = data_files_in(&folder).ok()?;
         let mut logs = files.iter().rev().filter(|file| file.kind == FileKind::Log && file.prefix == prefix);
@@ -177,7 +179,8 @@ pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
 
 impl Replay<'_> {
     fn finish(self) -> RecoveredState {
-        let (stamp, is_foreign) = (self.own_stamp(), self.header.is_some() && !self.is_of_this_ring());
+        let stamp = self.own_stamp();
+        let is_foreign = self.header.is_some() && !self.is_of_this_ring();
         let Self { replicas, recovered, .. } = self;
         let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
         let was_paused = self.stamp == self.stamp.outdated();

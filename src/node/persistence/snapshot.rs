@@ -221,7 +221,8 @@ impl SnapshotWriter<'_> {
             }
         }
         writer.write_sized(&[])?;
-        let (checksum, bytes) = (writer.hash.digest(), writer.bytes);
+        let checksum = writer.hash.digest();
+        let bytes = writer.bytes;
         writer.inner.write_all(&checksum.to_le_bytes())?;
         writer.inner.flush()?;
         drop(writer);
@@ -237,13 +238,16 @@ impl SnapshotWriter<'_> {
         last_replicas: &BTreeSet<PartitionId>,
     ) -> BTreeSet<PartitionId> {
         let started_at = self.parts.clock.now();
-        let (mut bytes, mut count, mut unsaved) = (0, 0_usize, BTreeSet::new());
+        let mut bytes = 0;
+        let mut count = 0_usize;
+        let mut unsaved = BTreeSet::new();
         let mut followers: Vec<_> = retained.followers.iter().collect();
         followers.sort_by_key(|(partition, _)| !last_replicas.contains(partition));
         for (&partition, follower) in followers {
             let Some(at) = follower.at() else { continue };
             let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: None };
-            let (max_bytes, deadline) = (SNAPSHOT_BYTES_MAX.saturating_sub(bytes), started_at + SAVE_TIME_LIMIT);
+            let max_bytes = SNAPSHOT_BYTES_MAX.saturating_sub(bytes);
+            let deadline = started_at + SAVE_TIME_LIMIT;
             let limits = (!last_replicas.contains(&partition)).then_some(SnapshotLimits { max_bytes, deadline });
             let commit = |staged: StagedSnapshot| staged.commit(self.dir, FileKind::Snapshot, partition);
             match self.stage(partition, &meta, limits).and_then(|staged| Ok(staged.map(commit).transpose()?)) {
@@ -469,7 +473,8 @@ mod tests {
     /// Saves `chunks` in generation `saved_in`, and returns those that a node in generation 1 loads.
     fn save_and_load(chunks: &[&'static str], saved_in: u64) -> Result<Vec<Bytes>, FileError> {
         let service = Arc::new(ChunkList(Mutex::new(chunks.iter().copied().map(Bytes::from).collect())));
-        let (parts, folder) = (parts(service.clone()), tempfile::tempdir().unwrap());
+        let parts = parts(service.clone());
+        let folder = tempfile::tempdir().unwrap();
         let [saved, current] = [saved_in, 1].map(|generation| RingShape {
             nonce: Uuid::nil(),
             generation: Generation::new(generation),

@@ -89,7 +89,10 @@ pub(super) struct WalHeader {
 impl WalHeader {
     fn new(shape: &RingShape, incarnation: Uuid) -> Self {
         let RingShape { nonce: ring, generation, partitions, key_hash } = *shape;
-        let (boot, since_boot_ms, wall_ms, previous_end) = (boot_id(), since_boot_ms(), wall_clock_ms(), None);
+        let boot = boot_id();
+        let since_boot_ms = since_boot_ms();
+        let wall_ms = wall_clock_ms();
+        let previous_end = None;
         Self { ring, generation, partitions, key_hash, incarnation, boot, since_boot_ms, wall_ms, previous_end }
     }
 
@@ -362,7 +365,8 @@ impl Wal {
         }
         // This also allocates the stamp's space, so that it can be overwritten on a full disk.
         dir.set_stamp(stamp)?;
-        let (file, header) = (create_log(&dir, number)?, WalHeader::new(shape, incarnation));
+        let file = create_log(&dir, number)?;
+        let header = WalHeader::new(shape, incarnation);
         let record = encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }))?;
         (&*file).write_all(&record).and_then(|()| file.sync_data()).map_err(at(&dir.folder))?;
         let log = WalState {
@@ -400,7 +404,8 @@ impl Wal {
     pub(super) fn flush(&self) {
         let _flushing = lock(&self.flushing);
         let mut log = self.log();
-        let (queue, ticket) = (std::mem::take(&mut log.queue), log.ticket);
+        let queue = std::mem::take(&mut log.queue);
+        let ticket = log.ticket;
         drop(log);
         if let Err(error) = queue.iter().try_for_each(|(file, bytes)| (&**file).write_all(bytes)) {
             self.pause(&mut self.log(), &error);
@@ -416,7 +421,9 @@ impl Wal {
     pub(in crate::node) fn sync(&self) -> bool {
         let _syncing = lock(&self.syncing);
         let mut log = self.log();
-        let (files, end, ticket) = ([log.unsynced_file.take(), log.file.clone()], log.end, log.ticket);
+        let files = [log.unsynced_file.take(), log.file.clone()];
+        let end = log.end;
+        let ticket = log.ticket;
         drop(log);
         self.flush();
         let synced = files.iter().flatten().try_for_each(|file| file.sync_data());
@@ -482,9 +489,11 @@ impl Wal {
 #[cfg(test)]
 impl Wal {
     pub(in crate::node) fn for_test(folder: &std::path::Path) -> io::Result<Self> {
-        let (generation, partitions) = (Generation::new(1), PartitionCount::DEFAULT);
+        let generation = Generation::new(1);
+        let partitions = PartitionCount::DEFAULT;
         let shape = RingShape { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::Xxh3 };
-        let (stamp, recoverable) = (Stamp::default(), BTreeSet::new());
+        let stamp = Stamp::default();
+        let recoverable = BTreeSet::new();
         let start = WalStart { log: 1, previous_end: None, incarnation: Uuid::nil(), stamp, recoverable };
         Self::open(Arc::new(DataDir::for_test(folder)?), &shape, start, PersistenceAlert::default())
     }

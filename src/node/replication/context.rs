@@ -92,7 +92,8 @@ impl ReplicationContext {
         appends: Vec<(PartitionId, ReplicationRequest)>,
         headers: Headers,
     ) -> Result<Vec<ReplicationResponse>, ReplicationFailure> {
-        let (now, count) = (self.clock.now(), appends.len());
+        let now = self.clock.now();
+        let count = appends.len();
         let message = match &appends[..] {
             [(partition, request)] => encode_request(*partition, request, now),
             group => encode_group(group, now),

@@ -22,10 +22,8 @@ impl ReplicaManager {
 
     /// Handles a replication request from another node. The service has applied the request when this returns.
     pub(in crate::node) fn handle_request(&self, partition: PartitionId, request: ReplicationRequest) -> WireResponse {
-        let (is_sync_start, is_sync_end) = (
-            matches!(request, ReplicationRequest::CopyBegin { .. }),
-            matches!(request, ReplicationRequest::CopyEnd { .. }),
-        );
+        let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
+        let is_sync_end = matches!(request, ReplicationRequest::CopyEnd { .. });
         let response = self.respond(partition, request);
         let shortage = match &response {
             ReplicationResponse::Accepted if is_sync_start => {

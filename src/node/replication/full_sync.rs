@@ -110,7 +110,8 @@ impl FullSyncSender<'_> {
     }
 
     async fn send_chunk(&self, number: u32, created_at: Time, body: Bytes) -> Result<(), ReplicationFailure> {
-        let (epoch, stream) = (self.leader.epoch(), self.stream);
+        let epoch = self.leader.epoch();
+        let stream = self.stream;
         let build_request =
             || ReplicationRequest::chunk(epoch, stream, number, self.now().since(created_at), body.clone());
 
@@ -160,7 +161,9 @@ impl FullSyncSender<'_> {
     async fn run(&self) -> Result<(), ReplicationFailure> {
         expect_accepted(self.send(|| self.begin()).await?.response)?;
         let chunks = self.send_all().await?;
-        let (epoch, stream, until) = (self.leader.epoch(), self.stream, self.tail()?);
+        let epoch = self.leader.epoch();
+        let stream = self.stream;
+        let until = self.tail()?;
         match self.send(|| ReplicationRequest::CopyEnd { epoch, stream, chunks, until }).await? {
             WireResponse { response: ReplicationResponse::At(_), shortage } => {
                 self.leader.finish_full_sync(self.to, self.now(), shortage);
@@ -172,21 +175,25 @@ impl FullSyncSender<'_> {
 
     fn emit_result(&self, result: &Result<(), ReplicationFailure>) {
         let Some(progress) = self.leader.full_sync_progress(self.to) else { return };
-        let (partition, to) = (self.leader.partition(), self.to.node.clone());
-        let (bytes, took) = (progress.bytes, progress.elapsed());
+        let partition = self.leader.partition();
+        let to = self.to.node.clone();
+        let bytes = progress.bytes;
+        let took = progress.elapsed();
         match result {
             Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
                 let reason = describe_failure(failure);
                 if reason.starts_with(SNAPSHOT_FAILED) {
-                    let (partitions, reason) = (vec![partition], reason.clone());
+                    let partitions = vec![partition];
+                    let reason = reason.clone();
                     self.context.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
                 }
                 self.context.events.emit(Event::CopyFailed { partition, to: to.clone(), bytes, reason });
             }
         }
         if let Some(shortage) = progress.shortage {
-            let (wanted_bytes, bound_bytes) = (progress.estimate().unwrap_or(bytes), shortage.bound_bytes);
+            let wanted_bytes = progress.estimate().unwrap_or(bytes);
+            let bound_bytes = shortage.bound_bytes;
             let evicted = shortage.evicted;
             self.context.events.emit(Event::CopyShort { partition, to, evicted, wanted_bytes, bound_bytes });
         }
@@ -204,7 +211,8 @@ pub(super) async fn full_sync(
     let in_sync = replicas.in_sync.min(replicas.factor);
     let permit = context.full_sync_permits.acquire(in_sync).await.ok_or(ReplicationFailure::Timeout)?;
     let since = leader.begin_full_sync(to, stream).ok_or(ReplicationFailure::Timeout)?;
-    let (now, partition) = (context.clock.now(), leader.partition());
+    let now = context.clock.now();
+    let partition = leader.partition();
     let estimated_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
     leader.track_full_sync(to, FullSyncProgress::new(now, estimated_bytes, context.rate_limiter.bytes_per_second));
     context.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes: estimated_bytes });

@@ -234,7 +234,8 @@ mod tests {
 
     #[test]
     fn the_service_must_make_room_for_followers_logs_but_not_for_offline_nodes() {
-        let (budget, service) = (LogBudget::new(usize::MAX), FixedBudgetService(3 * TOTAL_BYTES as u64));
+        let budget = LogBudget::new(usize::MAX);
+        let service = FixedBudgetService(3 * TOTAL_BYTES as u64);
         budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES, &service);
         assert_eq!(REQUIRED_BYTES.get(), TOTAL_BYTES as u64);
         budget.update(&leader_handle(1, 0), &service);
@@ -246,7 +247,8 @@ mod tests {
     #[test]
     fn the_oldest_offline_log_is_dropped_first_and_owners_far_ahead_are_flagged() {
         let budget = LogBudget::new(usize::MAX);
-        let (older, newer) = (leader_handle(1, 0), leader_handle(2, 5));
+        let older = leader_handle(1, 0);
+        let newer = leader_handle(2, 5);
         let retains_log = |handle: &LeaderHandle| handle.log_usage().log_bytes > TOTAL_BYTES;
         let enough = FixedBudgetService(3 * TOTAL_BYTES as u64);
         budget.update(&older, &enough);

@@ -184,7 +184,8 @@ impl ReplicaManager {
         grant: &Grant,
         initial_state: InitialState,
     ) -> Result<Arc<LeaderHandle>, String> {
-        let (partition, epoch) = (grant.partition, grant.epoch());
+        let partition = grant.partition;
+        let epoch = grant.epoch();
         let mut slot = self.slot(partition).ok_or_else(|| format!("there is no partition {partition}"))?;
         // Checked first, so that a stale call leaves the replica untouched.
         let promised = slot.promised();
@@ -447,7 +448,8 @@ impl ReplicaManager {
     /// the remaining partitions.
     pub(in crate::node) fn close(&self) -> (BTreeMap<PartitionId, Follower>, Vec<PartitionId>) {
         self.closed.store(true, Ordering::SeqCst);
-        let (mut retained, mut unusable) = (BTreeMap::new(), Vec::new());
+        let mut retained = BTreeMap::new();
+        let mut unusable = Vec::new();
         for (index, slot) in self.slots.iter().enumerate() {
             let partition = PartitionId::new(u16::try_from(index).unwrap_or(u16::MAX));
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);

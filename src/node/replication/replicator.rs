@@ -89,7 +89,8 @@ impl Replicator {
 
     async fn run(mut self) {
         let context = Arc::clone(&self.context);
-        let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None::<Time>);
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut timer_at = None::<Time>;
         loop {
             let now = context.clock.now();
             if let Some(stall) = timer_at.take_if(|at| *at <= now).map(|at| now.since(at))
@@ -143,7 +144,8 @@ impl Replicator {
 
     /// Queues the leader on the links that it has something for, and collects its reports.
     fn step(&mut self, leader: Arc<LeaderHandle>, now: Time) {
-        let (partition, epoch) = (leader.partition(), leader.epoch());
+        let partition = leader.partition();
+        let epoch = leader.epoch();
         let queue = |peer: &NodeId| self.links.entry(peer.clone()).or_default().queue(Arc::clone(&leader));
         let Some(LeaderStep { reports, wake_at, has_log_changed }) = leader.step(now, &self.context.peers, queue)
         else {

@@ -178,7 +178,8 @@ fn append(epoch: u64, number: u64, prev: Version, changes: Vec<ReplicatedChange>
 
 /// Runs a full sync of an empty partition to `node`.
 fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
-    let (epoch, stream) = (Epoch::new(epoch), 1);
+    let epoch = Epoch::new(epoch);
+    let stream = 1;
     assert_eq!(
         node.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: at }),
         ReplicationResponse::Accepted
@@ -283,7 +284,8 @@ async fn request_is_not_acknowledged_if_the_service_panics() {
         );
     }
     let manager = node(PanickingService::panicking_in("copy_chunk"));
-    let (epoch, stream) = (Epoch::new(1), 1);
+    let epoch = Epoch::new(1);
+    let stream = 1;
     assert_eq!(
         manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
         ReplicationResponse::Accepted
@@ -353,8 +355,10 @@ async fn data_survives_epochs_in_which_on_own_failed() {
     node.lead(&grant(1), InitialState::None).unwrap();
     let first = with_log(1);
     cache.on_own(std::slice::from_ref(&first)).await.unwrap();
-    let (operation, key) = ("set".to_owned(), Bytes::from_static(b"k"));
-    let (payload, remaining) = (Bytes::from_static(br#"{"key":"k","value":1}"#), Duration::from_secs(1));
+    let operation = "set".to_owned();
+    let key = Bytes::from_static(b"k");
+    let payload = Bytes::from_static(br#"{"key":"k","value":1}"#);
+    let remaining = Duration::from_secs(1);
     let set = Request { operation, key, payload, form: Form::Plain, remaining, once: None };
     cache.handle(&first, set).await.unwrap();
     // A handoff is abandoned, then the only remaining member takes over the released partition. The cache is notified
@@ -409,7 +413,9 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
         factor: 2,
         consistency: crate::types::Consistency::Eventual,
     };
-    let (first, second, third) = (OpId(1), OpId(2), OpId(3));
+    let first = OpId(1);
+    let second = OpId(2);
+    let third = OpId(3);
     leader.set_replicas(first, &set(std::slice::from_ref(&other)), &id("me"));
     let due = due(&leader);
     leader.on_response(Time::ZERO, &other, due[0].number, Ok(ReplicationResponse::At(version(1, 0))));
@@ -430,7 +436,8 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
     let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     let all = |names: &[&str]| names.iter().map(|name| id(name)).collect::<Vec<_>>();
     let set = |op, in_sync: &[&str], pending: Option<&[&str]>| {
-        let (in_sync, pending) = (all(in_sync), pending.map(all));
+        let in_sync = all(in_sync);
+        let pending = pending.map(all);
         let consistency = crate::types::Consistency::Strong;
         leader.set_replicas(
             OpId(op),
@@ -487,7 +494,8 @@ async fn a_disk_sync_waits_for_the_owner_and_for_each_member_until_it_responds_o
     let wal = Arc::new(Wal::for_test(folder.path()).unwrap());
     let (mut owner, network) = node_with_network(Arc::<PanickingService>::default());
     owner.wal = Some(Arc::clone(&wal));
-    let (bus, subject) = (network.bus(), Intent::Copy.at(&subject::node(&owner.context.ring, &id("other"))));
+    let bus = network.bus();
+    let subject = Intent::Copy.at(&subject::node(&owner.context.ring, &id("other")));
     let mut requests = bus.subscribe(&subject, None, 4096).await.unwrap();
     let leader = owner.lead(&grant(1), InitialState::None).unwrap();
     // Commit the tail before there is a member that would have to acknowledge it.
@@ -551,9 +559,11 @@ impl LinkFixture {
         let (mut node, network) = node_with(Arc::<PanickingService>::default(), clock.clone(), reports);
         node.slots.resize_with(3, || Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, node.bounds))));
         node.facts.set_grouping_peers(takes_groups.then(|| id("other")).into_iter().collect());
-        let (context, facts) = (Arc::clone(&node.context), Arc::clone(&node.facts));
+        let context = Arc::clone(&node.context);
+        let facts = Arc::clone(&node.facts);
         Replicator::spawn(context, &node.supervisor, facts, node.bounds.batch_max_bytes);
-        let (peer, subject) = (network.bus(), Intent::Copy.at(&subject::node(&node.context.ring, &id("other"))));
+        let peer = network.bus();
+        let subject = Intent::Copy.at(&subject::node(&node.context.ring, &id("other")));
         let messages = peer.subscribe(&subject, None, 64).await.unwrap();
         let lead = |partition| {
             let mut grant = grant(1);
@@ -663,8 +673,10 @@ async fn a_lost_message_or_a_rejected_append_does_not_stall_the_other_partitions
 #[tokio::test(start_paused = true)]
 async fn the_time_for_which_the_owner_was_frozen_does_not_count_as_a_followers_silence() {
     let mut link = LinkFixture::start(true).await;
-    let (leader, silent_after) = (Arc::clone(&link.logs[0].0), link.node.bounds.silent_after);
-    let (in_sync, consistency) = (vec![id("me"), id("other")], crate::types::Consistency::Eventual);
+    let leader = Arc::clone(&link.logs[0].0);
+    let silent_after = link.node.bounds.silent_after;
+    let in_sync = vec![id("me"), id("other")];
+    let consistency = crate::types::Consistency::Eventual;
     let set = CopySet { in_sync, pending: None, learners: Vec::new(), factor: 2, consistency };
     leader.set_replicas(OpId(1), &set, &id("me"));
     link.write(0, 1);

@@ -258,7 +258,8 @@ mod tests {
             }],
             committed,
         };
-        let (partition, now) = (PartitionId::new(3), Time::ZERO);
+        let partition = PartitionId::new(3);
+        let now = Time::ZERO;
         let message = encode_request(partition, &request(version(6)), now).unwrap();
         assert_eq!(decode_message(&message, now), Ok(ReplicationMessage::Single(partition, request(version(6)))));
         // Decode and encode as a release that does not know the field.
@@ -281,7 +282,8 @@ mod tests {
                 made: Time::ZERO + Duration::from_millis(*made_ms),
                 body: Bytes::from_static(b"b"),
             };
-            let (changes, committed) = ((8..).zip(made_ms).map(change).collect(), version(partition.into()));
+            let changes = (8..).zip(made_ms).map(change).collect();
+            let committed = version(partition.into());
             let epoch = Epoch::new(2);
             (
                 PartitionId::new(partition),
@@ -326,7 +328,8 @@ mod tests {
     /// An earlier release ignores the trailing field, and does not send it.
     #[test]
     fn memory_shortage_is_a_backward_compatible_trailing_field() {
-        let (partition, now) = (PartitionId::new(3), Time::ZERO);
+        let partition = PartitionId::new(3);
+        let now = Time::ZERO;
         let shortage = Some(MemoryShortage { evicted: 7, bound_bytes: 1 << 20 });
         for sent in [
             WireResponse { response: ReplicationResponse::At(Version::default()), shortage },

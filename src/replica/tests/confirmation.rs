@@ -36,7 +36,8 @@ fn in_flight_messages_do_not_confirm_a_new_ticket_and_one_round_confirms_many() 
     let mut leader = idle_leader();
     let first = leader.ticket().unwrap();
     let requests = due(&mut leader, 2);
-    let (second, third) = (leader.ticket().unwrap(), leader.ticket().unwrap());
+    let second = leader.ticket().unwrap();
+    let third = leader.ticket().unwrap();
     ack_all(&mut leader, &requests, v(1, 5));
     assert!(leader.confirmed().covers(first) && !leader.confirmed().covers(second));
     let requests = due(&mut leader, 3);

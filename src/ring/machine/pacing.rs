@@ -56,7 +56,8 @@ fn admit(state: &mut MachineState, partition: PartitionId, priority: Priority) -
         state.pacing.waiting.insert((priority, partition));
         return false;
     }
-    let (expires_at, move_failures) = (state.now + state.timing.lease, state.slot(partition).move_failures);
+    let expires_at = state.now + state.timing.lease;
+    let move_failures = state.slot(partition).move_failures;
     state
         .pacing
         .admitted

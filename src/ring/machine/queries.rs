@@ -138,8 +138,8 @@ impl Machine {
 
     /// The number of partitions with fewer live replicas than are attainable. Cheap enough to call every second.
     pub(crate) fn under_replicated(&self) -> usize {
-        let (wanted, partition_count) =
-            (attainable_replicas(&self.state.view), usize::from(self.state.identity.partitions.get()));
+        let wanted = attainable_replicas(&self.state.view);
+        let partition_count = usize::from(self.state.identity.partitions.get());
         let unplanned: Vec<&NodeId> = self.state.view.named().filter(|id| !self.state.view.is_planned(id)).collect();
         let sets = self.state.view.claims.values().map(|seen| &seen.record.replicas);
         let complete = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
@@ -205,7 +205,8 @@ impl Machine {
 
     /// A member of the plan that lacks `capability`, or whose record has not been seen yet, if any.
     pub(crate) fn member_without(&self, capability: Capability) -> Option<NodeName> {
-        let (view, plan) = (&self.state.view, self.state.view.plan.as_ref()?);
+        let view = &self.state.view;
+        let plan = self.state.view.plan.as_ref()?;
         let lacks_it =
             |node: &&NodeName| view.members.get(*node).is_none_or(|seen| !capability.is_in(&seen.record.version));
         plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
@@ -258,7 +259,8 @@ impl Machine {
 
     /// A value that changes whenever the remembered records do.
     pub(crate) fn backup_version(&self) -> (u64, Option<Revision>) {
-        let (plan, config) = (self.state.view.plan.as_ref(), self.state.view.config.as_ref());
+        let plan = self.state.view.plan.as_ref();
+        let config = self.state.view.config.as_ref();
         let members = self.state.view.members.values().map(|seen| seen.revision);
         let revisions = members.chain(plan.map(|seen| seen.revision)).chain(config.map(|seen| seen.revision));
         (self.state.view.claims_version, revisions.max())

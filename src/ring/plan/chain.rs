@@ -52,13 +52,15 @@ struct ShortestPaths {
 impl Graph<'_> {
     /// The cost of replacing `from` with `to` in the partition. `None` if that is forbidden or would lose a zone.
     fn exchange_cost(&self, partition: usize, from: usize, to: usize) -> Option<i64> {
-        let (rules, holders) = (self.rules, &self.placement.holders[partition]);
+        let rules = self.rules;
+        let holders = &self.placement.holders[partition];
         let costs = rules.costs(partition);
         let fixed = || rules.is_fixed(partition, from) || rules.is_fixed(partition, to);
         if costs[to] == FORBIDDEN || fixed() || holders.contains(&to) {
             return None;
         }
-        let (zone, to_zone) = (rules.zones[from], rules.zones[to]);
+        let zone = rules.zones[from];
+        let to_zone = rules.zones[to];
         let others = holders.iter().filter(|&&other| other != from).map(|&other| rules.zones[other]);
         let is_covered =
             |zone: usize| rules.used_zones[partition].contains(&zone) || others.clone().any(|other| other == zone);
@@ -88,8 +90,11 @@ impl Graph<'_> {
     /// are as cheap come later in its order, so the search usually ends at the next one. A full scan for each exchange
     /// would be quadratic when a few nodes give up thousands of slots.
     fn advance_edge(&mut self, from: usize, to: usize) {
-        let (edge, held) = (from * self.rules.nodes() + to, &self.placement.held[from]);
-        let (cost, via, order) = (self.cost[edge], self.via[edge], self.sort_key_for(to));
+        let edge = from * self.rules.nodes() + to;
+        let held = &self.placement.held[from];
+        let cost = self.cost[edge];
+        let via = self.via[edge];
+        let order = self.sort_key_for(to);
         let (before, after) = held.split_at(held.partition_point(|&partition| partition < via));
         let later = after.iter().chain(before).take_while(|&&partition| order(cost, partition) >= order(cost, via));
         let mut exchanges = later.filter_map(|&partition| Some((self.exchange_cost(partition, from, to)?, partition)));
@@ -209,7 +214,8 @@ impl Graph<'_> {
     fn apply(&mut self, path: &[usize]) {
         let mut stale: BTreeSet<(usize, usize)> = BTreeSet::new();
         for ends in path.windows(2) {
-            let (from, to) = (ends[0], ends[1]);
+            let from = ends[0];
+            let to = ends[1];
             let partition = self.via[from * self.rules.nodes() + to];
             let Placement { holders, held } = &mut self.placement;
             holders[partition].iter_mut().filter(|holder| **holder == from).for_each(|holder| *holder = to);

@@ -21,7 +21,8 @@ pub(crate) fn plan_around_degraded<'a>(
     plan_with: impl Fn(&RingConfig) -> Result<Planned, PlanError>,
 ) -> Result<Planned, PlanError> {
     let best = plan_with(config)?;
-    let (mut config, mut restricted) = (config.clone(), None);
+    let mut config = config.clone();
+    let mut restricted = None;
     loop {
         let plan: &Planned = restricted.as_ref().unwrap_or(&best);
         let gains =
@@ -53,7 +54,8 @@ fn restore_redundancy(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTre
     if row.len() >= best.len() && zone_count(row) >= zone_count(&best) {
         return;
     }
-    let (replicas, mut seen) = (best.len().max(row.len()), BTreeSet::new());
+    let replicas = best.len().max(row.len());
+    let mut seen = BTreeSet::new();
     let additional: Vec<NodeName> = best.into_iter().filter(|node| !row.contains(node)).collect();
     let (first_of_zone, others): (Vec<_>, Vec<_>) =
         row.drain(..).chain(additional).partition(|node| seen.insert(zones.get(node)));

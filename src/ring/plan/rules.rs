@@ -82,7 +82,8 @@ impl<'a> Rules<'a> {
         fixed: impl Fn(&PartitionRow, usize) -> bool,
     ) -> Self {
         let nodes = problem.nodes.len();
-        let (cost, fixed) = (&cost, &fixed);
+        let cost = &cost;
+        let fixed = &fixed;
         let costs: Vec<u32> = problem.rows.iter().flat_map(|row| (0..nodes).map(move |node| cost(row, node))).collect();
         let fixed = problem.rows.iter().flat_map(|row| (0..nodes).map(move |node| fixed(row, node))).collect();
         let available =

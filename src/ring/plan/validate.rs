@@ -194,11 +194,16 @@ mod tests {
             cordoned: false,
             excluded: BTreeSet::new(),
         };
-        let (candidates, current) = (names.map(node), [const { CurrentRow { owner: None, replicas: vec![] } }; 2]);
+        let candidates = names.map(node);
+        let current = [const { CurrentRow { owner: None, replicas: vec![] } }; 2];
         let partitions = PartitionCount::new(2).unwrap();
         let pins = BTreeMap::new();
-        let (paused, pins) = (false, &pins);
-        let (replicas, candidates, current, absent) = (1, &candidates[..], &current[..], &[][..]);
+        let paused = false;
+        let pins = &pins;
+        let replicas = 1;
+        let candidates = &candidates[..];
+        let current = &current[..];
+        let absent = &[][..];
         let input = PlanInput { partitions, replicas, candidates, current, paused, pins, absent };
         let problem = Problem::new(&input).unwrap();
         let rejected = PlanError::Invalid { rule: "owners are balanced by weight", at: "node a".to_owned() };

@@ -129,7 +129,8 @@ impl Router {
         }
         // The unfinished calls stay in place, and each gets its future, which takes kilobytes, only when it starts.
         // A large batch would otherwise hold every call twice.
-        let (mut not_started, mut running) = (calls.into_iter().zip(outcomes).enumerate(), FuturesUnordered::new());
+        let mut not_started = calls.into_iter().zip(outcomes).enumerate();
+        let mut running = FuturesUnordered::new();
         loop {
             let unfinished = not_started.by_ref().filter(|(index, _)| results[*index].is_none());
             for (index, (call, outcome)) in unfinished.take(sizes.concurrency().saturating_sub(running.len())) {
@@ -191,7 +192,9 @@ impl Router {
     /// Splits the calls at `indices`, which all go to one owner, into messages that fit the size and count limits.
     fn build_batches_for(&self, indices: &[usize], calls: &mut [CallState<'_>]) -> Vec<BatchMessage> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
-        let (mut messages, mut frames, mut included) = (Vec::new(), BatchFrames::default(), Vec::new());
+        let mut messages = Vec::new();
+        let mut frames = BatchFrames::default();
+        let mut included = Vec::new();
         for index in indices {
             let call = &mut calls[*index];
             // A quarter of `ENVELOPE_BYTES` is the allowance for the rest of this call's own head.

@@ -222,9 +222,11 @@ impl Router {
         options: CallOptions,
     ) -> CallState<'a> {
         let CallOptions { timeout, resend } = options;
-        let (partition, deadline) = (self.partition(&key), now + timeout);
+        let partition = self.partition(&key);
+        let deadline = now + timeout;
         let retry = RetryState::new(resend, operation, || RequestId::generate_at(&self.parts.chance, now));
-        let (earlier_attempts, replica_fallback) = (EarlierAttempts::default(), false);
+        let earlier_attempts = EarlierAttempts::default();
+        let replica_fallback = false;
         CallState {
             partition,
             key,
@@ -262,9 +264,12 @@ impl Router {
         call: &mut CallState<'_>,
         mut first_outcome: Option<AttemptOutcome>,
     ) -> Result<Reply, CallError> {
-        let (partition, timeout, deadline) = (call.partition, call.timeout, call.deadline);
+        let partition = call.partition;
+        let timeout = call.timeout;
+        let deadline = call.deadline;
         let mut changes = None;
-        let (mut backoff, mut unanswered_attempts) = (INITIAL_BACKOFF, 0);
+        let mut backoff = INITIAL_BACKOFF;
+        let mut unanswered_attempts = 0;
         loop {
             let outcome = match first_outcome.take() {
                 Some(outcome) => outcome,
@@ -436,8 +441,9 @@ impl Router {
 
     /// Decides what follows an attempt.
     fn next_step(&self, call: &mut CallState<'_>, outcome: AttemptOutcome, backoff: Duration) -> RetryDecision {
-        let (partition, may_have_executed, may_resend) =
-            (call.partition, call.retry.may_have_executed(), call.retry.may_resend());
+        let partition = call.partition;
+        let may_have_executed = call.retry.may_have_executed();
+        let may_resend = call.retry.may_resend();
         // The caller cannot repeat this call in an older form itself: a new call would not be a retry of this one.
         if may_have_executed
             && let AttemptOutcome::Rejected(error) = &outcome

@@ -93,7 +93,9 @@ impl<'a> RouterRef<'a> {
         if self.owns(partition) {
             return None;
         }
-        let (route, sent_at, connects) = (self.parts.table.prepared_route(partition)?, self.now(), bus.connects());
+        let route = self.parts.table.prepared_route(partition)?;
+        let sent_at = self.now();
+        let connects = bus.connects();
 
         let is_read = matches!(options.resend, Resend::Read);
         if may_write(is_read, operation) {
@@ -152,7 +154,8 @@ impl QueuedCall<'_> {
     #[inline]
     pub(crate) fn poll_success(&mut self, context: &mut Context<'_>) -> Poll<Option<Reply>> {
         let Some(mut payload) = ready!(self.request.poll_until_late(context)) else { return Poll::Ready(None) };
-        let (Route { owner, epoch, .. }, partition) = (&self.route.route, self.partition);
+        let Route { owner, epoch, .. } = &self.route.route;
+        let partition = self.partition;
         if self.route.take_sample(self.sent_at) {
             self.router.replicas.latencies.record(owner, self.sent_at, self.router.now());
         }
@@ -180,7 +183,8 @@ impl QueuedCall<'_> {
         call.replica_fallback = from != ReadFrom::Owner;
         call.record_attempt(sent_at, &router.resends);
         let path = AttemptPath { epoch: route.route.epoch, connects };
-        let (response_timeout, request) = (call.retry.response_timeout(path), RemoteRequest::Queued(request));
+        let response_timeout = call.retry.response_timeout(path);
+        let request = RemoteRequest::Queued(request);
         let attempt = match ended {
             Some(ended) => *ended,
             None => StartedAttempt::Remote(RemoteAttempt { route, path, sent_at, response_timeout, request }),

@@ -94,7 +94,8 @@ mod tests {
             timeout: Duration,
         ) -> Result<Reply, CallError> {
             let payload = Bytes::from(format!("{key:?} {operation} {payload:?} {timeout:?}"));
-            let (partition, node) = (PartitionId::new(0), NodeName::new("n").unwrap());
+            let partition = PartitionId::new(0);
+            let node = NodeName::new("n").unwrap();
             Ok(Reply { partition, node, epoch: Epoch::ZERO, payload })
         }
     }

@@ -99,9 +99,12 @@ fn set_owner(router: &Router, epoch: u64) {
 
 /// A router that has already probed the owner, so that its first write need not wait.
 async fn router(bus: QueueingBus) -> Router {
-    let (partitions, clock) = (PartitionCount::DEFAULT, Arc::clone(&bus.clock));
+    let partitions = PartitionCount::DEFAULT;
+    let clock = Arc::clone(&bus.clock);
     let table = RouteTable::new(RingName::new("r").unwrap(), partitions);
-    let (bus, chance, key_hash) = (Arc::new(bus), RandomSource::seeded(1), KeyHash::Xxh3);
+    let bus = Arc::new(bus);
+    let chance = RandomSource::seeded(1);
+    let key_hash = KeyHash::Xxh3;
     let router = Router::new(RouterParts { bus, table, clock, chance, key_hash, partitions });
     set_owner(&router, 1);
 

@@ -67,7 +67,8 @@ mod tests {
             node: NodeName::new(name).unwrap(),
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
-        let (nodes, tracker) = ([node("far"), node("near")], LatencyTracker::default());
+        let nodes = [node("far"), node("near")];
+        let tracker = LatencyTracker::default();
         let at = |millis| Time::ZERO + Duration::from_millis(millis);
         assert_eq!(tracker.nearest(&nodes, at(0)), Some(&nodes[0]), "no node is measured");
         tracker.record(&nodes[0], at(0), at(20));

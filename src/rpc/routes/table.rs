@@ -278,7 +278,9 @@ mod tests {
     #[test]
     fn a_loss_is_reported_only_if_the_deadline_precedes_the_empty_start() {
         let table = RouteTable::new(RingName::new("r").unwrap(), PartitionCount::DEFAULT);
-        let (lost, accepted, healthy) = (PartitionId::new(1), PartitionId::new(2), PartitionId::new(3));
+        let lost = PartitionId::new(1);
+        let accepted = PartitionId::new(2);
+        let healthy = PartitionId::new(3);
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let loss = |until| Loss { nodes: "a and b".to_owned(), starts_empty_at: until };
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));

@@ -64,7 +64,8 @@ impl Server {
         timing: CallTiming,
     ) -> Result<Bytes, EnvelopeError> {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
-        let (frames, now) = (split_frames(payload)?, self.parts.clock.now());
+        let frames = split_frames(payload)?;
+        let now = self.parts.clock.now();
         // Decode every frame before submitting any, because an error reports the whole batch as not executed.
         let calls = frames.iter().map(open::<CallHead>).collect::<Result<Vec<_>, _>>()?;
         let only_reads: Vec<_> = calls.iter().map(|(head, _)| self.parts.service.only_reads(&head.operation)).collect();
@@ -79,7 +80,8 @@ impl Server {
 
             head.remaining_ms = head.remaining_ms.min(timing.remaining_ms);
             // A batch carries only first attempts.
-            let (is_retry, is_batched) = (false, true);
+            let is_retry = false;
+            let is_batched = true;
             let mut job = Job::from_head(head, payload, now, is_retry, ResponseTarget::Nobody);
             self.count_delay(&mut job, timing.sent_at, is_batched);
             let mut receiver = self.submit(Job { trace: trace.clone(), ..job }).await;

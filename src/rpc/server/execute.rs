@@ -102,7 +102,8 @@ impl Server {
         if head.plain || head.trace.is_some() || remaining <= waited.unwrap_or_default() {
             return false;
         }
-        let (partition, bytes) = (head.partition, Some(waiting_bytes(payload)));
+        let partition = head.partition;
+        let bytes = Some(waiting_bytes(payload));
         // Parked requests go first.
         let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
         let admitted = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
@@ -136,7 +137,8 @@ impl Server {
                 self.respond_in_bundle(head, bytes, reply, started, now, scratch);
             }
             Some(step) => {
-                let (operation, target) = (head.operation.to_owned(), ResponseTarget::Native(reply.subject()));
+                let operation = head.operation.to_owned();
+                let target = ResponseTarget::Native(reply.subject());
                 let pending =
                     PendingResponse { grant, operation, target, started, deadline: started + request.remaining };
                 self.respond_after_step(pending, step, scratch.take_response(head_bytes), bytes);
@@ -215,7 +217,8 @@ impl Server {
         response: Bytes,
         waiting_bytes: Option<usize>,
     ) {
-        let (server, partition) = (Arc::clone(self), pending.grant.partition);
+        let server = Arc::clone(self);
+        let partition = pending.grant.partition;
         let is_waiting = matches!(step, FirstStep::Waiting(_));
         let rest = async move {
             let running = RunningGuard { server: &server, partition };
@@ -223,7 +226,8 @@ impl Server {
                 FirstStep::Finished(result) => Ok(result),
                 FirstStep::Panicked => Err(panic_error()),
                 FirstStep::Waiting(wait) => {
-                    let (clock, limit) = (&*server.parts.clock, server.parts.limits.execution);
+                    let clock = &*server.parts.clock;
+                    let limit = server.parts.limits.execution;
                     let wait = AssertUnwindSafe(wait).catch_unwind();
                     finished_within(limit, until_swept(clock, pending.started + limit, wait).await)
                 }
@@ -253,7 +257,9 @@ impl Server {
     /// Executes a job that counts as running. If the service declines the synchronous call, polls the execution once
     /// inline, and spawns a task only if it has to wait.
     pub(super) fn run(self: &Arc<Self>, grant: Grant, mut job: Job) {
-        let (waiting_bytes, started, mut response) = (job.waiting_bytes(), self.parts.clock.now(), Vec::new());
+        let waiting_bytes = job.waiting_bytes();
+        let started = self.parts.clock.now();
+        let mut response = Vec::new();
         // The service limits its own waits by this time, and the job may have been parked.
         job.request.remaining = job.request.remaining.min(job.deadline.since(started));
 
@@ -304,7 +310,8 @@ impl Server {
         let operation = request.operation.clone();
         // `None`, unless a test deliberately breaks the rule that a suspended owner asks its followers for confirmation
         // only after the execution.
-        let (test_only_confirmation, limit) = (premature_confirmation(&grant), self.parts.limits.execution);
+        let test_only_confirmation = premature_confirmation(&grant);
+        let limit = self.parts.limits.execution;
         let work = AssertUnwindSafe(self.parts.service.perform(&grant, request)).catch_unwind();
         let outcome = finished_within(limit, lazy_timeout(limit, work).await);
         let pending = PendingResponse { grant, operation, target, started, deadline };

@@ -39,11 +39,15 @@ pub struct Job {
 impl Job {
     /// Builds a job from a routed request received at `now`. `is_retry` means that it may already have been executed.
     pub fn from_head(head: CallHead, payload: Bytes, now: Time, is_retry: bool, target: ResponseTarget) -> Self {
-        let (form, dedup) = (head.form(), head.once.map(|dedup| dedup.arrived(now, is_retry)));
+        let form = head.form();
+        let dedup = head.once.map(|dedup| dedup.arrived(now, is_retry));
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));
         let request =
             Request { operation: head.operation, key: head.key.into(), payload, form, remaining, once: dedup };
-        let (partition, epoch, hops, trace) = (head.partition, head.epoch, head.hops, head.trace);
+        let partition = head.partition;
+        let epoch = head.epoch;
+        let hops = head.hops;
+        let trace = head.trace;
         Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer: target }
     }
 

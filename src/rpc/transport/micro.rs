@@ -176,7 +176,8 @@ impl MicroService {
         for (verb, verb_token) in
             [(DiscoveryVerb::Ping, "PING"), (DiscoveryVerb::Info, "INFO"), (DiscoveryVerb::Stats, "STATS")]
         {
-            let (name, id) = (&self.info.name, &self.info.id);
+            let name = &self.info.name;
+            let id = &self.info.id;
             for subject in [
                 format!("$SRV.{verb_token}"),
                 format!("$SRV.{verb_token}.{name}"),
@@ -215,7 +216,8 @@ impl MicroService {
         let json = match verb {
             DiscoveryVerb::Ping => serde_json::to_vec(&identity),
             DiscoveryVerb::Info => {
-                let (description, mut endpoints) = (&info.description, info.endpoints.clone());
+                let description = &info.description;
+                let mut endpoints = info.endpoints.clone();
                 for endpoint in endpoints.iter_mut().filter(|endpoint| !accepts_key(&endpoint.name)) {
                     endpoint.metadata.remove(KEY_SUBJECT);
                 }

@@ -46,7 +46,8 @@ pub(in crate::rpc) fn split_frames(payload: &Bytes) -> Result<Vec<Bytes>, Envelo
     if payload.first() != Some(&BATCH_MARKER) {
         return Err(malformed());
     }
-    let (mut frames, mut offset) = (Vec::new(), 1);
+    let mut frames = Vec::new();
+    let mut offset = 1;
     while offset < payload.len() {
         let start = offset + LENGTH_BYTES;
         let length = payload.get(offset..start).and_then(|bytes| bytes.try_into().ok()).ok_or_else(malformed)?;

@@ -357,7 +357,8 @@ mod tests {
             assert_eq!((read.partition, read.epoch, read.plain), (sent.partition, sent.epoch, sent.plain));
             assert_eq!((read.remaining_ms, read.operation, read.key), (2000, "get", &sent.key[..]));
             assert_eq!((read.trace, read.once, payload), (sent.trace.as_deref(), sent.once, &b"\x01payload"[..]));
-            let (partition, request_id) = (sent.partition, sent.once.map(|once| once.id));
+            let partition = sent.partition;
+            let request_id = sent.once.map(|once| once.id);
             assert_eq!(upcoming_key(&message), Some(UpcomingKey { partition, key: &sent.key, request_id }));
             assert!((0..message.len() - payload.len()).all(|end| upcoming_key(&message[..end]).is_none()));
             assert!((0..message.len() - payload.len()).all(|end| BorrowedCallHead::open(&message[..end]).is_none()));
@@ -366,7 +367,8 @@ mod tests {
 
     #[test]
     fn a_reply_that_is_built_in_place_equals_a_sealed_one() {
-        let (node, mut message) = (NodeName::new("node-1").unwrap(), Vec::new());
+        let node = NodeName::new("node-1").unwrap();
+        let mut message = Vec::new();
         for epoch in [0, 127, 128, 16_384, u64::MAX].map(Epoch::new) {
             begin_ok_reply(&mut message, &node, epoch);
             assert_eq!(message, seal(&ReplyHead::Ok { node: node.clone(), epoch }, &[]).unwrap());

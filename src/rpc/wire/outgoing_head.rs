@@ -81,12 +81,17 @@ mod tests {
 
     #[test]
     fn the_encoding_is_that_of_a_call_head_with_the_largest_fields() {
-        let (partition, epoch, remaining_ms) = (PartitionId::new(u16::MAX), Epoch::new(u64::MAX), u32::MAX);
+        let partition = PartitionId::new(u16::MAX);
+        let epoch = Epoch::new(u64::MAX);
+        let remaining_ms = u32::MAX;
         let dedup = DedupHead { id: RequestId::named(b"n", "set", b"k").unwrap(), age_ms: u32::MAX };
         for (bytes, once) in [(0, None), (5, Some(dedup)), (20_000, Some(dedup)), (40_000, None)] {
             let text = "x".repeat(bytes);
-            let (operation, key, trace) = (text.as_str(), text.as_bytes(), once.map(|_| text.as_str()));
-            let (hops, plain) = (2, true);
+            let operation = text.as_str();
+            let key = text.as_bytes();
+            let trace = once.map(|_| text.as_str());
+            let hops = 2;
+            let plain = true;
             let borrowed = OutgoingHead {
                 partition,
                 epoch,
@@ -99,7 +104,9 @@ mod tests {
                 once,
                 sent_at: None,
             };
-            let (operation, key, trace) = (operation.to_owned(), key.to_vec(), trace.map(str::to_owned));
+            let operation = operation.to_owned();
+            let key = key.to_vec();
+            let trace = trace.map(str::to_owned);
             let owned = CallHead { partition, epoch, hops, plain, remaining_ms, operation, key, trace, once };
             assert_eq!(borrowed.seal(b"payload"), seal(&owned, b"payload").map(Vec::from));
 

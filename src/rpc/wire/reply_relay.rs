@@ -31,7 +31,8 @@ pub(in crate::rpc) fn relay_subject(
     reply: &str,
 ) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
-    let (incarnation, client) = (relay_node.incarnation.token(), BASE64.encode(reply));
+    let incarnation = relay_node.incarnation.token();
+    let client = BASE64.encode(reply);
     format!("{ring}.node.{}.{incarnation}.{TOKEN_PREFIX}{partition}-{client}", relay_node.node)
 }
 

@@ -138,7 +138,8 @@ impl Rows {
     pub(in crate::sql) fn for_postgres(&self) -> Result<String, InvalidIdentifier> {
         Ok(match &self.source {
             RowSource::Table { table, key, value } => {
-                let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
+                let table = quote_identifier(table)?;
+                let key = quote_identifier(key)?;
                 let value = match value {
                     // `COALESCE` converts a domain to its underlying type.
                     Some(value) => {
@@ -169,7 +170,8 @@ impl Rows {
             RowSource::Table { table, key, value } => {
                 // SQLite treats an unknown quoted name as a string literal, unless it is qualified with its table.
                 let value = value.as_deref().map_or(Ok("*".to_owned()), quote_identifier)?;
-                let (table, key) = (quote_identifier(table)?, quote_identifier(key)?);
+                let table = quote_identifier(table)?;
+                let key = quote_identifier(key)?;
                 let is_key = sqlite_key_condition(&format!("t.{key}"), "?1");
                 format!("SELECT CAST(t.{key} AS text), t.{value} FROM {table} t WHERE {is_key} LIMIT 1")
             }
@@ -199,7 +201,8 @@ fn quoted_len(text: &str) -> Option<usize> {
 
 fn quote_folded(text: &str, fold: fn(&str) -> String) -> Result<String, InvalidIdentifier> {
     let invalid = || InvalidIdentifier(text.to_owned());
-    let (mut parts, mut rest) = (Vec::new(), text.trim());
+    let mut parts = Vec::new();
+    let mut rest = text.trim();
     loop {
         let end = match rest.strip_prefix('"') {
             Some(_) => quoted_len(rest).ok_or_else(invalid)?,

@@ -97,7 +97,8 @@ impl StoreFence<'_> {
     pub(in crate::sql) fn guards(&self, last_version: Version) -> Vec<(&'static str, Vec<String>)> {
         let [store, partition, ring, epoch] = self.parameters();
         let Some([key, version]) = self.retried else {
-            let (written_epoch, sequence) = (last_version.epoch.get().to_string(), last_version.sequence.to_string());
+            let written_epoch = last_version.epoch.get().to_string();
+            let sequence = last_version.sequence.to_string();
             let parameters = vec![store, partition, ring, epoch, written_epoch, sequence];
             return vec![(statements::RECORD_WRITTEN_VERSION, parameters)];
         };

@@ -92,7 +92,8 @@ impl Ownership {
                 self.wrong.push(format!("partition {partition}: epoch {} came after {}", claim.epoch, last.epoch));
             }
             if order(claim) == order(last) && claim.owner != last.owner {
-                let (one, other) = (&last.owner, &claim.owner);
+                let one = &last.owner;
+                let other = &claim.owner;
                 self.wrong.push(format!("partition {partition}: two owners at epoch {}: {one}, {other}", claim.epoch));
             }
         }
@@ -148,7 +149,8 @@ impl Ownership {
         let slack = nanos(SLACK);
         let pairs = claims.windows(2).filter(|two| two[0].1.epoch != two[1].1.epoch);
         let lost = pairs.filter_map(|two| {
-            let ((before_at, before), (at, claim)) = (&two[0], &two[1]);
+            let (before_at, before) = &two[0];
+            let (at, claim) = &two[1];
             let member = before.replicas.contains(&claim.owner) && claim.owner != before.owner;
             let unseen = claim.epoch.get() > before.epoch.get() + 1 || claim.generation != before.generation;
             let ended = self.ended.get(&before.owner.incarnation).copied().filter(|ended| *ended <= at + slack);

@@ -107,7 +107,8 @@ fn steps(operations: &[&Operation]) -> Result<Vec<Step>, String> {
 
 fn search(steps: &[Step]) -> Result<(), String> {
     let start = State { done_below: 0, beyond: Vec::new(), value: None };
-    let (mut seen, mut open) = (HashSet::from([start.clone()]), vec![start]);
+    let mut seen = HashSet::from([start.clone()]);
+    let mut open = vec![start];
     let mut furthest: Option<State> = None;
     while let Some(state) = open.pop() {
         if state.done_below == steps.len() {

@@ -23,7 +23,8 @@ pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) ->
     for operation in operations {
         let (Action::Set(_), Outcome::Ok { .. }) = (operation.action, &operation.outcome) else { continue };
         let (Some(version), Some(by)) = (operation.version, &operation.by) else { continue };
-        let (asked, answered) = (operation.asked, operation.answered);
+        let asked = operation.asked;
+        let answered = operation.answered;
         written.entry(operation.key % partitions).or_default().push(Acknowledged { version, asked, answered, by });
     }
     let mut wrong = Vec::new();
@@ -68,7 +69,8 @@ fn in_order(written: &mut [Acknowledged<'_>]) -> Vec<String> {
     let mut answers: Vec<(Moment, Version)> = written.iter().map(|write| (write.answered, write.version)).collect();
     answers.sort_unstable();
     written.sort_by_key(|write| write.asked);
-    let (mut answered, mut highest) = (answers.into_iter().peekable(), None);
+    let mut answered = answers.into_iter().peekable();
+    let mut highest = None;
     for write in written.iter() {
         while let Some((_, version)) = answered.next_if(|(at, _)| *at < write.asked) {
             highest = highest.max(Some(version));

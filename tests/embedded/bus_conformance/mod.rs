@@ -199,7 +199,8 @@ async fn messages_dropped_by_the_client_buffer_are_counted() {
 #[tokio::test]
 async fn a_subscription_released_after_a_reconnect_loses_nothing() {
     let mut server = NatsServer::start();
-    let (leaving, sender) = (server.connect().await, server.connect().await);
+    let leaving = server.connect().await;
+    let sender = server.connect().await;
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::new(leaving));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(sender));
     let mut old = subscribe(&leaving, "moving", Some("group")).await;

@@ -3,11 +3,13 @@
 use super::*;
 
 pub(super) async fn a_request_gets_its_own_answer_with_headers_and_bytes_unchanged(fixture: impl Fixture) {
-    let (caller, owner) = (fixture.bus(), fixture.another().await);
+    let caller = fixture.bus();
+    let owner = fixture.another().await;
     let serving = echo(Arc::clone(&owner), subscribe(&owner, "echo.*", None).await);
     let headers = vec![("X-Epoch".to_owned(), "7".to_owned())];
     let requests = (0..100).map(|n| {
-        let (caller, headers) = (Arc::clone(&caller), headers.clone());
+        let caller = Arc::clone(&caller);
+        let headers = headers.clone();
         async move { caller.request(&format!("echo.{n}"), headers, Bytes::from(n.to_string()), TIMEOUT).await }
     });
     for (n, answer) in futures::future::join_all(requests).await.into_iter().enumerate() {
@@ -30,7 +32,8 @@ pub(super) async fn a_request_nobody_listens_to_fails_at_once(fixture: impl Fixt
 /// The server reports "no responders" only to the publishing connection, and only if that connection subscribes to the
 /// reply subject.
 pub(super) async fn of_a_request_forwarded_to_nobody_nobody_is_told(fixture: impl Fixture) {
-    let (caller, router) = (fixture.bus(), fixture.another().await);
+    let caller = fixture.bus();
+    let router = fixture.another().await;
     let mut requests = subscribe(&router, "front", None).await;
     let asking = tokio::spawn(async move { caller.request("front", Vec::new(), Bytes::new(), SHORT * 3).await });
     let request = next(&mut requests).await;
@@ -39,7 +42,8 @@ pub(super) async fn of_a_request_forwarded_to_nobody_nobody_is_told(fixture: imp
 }
 
 pub(super) async fn a_request_that_times_out_or_is_dropped_leaves_nothing_behind(fixture: impl Fixture) {
-    let (caller, deaf) = (fixture.bus(), fixture.another().await);
+    let caller = fixture.bus();
+    let deaf = fixture.another().await;
     let mut requests = subscribe(&deaf, "deaf", None).await;
     let outcome = caller.request("deaf", Vec::new(), Bytes::new(), SHORT).await;
     assert_eq!(outcome, Err(RequestError::Timeout("deaf".to_owned(), SHORT)));
@@ -58,7 +62,9 @@ pub(super) async fn a_request_that_times_out_or_is_dropped_leaves_nothing_behind
 }
 
 pub(super) async fn one_of_a_queue_group_gets_each_message_and_every_plain_subscriber_does(fixture: impl Fixture) {
-    let (sender, one, two) = (fixture.bus(), fixture.another().await, fixture.another().await);
+    let sender = fixture.bus();
+    let one = fixture.another().await;
+    let two = fixture.another().await;
     let mut group = [subscribe(&one, "work", Some("q")).await, subscribe(&two, "work", Some("q")).await];
     let mut plain = [subscribe(&one, "work", None).await, subscribe(&two, "*", None).await];
     let mut other = [subscribe(&one, "work", Some("other")).await];
@@ -73,7 +79,8 @@ pub(super) async fn one_of_a_queue_group_gets_each_message_and_every_plain_subsc
 }
 
 pub(super) async fn messages_of_one_sender_arrive_in_order(fixture: impl Fixture) {
-    let (sender, receiver) = (fixture.bus(), fixture.another().await);
+    let sender = fixture.bus();
+    let receiver = fixture.another().await;
     let mut subscription = subscribe(&receiver, "a.>", None).await;
     for n in 0..500 {
         sender.publish(message(&format!("a.{}", n % 3), &n.to_string())).await.unwrap();
@@ -95,7 +102,8 @@ pub(super) async fn a_dropped_subscription_is_unsubscribed(fixture: impl Fixture
 pub(super) async fn a_subscription_let_go_of_ends_after_so_many_more_at_the_most_and_loses_nothing(
     fixture: impl Fixture,
 ) {
-    let (receiver, sender) = (fixture.another().await, fixture.another().await);
+    let receiver = fixture.another().await;
+    let sender = fixture.another().await;
     let mut subscription = subscribe(&receiver, "leaving", Some("group")).await;
     sender.publish(message("leaving", "0")).await.unwrap();
     next(&mut subscription).await;
@@ -117,7 +125,8 @@ pub(super) async fn a_subscription_let_go_of_ends_after_so_many_more_at_the_most
 }
 
 pub(super) async fn messages_beyond_the_capacity_are_dropped_and_counted(fixture: impl Fixture) {
-    let (sender, receiver) = (fixture.another().await, fixture.bus());
+    let sender = fixture.another().await;
+    let receiver = fixture.bus();
     let mut slow = receiver.subscribe("slow", None, 10).await.unwrap();
     receiver.flush().await.unwrap();
     for n in 0..25 {

@@ -30,8 +30,8 @@ async fn a_bucket_edited_between_restarts_keeps_its_identity_despite_a_new_creat
     let mut at = create(&store, "own.1").await;
     let lease = create(&store, "lease.a").await;
     let identity = store.identity().await.unwrap();
-    let (mut claims, mut leases) =
-        (store.watch(WatchScope::Ring).await.unwrap(), store.watch(WatchScope::AllLeases).await.unwrap());
+    let mut claims = store.watch(WatchScope::Ring).await.unwrap();
+    let mut leases = store.watch(WatchScope::AllLeases).await.unwrap();
     until_seen(&mut claims, "own.1", at).await;
     let mut created = BTreeSet::new();
     for restart in ["first", "second"] {

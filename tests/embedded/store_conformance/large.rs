@@ -48,7 +48,9 @@ async fn a_listing_has_every_key_while_they_are_rewritten() {
         .chunks(KEYS / 4)
         .enumerate()
         .map(|(part, revisions)| {
-            let (store, stop, mut at) = (real.store.clone(), Arc::clone(&stop), revisions.to_vec());
+            let store = real.store.clone();
+            let stop = Arc::clone(&stop);
+            let mut at = revisions.to_vec();
             tokio::spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
                     for (n, revision) in at.iter_mut().enumerate() {

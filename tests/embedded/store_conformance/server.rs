@@ -208,9 +208,11 @@ async fn an_existing_bucket_with_other_settings_is_used_as_it_is() {
 
 #[tokio::test]
 async fn a_bucket_with_interest_retention_is_rejected() {
-    let (server, bucket) = (NatsServer::start(), bucket_name(&ring()));
+    let server = NatsServer::start();
+    let bucket = bucket_name(&ring());
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
-    let (name, subjects) = (format!("KV_{bucket}"), vec![format!("$KV.{bucket}.>")]);
+    let name = format!("KV_{bucket}");
+    let subjects = vec![format!("$KV.{bucket}.>")];
     let retention = async_nats::jetstream::stream::RetentionPolicy::Interest;
     jetstream
         .create_stream(Config { name, subjects, retention, max_messages_per_subject: 1, ..Config::default() })
@@ -259,7 +261,8 @@ async fn deny_the_stream_once(asked: &async_nats::Client, real: &async_nats::Cli
     const NOT_FOUND: &str = r#"{"type":"io.nats.jetstream.api.v1.stream_info_response","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
     let mut questions = asked.subscribe("$JS.API.>").await.unwrap();
     asked.flush().await.unwrap();
-    let (asked, real) = (asked.clone(), real.clone());
+    let asked = asked.clone();
+    let real = real.clone();
     tokio::spawn(async move {
         let mut infos = 0;
         while let Some(question) = questions.next().await {

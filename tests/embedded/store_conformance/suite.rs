@@ -47,7 +47,8 @@ pub(crate) async fn a_deleted_key_can_be_created_again(fixture: impl Fixture) {
 
 pub(crate) async fn what_is_removed_leaves_nothing_and_what_was_written_since_stays(fixture: impl Fixture) {
     let store = fixture.store();
-    let (gone, rewritten) = (create(&*store, "lease.a").await, create(&*store, "lease.b").await);
+    let gone = create(&*store, "lease.a").await;
+    let rewritten = create(&*store, "lease.b").await;
     let stays = put(&*store, "lease.b", rewritten, "again").await.unwrap();
     for (key, revision) in [("lease.a", gone), ("lease.b", rewritten), ("lease.none", stays)] {
         store.remove(key, revision).await.unwrap();
@@ -62,7 +63,8 @@ pub(crate) async fn what_is_removed_leaves_nothing_and_what_was_written_since_st
 }
 
 pub(crate) async fn of_many_writers_at_one_revision_exactly_one_wins(fixture: impl Fixture) {
-    let (one, two) = (fixture.store(), fixture.second().await);
+    let one = fixture.store();
+    let two = fixture.second().await;
     let start = create(&*one, "own.1").await;
     for round in 0..20 {
         let expected = if round == 0 { start } else { one.get("own.1").await.unwrap().unwrap().revision };

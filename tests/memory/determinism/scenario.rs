@@ -50,7 +50,9 @@ async fn add(ring: &TestRing, name: &str, trace: &Arc<Trace>) {
     let node = NodeName::new(name).unwrap();
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
     let inner = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
-    let (node, trace, clock) = (name.to_owned(), Arc::clone(trace), ring.clock());
+    let node = name.to_owned();
+    let trace = Arc::clone(trace);
+    let clock = ring.clock();
     ring.add_node(name, Arc::new(Traced { inner, node, trace, clock })).await;
 }
 
@@ -133,7 +135,9 @@ async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
             ring.clean_up(&format!("member.{name}")).await;
         }
         FaultKind::MessageDelayed | FaultKind::MessageReordered | FaultKind::SubscribedLate => {
-            let (delay, delay_in, subscribe) = (30 * MS, 5 * MS, 30 * MS);
+            let delay = 30 * MS;
+            let delay_in = 5 * MS;
+            let subscribe = 30 * MS;
             ring.set_bus_faults(BusFaults { delay, delay_in, subscribe, ..BusFaults::default() });
             ring.set_bus_delay(&name, 20 * MS);
         }

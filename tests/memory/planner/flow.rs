@@ -30,7 +30,8 @@ impl Network {
 
     /// Returns the amount and cost of the minimum-cost maximum flow.
     pub(crate) fn cheapest_flow(&mut self, source: usize, sink: usize) -> (i64, i64) {
-        let (mut amount, mut cost) = (0, 0);
+        let mut amount = 0;
+        let mut cost = 0;
         while let Some((path, length)) = self.shortest_path(source, sink) {
             let room = path.iter().map(|&arc| self.arcs[arc].room).min().unwrap();
             for arc in path {
@@ -44,8 +45,10 @@ impl Network {
     }
 
     fn shortest_path(&self, source: usize, sink: usize) -> Option<(Vec<usize>, i64)> {
-        let (mut distance, mut by) = (vec![FAR; self.out.len()], vec![None; self.out.len()]);
-        let (mut queue, mut queued) = (VecDeque::from([source]), vec![false; self.out.len()]);
+        let mut distance = vec![FAR; self.out.len()];
+        let mut by = vec![None; self.out.len()];
+        let mut queue = VecDeque::from([source]);
+        let mut queued = vec![false; self.out.len()];
         distance[source] = 0;
         while let Some(from) = queue.pop_front() {
             queued[from] = false;

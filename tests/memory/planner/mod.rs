@@ -274,8 +274,10 @@ fn the_checker_catches_plans_with_a_single_defect() {
         change(&mut rows);
         checked(&input, &Assignment { rows, kept: vec![vec![]; 9] }).unwrap_err()
     };
-    let (mine, theirs) = (owned_by(&settled, "a")[0], owned_by(&settled, "b")[0]);
-    let (a, b) = (candidates[0].node.clone(), candidates[1].node.clone());
+    let mine = owned_by(&settled, "a")[0];
+    let theirs = owned_by(&settled, "b")[0];
+    let a = candidates[0].node.clone();
+    let b = candidates[1].node.clone();
     let needless = wrong(&|rows| (rows[mine], rows[theirs]) = (vec![b.clone(), a.clone()], vec![a.clone(), b.clone()]));
     assert!(needless.contains("optimum"), "{needless}");
     let unbalanced = wrong(&|rows| rows[theirs] = vec![a.clone(), b.clone()]);
@@ -290,7 +292,8 @@ fn the_checker_catches_lost_zones_and_unbalanced_replicas() {
     let mut candidates = equal_candidates(&["a", "b", "c", "d"]);
     let settled = plan(&input(&candidates, &vec![CurrentRow::default(); 12], 2)).unwrap();
     let current = world::rows_of(&settled);
-    let (a, d) = (candidates[0].node.clone(), candidates[3].node.clone());
+    let a = candidates[0].node.clone();
+    let d = candidates[3].node.clone();
     let mut rows = settled.rows.clone();
     rows.iter_mut().filter(|row| row[0] != d).for_each(|row| row[1] = d.clone());
     let kept = vec![vec![]; 12];
@@ -312,7 +315,8 @@ fn the_checker_catches_ignored_pauses_pins_and_cordons() {
     let mut candidates = equal_candidates(&["a", "b"]);
     let settled = plan(&input(&candidates, &vec![CurrentRow::default(); 4], 1)).unwrap();
     let current = world::rows_of(&settled);
-    let (mine, theirs) = (owned_by(&settled, "a")[0], owned_by(&settled, "b")[0]);
+    let mine = owned_by(&settled, "a")[0];
+    let theirs = owned_by(&settled, "b")[0];
     let mut swapped = settled.clone();
     swapped.rows.swap(mine, theirs);
     let paused = PlanInput { paused: true, ..input(&candidates, &current, 1) };

@@ -117,7 +117,8 @@ impl<'a> View<'a> {
 
     /// Imbalance cost of node `n` holding `count` of the `places` assignments.
     pub(crate) fn imbalance(&self, n: usize, count: usize, places: usize) -> i64 {
-        let (count, (low, high)) = (count as i64, self.quota(n, places));
+        let count = count as i64;
+        let (low, high) = self.quota(n, places);
         let distance = (low - count).max(count - high).max(0);
         // If the quota is attainable, any penalty for missing it works, and a linear one gives a smaller graph.
         let penalty = if self.is_free && self.input.replicas == 1 { distance } else { distance * distance };
@@ -164,7 +165,9 @@ pub(crate) fn owners_by_flow(input: &PlanInput<'_>) -> i64 {
             *kinds.entry(options).or_default() += 1;
         }
     }
-    let (source, sink, first_node) = (0, 1, 2);
+    let source = 0;
+    let sink = 1;
+    let first_node = 2;
     let first_kind = first_node + view.eligible.len();
     let mut network = Network::new(first_kind + kinds.len());
     let places: i64 = kinds.values().sum();
@@ -215,11 +218,14 @@ pub(crate) struct Places {
 /// Minimum cost of assigning replicas, given the owners and retained slots. In order of priority: lost zones,
 /// imbalance, new replicas.
 pub(crate) fn replicas_by_flow(view: &View<'_>, owners: &[Option<usize>], places: &[Places]) -> i64 {
-    let (source, sink, first_node) = (0, 1, 2);
+    let source = 0;
+    let sink = 1;
+    let first_node = 2;
     let nodes = view.eligible.len();
     let mut network = Network::new(first_node + nodes + places.len() * (1 + nodes));
     let total: usize = places.iter().map(|place| place.kept.len() + place.open).sum();
-    let (mut kept_cost, mut wanted) = (0, 0);
+    let mut kept_cost = 0;
+    let mut wanted = 0;
     for (p, place) in places.iter().enumerate() {
         let partition = first_node + nodes + p * (1 + nodes);
         wanted += place.open + place.kept.len();

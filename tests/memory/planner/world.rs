@@ -149,7 +149,8 @@ impl World {
 
     /// Returns the same candidates, rows and absent nodes in a different order.
     pub(crate) fn shuffled(&self, random: &mut Random) -> (Vec<Candidate>, Vec<CurrentRow>, Vec<Absent>) {
-        let (mut candidates, mut current) = (self.candidates.clone(), self.current.clone());
+        let mut candidates = self.candidates.clone();
+        let mut current = self.current.clone();
         random.shuffle(&mut candidates);
         let absent = self.absent.iter().rev().cloned().collect();
         current.iter_mut().for_each(|row| random.shuffle(&mut row.replicas));
@@ -318,7 +319,8 @@ impl World {
     }
 
     fn exclude(&mut self, random: &mut Random) -> &'static str {
-        let (partitions, share) = (self.partitions, [2, 10, 60][random.between(0, 2)]);
+        let partitions = self.partitions;
+        let share = [2, 10, 60][random.between(0, 2)];
         self.any_node(random, "exclude", |node, random| {
             let any = (0..partitions).filter(|_| random.percent(share));
             node.excluded = any.map(|p| PartitionId::new(u16::try_from(p).unwrap())).collect();

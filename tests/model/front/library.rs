@@ -53,7 +53,9 @@ fn new_entry(request: &Request) -> NewEntry {
 pub(super) async fn send(cache: &CacheClient, request: &Request) -> Outcome {
     let cache =
         cache.clone().with_consistency(request.consistency).with_tags(request.tags.iter().map(String::as_str)).unwrap();
-    let (key, ttl, by) = (key(request), request.ttl_ms.map(Duration::from_millis), request.by.unwrap_or(1));
+    let key = key(request);
+    let ttl = request.ttl_ms.map(Duration::from_millis);
+    let by = request.by.unwrap_or(1);
     let condition = match request.condition {
         None => Condition::NONE,
         Some(Precondition::Absent) => Condition::if_absent(),
@@ -95,7 +97,8 @@ pub(super) async fn send_batch(cache: &CacheClient, requests: &[Request]) -> Vec
     fn outcomes<T>(results: Vec<Result<T, CallError>>, convert: fn(T) -> Response) -> Vec<Outcome> {
         results.into_iter().map(|result| result.map(convert).map_err(failure)).collect()
     }
-    let (cache, keys) = (cache.clone().with_consistency(requests[0].consistency), requests.iter().map(key));
+    let cache = cache.clone().with_consistency(requests[0].consistency);
+    let keys = requests.iter().map(key);
     match requests[0].command {
         Command::Get => outcomes(cache.get_many(keys.collect()).await, got),
         Command::Delete => outcomes(cache.delete_many(keys.collect()).await, deleted),

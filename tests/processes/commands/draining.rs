@@ -20,7 +20,8 @@ async fn its_steps_are_told_as_json(ring: &Ground) {
     let drained = ring.run(&["drain", "b-1", "--json"]).await;
     assert_eq!(drained.code, Some(0), "{drained:?}");
     let steps = drained.documents();
-    let (first, last) = (&steps[0], &steps[steps.len() - 1]);
+    let first = &steps[0];
+    let last = &steps[steps.len() - 1];
     assert_eq!((&first["type"], &first["node"]), (&"acknowledged".into(), &"b-1".into()), "{steps:?}");
     assert_eq!((&last["type"], &last["node"]), (&"left".into(), &"b-1".into()), "{steps:?}");
     let left: Vec<u64> = steps.iter().filter_map(|step| step["left"].as_u64()).collect();
@@ -105,7 +106,8 @@ async fn until_exit_code(ring: &Ground, arguments: &[&str], code: i32) {
 }
 
 async fn until_ring_health(ring: &Ground, status: u16, text: &str) {
-    let (http, url) = (Http::new(), ring.nodes[0].url("/health?scope=ring").await);
+    let http = Http::new();
+    let url = ring.nodes[0].url("/health?scope=ring").await;
     eventually(READY, &format!("the ring's health is {status}: {text}"), || async {
         let response = http.get(&url).await?;
         if response.status == status && response.text().contains(text) { Ok(()) } else { Err(response.text()) }

@@ -96,7 +96,8 @@ async fn an_entry_is_inspected(ring: &Ground) {
     assert_eq!((&seen["node"], &seen["version"]), (&set["node"], &set["version"]), "{seen}");
     assert_eq!(seen["partition"], owner["partition"], "{seen}");
     assert_eq!((&seen["replicas"], &seen["in_sync"], &seen["consistency"]), (&json!(3), &json!(3), &json!("eventual")));
-    let (age, ttl) = (seen["age"].as_f64().unwrap(), seen["ttl"].as_f64().unwrap());
+    let age = seen["age"].as_f64().unwrap();
+    let ttl = seen["ttl"].as_f64().unwrap();
     assert!((0.0..60.0).contains(&age) && (3540.0..=3600.0).contains(&ttl), "{seen}");
     ring.run(&["inspect", "looked:at"]).await.assert_says(&["node", "version", "ttl", " s\n", "application/json"]);
     let missing = ring.run(&["inspect", "nothing", "--json"]).await;

@@ -28,7 +28,8 @@ async fn status_shows_full_sync_progress() {
     let flags = ["--lease", "6s", "--partitions", "4", "--copy-rate", "1MB"];
     let first = NodeProcess::spawn("a-1", &server.url(), &flags);
     first.wait_ready(READY).await;
-    let (http, url) = (Http::new(), first.url("/set").await);
+    let http = Http::new();
+    let url = first.url("/set").await;
     for number in 0..24 {
         let body = json!({"key": format!("key-{number}"), "value": "v".repeat(500_000)});
         assert_eq!(http.post(&url, &body).await.unwrap().status, 200);

@@ -18,7 +18,8 @@ fn value(number: usize) -> Value {
 
 /// Stores entries of 10 KB on all three replicas.
 async fn fill(node: &NodeProcess, entries: usize) {
-    let (http, url) = (Http::new(), node.url("/set").await);
+    let http = Http::new();
+    let url = node.url("/set").await;
     for number in 0..entries {
         let body = json!({"key": format!("key-{number}"), "value": value(number), "consistency": "strong"});
         eventually(LIMIT, "the entry is stored", || async {
@@ -65,7 +66,8 @@ async fn a_rolling_restart_that_waits_for_readiness_loses_nothing_when_syncs_are
 #[tokio::test]
 async fn a_stopped_ring_becomes_ready_when_its_nodes_start_one_at_a_time() {
     const ENTRIES: usize = 20;
-    let (server, folder) = (NatsServer::start(), tempfile::tempdir().unwrap());
+    let server = NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
     let start = async |name: &str| {
         let data_dir = folder.path().join(name);
         let flags = ["--partitions", "8", "--consistency", "quorum", "--on-loss", "wait", "--data-dir"];

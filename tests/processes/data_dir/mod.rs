@@ -28,7 +28,8 @@ async fn one_node(site: &Site, more: &[&str]) -> NodeProcess {
 
 #[tokio::test]
 async fn complete_files_are_used_without_waiting_for_the_node_that_stopped_last() {
-    let (site, flags) = (Site::new(), ["--return-delay", "10m", "--lease", "10s"]);
+    let site = Site::new();
+    let flags = ["--return-delay", "10m", "--lease", "10s"];
     for node in &three_nodes(&site, &flags).await {
         stop(node).await;
     }
@@ -52,7 +53,8 @@ async fn partitions_wait_for_a_crashed_node_whose_log_has_their_only_replica() {
 
 #[tokio::test]
 async fn files_of_a_late_node_are_moved_aside_reported_and_restored_on_command() {
-    let (site, flags) = (Site::new(), ["--return-delay", "1s", "--lease", "10s"]);
+    let site = Site::new();
+    let flags = ["--return-delay", "1s", "--lease", "10s"];
     let [a, b, c] = three_nodes(&site, &flags).await;
     stop(&a).await;
     stop(&b).await;
@@ -194,7 +196,8 @@ async fn a_damaged_log_is_restored_only_by_force_and_beyond_the_damage() {
 
 #[tokio::test]
 async fn a_drain_rewrites_the_files_once_the_disk_has_space_again() {
-    let (site, flags) = (Site::new(), ["--snapshot-interval", "1h"]);
+    let site = Site::new();
+    let flags = ["--snapshot-interval", "1h"];
     let node = one_node(&site, &flags).await;
     site.inject("no-space");
     set_all(&node, KEYS, "second", "eventual").await;

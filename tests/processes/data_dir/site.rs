@@ -155,7 +155,8 @@ pub async fn stop(node: &NodeProcess) {
 }
 
 pub async fn set_all(node: &NodeProcess, keys: Range<usize>, value: &str, consistency: &str) {
-    let (http, url) = (Http::new(), node.url("/set").await);
+    let http = Http::new();
+    let url = node.url("/set").await;
     for key in keys {
         let body = json!({"key": format!("key-{key}"), "value": value, "consistency": consistency, "tags": ["t"]});
         eventually(LIMIT, "a write", || async {
@@ -182,7 +183,8 @@ pub async fn assert_all(node: &NodeProcess, keys: Range<usize>, value: Option<&s
 
 /// Waits until the node's own alert of this name is active, or is not.
 pub async fn wait_for_alert(node: &NodeProcess, alert: &str, is_active: bool) {
-    let (http, url) = (Http::new(), node.url("/metrics").await);
+    let http = Http::new();
+    let url = node.url("/metrics").await;
     let line = format!("alert_active{{alert=\"{alert}\"}} {}", u8::from(is_active));
     eventually(LIMIT, &line, || async {
         tokio::time::sleep(Duration::from_millis(200)).await;

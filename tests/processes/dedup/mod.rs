@@ -111,7 +111,9 @@ async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, re
             break;
         }
         let counter = (number * 7 + client) % COUNTERS;
-        let (key, name, by) = (format!("counter:{counter}"), format!("{client}-{number}"), 1 + (number % 5) as i64);
+        let key = format!("counter:{counter}");
+        let name = format!("{client}-{number}");
+        let by = 1 + (number % 5) as i64;
         let end = Instant::now() + PATIENCE;
         while let Err(why) = door.add(&key, by, &name).await {
             assert!(Instant::now() < end, "client {client}: {name} is not acknowledged: {why}");
@@ -126,7 +128,8 @@ async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, re
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
     let mut ground = Ground::start().await;
-    let (stop, repeats) = (Arc::<AtomicBool>::default(), Arc::<Mutex<u64>>::default());
+    let stop = Arc::<AtomicBool>::default();
+    let repeats = Arc::<Mutex<u64>>::default();
     let mut clients = JoinSet::new();
     for (client, door) in ground.doors().await.into_iter().enumerate() {
         clients.spawn(add_until(Arc::clone(&stop), client, door, Arc::clone(&repeats)));
@@ -174,7 +177,8 @@ async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_nod
     }
     assert_eq!(answers, ["-1", "-1", "-1", "-2"]);
     let put = |name: &'static str, body: &'static str| {
-        let (http, url) = (http.clone(), nodes[0].url("/v1/keys/page"));
+        let http = http.clone();
+        let url = nodes[0].url("/v1/keys/page");
         async move {
             http.request_with(Method::PUT, &url.await, &[("idempotency-key", name)], Some(body.into())).await.unwrap()
         }
@@ -188,7 +192,8 @@ async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_nod
     let other = put("a", "three").await;
     assert_eq!((other.status, other.json()["error"]["code"].as_str()), (422, Some("request_id_reused")));
     assert_eq!(put(" ", "x").await.status, 400);
-    let (url, name) = (nodes[0].url("/set").await, r#""key":"field","request_id":"a""#);
+    let url = nodes[0].url("/set").await;
+    let name = r#""key":"field","request_id":"a""#;
     for (value, status) in [(1, 200), (1, 200), (2, 422)] {
         let body = format!(r#"{{{name},"value":{value}}}"#);
         assert_eq!(http.request_with(Method::POST, &url, &[], Some(body.into())).await.unwrap().status, status);

@@ -113,7 +113,8 @@ async fn an_unanswered_write_is_retried_with_its_id_and_marked_as_a_retry() {
 #[tokio::test]
 async fn a_response_to_the_first_attempt_counts_after_the_owner_changes() {
     let stage = Stage::new();
-    let (mut first, mut second) = (stage.owner(1).await, stage.owner(2).await);
+    let mut first = stage.owner(1).await;
+    let mut second = stage.owner(2).await;
     let call = stage.call(Resend::Once(None), SOON);
     let (early, _) = next(&mut first).await;
     stage.owned_by(2);
@@ -137,7 +138,8 @@ async fn a_non_retryable_call_is_sent_once_and_ends_as_unknown() {
 #[tokio::test]
 async fn one_owner_gets_a_call_four_times_at_most_and_the_next_owner_at_once() {
     let stage = Stage::new();
-    let (mut first, mut second) = (stage.owner(1).await, stage.owner(2).await);
+    let mut first = stage.owner(1).await;
+    let mut second = stage.owner(2).await;
     let call = stage.call(Resend::Once(None), SOON);
     let mut id = None;
     for _ in 0..4 {
@@ -220,7 +222,8 @@ async fn a_rejected_retry_waits_for_the_outcome_of_the_earlier_attempt() {
         (None, Some("unknown")),
     ] {
         let stage = Stage::new();
-        let (mut one, mut two) = (stage.owner(1).await, stage.owner(2).await);
+        let mut one = stage.owner(1).await;
+        let mut two = stage.owner(2).await;
         let call = stage.call(Resend::Once(None), Duration::from_secs(if answer.is_some() { 20 } else { 2 }));
         let (first, _) = next(&mut one).await;
         stage.owned_by(2);
@@ -251,7 +254,8 @@ async fn a_retry_that_no_longer_fits_ends_as_unknown() {
     };
     // The longest key that fits. Once the request is 128 ms old, its age needs one more byte.
     let key_len = (65_000..).find(|len| seal(&head(len + 1), b"").is_err()).unwrap();
-    let (router, how) = (Arc::clone(&stage.router), CallOptions { timeout: SOON, resend: Resend::Once(Some(id)) });
+    let router = Arc::clone(&stage.router);
+    let how = CallOptions { timeout: SOON, resend: Resend::Once(Some(id)) };
     let key = Bytes::from(vec![b'k'; key_len]);
     let call = tokio::spawn(async move { router.call_with(key, "incr", Bytes::new(), how).await });
     let (first, _) = next(&mut owner).await;

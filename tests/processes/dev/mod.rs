@@ -121,7 +121,8 @@ async fn held(http: &str) -> BTreeMap<String, usize> {
 async fn wait_shared(http: &str, nodes: &[&str]) {
     eventually(LIMIT, &format!("{nodes:?} share all partitions"), || async {
         let held = held(http).await;
-        let (least, most) = (held.values().min().copied(), held.values().max().copied());
+        let least = held.values().min().copied();
+        let most = held.values().max().copied();
         let balanced = most.unwrap_or(0) <= least.unwrap_or(0) + 1 && held.values().sum::<usize>() == 64;
         if balanced && held.keys().eq(nodes.iter()) { Ok(()) } else { Err(held) }
     })

@@ -21,7 +21,8 @@ const COLUMNS: u16 = 100;
 /// Renders terminal output as a screen of text. Only cursor moves are interpreted; other escape sequences are skipped.
 fn screen(written: &str) -> String {
     let mut cells = vec![vec![' '; usize::from(COLUMNS)]; usize::from(ROWS)];
-    let (mut row, mut column) = (0, 0);
+    let mut row = 0;
+    let mut column = 0;
     let shown = written.rsplit(ALTERNATE_SCREEN).next().unwrap();
     let mut rest = shown.chars();
     while let Some(c) = rest.next() {
@@ -65,7 +66,8 @@ impl Typed {
         // The command holds the terminal open until it is dropped here.
         drop(command);
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let (mut screen, shown) = (keyboard.try_clone().unwrap(), seen.clone());
+        let mut screen = keyboard.try_clone().unwrap();
+        let shown = seen.clone();
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             // The read fails once no process has the terminal open.

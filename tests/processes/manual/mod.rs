@@ -166,7 +166,8 @@ fn make_test_installs_its_tools_and_shares_the_profile_of_make_run() {
         let output = Command::new("make").args(["-n", target, "CARGO=cargo"]).current_dir(root()).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
-    let (run, test) = (plan("run"), plan("test"));
+    let run = plan("run");
+    let test = plan("test");
     for step in ["nats/install.sh", "scripts/client_deps.sh", "cargo test --locked --test runner"] {
         assert!(test.contains(step), "make test does not run {step}:\n{test}");
     }

@@ -18,7 +18,8 @@ pub enum Step {
 
 pub fn examples(page: &str) -> Vec<Example> {
     let mut examples: Vec<Example> = Vec::new();
-    let (mut heading, mut awaits_output) = ("", false);
+    let mut heading = "";
+    let mut awaits_output = false;
     let mut lines = page.lines();
     while let Some(line) = lines.next() {
         if let Some(language) = line.strip_prefix("```") {

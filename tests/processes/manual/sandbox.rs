@@ -41,7 +41,8 @@ impl Sandbox {
         std::os::unix::fs::symlink(root().join("examples"), sandbox.path().join("examples")).unwrap();
         let status = format!("write-out = \"%{{stderr}}{STATUS_MARKER}%{{http_code}}]\\n\"");
         fs::write(sandbox.path().join(".curlrc"), format!("silent\nshow-error\nnoproxy = \"*\"\n{status}\n")).unwrap();
-        let (server, port) = (nats_server().display().to_string(), sandbox.ports().get(4222));
+        let server = nats_server().display().to_string();
+        let port = sandbox.ports().get(4222);
         let configured = format!("case \"$*\" in *-c*) exec '{server}' \"$@\" ;; esac");
         let plain = format!("exec '{server}' -a 127.0.0.1 -p {port} -sd nats/.data/plain \"$@\"");
         sandbox.shim("nats-server", &format!("{configured}\n{plain}"));
@@ -107,7 +108,8 @@ impl Sandbox {
 
     /// Waits for the command that was started with this line.
     pub async fn wait_for_exit(&mut self, line: &str) -> ExitStatus {
-        let (position, started) = (self.position(line), Instant::now());
+        let position = self.position(line);
+        let started = Instant::now();
         loop {
             if let Some(status) = self.processes[position].child.try_wait().unwrap() {
                 self.processes.remove(position);

@@ -12,9 +12,11 @@ use crate::common::ports::free_ports;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewed_creds_file_is_used_when_the_old_jwt_expires() {
-    let (operator, folder) = (Operator::new(), tempfile::tempdir().unwrap());
+    let operator = Operator::new();
+    let folder = tempfile::tempdir().unwrap();
     let server = server(&operator.server_lines);
-    let (file, renewed) = (folder.path().join("node.creds"), folder.path().join("renewed.creds"));
+    let file = folder.path().join("node.creds");
+    let renewed = folder.path().join("renewed.creds");
     let lifetime = Duration::from_secs(6);
     let expired_at = tokio::time::Instant::now() + lifetime + Duration::from_secs(1);
     operator.creds_until(&file, (SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + lifetime).as_secs());
@@ -48,14 +50,16 @@ async fn a_websocket_url_is_rejected_by_name_before_anything_is_sent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_and_commands_at_a_leaf_use_the_domain_in_the_url() {
-    let (store, port) = (tempfile::tempdir().unwrap(), free_ports(1)[0]);
+    let store = tempfile::tempdir().unwrap();
+    let port = free_ports(1)[0];
     let start = |extra| NatsServer::start_with(ServerOptions { jetstream: false, extra, ..ServerOptions::default() });
     let hub = start(format!(
         "jetstream {{ store_dir: {:?}, domain: hub }}\nleafnodes {{ listen: \"127.0.0.1:{port}\" }}",
         store.path()
     ));
     let leaf = start(format!("server_name: leaf\nleafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{port}\" }}] }}"));
-    let (hub_url, leaf_url) = (format!("{}?domain=hub", hub.url()), format!("{}?domain=hub", leaf.url()));
+    let hub_url = format!("{}?domain=hub", hub.url());
+    let leaf_url = format!("{}?domain=hub", leaf.url());
     let nodes = [node("node-1", &leaf_url, &["--journal", "1h"]), node("node-2", &hub_url, &[])];
     wait_replicated(&nodes.each_ref(), 2).await;
     set(&nodes[0], "k", "v").await;
@@ -97,7 +101,8 @@ async fn wait_for_all_connections(monitors: &[u16]) {
 async fn a_node_leaves_a_lame_duck_server_for_one_that_it_discovered_under_the_same_tls_name() {
     let authority = Authority::new("ours");
     let Identity { certificate, key } = authority.issue("localhost");
-    let (routes, monitors) = (free_ports(3), free_ports(3));
+    let routes = free_ports(3);
+    let monitors = free_ports(3);
     let urls: Vec<_> = routes.iter().map(|port| format!("nats://127.0.0.1:{port}")).collect();
     let servers = [0, 1, 2].map(|n| {
         server(&format!(
@@ -150,8 +155,10 @@ async fn forward(mut client: TcpStream, port: u16, mut refuse: watch::Receiver<b
 async fn plain_clients_are_served_while_the_third_connection_is_refused() {
     let monitors = free_ports(1);
     let server = server(&format!("http: \"127.0.0.1:{}\"", monitors[0]));
-    let (proxy, port) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), server.port());
-    let (url, (refuse, refused)) = (format!("nats://{}", proxy.local_addr().unwrap()), watch::channel(false));
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = server.port();
+    let url = format!("nats://{}", proxy.local_addr().unwrap());
+    let (refuse, refused) = watch::channel(false);
     tokio::spawn(async move {
         while let Ok((client, _)) = proxy.accept().await {
             tokio::spawn(forward(client, port, refused.clone()));

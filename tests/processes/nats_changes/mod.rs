@@ -62,7 +62,8 @@ impl ReloadableServer {
         std::fs::write(folder.path().join("lines.conf"), lines).unwrap();
         // An included path is relative to the server's own temporary directory.
         let included = PathBuf::from("..").join(folder.path().file_name().unwrap()).join("lines.conf");
-        let (extra, log) = (format!("include {included:?}"), Some(folder.path().join("log")));
+        let extra = format!("include {included:?}");
+        let log = Some(folder.path().join("log"));
         Self { server: NatsServer::start_with(ServerOptions { extra, log, ..ServerOptions::default() }), folder }
     }
 
@@ -103,7 +104,8 @@ async fn wait_replicated(nodes: &[&NodeProcess], replicas: usize) {
 
 /// Sets `key` over HTTP, retrying until that succeeds.
 async fn set(node: &NodeProcess, key: &str, value: &str) {
-    let (url, body) = (node.url("/set").await, json!({ "key": key, "value": value }));
+    let url = node.url("/set").await;
+    let body = json!({ "key": key, "value": value });
     eventually(LIMIT, &format!("{} stores {key}", node.name), || async {
         let answer = Http::new().post(&url, &body).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }

@@ -27,9 +27,11 @@ fn restricted_node(name: &str, server: &ReloadableServer) -> NodeProcess {
 
 /// Waits until `/ready`, the alerts and `status --check` all report that the node cannot be reached.
 async fn wait_unreachable(node: &NodeProcess, server: &ReloadableServer) {
-    let (ready, alerts) = (node.url("/ready").await, node.url("/alerts").await);
+    let ready = node.url("/ready").await;
+    let alerts = node.url("/alerts").await;
     eventually(LIMIT, &format!("{} reports that it is unreachable", node.name), || async {
-        let (ready, alerts) = (Http::new().get(&ready).await?, Http::new().get(&alerts).await?.json());
+        let ready = Http::new().get(&ready).await?;
+        let alerts = Http::new().get(&alerts).await?.json();
         let is_raised = alerts["alerts"].as_array().unwrap().iter().any(|alert| {
             alert["name"] == "self-probe-failing"
                 && alert["node"] == *node.name

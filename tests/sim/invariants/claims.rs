@@ -51,8 +51,11 @@ pub(crate) struct Claims {
 impl Claims {
     pub(crate) fn new(partitions: u16, replicates: bool) -> Self {
         let count = usize::from(partitions);
-        let (claims, forsaken) = (vec![None; count], vec![Epoch::ZERO; count]);
-        let (offered, begun_by, begun) = (HashSet::new(), vec![0; count], HashSet::new());
+        let claims = vec![None; count];
+        let forsaken = vec![Epoch::ZERO; count];
+        let offered = HashSet::new();
+        let begun_by = vec![0; count];
+        let begun = HashSet::new();
         let keepers = vec![None; count];
         Self {
             claims,
@@ -233,13 +236,16 @@ mod tests {
     fn claim(epoch: u64) -> Claim {
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(1) };
         let owner = NodeId { node: NodeName::new("n1").unwrap(), incarnation };
-        let (generation, epoch, replicas) = (Generation::new(1), Epoch::new(epoch), vec![owner.clone()]);
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(epoch);
+        let replicas = vec![owner.clone()];
         Claim { generation, epoch, owner, replicas, state: ClaimState::Held }
     }
 
     #[test]
     fn a_claim_that_survives_a_rollback_is_checked_again() {
-        let (mut claims, leases) = (Claims::new(1, true), Leases::default());
+        let mut claims = Claims::new(1, true);
+        let leases = Leases::default();
         claims.wrote(P, claim(3), &leases).unwrap();
         claims.forget();
         claims.finds(P, claim(3));
@@ -249,7 +255,8 @@ mod tests {
 
     #[test]
     fn an_unreplicated_owner_rewrites_its_claim_only_to_remove_the_previous_owner() {
-        let (mut claims, leases) = (Claims::new(1, false), Leases::default());
+        let mut claims = Claims::new(1, false);
+        let leases = Leases::default();
         let mut of_two = claim(3);
         of_two.replicas.push(NodeId { node: NodeName::new("n2").unwrap(), ..of_two.owner.clone() });
         claims.wrote(P, of_two.clone(), &leases).unwrap();
@@ -271,7 +278,8 @@ mod tests {
 
     #[test]
     fn a_lost_set_is_detected_once_reread_after_a_rollback() {
-        let (mut claims, leases) = (Claims::new(1, true), Leases::default());
+        let mut claims = Claims::new(1, true);
+        let leases = Leases::default();
         let mut of_two = claim(3);
         let other = NodeId { node: NodeName::new("n2").unwrap(), ..of_two.owner.clone() };
         of_two.replicas.push(other);
@@ -284,8 +292,10 @@ mod tests {
 
     #[test]
     fn an_owner_in_the_previous_ring_is_not_checked_against_new_claims() {
-        let (mut claims, leases) = (Claims::new(1, false), Leases::default());
-        let ([before, now], generation) = ([1, 2].map(Uuid::from_u128), Generation::new(1));
+        let mut claims = Claims::new(1, false);
+        let leases = Leases::default();
+        let [before, now] = [1, 2].map(Uuid::from_u128);
+        let generation = Generation::new(1);
         claims.goes_on(before, generation);
         claims.forget();
         claims.goes_on(now, generation);

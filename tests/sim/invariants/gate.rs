@@ -121,7 +121,8 @@ impl Gates {
         let lease = self.act * 4 / 3;
         let soon = local.since(write.sent_local) < lease / 10;
         ensure(!soon || self.is_open(&write.by, local + lease / 3), ABLE, || {
-            let (by, sent) = (&write.by, self.beats.get(&write.by));
+            let by = &write.by;
+            let sent = self.beats.get(&write.by);
             format!(
                 "{by} hears at {local:?} of its clock that it has {}, its last heartbeat was sent at {sent:?}",
                 write.key
@@ -197,7 +198,8 @@ mod tests {
 
     /// A replaced owner executes a first attempt, or a retry if `again`, then responds to the first attempt.
     fn answers_the_first(again: bool) -> Held {
-        let (by, epoch) = (NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 }, Epoch::new(2));
+        let by = NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 };
+        let epoch = Epoch::new(2);
         let id = RequestId::generate(&RandomSource::seeded(1));
         let call = CallHead {
             partition: PartitionId::new(0),
@@ -219,7 +221,8 @@ mod tests {
         let asked = message("ring.node.n1.1-a.call", Some("_INBOX.1"), seal(&call, b"v").unwrap());
         let executed = ReplyHead::Ok { node: by.node.clone(), epoch };
         let answer = message("_INBOX.1", None, seal(&executed, b"").unwrap());
-        let (mut gates, suspended) = (Gates::new(ACT, true), Time::ZERO + ACT);
+        let mut gates = Gates::new(ACT, true);
+        let suspended = Time::ZERO + ACT;
         gates.beat(&by, Time::ZERO);
         gates.published(None, suspended, &asked)?;
         gates.executes_suspended(&by, Some(DedupInfo { id, first_sent: Time::ZERO, again }), true);

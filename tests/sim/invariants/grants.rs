@@ -46,7 +46,8 @@ impl Grants {
         let other = known.iter().find(|(_, other)| !of_another(other)).map(|(by, other)| (*by, other.epoch()));
         known.push((process, grant.clone()));
         ensure(other.is_none(), ONE_GRANT, || {
-            let (partition, epoch) = (grant.partition, grant.epoch());
+            let partition = grant.partition;
+            let epoch = grant.epoch();
             format!("partition {partition}: {process:?} begins at epoch {epoch} while that of {other:?} holds")
         })
     }

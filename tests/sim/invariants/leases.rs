@@ -249,7 +249,8 @@ impl Leases {
 /// others only a whole lease after its last renewal.
 fn follows(before: &Written, after: &Lease, at: Duration) -> Held {
     let Written { lease: old, at: written, .. } = before;
-    let (Incarnation { start: was, .. }, is) = (old.incarnation, after.incarnation.start);
+    let Incarnation { start: was, .. } = old.incarnation;
+    let is = after.incarnation.start;
     let same = old.incarnation == after.incarnation;
     ensure(!same || old.state == LeaseState::Live, FOLLOWS, || format!("{old:?} is followed by {after:?}"))?;
     ensure(same || is > was, FOLLOWS, || format!("start number {is} after {was}"))?;

@@ -130,7 +130,8 @@ pub(crate) struct Execution<'a> {
 impl Judge {
     /// `partition_of` maps each key to its partition.
     pub(crate) fn new(scenario: &Scenario, partition_of: Vec<PartitionId>) -> Self {
-        let (partitions, act) = (scenario.partitions, scenario.timing.act());
+        let partitions = scenario.partitions;
+        let act = scenario.timing.act();
         let seen_in_time = scenario.watch_lag + scenario.timing.beat() < scenario.timing.lease / 2;
         Self {
             // Gates close after 3/4 of a lease; the rest allows for slow clocks.

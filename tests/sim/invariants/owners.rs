@@ -93,8 +93,10 @@ impl Owners {
         }
         self.excused += u32::from(excused);
         ensure(excused, ONE_OWNER, || {
-            let (now, then) = (Term::from(token), Term::from(&*before));
-            let (by, first) = (token.incarnation, before.incarnation);
+            let now = Term::from(token);
+            let then = Term::from(&*before);
+            let by = token.incarnation;
+            let first = before.incarnation;
             format!("partition {partition}: executed at {now} by {by:?} after it was executed at {then} by {first:?}")
         })
     }

@@ -112,7 +112,8 @@ pub(crate) fn is_best<'a>(plan: &PlanRecord, holder: impl Fn(usize) -> Option<&'
     let current: Vec<CurrentRow> =
         (0..plan.rows.len()).map(|p| CurrentRow { owner: owner(p), replicas: Vec::new() }).collect();
     let Some(partitions) = u16::try_from(plan.rows.len()).ok().and_then(PartitionCount::new) else { return Ok(()) };
-    let (pins, paused) = (&plan.config.pins, plan.config.paused);
+    let pins = &plan.config.pins;
+    let paused = plan.config.paused;
     let absent = &[];
     let input = PlanInput { partitions, replicas: 1, candidates: &candidates, current: &current, paused, pins, absent };
     let view = View::new(input);
@@ -121,6 +122,7 @@ pub(crate) fn is_best<'a>(plan: &PlanRecord, holder: impl Fn(usize) -> Option<&'
     }
     let number = |name: &nats_ring::types::NodeName| view.eligible.iter().position(|node| node.node == *name);
     let owners: Vec<Option<usize>> = plan.rows.iter().map(|row| row.first().and_then(number)).collect();
-    let (cost, least) = (owners_cost(&view, &owners), owners_by_flow(&input));
+    let cost = owners_cost(&view, &owners);
+    let least = owners_by_flow(&input);
     ensure(cost == least, BALANCED, || format!("plan {} costs {cost}, the optimum {least}: {plan:?}", plan.version))
 }

@@ -144,7 +144,10 @@ impl Register {
         let keys = partition_of.iter().map(|_| Key::default()).collect();
         let lost = vec![Vec::new(); usize::from(partitions)];
         let partitions = vec![Partition::default(); usize::from(partitions)];
-        let (generation, went_back, duplicates, losses) = (0, None, false, 0);
+        let generation = 0;
+        let went_back = None;
+        let duplicates = false;
+        let losses = 0;
         let frozen = Frozen::default();
         Self {
             keys,
@@ -260,7 +263,8 @@ impl Register {
         for (key, of) in self.keys.iter_mut().zip(&self.partition_of) {
             if of.index() == partition {
                 // Retain issued requests, which may have taken effect after the reset.
-                let (mut lives, deletes) = (std::mem::take(&mut key.lives), std::mem::take(&mut key.deletes));
+                let mut lives = std::mem::take(&mut key.lives);
+                let deletes = std::mem::take(&mut key.deletes);
                 // Versions restart too, so any version observed from now on is a re-execution.
                 lives.values_mut().filter_map(|life| life.done.as_mut()).for_each(|done| done.0 = Version::default());
                 *key = Key { lives, deletes, ..Key::default() };

@@ -123,7 +123,8 @@ impl SetSizes {
         let planned = &self.planned[partition.index()];
         let about_to_be = planned.was_below(self.needed(level), |at| at + self.late >= since);
         ensure(about_to_be || self.was_small(partition, level, since), ENOUGH, || {
-            let (sizes, factor) = (&self.sizes[partition.index()], self.factor);
+            let sizes = &self.sizes[partition.index()];
+            let factor = self.factor;
             format!(
                 "partition {partition}: {level} is refused, asked at {since:?}, of {factor} copies: {sizes:?}, planned {planned:?}"
             )
@@ -137,7 +138,8 @@ mod tests {
 
     #[test]
     fn a_planned_smaller_set_permits_only_the_rejections_it_explains() {
-        let (place, at) = (PartitionId::new(0), Duration::from_secs);
+        let place = PartitionId::new(0);
+        let at = Duration::from_secs;
         let mut sizes = SetSizes::new(1, at(1));
         sizes.factor = 3;
         sizes.sizes[0].becomes(3, at(0));

@@ -248,7 +248,8 @@ impl World {
     }
 
     fn cas(&self, kind: CasTrouble, percent: u32, lasts: Duration) {
-        let (mut state, chance) = (self.state(), f64::from(percent) / 100.0);
+        let mut state = self.state();
+        let chance = f64::from(percent) / 100.0;
         let faults = &mut state.store_faults;
         match kind {
             CasTrouble::Lost => faults.write_lost = chance,
@@ -362,7 +363,8 @@ impl World {
             End::Bus => self.no_bus_faults(),
             End::Cas => {
                 let watches = self.state().store_faults.clone();
-                let (watch_lag, watch_repeat) = (watches.watch_lag, watches.watch_repeat);
+                let watch_lag = watches.watch_lag;
+                let watch_repeat = watches.watch_repeat;
                 let kept = StoreFaults { watch_lag, watch_repeat, watch_gap: watches.watch_gap, ..Default::default() };
                 self.set_store_faults(kept);
                 self.store_ill(false);

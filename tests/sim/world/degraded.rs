@@ -20,7 +20,8 @@ pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) 
     }
     let rounds = scenario.heals_at.saturating_sub(elapsed).as_millis() / CHANGES_EVERY.as_millis();
     let own: u64 = ring.name().as_str().bytes().map(u64::from).sum();
-    let (ring, chance) = (ring.downgrade(), RandomSource::seeded(scenario.seed ^ own));
+    let ring = ring.downgrade();
+    let chance = RandomSource::seeded(scenario.seed ^ own);
     tokio::spawn(async move {
         for left in (0..rounds).rev() {
             tokio::time::sleep(CHANGES_EVERY).await;

@@ -261,7 +261,8 @@ impl NearEntries {
         if progress.position.is_none() && !progress.is_polled {
             self.poll_needed.notify_one();
         }
-        let (invalidations, has_position) = (progress.invalidations, progress.position.is_some());
+        let invalidations = progress.invalidations;
+        let has_position = progress.position.is_some();
         drop(progress);
         InFlightRead {
             partition,
@@ -455,7 +456,8 @@ fn with_elapsed(reply: &GetReply, elapsed: Duration) -> Option<GetReply> {
 
 /// Copies an entry, so that it does not keep the buffer of a whole message alive.
 fn detached(entry: &CacheEntry) -> CacheEntry {
-    let (value, content_type) = (Bytes::copy_from_slice(&entry.value), entry.content_type.detached());
+    let value = Bytes::copy_from_slice(&entry.value);
+    let content_type = entry.content_type.detached();
     CacheEntry { value, content_type, ..entry.clone() }
 }
 
@@ -468,12 +470,17 @@ mod tests {
 
     /// Whether an entry read from one owner is still served after the next owner reports no writes.
     fn is_served_after_owner_change() -> bool {
-        let (count, second) = (PartitionCount::new(1).unwrap(), Duration::from_secs(1));
+        let count = PartitionCount::new(1).unwrap();
+        let second = Duration::from_secs(1);
         let entries = Arc::new(NearEntries::new(1 << 20, second, count, Arc::new(ManualClock::default())));
-        let (partition, owner, key) = (PartitionId::new(0), NodeName::new("node-1").unwrap(), Bytes::from_static(b"k"));
+        let partition = PartitionId::new(0);
+        let owner = NodeName::new("node-1").unwrap();
+        let key = Bytes::from_static(b"k");
         let upto = Version { epoch: Epoch::new(4), sequence: 9 };
         let poll = |epoch| {
-            let (epoch, keys, default_level) = (Epoch::new(epoch), Some(Vec::new()), Consistency::Eventual);
+            let epoch = Epoch::new(epoch);
+            let keys = Some(Vec::new());
+            let default_level = Consistency::Eventual;
             entries.apply_changes(
                 partition,
                 Time::ZERO,

@@ -47,7 +47,8 @@ impl NearCache {
     pub(super) fn lookup(self: &Arc<Self>, key: &Bytes) -> Option<(GetReply, Duration)> {
         let Hit { reply, staleness, needs_refetch } = self.entries.get(key)?;
         if needs_refetch {
-            let (near, key) = (Arc::clone(self), key.clone());
+            let near = Arc::clone(self);
+            let key = key.clone();
             self.process.spawn(async move { near.refetch(key).await });
         }
         Some((reply, staleness))

@@ -60,7 +60,8 @@ impl NearEntries {
         let call = |(partition, since): &(PartitionId, Option<Version>)| {
             let command = Command::Changes { since: *since };
             let (payload, resend) = client.prepare_payload(&[], &command).ok()?;
-            let (key, operation) = (Bytes::new(), command.name().to_owned());
+            let key = Bytes::new();
+            let operation = command.name().to_owned();
             Some(OneCall { key, partition: Some(*partition), operation, payload, resend })
         };
         let Some(calls) = partitions.iter().map(call).collect() else { return };

@@ -15,7 +15,8 @@ const LIMITS: Limits = Limits { max_value_bytes: 100 };
 fn parsed(spec: &Spec, body: &[u8]) -> Result<String, ServiceError> {
     let fields = RequestFields::read(spec.name, body)?;
     let request = fields.parse_command(spec, &LIMITS)?;
-    let (key, is_nearest) = (fields.key(spec.name)?, fields.reads_from_nearest()?);
+    let key = fields.key(spec.name)?;
+    let is_nearest = fields.reads_from_nearest()?;
     Ok(format!("{key:?} {:?} {:?} {:?} {is_nearest}", request.command, request.consistency, request.request_id))
 }
 

@@ -199,7 +199,8 @@ impl<'a> RequestFields<'a> {
         if !body.trim_ascii_start().starts_with(b"{") {
             return Err(malformed(operation, &format!(": {}", non_object_cause(body))));
         }
-        let (mut fields, mut scanner) = (Self::default(), Scanner::new(body));
+        let mut fields = Self::default();
+        let mut scanner = Scanner::new(body);
         let scanned = fields.scan(operation, &mut scanner).and_then(|accepted| scanner.end().map(|()| accepted));
         scanned.map_err(|error| malformed(operation, &format!(": {}", json_error_cause(body, &error))))??;
         Ok(fields)
@@ -544,7 +545,8 @@ fn borrow_string<'a>(field: &str, raw: &'a str) -> Result<Cow<'a, str>, ServiceE
 
 fn parse_string(field: &str, raw: &str) -> Result<String, ServiceError> {
     serde_json::from_str(raw).map_err(|error| {
-        let (got, is_text) = (describe(raw), raw.starts_with('"'));
+        let got = describe(raw);
+        let is_text = raw.starts_with('"');
         let has_lone_surrogate = is_text && raw.to_ascii_lowercase().contains("\\ud");
         let reason = if has_lone_surrogate { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
         let got = if is_text { format!("an invalid one: {reason}") } else { got };
@@ -568,7 +570,8 @@ fn parse_amount(raw: &str) -> Result<Option<Decimal>, ServiceError> {
         return Ok(None);
     }
     parse_number(raw).map(Some).ok_or_else(|| {
-        let (expected, got) = (expected_number(raw), describe(raw));
+        let expected = expected_number(raw);
+        let got = describe(raw);
         bad_request(format!("field \"by\": expected {expected}, got {got}"))
     })
 }

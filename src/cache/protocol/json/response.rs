@@ -168,7 +168,9 @@ fn render_inspected(
     let tags: Vec<String> =
         tags::tags_of(entry.content_type).map(|tag| json_string(&String::from_utf8_lossy(tag))).collect();
     let tags = if tags.is_empty() { String::new() } else { format!(r#""tags":[{}],"#, tags.join(",")) };
-    let (version, age, bytes) = (entry.version, seconds(entry.age_ms), entry.bytes);
+    let version = entry.version;
+    let age = seconds(entry.age_ms);
+    let bytes = entry.bytes;
     format!(
         r#"{{"found":true,"partition":{partition},"node":"{node}","version":"{version}","age":{age},"ttl":{ttl},"bytes":{bytes},"content_type":{content_type},{tags}{replica_fields}}}"#
     )

@@ -179,7 +179,8 @@ mod tests {
     type Objects<'a> = Vec<BTreeMap<String, &'a str>>;
 
     fn scan(body: &[u8]) -> Result<Objects<'_>> {
-        let (mut scanner, mut objects) = (Scanner::new(body), Vec::new());
+        let mut scanner = Scanner::new(body);
+        let mut objects = Vec::new();
         scanner.array(|scanner| {
             let mut fields = BTreeMap::new();
             scanner.object(|scanner, name| scanner.value().map(|value| _ = fields.insert(name.to_owned(), value)))?;

@@ -230,7 +230,8 @@ mod tests {
     fn short_and_long_requests_have_the_fingerprint_that_earlier_releases_compute() {
         let bytes = Vec::from_iter((0..2 * SHORT_CONTENT_BYTES).map(|byte| byte as u8));
         for body_len in 0..bytes.len() {
-            let (parts, is_plain) = ([&b"set"[..], b"key", &bytes[..body_len]], body_len % 2 == 0);
+            let parts = [&b"set"[..], b"key", &bytes[..body_len]];
+            let is_plain = body_len % 2 == 0;
             let mut hash = Xxh3::new();
             for part in parts {
                 hash.update(&(part.len() as u64).to_le_bytes());

@@ -60,7 +60,8 @@ impl IdIndex {
     }
 
     fn push(&mut self, hash: u64) {
-        let (bucket, number) = (self.bucket(hash), self.next_number());
+        let bucket = self.bucket(hash);
+        let number = self.next_number();
         let distance = number - std::mem::replace(&mut self.buckets[bucket], number);
         self.links.push_back(ChainLink { tag: tag_of(hash), distance: distance.try_into().unwrap_or(u16::MAX) });
     }
@@ -83,7 +84,8 @@ impl DedupQueue {
     /// The newest record with this ID.
     #[inline]
     pub(super) fn get(&self, id: RequestId) -> Option<&PackedRecord> {
-        let (index, hash) = (self.index.get_or_init(|| self.build_index()), self.hasher.hash_one(id));
+        let index = self.index.get_or_init(|| self.build_index());
+        let hash = self.hasher.hash_one(id);
         let mut position = index.buckets[index.bucket(hash)].checked_sub(index.first_number)? as usize;
         loop {
             let ChainLink { tag, distance } = index.links[position];
@@ -198,8 +200,10 @@ mod tests {
     #[test]
     fn the_queue_behaves_as_a_sorted_list() {
         for seed in 0..4 {
-            let (mut rng, mut queue) = (SmallRng::seed_from_u64(seed), DedupQueue::new(seed));
-            let (mut model, mut has_shrunk) = (Vec::<DedupRecord>::new(), false);
+            let mut rng = SmallRng::seed_from_u64(seed);
+            let mut queue = DedupQueue::new(seed);
+            let mut model = Vec::<DedupRecord>::new();
+            let mut has_shrunk = false;
             for step in 0..1500 {
                 let id = RequestId::from_u128(rng.random_range(0..300) << (seed * 35));
                 let position = model.iter().rposition(|record| record.executed.id == id);
@@ -237,8 +241,10 @@ mod tests {
     #[test]
     fn an_owner_finds_exactly_its_retained_records_even_when_their_numbers_run_out() {
         const RETAINED: u64 = 128;
-        let (mut queue, id) = (DedupQueue::new(1), |sequence: u64| RequestId::from_u128(sequence.into()));
-        let (buckets, links) = (vec![0; BUCKETS_PER_RECORD * RETAINED as usize], VecDeque::new());
+        let mut queue = DedupQueue::new(1);
+        let id = |sequence: u64| RequestId::from_u128(sequence.into());
+        let buckets = vec![0; BUCKETS_PER_RECORD * RETAINED as usize];
+        let links = VecDeque::new();
         queue.index = IdIndex { first_number: u32::MAX - 300, buckets, links }.into();
         for sequence in 0..600 {
             if sequence >= RETAINED {

@@ -68,7 +68,8 @@ fn is_balanced(owned_counts: impl Iterator<Item = usize> + Clone) -> bool {
 }
 
 async fn fill(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), CliError> {
-    let (keys, nodes) = (entries.all(), cluster.addresses(None));
+    let keys = entries.all();
+    let nodes = cluster.addresses(None);
     entries::set(&cluster.http, &nodes, &keys).await.map_err(|reason| cluster.failure(&reason))?;
     cluster.log(&format!("{} entries written, through all nodes in turn", keys.len()));
     read_all(cluster, entries).await
@@ -76,7 +77,8 @@ async fn fill(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), Cl
 
 /// Reads and verifies every entry through every node.
 async fn read_all(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), CliError> {
-    let (keys, nodes) = (entries.all(), cluster.addresses(None));
+    let keys = entries.all();
+    let nodes = cluster.addresses(None);
     let results = entries::get(&cluster.http, &nodes, &keys).await;
     expect_all_correct(cluster, &results, keys.len() * nodes.len())?;
     cluster.log(&format!("{} reads, all correct: every entry through each of {} nodes", results.correct, nodes.len()));
@@ -88,7 +90,8 @@ fn expect_all_correct(cluster: &DemoCluster, results: &ReadResults, expected: us
         return Ok(());
     }
     let first = results.wrong.first().or(results.missing.first()).map_or("", String::as_str);
-    let (missing, wrong) = (results.missing.len(), results.wrong.len());
+    let missing = results.missing.len();
+    let wrong = results.wrong.len();
     Err(cluster.failure(&format!("of {expected} reads, {missing} missed and {wrong} failed (first: {first})")))
 }
 

@@ -63,8 +63,8 @@ pub(in crate::cli::serve) async fn check_agreement(
     node: NodeName,
     configured: Vec<StoreConfig>,
 ) {
-    let (subject, local) =
-        (format!("{ring}.node.stores"), StoreAnnouncement { node, stores: fingerprints(&configured) });
+    let subject = format!("{ring}.node.stores");
+    let local = StoreAnnouncement { node, stores: fingerprints(&configured) };
     // Plain data with string keys: serialising it cannot fail.
     let message = Message {
         subject: subject.clone(),

@@ -115,8 +115,9 @@ impl Bundler {
         inbox: String,
         pending: Arc<PendingRequests>,
     ) -> Self {
-        let (statistics, queue, (peers, has_unsent)) =
-            (client.statistics(), Mutex::new(SendQueue(Vec::new())), Default::default());
+        let statistics = client.statistics();
+        let queue = Mutex::new(SendQueue(Vec::new()));
+        let (peers, has_unsent) = Default::default();
         let sender =
             Arc::new(BundleSender { client, payload_limit, statistics, inbox, pending, peers, queue, has_unsent });
         let (wake, wakeups) = mpsc::channel(1);
@@ -285,7 +286,8 @@ impl BundleSender {
     }
 
     async fn send(&self, message: Outbound, timeout: Duration) -> Result<(), InboxError> {
-        let (client, Outbound { subject, reply, headers, payload }) = (&self.client, message);
+        let client = &self.client;
+        let Outbound { subject, reply, headers, payload } = message;
         if !is_connected(client) {
             return Err(InboxError::Disconnected);
         }

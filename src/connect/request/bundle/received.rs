@@ -33,7 +33,8 @@ impl<'a> Iterator for RequestBundle<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let mut frames = self.frames;
-        let (token, length) = (frames.try_get_u64_le().ok()?, frames.try_get_u32_le().ok()? as usize);
+        let token = frames.try_get_u64_le().ok()?;
+        let length = frames.try_get_u32_le().ok()? as usize;
         let (request, rest) = frames.split_at_checked(length)?;
         self.frames = rest;
         Some((BundledReply { inbox: self.inbox, token }, request))

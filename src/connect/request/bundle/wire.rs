@@ -91,7 +91,8 @@ pub(super) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {
 /// Iterates over tokens and payloads without copying, stopping at an incomplete frame.
 pub(in crate::connect::request) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     std::iter::from_fn(move || {
-        let (token, length) = (bundle.try_get_u64_le().ok()?, bundle.try_get_u32_le().ok()? as usize);
+        let token = bundle.try_get_u64_le().ok()?;
+        let length = bundle.try_get_u32_le().ok()? as usize;
         (length <= bundle.len()).then(|| (token, bundle.split_to(length)))
     })
 }

@@ -50,7 +50,9 @@ pub(super) fn write_journal(
     ring.inner.router.set_journal_buffer(Arc::clone(&buffer));
     parts.service.note_in(Arc::clone(&buffer));
     let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
-    let (events, status, clock) = (ring.events(), ring.status(), Arc::clone(&parts.clock));
+    let events = ring.events();
+    let status = ring.status();
+    let clock = Arc::clone(&parts.clock);
     let is_coordinator = status.members.iter().any(|member| member.node == status.node && member.coordinator);
     let writer = StreamWriter { stream, retention, write_error, clock: Arc::clone(&clock), rng: parts.chance.clone() };
     let entries = EntryBuilder::new(status.node, is_coordinator);
@@ -60,7 +62,8 @@ pub(super) fn write_journal(
         collector.event(&Event::LeaseAcquired { incarnation: id.incarnation });
     }
     let finished = CancellationToken::new();
-    let (finish_guard, ended) = (finished.clone().drop_guard(), ring.ended());
+    let finish_guard = finished.clone().drop_guard();
+    let ended = ring.ended();
     parts.process.spawn(log_panic("journal", async move {
         let _finish_guard = finish_guard;
         let node_ended = CancellationToken::new();
@@ -91,7 +94,8 @@ struct Collector {
 
 impl Collector {
     async fn run(mut self, mut events: Receiver<Arc<Event>>, ended: impl Future<Output = ()>) {
-        let (mut ticks, mut ended) = (tokio::time::interval(COLLECT_INTERVAL), std::pin::pin!(ended));
+        let mut ticks = tokio::time::interval(COLLECT_INTERVAL);
+        let mut ended = std::pin::pin!(ended);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -167,7 +171,8 @@ impl StreamWriter {
                 queued_at,
                 draft,
             });
-            let (mut pending, mut backoff) = (identified.collect(), MIN_BACKOFF);
+            let mut pending = identified.collect();
+            let mut backoff = MIN_BACKOFF;
             loop {
                 let is_last_attempt = node_ended.is_cancelled();
                 let failure = self.write(&mut pending).await.err().map(|error| error.0);

@@ -69,7 +69,8 @@ pub(in crate::node::replication) fn split_into_messages<T>(
     max_bytes: usize,
     bytes_of: impl Fn(&T) -> usize,
 ) -> Vec<Vec<T>> {
-    let (mut messages, mut free_bytes) = (Vec::<Vec<T>>::new(), 0);
+    let mut messages = Vec::<Vec<T>>::new();
+    let mut free_bytes = 0;
     for item in round {
         let bytes = bytes_of(&item);
         match messages.last_mut().filter(|_| bytes <= free_bytes) {

@@ -112,19 +112,22 @@ impl ReplicaSim {
         let Some(node) = self.index(id) else { return Ok(()) };
         let burst = if self.roll(0.04) { self.rng.random_range(5..=30) } else { 1 };
         for _ in 0..burst {
-            let (key, value) = (self.rng.random_range(0..16), self.rng.random_range(0..1000));
+            let key = self.rng.random_range(0..16);
+            let value = self.rng.random_range(0..1000);
             let op = match self.rng.random_range(0..10) {
                 0..=3 => SimOp::Set { key, value, padding: Vec::new() },
                 4 => SimOp::Set { key, value, padding: vec![0; 400 * usize::from(self.roll(0.1))] },
                 5..=6 => SimOp::Delete { key },
                 _ => SimOp::Add { key, amount: value },
             };
-            let (writes_enabled, sim_node) = (self.writes_enabled(), &mut self.nodes[node]);
+            let writes_enabled = self.writes_enabled();
+            let sim_node = &mut self.nodes[node];
             let SimRole::Owner(owner) = &mut sim_node.role else { return Ok(()) };
             if owner.phase != OwnerPhase::Serving || !writes_enabled {
                 break;
             }
-            let (after, version) = (owner.leader.tail(), owner.leader.next_version());
+            let after = owner.leader.tail();
+            let version = owner.leader.next_version();
             let change = ReplicatedChange { version, made: Time::ZERO, body: op.encode() };
             sim_node.service.change(&change);
             owner.leader.append(change.clone()).map_err(|error| error.to_string())?;
@@ -151,7 +154,8 @@ impl ReplicaSim {
 
     /// Sends the leader's due messages and processes its reports.
     fn drive(&mut self, node: usize) -> Result<(), String> {
-        let (now, id) = (self.time(), self.nodes[node].id.clone());
+        let now = self.time();
+        let id = self.nodes[node].id.clone();
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         let me = Requester { id, epoch: owner.leader.epoch() };
         let due = owner.leader.due(now);
@@ -272,7 +276,9 @@ impl ReplicaSim {
             .map(|node| node.id.clone())
             .collect();
         let now = self.now_ms;
-        let (hands_off, forget_silent, writes_enabled) = (self.roll(0.01), self.roll(0.05), self.writes_enabled());
+        let hands_off = self.roll(0.01);
+        let forget_silent = self.roll(0.05);
+        let writes_enabled = self.writes_enabled();
         let alive: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.alive).map(|node| node.id.clone()).collect();
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         match owner.phase {
@@ -330,15 +336,17 @@ impl ReplicaSim {
         let by = Requester { id, epoch: owner.leader.epoch() };
         let mut replicas = others;
         replicas.insert(by.id.clone());
-        let (owner, epoch, revision) = (by.id.clone(), by.epoch, self.claim.revision);
+        let owner = by.id.clone();
+        let epoch = by.epoch;
+        let revision = self.claim.revision;
         let write = SimClaim { owner, epoch, recovering: false, replicas, revision };
         if self.claim.owner != by.id || self.claim.epoch != by.epoch {
             return Ok(());
         }
         self.trace(|| format!("set change: {write:?}"));
         let max_delay_ms = if self.faults_enabled() && self.roll(0.3) { 300 } else { 5 };
-        let (arrival_ms, settle_ms) =
-            (self.rng.random_range(0..=max_delay_ms), self.rng.random_range(1..=max_delay_ms));
+        let arrival_ms = self.rng.random_range(0..=max_delay_ms);
+        let settle_ms = self.rng.random_range(1..=max_delay_ms);
         if !self.faults_enabled() || self.roll(0.8) {
             self.schedule(arrival_ms, SimEvent::CasArrives { by: by.clone(), write: write.clone() });
         }
@@ -388,7 +396,8 @@ impl ReplicaSim {
     fn offer_handoff(&mut self, node: usize, members: &BTreeSet<NodeId>) {
         let at = self.rng.random_range(0..members.len());
         let Some(target) = members.iter().nth(at).cloned() else { return };
-        let (id, revision) = (self.nodes[node].id.clone(), self.claim.revision);
+        let id = self.nodes[node].id.clone();
+        let revision = self.claim.revision;
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return };
         if self.claim.owner != id || self.claim.epoch != owner.leader.epoch() {
             return;
@@ -468,7 +477,11 @@ impl ReplicaSim {
         let Some(since) = owner.leader.begin_full_sync(to, stream) else {
             return Err(format!("a scheduled full sync was already cancelled: to {to}"));
         };
-        let (begin_acked, cursor, next, end_version, retries) = (false, Some(0), 0, None, 0);
+        let begin_acked = false;
+        let cursor = Some(0);
+        let next = 0;
+        let end_version = None;
+        let retries = 0;
         let outgoing =
             SimFullSync { stream, since, begin_acked, cursor, next, sent: BTreeMap::new(), end_version, retries };
         self.nodes[node].full_syncs.insert(to.clone(), outgoing);
@@ -527,7 +540,8 @@ impl ReplicaSim {
     }
 
     fn resend(&mut self, node: usize, me: &Requester, to: &NodeId, tag: RequestTag) {
-        let (epoch, now) = (me.epoch, self.now_ms);
+        let epoch = me.epoch;
+        let now = self.now_ms;
         let Some(outgoing) = self.nodes[node].full_syncs.get(to) else { return };
         let request = match tag {
             RequestTag::Begin(stream) => ReplicationRequest::CopyBegin { epoch, stream, since: outgoing.since },
@@ -553,7 +567,8 @@ impl ReplicaSim {
     fn continue_full_sync(&mut self, node: usize, me: &Requester, to: &NodeId) {
         loop {
             let max_entries = self.rng.random_range(1..=2);
-            let (now, sim_node) = (self.now_ms, &mut self.nodes[node]);
+            let now = self.now_ms;
+            let sim_node = &mut self.nodes[node];
             let (SimRole::Owner(owner), Some(outgoing)) = (&sim_node.role, sim_node.full_syncs.get_mut(to)) else {
                 return;
             };
@@ -592,7 +607,8 @@ impl ReplicaSim {
     }
 
     fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), ReplicationFailure>) {
-        let (now, sim_node) = (self.time(), &mut self.nodes[node]);
+        let now = self.time();
+        let sim_node = &mut self.nodes[node];
         let (Some(outgoing), SimRole::Owner(owner)) = (sim_node.full_syncs.remove(to), &mut sim_node.role) else {
             return;
         };
@@ -605,8 +621,8 @@ impl ReplicaSim {
 impl ReplicaSim {
     pub(super) fn request_arrives(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
-        let (next_in_ms, execution_ms) =
-            (self.rng.random_range(3..=60), self.rng.random_range(0..=MAX_EXECUTION_DELAY_MS));
+        let next_in_ms = self.rng.random_range(3..=60);
+        let execution_ms = self.rng.random_range(0..=MAX_EXECUTION_DELAY_MS);
         let writes_enabled = self.writes_enabled();
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         if writes_enabled {
@@ -636,7 +652,8 @@ impl ReplicaSim {
     fn respond_to_confirmed(&mut self, node: usize) -> Result<(), String> {
         let now = self.now_ms;
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
-        let (epoch, confirmed) = (owner.leader.epoch(), owner.leader.confirmed());
+        let epoch = owner.leader.epoch();
+        let confirmed = owner.leader.confirmed();
         let before = owner.unconfirmed.len();
         owner.unconfirmed.retain(|request| now < request.executed_ms + RESPONSE_TIMEOUT_MS);
         let late = before - owner.unconfirmed.len();

@@ -75,7 +75,8 @@ impl ReplicaSim {
     /// Drops an unwanted replica, but only once no owner tracks it: a delayed claim write could still add it to the
     /// set.
     fn discard(&mut self, node: usize) {
-        let (epoch, id) = (self.claim.epoch, &self.nodes[node].id);
+        let epoch = self.claim.epoch;
+        let id = &self.nodes[node].id;
         let is_tracked = self.nodes.iter().filter(|sim_node| sim_node.alive).any(|sim_node| {
             let SimRole::Owner(owner) = &sim_node.role else { return false };
             owner.unsettled || owner.members.in_sync.contains(id) || owner.members.learners.contains(id)
@@ -244,7 +245,8 @@ impl ReplicaSim {
         let now = self.now_ms;
         let id = self.nodes[node].id.clone();
         let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
-        let (epoch, at) = (recovery.epoch, recovery.follower.at());
+        let epoch = recovery.epoch;
+        let at = recovery.follower.at();
         if !recovery.waits_for.is_empty() {
             return Ok(());
         }
@@ -304,7 +306,8 @@ impl ReplicaSim {
     pub(super) fn recovered(&mut self, node: usize) -> Result<(), String> {
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
         owner.phase = OwnerPhase::Serving;
-        let (tail, epoch) = (owner.leader.tail(), owner.leader.epoch());
+        let tail = owner.leader.tail();
+        let epoch = owner.leader.epoch();
         self.checker.began(epoch, self.now_ms);
         self.count("recovered");
         let result = self.checker.has_committed(tail);

@@ -73,7 +73,8 @@ pub(super) fn select<'a>(
     state: &MachineState,
     live: impl Iterator<Item = (&'a NodeName, &'a Member)>,
 ) -> BTreeSet<NodeName> {
-    let (mut held_back, mut others) = (BTreeSet::new(), 0);
+    let mut held_back = BTreeSet::new();
+    let mut others = 0;
     for (node, member) in live.filter(|(_, member)| member.state == MemberState::Active) {
         if held_back_until(state, node).is_some() && !may_hold_orphaned_data(state, node, member) {
             held_back.insert(node.clone());

@@ -99,7 +99,8 @@ pub(super) fn set_watch_scope(state: &mut MachineState, scope: WatchScope) {
 /// Forgets live leases that are in the watch's scope but absent from its snapshot. A watch that is being replaced
 /// may deliver one more snapshot; the next watch restores any lease wrongly forgotten because of it.
 pub(crate) fn forget_removed_leases(state: &mut MachineState, covers_all_leases: bool, snapshot: &[Update]) {
-    let (own_name, scope) = (&state.identity.node, &state.coordination.scope);
+    let own_name = &state.identity.node;
+    let scope = &state.coordination.scope;
     let in_scope = |node: &NodeName| matches!(scope, Some(WatchScope::Leases(names)) if names.contains(node));
     state.view.forget_missing_leases(snapshot, |node| node != own_name && (covers_all_leases || in_scope(node)));
     state.observer.mark_missing_except(&state.view.leases);

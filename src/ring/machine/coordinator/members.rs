@@ -110,7 +110,8 @@ fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
 /// Whether the join debounce is running. Each further joining node extends it, up to a limit.
 fn is_debouncing_joins(state: &MachineState) -> bool {
     let joining = &state.coordination.joining;
-    let (first, last) = (joining.values().min().copied(), joining.values().max().copied());
+    let first = joining.values().min().copied();
+    let last = joining.values().max().copied();
     let (debounce, limit) = debounce_and_limit(state);
     first.zip(last).is_some_and(|(first, last)| state.now < (last + debounce).min(first + limit))
 }

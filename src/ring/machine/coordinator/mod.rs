@@ -70,7 +70,8 @@ fn check_membership(state: &mut MachineState) {
 /// Emits events for members that joined, began to drain or left, according to the plan.
 fn emit_member_changes(state: &mut MachineState) {
     let Some(plan) = &state.view.plan else { return };
-    let (members, known) = (&plan.record.members, &state.coordination.known_members);
+    let members = &plan.record.members;
+    let known = &state.coordination.known_members;
     if members.len() == known.len() && members.iter().all(|member| known.get(&member.id.node) == Some(&member.draining))
     {
         return;

@@ -165,7 +165,8 @@ fn plan_rows(
 /// While partitions await a takeover, a lease that is longer than this node's counts only as long as this node's. A
 /// takeover assigned to a dead member would wait for that member's whole lease.
 fn is_frozen(state: &MachineState, member: &PlanMember) -> bool {
-    let (view, own_lease) = (&state.view, state.timing.lease);
+    let view = &state.view;
+    let own_lease = state.timing.lease;
     let mut lease = view.lease_duration(&member.id.node, member.id.incarnation).unwrap_or(own_lease);
     if lease > own_lease && view.held_by().any(|(owner, count)| count > 0 && view.is_gone(owner)) {
         lease = own_lease;

@@ -43,7 +43,8 @@ pub(super) fn track_absences(state: &mut MachineState) {
         let absence =
             previous.filter(|absence| absence.returned == returned).unwrap_or(Absence { since: now, returned });
         absences.insert(reservation.id.clone(), absence);
-        let (node, count) = (reservation.id.node.clone(), reservation.partitions.len());
+        let node = reservation.id.node.clone();
+        let count = reservation.partitions.len();
         match previous.map(|previous| previous.returned) {
             None | Some(true) if !returned => {
                 let within = Duration::from_millis(reservation.return_ms);
@@ -85,7 +86,8 @@ pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Ve
         let partitions = if member.draining { Vec::new() } else { assignments_in(plan, name) };
         reserved.remove(name);
         if !partitions.is_empty() {
-            let (id, zone) = (member.id.clone(), member.zone.clone());
+            let id = member.id.clone();
+            let zone = member.zone.clone();
             reserved.insert(name, PlanReservation { id, zone, return_ms, partitions });
         }
     }

@@ -32,7 +32,8 @@ const MAX_DELAY_LEASES: u32 = 3;
 /// Seeds the machine with the records that the previous incarnation remembered.
 pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
     let next_incarnation = Incarnation { start: 0, id: state.identity.incarnation_id };
-    let (generation, partitions) = (state.identity.generation, state.identity.partitions);
+    let generation = state.identity.generation;
+    let partitions = state.identity.partitions;
     let backup = remembered.for_next_incarnation(&state.identity.node, &next_incarnation);
     let claims = backup.claims.iter().filter(|(_, known)| known.claim.generation < generation);
     let claims = claims.map(|(partition, _)| *partition).filter(|partition| partitions.contains(*partition));
@@ -190,7 +191,8 @@ pub(crate) fn has_outlived_files(state: &MachineState) -> bool {
 /// on would have restored a newer claim. So the files count as current only if another member of the set is back, or
 /// most of the nodes that the files name. A node that is back without its own files confirms nothing.
 pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
-    let (in_files, me) = (&state.restoring.backup.members_in_files, &state.identity.node);
+    let in_files = &state.restoring.backup.members_in_files;
+    let me = &state.identity.node;
     let is_from_files = |id: &NodeId| id.node == *me && in_files.contains(id);
     if claim.generation >= state.identity.generation || !claim.replicas.iter().any(is_from_files) {
         return false;

@@ -30,7 +30,9 @@ pub(crate) fn stored_holder(view: &View, identity: &Identity) -> Option<Incarnat
 /// Handles a change to the lease of this node's name. `previous_holder` is the holder before the change.
 pub(crate) fn record_changed(state: &mut MachineState, previous_holder: Option<Incarnation>) {
     let Some(seen) = state.view.leases.get(&state.identity.node) else { return };
-    let (holder, lease_state, revision) = (seen.record.incarnation, seen.record.state, seen.revision);
+    let holder = seen.record.incarnation;
+    let lease_state = seen.record.state;
+    let revision = seen.revision;
     match &mut state.stage {
         // Seeing a lease for the first time proves nothing; only renewals count.
         Stage::Seeking { renewals_seen, .. } if previous_holder == Some(holder) && lease_state == LeaseState::Live => {
@@ -152,7 +154,8 @@ fn acquisition_done(state: &mut MachineState, result: &Result<Revision, CasError
     acquisition.op = None;
     match result {
         Ok(revision) => {
-            let (incarnation, sent) = (acquisition.incarnation, acquisition.last_sent);
+            let incarnation = acquisition.incarnation;
+            let sent = acquisition.last_sent;
             lease_acquired(state, incarnation, *revision, sent);
         }
         // Wait for the watch to deliver the current lease; an immediate retry would conflict again.
@@ -190,7 +193,9 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
     if let Some(seen) = later {
         let is_own = seen.record.incarnation == acquisition.incarnation && seen.record.state == LeaseState::Live;
         // Any attempt may be the one that landed, so time the lease from the first.
-        let (incarnation, revision, sent) = (acquisition.incarnation, seen.revision, acquisition.first_sent);
+        let incarnation = acquisition.incarnation;
+        let revision = seen.revision;
+        let sent = acquisition.first_sent;
         return match is_own {
             true => {
                 lease_acquired(state, incarnation, revision, sent);
@@ -206,7 +211,8 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
         state.last_op += 1;
         let op = OpId(state.last_op);
         (acquisition.op, acquisition.last_sent) = (Some(op), state.now);
-        let (expected, incarnation) = (acquisition.expected, acquisition.incarnation);
+        let expected = acquisition.expected;
+        let incarnation = acquisition.incarnation;
         let renewals = 0;
         records::write_lease(state, op, expected, incarnation, renewals, LeaseState::Live);
     }
@@ -234,7 +240,8 @@ fn lease_acquired(state: &mut MachineState, incarnation: Incarnation, revision: 
 pub(super) fn heartbeat_if_due(state: &mut MachineState) {
     let isolated = state.disconnected_at.is_some_and(|at| state.now.since(at) >= state.timing.lease / 2);
     let is_too_slow = is_too_slow(state);
-    let (now, interval) = (state.now, state.timing.beat());
+    let now = state.now;
+    let interval = state.timing.beat();
     let Some(lease) = &mut state.lease else { return };
     if !lease.is_due(now) {
         return;
@@ -253,7 +260,9 @@ pub(super) fn heartbeat_if_due(state: &mut MachineState) {
     state.last_op += 1;
     let op = OpId(state.last_op);
     lease.sent(op, now, &state.timing);
-    let (revision, incarnation, renewals) = (lease.revision, lease.incarnation, lease.beat);
+    let revision = lease.revision;
+    let incarnation = lease.incarnation;
+    let renewals = lease.beat;
     records::write_lease(state, op, revision, incarnation, renewals, LeaseState::Live);
 }
 

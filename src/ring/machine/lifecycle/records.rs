@@ -59,7 +59,8 @@ pub(super) fn announce_left(state: &mut MachineState) -> bool {
         return false;
     }
     if state.member_op.is_none() && state.now >= state.member_retry_at {
-        let (revision, record) = (seen.revision, Member { state: MemberState::Left, ..seen.record.clone() });
+        let revision = seen.revision;
+        let record = Member { state: MemberState::Left, ..seen.record.clone() };
         write_member(state, revision, record, state.timing.beat());
     }
     true

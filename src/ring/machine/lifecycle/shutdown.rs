@@ -158,7 +158,9 @@ pub(super) fn advance_giving_up(state: &mut MachineState) {
     if *tried == lease.revision {
         return;
     }
-    let (revision, incarnation, renewals) = (lease.revision, lease.incarnation, lease.beat + 1);
+    let revision = lease.revision;
+    let incarnation = lease.incarnation;
+    let renewals = lease.beat + 1;
     let new_op = state.next_op();
     if let Stage::GivingUp { op, tried, .. } = &mut state.stage {
         (*op, *tried) = (Some(new_op), revision);

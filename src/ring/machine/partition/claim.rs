@@ -42,7 +42,8 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > claiming.expected
     {
-        let (is_own, revision) = (seen.record == claiming.claim, seen.revision);
+        let is_own = seen.record == claiming.claim;
+        let revision = seen.revision;
         return if is_own { won(state, partition, revision) } else { lost(state, partition) };
     }
     if claiming.op.is_none() && state.now >= claiming.retry_at && state.may_claim() {
@@ -55,7 +56,8 @@ fn send(state: &mut MachineState, partition: PartitionId) {
     let timeout = state.timing.lease / 2;
     let PartitionPhase::Claiming(claiming) = &mut state.slots[partition.index()].phase else { return };
     claiming.op = Some(op);
-    let (expected, claim) = (claiming.expected, claiming.claim.clone());
+    let expected = claiming.expected;
+    let claim = claiming.claim.clone();
     state.slots.write_sent(op, partition);
     state.actions.push(Action::Cas {
         op,
@@ -73,7 +75,9 @@ pub(super) fn won(state: &mut MachineState, partition: PartitionId, revision: Re
     let PartitionPhase::Claiming(claiming) = state.slots.set_phase(partition, PartitionPhase::NotOwned) else {
         return;
     };
-    let (epoch, origin, claim_state) = (claiming.claim.epoch, claiming.origin, claiming.claim.state);
+    let epoch = claiming.claim.epoch;
+    let origin = claiming.origin;
+    let claim_state = claiming.claim.state;
     state.view.apply(Key::Own(partition), revision, Record::Own(claiming.claim));
     state.emit_route(partition);
     state.slots[partition.index()].replication.begin();

@@ -37,8 +37,10 @@ pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoc
         return;
     }
     let is_member = replica_set::is_member(state, partition, node);
-    let (now, reset_after) = (state.now, state.timing.backoff_max);
-    let (view, slots) = (&state.view, &mut state.slots);
+    let now = state.now;
+    let reset_after = state.timing.backoff_max;
+    let view = &state.view;
+    let slots = &mut state.slots;
     let silent = &mut slots[partition.index()].replication.silent;
     // Drop the records of incarnations that have been superseded.
     silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|planned| planned == id));

@@ -52,7 +52,8 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         probation::take_turn(state, partition, target);
         state.emit(Event::MoveStarted { partition, to: target.node.clone() });
     }
-    let (started, deadline) = (state.now, state.now + state.timing.move_timeout);
+    let started = state.now;
+    let deadline = state.now + state.timing.move_timeout;
     let step = HandoffStep::Parking { idle: false };
     let in_sync = state.is_replicating() && to.is_some();
     state.actions.push(Action::Park { partition, epoch });
@@ -128,7 +129,10 @@ pub(super) fn release_hook_done(state: &mut MachineState, partition: PartitionId
     if let Some(member) = silent_member.filter(|_| handoff.in_sync) {
         return abandon_if_stalled(state, partition, &member);
     }
-    let (to, epoch, revision, in_sync) = (handoff.to.clone(), handoff.epoch, handoff.revision, handoff.in_sync);
+    let to = handoff.to.clone();
+    let epoch = handoff.epoch;
+    let revision = handoff.revision;
+    let in_sync = handoff.in_sync;
     match to {
         Some(to) => state.actions.push(Action::Transfer { partition, epoch, to, in_sync }),
         // There is no target: all nodes are leaving and will return with their replicas. Wait until every in-sync
@@ -149,7 +153,8 @@ pub(crate) fn transfer_done(
     epoch: Epoch,
     result: Result<u64, String>,
 ) {
-    let (from, replicates) = (state.id(), state.identity.replicates);
+    let from = state.id();
+    let replicates = state.identity.replicates;
     let offer_deadline = state.now + state.timing.move_timeout;
     let set = replica_set::own_set(state, partition).to_vec();
     let Some(handoff) = handoff_mut(&mut state.slots, partition) else { return };
@@ -182,7 +187,8 @@ pub(crate) fn transfer_done(
         }
         Err(reason) => {
             if reason.starts_with(SNAPSHOT_FAILED) {
-                let (partitions, reason) = (vec![partition], reason.clone());
+                let partitions = vec![partition];
+                let reason = reason.clone();
                 state.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
             }
             abandon(state, partition, reason);
@@ -261,7 +267,8 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
         state.actions.push(Action::Serve { partition, epoch: handoff.epoch });
     } else {
         state.actions.push(Action::Revoke { partition });
-        let (expected, epoch) = (handoff.revision, handoff.epoch.next());
+        let expected = handoff.revision;
+        let epoch = handoff.epoch.next();
         let replicas = replica_set::own_set(state, partition).to_vec();
         let abandoned = Some(handoff);
         let request =
@@ -286,7 +293,9 @@ pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
         if !planned.is_some_and(|planned| state.is_me(&planned)) {
             state.slots[offer.partition.index()].move_retry_at = state.now + state.timing.backoff;
         }
-        let (expected, epoch, replicas) = (offer.revision, offer.epoch.next(), offer.replicas.clone());
+        let expected = offer.revision;
+        let epoch = offer.epoch.next();
+        let replicas = offer.replicas.clone();
         let origin = Origin::Switch;
         let request = ClaimRequest { expected, epoch, origin, replicas, state: ClaimState::Held, abandoned: None };
         claim::begin(state, offer.partition, request);

@@ -57,7 +57,8 @@ pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
         PartitionPhase::Claiming(_) => claim::advance(state, partition),
         PartitionPhase::Confirming { .. } => start::advance(state, partition),
         PartitionPhase::Serving { epoch, revision } => {
-            let (epoch, revision) = (*epoch, *revision);
+            let epoch = *epoch;
+            let revision = *revision;
             let revision = replica_set::adopt_change(state, partition, epoch, revision);
             if is_superseded(state, partition, revision) {
                 release::lose_partition(state, partition);

@@ -40,7 +40,9 @@ pub(crate) fn handle_result(
     else {
         return;
     };
-    let (current_epoch, expected, now) = (*current_epoch, *revision, state.now);
+    let current_epoch = *current_epoch;
+    let expected = *revision;
+    let now = state.now;
     if current_epoch != epoch {
         return;
     }
@@ -78,12 +80,14 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Recovering { epoch, revision, origin, held_claim } = &state.slot(partition).phase else {
         return;
     };
-    let (epoch, revision, origin) = (*epoch, *revision, *origin);
+    let epoch = *epoch;
+    let revision = *revision;
+    let origin = *origin;
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > revision
     {
-        let (is_own, revision) =
-            (held_claim.as_ref().is_some_and(|held_claim| held_claim.claim == seen.record), seen.revision);
+        let is_own = held_claim.as_ref().is_some_and(|held_claim| held_claim.claim == seen.record);
+        let revision = seen.revision;
         if !is_own {
             return release::lose_partition(state, partition);
         }
@@ -93,7 +97,8 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if held_claim.as_ref().is_none_or(|held_claim| !replica_set::is_due(state, held_claim)) {
         return;
     }
-    let (op, timeout) = (state.next_op(), state.timing.lease / 2);
+    let op = state.next_op();
+    let timeout = state.timing.lease / 2;
     if let PartitionPhase::Recovering { held_claim: Some(held_claim), .. } = &mut state.slots[partition.index()].phase {
         held_claim.op = Some(op);
         state.actions.push(held_claim.write(partition, timeout));

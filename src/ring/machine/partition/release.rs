@@ -92,8 +92,10 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if op.is_some() || state.now < *retry_at || !state.may_act() {
         return;
     }
-    let (expected, record) = (*expected, Record::Own(claim.clone()));
-    let (new_op, timeout) = (state.next_op(), state.timing.lease / 2);
+    let expected = *expected;
+    let record = Record::Own(claim.clone());
+    let new_op = state.next_op();
+    let timeout = state.timing.lease / 2;
     if let PartitionPhase::Releasing { op, .. } = &mut state.slots[partition.index()].phase {
         *op = Some(new_op);
     }

@@ -58,7 +58,8 @@ pub(super) fn adopt_change(
     revision: Revision,
 ) -> Revision {
     let Some(seen) = state.view.claims.get(&partition) else { return revision };
-    let (claim, newest) = (&seen.record, seen.revision);
+    let claim = &seen.record;
+    let newest = seen.revision;
     let is_own = claim.epoch == epoch && claim.holder().is_some_and(|id| state.is_me(id));
     if !state.identity.replicates || newest <= revision || !is_own {
         return revision;
@@ -94,7 +95,8 @@ pub(super) fn expire_silences(state: &mut MachineState, partition: PartitionId) 
 
 /// Makes a learner of each planned replica that is neither in the set nor backing off.
 pub(super) fn choose_learners(state: &mut MachineState, partition: PartitionId) {
-    let (members, now) = (own_set(state, partition), state.now);
+    let members = own_set(state, partition);
+    let now = state.now;
     let may_learn = |id: &NodeId| {
         !state.is_me(id) && !members.contains(id) && !state.slot(partition).replication.is_backing_off(id, now)
     };
@@ -122,7 +124,8 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
     if !state.plan_is_current() {
         return None;
     }
-    let (members, replication) = (own_set(state, partition), &state.slot(partition).replication);
+    let members = own_set(state, partition);
+    let replication = &state.slot(partition).replication;
     let removed = removal::removable(state, partition, members);
     if !removed.is_empty() {
         // Remove failed members first, so that writes stop waiting for them as soon as possible.
@@ -180,7 +183,8 @@ pub(super) fn send_change(state: &mut MachineState, partition: PartitionId) {
     if !due {
         return;
     }
-    let (op, timeout) = (state.next_op(), state.timing.lease / 2);
+    let op = state.next_op();
+    let timeout = state.timing.lease / 2;
     if let Some(change) = &mut state.slots[partition.index()].replication.change {
         change.op = Some(op);
         state.actions.push(change.write(partition, timeout));

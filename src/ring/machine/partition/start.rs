@@ -35,8 +35,10 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > change.expected
     {
-        let (is_own, epoch, revision, origin) =
-            (seen.record == change.claim, change.claim.epoch, seen.revision, *origin);
+        let is_own = seen.record == change.claim;
+        let epoch = change.claim.epoch;
+        let revision = seen.revision;
+        let origin = *origin;
         return match is_own {
             true => serve(state, partition, epoch, revision, origin),
             false => release::lose_partition(state, partition),
@@ -45,7 +47,8 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     if !replica_set::is_due(state, change) {
         return;
     }
-    let (op, timeout) = (state.next_op(), state.timing.lease / 2);
+    let op = state.next_op();
+    let timeout = state.timing.lease / 2;
     if let PartitionPhase::Confirming { change, .. } = &mut state.slots[partition.index()].phase {
         change.op = Some(op);
         state.actions.push(change.write(partition, timeout));

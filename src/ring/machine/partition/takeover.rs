@@ -92,7 +92,8 @@ pub(super) fn consider_resuming(state: &mut MachineState, partition: PartitionId
     if is_owned || !state.may_claim() || state.slot(partition).is_excluded(state.now) {
         return;
     }
-    let (expected, epoch) = (seen.revision, seen.record.epoch.next());
+    let expected = seen.revision;
+    let epoch = seen.record.epoch.next();
     // The plan may still name the node that failed.
     state.slots[partition.index()].move_retry_at = state.now + state.timing.backoff;
     let request = takeover_request(state, partition, TakeoverSource::Nothing, expected, epoch, Origin::Abandoned);
@@ -132,7 +133,8 @@ fn takeover_source(
     let Some(seen) = seen.filter(|_| left_without_set.is_none()) else {
         return (planned || is_awaited || already_holder).then_some(TakeoverSource::Nothing);
     };
-    let (claim, revision) = (seen.record.clone(), seen.revision);
+    let claim = seen.record.clone();
+    let revision = seen.revision;
     let set_ended = has_set_ended(state, partition, &claim, revision);
     let survivors = surviving_members(state, partition, &claim);
     let is_survivor = survivors.contains(me);

@@ -167,7 +167,8 @@ impl Slots {
     pub(crate) fn set_phase(&mut self, partition: PartitionId, phase: PartitionPhase) -> PartitionPhase {
         let is_not_owned = |phase: &PartitionPhase| matches!(phase, PartitionPhase::NotOwned);
         let is_moving = |phase: &PartitionPhase| matches!(phase, PartitionPhase::Moving(_));
-        let (not_owned, moving) = (is_not_owned(&phase), is_moving(&phase));
+        let not_owned = is_not_owned(&phase);
+        let moving = is_moving(&phase);
         let previous = std::mem::replace(&mut self[partition.index()].phase, phase);
         match (is_not_owned(&previous), not_owned) {
             (true, false) => _ = self.index.active.insert(partition),

@@ -248,7 +248,8 @@ fn an_older_member_announced_after_a_rollback_is_awaited_for_one_lease() {
     let at = expiry(&harness);
     assert_eq!(harness.heartbeat_until(at - 1), [""; 0], "n2 may be alive: its lease may be in flight");
     assert_eq!(harness.heartbeat_until(at), ["watch all leases"]);
-    let (own, (key, record)) = (harness.own_lease(), first());
+    let own = harness.own_lease();
+    let (key, record) = first();
     let restored_lease = Update { key, revision: Revision(1), record };
     harness.feed(Input::LeaseSnapshot { all: true, leases: vec![restored_lease, own] });
     harness.heartbeat_until(at + LEASE_MS / 2);

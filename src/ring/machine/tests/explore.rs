@@ -68,7 +68,9 @@ fn named(name: &str) -> &'static Scenario {
 }
 
 fn report(scenario: &Scenario, found: &SearchResult, seconds: f64) {
-    let (states, moves, depth) = (found.states, found.moves, found.depth);
+    let states = found.states;
+    let moves = found.moves;
+    let depth = found.depth;
     let end = if found.truncated { "cut" } else { "exhausted" };
     eprintln!("{:<16} {states:>10} states {moves:>11} moves depth {depth:>4} {seconds:>7.1} s {end}", scenario.name);
     let seen: Vec<String> = ALL_EVENTS.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();

@@ -75,7 +75,8 @@ fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
 
 /// A claim on partition 0 that lists these nodes.
 fn listing(owner: &str, epoch: u64, state: ClaimState, listed: &[&str]) -> (Key, Record) {
-    let (owner, replicas) = (id(owner, 1), listed.iter().map(|node| id(node, 1)).collect());
+    let owner = id(owner, 1);
+    let replicas = listed.iter().map(|node| id(node, 1)).collect();
     let claim = Claim { generation: Generation::new(1), epoch: Epoch::new(epoch), owner, replicas, state };
     (Key::Own(PartitionId::new(0)), Record::Own(claim))
 }
@@ -90,7 +91,8 @@ fn keeping() -> Harness {
 /// `n1` is running `on_own` for partition 0, whose keeper is `n2`.
 fn starting_with_keeper() -> Harness {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
-    let (partition, replicas) = (PartitionId::new(0), vec![id("n1", 1), id("n2", 1)]);
+    let partition = PartitionId::new(0);
+    let replicas = vec![id("n1", 1), id("n2", 1)];
     let offer = Offer { partition, epoch: Epoch::new(3), revision: Revision(3), from: id("n2", 1), replicas };
     let accepted = harness.feed(Input::Offered { op: OpId(1 << 62), offer });
     assert_eq!(accepted[2], "cas own.0@3 n1#1 e4 Held [n1#1 n2#1] +subscribe");

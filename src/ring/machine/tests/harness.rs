@@ -275,7 +275,9 @@ impl Harness {
     }
 
     pub(super) fn offer(&mut self, partition: u16, epoch: u64, revision: u64, from: NodeId) -> Vec<String> {
-        let (partition, epoch, revision) = (PartitionId::new(partition), Epoch::new(epoch), Revision(revision));
+        let partition = PartitionId::new(partition);
+        let epoch = Epoch::new(epoch);
+        let revision = Revision(revision);
         self.feed(Input::Offered {
             op: OpId(1 << 62),
             offer: Offer { partition, epoch, revision, from, replicas: Vec::new() },

@@ -48,7 +48,9 @@ fn with_learners(harness: &Harness) -> Vec<u16> {
 }
 
 fn caught_up(harness: &mut Harness, partition: u16, node: &str) {
-    let (partition, epoch, op) = (PartitionId::new(partition), Epoch::new(1), OpId(u64::MAX));
+    let partition = PartitionId::new(partition);
+    let epoch = Epoch::new(1);
+    let op = OpId(u64::MAX);
     // The second report confirms a set change that the first has begun.
     for _ in 0..2 {
         harness.feed(Input::CaughtUp { partition, epoch, node: id(node, 1), op });
@@ -107,7 +109,9 @@ fn unowned_partitions_go_first_then_missing_replicas_then_balance() {
     // Partitions 0 to 5 each move a replica, and 6 to 10 lack one. Another node owns partition 11.
     let claim = |partition, set: &[&str], state| {
         let replicas: Vec<NodeId> = set.iter().map(|node| id(node, 1)).collect();
-        let (generation, epoch, owner) = (Generation::new(1), Epoch::new(1), replicas[0].clone());
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(1);
+        let owner = replicas[0].clone();
         (Key::Own(PartitionId::new(partition)), Record::Own(Claim { generation, epoch, owner, replicas, state }))
     };
     let mut records: Vec<_> = (0..6).map(|partition| claim(partition, &["n1", "n4"], ClaimState::Held)).collect();

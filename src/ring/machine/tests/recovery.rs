@@ -150,7 +150,8 @@ fn a_released_partition_goes_to_a_node_with_a_replica() {
 
 #[test]
 fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_accepted() {
-    let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
+    let set = [id("n4", 1), id("n5", 1)];
+    let gone = [id("n4", 1), id("n5", 1)];
     let mut harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     // If merely isolated from the store, the old set may keep serving for ten leases.
     assert_eq!(harness.events, [Event::StartsEmptyLater { partition: PARTITION, after: EMPTY_START_DELAY }]);
@@ -176,7 +177,8 @@ fn where_the_whole_set_is_gone_the_planned_owner_starts_empty_if_the_loss_is_acc
 
 #[test]
 fn with_on_loss_wait_a_lost_partition_waits_and_is_reported_once() {
-    let (set, gone) = ([id("n4", 1), id("n5", 1)], [id("n4", 1), id("n5", 1)]);
+    let set = [id("n4", 1), id("n5", 1)];
+    let gone = [id("n4", 1), id("n5", 1)];
     let mut wait = RingConfig::default();
     wait.on_loss = OnLoss::Wait;
     let mut harness = orphaned_as(&set, &gone, "n1,n2", wait.clone(), HELD);
@@ -212,7 +214,8 @@ fn with_on_loss_wait_a_partition_released_by_the_last_node_waits() {
 
 #[test]
 fn a_lone_owner_is_replaced_at_once_unless_it_was_recovering() {
-    let (set, gone) = ([id("n4", 1)], [id("n4", 1)]);
+    let set = [id("n4", 1)];
+    let gone = [id("n4", 1)];
     let harness = orphaned_as(&set, &gone, "n1,n2", RingConfig::default(), HELD);
     assert_eq!((claims(&harness), harness.events), (1, vec![Event::Lost { partition: PARTITION, accepted: true }]));
     // The owner may have claimed the partition without yet fencing the set that it recovers from.

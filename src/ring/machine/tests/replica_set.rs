@@ -34,7 +34,9 @@ pub(super) fn plan_with_row(version: u64, row: &str) -> (Key, Record) {
 }
 
 pub(super) fn claim(epoch: u64, set: &[NodeId], state: ClaimState) -> (Key, Record) {
-    let (generation, epoch, owner) = (Generation::new(1), Epoch::new(epoch), set[0].clone());
+    let generation = Generation::new(1);
+    let epoch = Epoch::new(epoch);
+    let owner = set[0].clone();
     (Key::Own(PARTITION), Record::Own(Claim { generation, epoch, owner, replicas: set.to_vec(), state }))
 }
 
@@ -46,7 +48,9 @@ pub(super) fn ring(claim: (Key, Record), plan: (Key, Record)) -> Harness {
 }
 
 fn offer_to(harness: &mut Harness, set: &[NodeId]) -> Vec<String> {
-    let (epoch, revision, from) = (Epoch::new(3), Revision(5), id("n2", 1));
+    let epoch = Epoch::new(3);
+    let revision = Revision(5);
+    let from = id("n2", 1);
     let offer = Offer { partition: PARTITION, epoch, revision, from, replicas: set.to_vec() };
     harness.feed(Input::Offered { op: OpId(1 << 62), offer })
 }

@@ -71,7 +71,9 @@ fn apply_plan(harness: &mut Harness) {
     };
     for (row, partition) in plan.rows.iter().zip(0..) {
         let replicas: Vec<NodeId> = row.iter().map(id_of).collect();
-        let (generation, epoch, owner) = (Generation::new(1), Epoch::new(harness.last_revision), replicas[0].clone());
+        let generation = Generation::new(1);
+        let epoch = Epoch::new(harness.last_revision);
+        let owner = replicas[0].clone();
         let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
         harness.see((Key::Own(PartitionId::new(partition)), Record::Own(claim)));
     }

@@ -89,7 +89,8 @@ fn config(on_loss: OnLoss) -> (Key, Record) {
 }
 
 fn meta() -> (Key, Record) {
-    let (generation, partitions) = (Generation::new(2), PartitionCount::new(1).unwrap());
+    let generation = Generation::new(2);
+    let partitions = PartitionCount::new(1).unwrap();
     (Key::Meta, Record::Meta(Meta { nonce: Uuid::nil(), generation, partitions, key_hash: KeyHash::default() }))
 }
 

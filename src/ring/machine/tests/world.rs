@@ -260,7 +260,8 @@ fn timing() -> Timing {
 fn timing_with_return_delays(seed: u64) -> Timing {
     let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed_4e77);
     let mut delay = || timing().lease * one_of(&mut rng, &[0, 1, 4, 12]);
-    let (returns_after_leaving, returns_after_eviction) = (delay(), delay());
+    let returns_after_leaving = delay();
+    let returns_after_eviction = delay();
     Timing { returns_after_leaving, returns_after_eviction, ..timing() }
 }
 

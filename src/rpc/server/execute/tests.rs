@@ -55,11 +55,13 @@ struct Owner {
 
 impl Owner {
     async fn start() -> Self {
-        let (bus, clock) = (Arc::new(MemSwitch::new(1).bus()), Arc::new(ManualClock::default()));
+        let bus = Arc::new(MemSwitch::new(1).bus());
+        let clock = Arc::new(ManualClock::default());
         let responses = bus.subscribe("in.*", None, 256).await.unwrap();
         let gate = Gate::closed(clock.clone());
         gate.open_until(Time::from_nanos(u64::MAX));
-        let (incarnation, partitions) = (Incarnation { start: 1, id: Uuid::nil() }, PartitionCount::new(1).unwrap());
+        let incarnation = Incarnation { start: 1, id: Uuid::nil() };
+        let partitions = PartitionCount::new(1).unwrap();
         let server = Server::new(ServerParts {
             me: NodeId { node: NodeName::new("a").unwrap(), incarnation },
             partitions,
@@ -173,9 +175,11 @@ async fn waiting_responses_do_not_depend_on_the_runtime_of_the_first_caller() {
 async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_call_that_may_be_overtaken() {
     let mut owner = Owner::start().await;
     owner.clock.advance(Duration::from_secs(3));
-    let (new, aged, direct) = ("key sent at 3s, 2s left", "key sent at 0ns, 2s left", call_head("times", EPOCH));
-    let (partly_aged, named) =
-        ("key sent at 1.25s, 2s left", DedupHead { id: RequestId::from_u128(u128::MAX), age_ms: 0 });
+    let new = "key sent at 3s, 2s left";
+    let aged = "key sent at 0ns, 2s left";
+    let direct = call_head("times", EPOCH);
+    let partly_aged = "key sent at 1.25s, 2s left";
+    let named = DedupHead { id: RequestId::from_u128(u128::MAX), age_ms: 0 };
     for (head, is_retry, is_batched, expected) in [
         (direct.clone(), false, false, new),
         (call_head("times", Epoch::ZERO), false, false, aged),

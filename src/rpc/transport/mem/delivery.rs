@@ -295,7 +295,8 @@ impl SwitchState {
     }
 
     fn schedule(&mut self, delay: Duration, delivery: PendingDelivery) {
-        let (due, lane) = (now() + delay, delivery.lane());
+        let due = now() + delay;
+        let lane = delivery.lane();
         self.fault_counts.delayed += u64::from(!delay.is_zero() && !matches!(lane, DeliveryLane::Subscription));
         if let DeliveryLane::Outbound(port, _) = lane {
             let last = self.deliveries.last_outbound_due.entry(port).or_insert(due);

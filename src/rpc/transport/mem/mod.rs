@@ -257,7 +257,8 @@ impl MemBus {
         }
         // Each header line adds four bytes: ": " and CRLF.
         let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
-        let (size, limit) = (payload.len() + header_bytes, MAX_PAYLOAD);
+        let size = payload.len() + header_bytes;
+        let limit = MAX_PAYLOAD;
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 

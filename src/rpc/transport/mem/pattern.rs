@@ -5,7 +5,8 @@
 pub(super) fn is_publishable(subject: &str) -> bool {
     let bytes = subject.as_bytes();
     // The previous byte, and whether it is the only byte of its token so far.
-    let (mut previous, mut is_single_byte) = (b'.', false);
+    let mut previous = b'.';
+    let mut is_single_byte = false;
     for byte in bytes {
         match byte {
             b'\t'..=b'\r' | b' ' => return false,

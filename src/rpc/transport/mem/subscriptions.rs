@@ -86,8 +86,11 @@ impl SubscriptionTable {
         let id = self.next_id();
         self.unregistered.entry(port.number).or_default().push(id);
         self.by_prefix.entry(literal_prefix(pattern).to_owned()).or_default().push(id);
-        let (pattern, queue, port) = (pattern.to_owned(), queue.map(str::to_owned), Arc::clone(port));
-        let (registered, ended) = (AtomicBool::new(false), AtomicBool::new(false));
+        let pattern = pattern.to_owned();
+        let queue = queue.map(str::to_owned);
+        let port = Arc::clone(port);
+        let registered = AtomicBool::new(false);
+        let ended = AtomicBool::new(false);
         let subscriber = Subscriber { id, pattern, queue, sender, port, registered, ended };
         self.subscribers.insert(id, Arc::new(subscriber));
         id

@@ -29,7 +29,9 @@ async fn the_same_seed_chooses_the_same_members_of_a_queue_group() {
 #[tokio::test]
 async fn a_disconnected_bus_gets_nothing_and_the_rest_of_its_queue_group_serves() {
     let switch = MemSwitch::new(1);
-    let (bus_a, bus_b, sender) = (switch.bus(), switch.bus(), switch.bus());
+    let bus_a = switch.bus();
+    let bus_b = switch.bus();
+    let sender = switch.bus();
     let mut disconnected = bus_a.subscribe("a", Some("q"), 64).await.unwrap();
     let mut serving = bus_b.subscribe("a", Some("q"), 64).await.unwrap();
     bus_a.set_connected(false);
@@ -59,7 +61,8 @@ async fn payloads(source: &mut Subscription, count: usize) -> Vec<Bytes> {
 #[tokio::test(start_paused = true)]
 async fn delayed_messages_keep_their_order_per_subject_and_overtake_each_other_across_subjects() {
     let switch = MemSwitch::new(1);
-    let (sender, bus) = (switch.bus(), switch.bus());
+    let sender = switch.bus();
+    let bus = switch.bus();
     let mut all = bus.subscribe("a.*", None, 64).await.unwrap();
     switch.set_faults(BusFaults { delay: Duration::from_millis(50), ..BusFaults::default() });
     for n in 0..20u8 {
@@ -76,7 +79,8 @@ async fn delayed_messages_keep_their_order_per_subject_and_overtake_each_other_a
 #[tokio::test(start_paused = true)]
 async fn a_duplicated_request_completes_once() {
     let switch = MemSwitch::new(1);
-    let (caller, bus) = (switch.bus(), switch.bus());
+    let caller = switch.bus();
+    let bus = switch.bus();
     let mut requests = bus.subscribe("a", None, 8).await.unwrap();
     switch.set_faults(BusFaults { duplicate: 1.0, ..BusFaults::default() });
     let responding = async {
@@ -94,7 +98,8 @@ async fn a_duplicated_request_completes_once() {
 #[tokio::test(start_paused = true)]
 async fn one_way_outages_drop_messages_silently() {
     let switch = MemSwitch::new(1);
-    let (bus_a, bus_b) = (switch.bus(), switch.bus());
+    let bus_a = switch.bus();
+    let bus_b = switch.bus();
     let mut source = bus_b.subscribe("a", None, 8).await.unwrap();
     bus_a.set_link_open(false, true);
     bus_a.publish(message("a")).await.unwrap();
@@ -122,7 +127,8 @@ async fn no_responders_is_delayed_like_a_response() {
 async fn a_delayed_subscription_is_registered_by_the_next_send_or_round_trip() {
     let switch = MemSwitch::new(1);
     switch.set_faults(BusFaults { subscribe: Duration::from_millis(1000), ..BusFaults::default() });
-    let (listener, sender) = (switch.bus(), switch.bus());
+    let listener = switch.bus();
+    let sender = switch.bus();
     for (round, action) in ["nothing", "flush", "publish", "trip", "wait"].into_iter().enumerate() {
         let mut source = listener.subscribe("a", None, 8).await.unwrap();
         match action {
@@ -142,7 +148,8 @@ async fn a_delayed_subscription_is_registered_by_the_next_send_or_round_trip() {
 async fn messages_in_flight_to_a_subscription_stay_ordered_and_are_lost_when_it_is_dropped() {
     let switch = MemSwitch::new(1);
     switch.set_faults(BusFaults { delay_in: Duration::from_millis(50), ..BusFaults::default() });
-    let (listener, sender) = (switch.bus(), switch.bus());
+    let listener = switch.bus();
+    let sender = switch.bus();
     let mut source = listener.subscribe("a.*", None, 64).await.unwrap();
     let subjects: Vec<String> = (0..32).map(|n| format!("a.{n}")).collect();
     for subject in &subjects {

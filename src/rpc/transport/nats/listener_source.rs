@@ -39,7 +39,8 @@ impl ListenerSource {
         rejected: watch::Receiver<bool>,
         interest: Interest,
     ) -> Result<Self, BusError> {
-        let (is_listener_rejected, is_queue_member) = (*rejected.borrow(), interest.queue.is_some());
+        let is_listener_rejected = *rejected.borrow();
+        let is_queue_member = interest.queue.is_some();
         let fallback = if is_listener_rejected { Some(interest.subscribe().await?) } else { None };
         let state = (rejected, is_listener_rejected, interest);
         let changes = stream::unfold(state, |(mut rejected, was_rejected, interest)| async move {
@@ -47,7 +48,8 @@ impl ListenerSource {
             let fallback = if was_rejected { None } else { Some(until_ok(|| interest.subscribe()).await) };
             Some((fallback, (rejected, !was_rejected, interest)))
         });
-        let (subscription, changes) = (Some(subscription), changes.chain(stream::pending()).boxed());
+        let subscription = Some(subscription);
+        let changes = changes.chain(stream::pending()).boxed();
         Ok(Self {
             subscription,
             fallback,

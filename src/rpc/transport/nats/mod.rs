@@ -88,7 +88,8 @@ impl NatsBus {
         if !self.connection.is_connected() {
             return Err(BusError::Disconnected);
         }
-        let (size, limit) = (message_size(headers, payload), self.connection.max_payload());
+        let size = message_size(headers, payload);
+        let limit = self.connection.max_payload();
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 

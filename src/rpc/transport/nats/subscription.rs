@@ -87,7 +87,8 @@ impl SubscriptionSpec {
     /// Subscribes. Also returns the client's connect count from just before.
     async fn subscribe(&self) -> Result<(Subscriber, u64), BusError> {
         let connects = self.connects();
-        let (client, subject) = (&self.client, self.subject.clone());
+        let client = &self.client;
+        let subject = self.subject.clone();
         let subscribe = async {
             match &self.queue {
                 Some(queue) => client.queue_subscribe(subject, queue.clone()).await,
@@ -192,7 +193,8 @@ impl BoundedSubscription {
         if !self.spec.is_connected() || self.resubscribing.is_some() || self.is_outdated() {
             return;
         }
-        let (unread, received) = (&mut self.unread, &mut self.received);
+        let unread = &mut self.unread;
+        let received = &mut self.received;
         drain_all_ready(&mut self.subscriber, cx, |message| {
             *received += 1;
             unread.add(message);

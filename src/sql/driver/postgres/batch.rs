@@ -52,7 +52,8 @@ impl From<tokio_postgres::Error> for TransactionError {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(db_error) = error.as_db_error() else { return Self::Failed(failed(&error)) };
         let number = db_error.hint().and_then(|hint| hint.strip_prefix(ROW_HINT)?.parse::<usize>().ok());
-        let (code, reason) = (db_error.code(), describe_error(&error));
+        let code = db_error.code();
+        let reason = describe_error(&error);
         // SQLSTATE classes: connection, transaction state, rollback, syntax or access rule, resources, object state,
         // operator intervention, system error, internal error.
         let is_transient =

@@ -37,7 +37,8 @@ impl Deref for ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let (Some(client), Ok(runtime)) = (self.client.take(), tokio::runtime::Handle::try_current()) else { return };
-        let (client, tls) = (Object::take(client), self.tls.clone());
+        let client = Object::take(client);
+        let tls = self.tls.clone();
         runtime.spawn(async move {
             let _ = tokio::time::timeout(CANCEL_TIMEOUT, client.cancel_token().cancel_query(tls)).await;
         });

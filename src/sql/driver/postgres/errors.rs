@@ -66,7 +66,8 @@ pub(super) fn describe_error(error: &(dyn Error + 'static)) -> String {
         let detail = detail.map_or(String::new(), |detail| format!(" ({detail})"));
         return format!("{}{detail}", db_error.message()).replace('\n', " ");
     }
-    let (mut text, mut cause) = (error.to_string(), error.source());
+    let mut text = error.to_string();
+    let mut cause = error.source();
     while let Some(error) = cause {
         let cause_text = error.to_string();
         if !text.contains(&cause_text) {

@@ -366,7 +366,8 @@ fn parse_version(row: &Row) -> Result<Version, WriteError> {
 
 /// Decodes a row that holds the value as text and the name of its type.
 fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
-    let (text, type_name): (Option<String>, String) = (row.try_get(0)?, row.try_get(1)?);
+    let text: Option<String> = row.try_get(0)?;
+    let type_name: String = row.try_get(1)?;
     let Some(text) = text else { return Ok(ColumnValue::Json("null".to_owned())) };
     Ok(match type_name.as_str() {
         "json" | "jsonb" | "smallint" | "integer" | "bigint" | "boolean" => ColumnValue::Json(text),

@@ -17,8 +17,11 @@ const IGNORED: [&str; 7] = [
 /// Returns the URL for the client library, and the TLS settings, which the library does not read from a URL.
 pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
     let (base, parameters) = url.split_once('?').map_or((url, None), |(base, rest)| (base, Some(rest)));
-    let (mut retained, mut mode) = (Vec::new(), "");
-    let (mut authorities, mut certificate, mut key) = (None, None, None);
+    let mut retained = Vec::new();
+    let mut mode = "";
+    let mut authorities = None;
+    let mut certificate = None;
+    let mut key = None;
     let decode = |file| Some(percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned());
     for parameter in parameters.into_iter().flat_map(|parameters| parameters.split('&')) {
         match parameter.split_once('=') {

@@ -32,7 +32,8 @@ impl<'a> TableWriter<'a> {
         let is_json_declared = is_json_type(declared.as_deref());
         let keeps_text = declared
             .is_some_and(|declared| ["CHAR", "CLOB", "TEXT", "BLOB"].iter().any(|name| declared.contains(name)));
-        let (is_json, is_numeric_json) = (is_json_configured || is_json_declared, is_json_declared && !keeps_text);
+        let is_json = is_json_configured || is_json_declared;
+        let is_numeric_json = is_json_declared && !keeps_text;
         Ok(Self { statements, is_json, is_numeric_json })
     }
 
@@ -103,13 +104,15 @@ impl<'a> TableWriter<'a> {
             self.write_all(&savepoint, &rows[..count])?;
             count_violations(&savepoint).map_err(failed)
         };
-        let (before, after) = (violations_after(0)?, violations_after(rows.len())?);
+        let before = violations_after(0)?;
+        let after = violations_after(rows.len())?;
         // Other programs may have left violations, because SQLite does not enforce foreign keys by default.
         let Some((violation, _)) = after.iter().find(|(violation, count)| Some(*count) > before.get(violation)) else {
             // Either another writer has just added the parent, or a row that was already in violation was changed.
             return Ok(rows.len() - 1);
         };
-        let (mut valid, mut invalid) = (0, rows.len());
+        let mut valid = 0;
+        let mut invalid = rows.len();
         while invalid - valid > 1 {
             let middle = usize::midpoint(valid, invalid);
             if violations_after(middle)?.get(violation) > before.get(violation) {
@@ -133,7 +136,8 @@ struct Violation {
 
 fn count_violations(connection: &Connection) -> Result<BTreeMap<Violation, usize>, rusqlite::Error> {
     let mut statement = connection.prepare(dialect::LIST_DEFERRED_VIOLATIONS)?;
-    let (mut rows, mut counts) = (statement.query([])?, BTreeMap::new());
+    let mut rows = statement.query([])?;
+    let mut counts = BTreeMap::new();
     while let Some(row) = rows.next()? {
         *counts
             .entry(Violation { table: row.get(0)?, row_id: row.get(1)?, foreign_key_id: row.get(2)? })

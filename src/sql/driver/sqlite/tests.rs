@@ -69,7 +69,8 @@ struct Fixture {
 }
 
 fn fence(table: &str, ring: u128, epoch: u64) -> StoreFence<'_> {
-    let (ring, partition) = (uuid::Uuid::from_u128(ring), PartitionId::new(0));
+    let ring = uuid::Uuid::from_u128(ring);
+    let partition = PartitionId::new(0);
     let fence = WriteFence { ring, partition, epoch: Epoch::new(epoch) };
     StoreFence { store: table, table, prefix: "", fence, retried: None }
 }
@@ -247,8 +248,10 @@ fn a_retry_does_not_replace_a_write_that_arrived_after_the_listing() {
 
 #[test]
 fn a_file_that_is_replaced_by_renaming_is_opened_again() {
-    let ((folder, sqlite), (other, _)) = (database(), database());
-    let (rows, replacement) = (Rows::of_table("product", "id").value("price"), other.path().join("shop.db"));
+    let (folder, sqlite) = database();
+    let (other, _) = database();
+    let rows = Rows::of_table("product", "id").value("price");
+    let replacement = other.path().join("shop.db");
     assert_eq!(find(&sqlite, &rows, &["7"]), [Some(json("12.5"))]);
     Connection::open(&replacement).unwrap().execute_batch("update product set price = 1.5").unwrap();
     std::fs::rename(replacement, folder.path().join("shop.db")).unwrap();

@@ -28,8 +28,8 @@ impl State {
         }
         // The cached plan inputs are only compared for equality, and never match again once the claims or the plan have
         // changed.
-        let (claims, plan) =
-            (machine.state.view.claims_version, machine.state.view.plan.as_ref().map(|plan| plan.revision));
+        let claims = machine.state.view.claims_version;
+        let plan = machine.state.view.plan.as_ref().map(|plan| plan.revision);
         let verified = &mut machine.state.coordination.verified_inputs;
         verified.take_if(|inputs| inputs.claims_version != claims || inputs.plan != plan);
         verified.iter_mut().for_each(|inputs| inputs.claims_version = 0);
@@ -70,7 +70,9 @@ impl State {
     fn execute_action(&mut self, index: usize, action: Action, tally: &mut Tally) -> Checked {
         match action {
             Action::Cas { op, key, expected, record, timeout, .. } => {
-                let (by, deadline, session) = (self.delivery_deadline(), self.now + timeout, self.nodes[index].session);
+                let by = self.delivery_deadline();
+                let deadline = self.now + timeout;
+                let session = self.nodes[index].session;
                 let renews = self.is_plain_renewal(index, &key, expected, &record);
                 let record = without_renewal_count(record);
                 let write =
@@ -106,7 +108,9 @@ impl State {
                 self.post(index, self.now, InboxItem::Transferred { to, partition, epoch });
             }
             Action::SendOffer { to, offer } => {
-                let (from, partition, epoch) = (offer.from.clone(), offer.partition, offer.epoch);
+                let from = offer.from.clone();
+                let partition = offer.partition;
+                let epoch = offer.epoch;
                 self.checker.make_mut().offered(partition, epoch, from, to.clone());
                 match self.nodes.iter().position(|node| node.id().as_ref() == Some(&to)) {
                     Some(target) => self.post(target, self.now, InboxItem::Offered(offer)),
@@ -253,7 +257,8 @@ impl State {
     /// only the newest matters.
     fn queue_lease(&mut self, index: usize, update: &Update) {
         let live = |update: &Update| matches!(&update.record, Record::Lease(lease) if lease.state == LeaseState::Live);
-        let (from, by) = (self.now, self.delivery_deadline());
+        let from = self.now;
+        let by = self.delivery_deadline();
         let queue = &mut self.node(index).leases;
         let same = queue.iter_mut().find_map(|pending| match &mut pending.item {
             SimWatchItem::Change(known) if known.key == update.key && live(known) && live(update) => Some(known),

@@ -277,7 +277,8 @@ impl Canonicaliser {
     /// The offset from one lease ago, clamped at both ends. Only hook limits lie many leases ahead, and no hook runs
     /// that long in the model.
     fn span(&self, word: u64) -> u64 {
-        let (past, never) = ((self.now - LEASE).as_nanos(), (LEASE * 8).as_nanos() as u64);
+        let past = (self.now - LEASE).as_nanos();
+        let never = (LEASE * 8).as_nanos() as u64;
         word.saturating_sub(past).min(never)
     }
 
@@ -300,7 +301,8 @@ impl Canonicaliser {
     /// The bytes that `words` would produce if appended next. Operation IDs first seen here, which no machine awaits
     /// any more, are not registered.
     fn preview_bytes(&mut self, words: &Words) -> Vec<u8> {
-        let (start, known) = (self.bytes.len(), self.ops.len());
+        let start = self.bytes.len();
+        let known = self.ops.len();
         self.put(words);
         self.ops.truncate(known);
         self.bytes.split_off(start)

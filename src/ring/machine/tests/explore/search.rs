@@ -88,7 +88,8 @@ struct PathReplayer<'a> {
 
 impl PathReplayer<'_> {
     fn to(&mut self, id: u32) -> &State {
-        let (mut at, mut missing) = (id, Vec::new());
+        let mut at = id;
+        let mut missing = Vec::new();
         // A state's ID is always higher than its predecessor's.
         loop {
             self.states.truncate(self.states.partition_point(|(cached_id, _)| *cached_id <= at));
@@ -247,7 +248,8 @@ impl StateGraph {
 
 /// Formats a path as one line per move.
 fn format_trace(first: &State, path: &[Move]) -> Vec<String> {
-    let (mut state, mut lines) = (first.clone(), Vec::new());
+    let mut state = first.clone();
+    let mut lines = Vec::new();
     let start = state.now;
     for step in path {
         lines.push(format!("{:>6.1} {}", state.now.since(start).as_secs_f64() * 1000.0, state.describe_move(*step)));
@@ -281,7 +283,9 @@ pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
             return found;
         }
         if std::env::var_os("EXPLORE_LEVELS").is_some() {
-            let (depth, states, new) = (found.depth, found.states, frontier.len());
+            let depth = found.depth;
+            let states = found.states;
+            let new = frontier.len();
             let done = found.tally.of(CoverageEvent::HandedOffAndTakenOver);
             eprintln!(
                 "depth {depth:>4}: {states:>9} states, {new:>8} new; converged after handoff and takeover: {done}"

@@ -295,14 +295,18 @@ fn former_owner() -> NodeId {
 /// `fingerprint` base values.
 fn initial_store() -> Kv {
     let mut kv = Kv::default();
-    let (generation, owner) = (Generation::new(1), former_owner());
+    let generation = Generation::new(1);
+    let owner = former_owner();
     for partition in PARTITIONS.ids() {
         let epoch = Epoch::new(EPOCHS | u64::from(partition.get()) << 32);
         let claim =
             Claim { generation, epoch, owner: owner.clone(), replicas: Vec::new(), state: ClaimState::Released };
         kv.put(&Key::Own(partition), &Record::Own(claim), Time::ZERO);
     }
-    let (members, gone, config, kept) = (Vec::new(), Vec::new(), RingConfig::default(), Vec::new());
+    let members = Vec::new();
+    let gone = Vec::new();
+    let config = RingConfig::default();
+    let kept = Vec::new();
     let rows = vec![Vec::new(); usize::from(PARTITIONS.get())];
     let plan = PlanRecord { version: VERSIONS, author: owner, generation, members, gone, rows, config, kept };
     kv.put(&Key::Plan, &Record::Plan(plan), Time::ZERO);
@@ -380,13 +384,16 @@ impl State {
     }
 
     pub(super) fn watch(&mut self, index: usize, item: SimWatchItem) {
-        let (from, by) = (self.now, self.delivery_deadline());
+        let from = self.now;
+        let by = self.delivery_deadline();
         self.nodes[index].make_mut().ring.push_back(TimedDelivery { from, by, item });
     }
 
     pub(super) fn watch_leases(&mut self, index: usize, scope: WatchScope) {
         let updates = self.kv.snapshot(|key| matches!(key, Key::Lease(node) if follows(&scope, node)));
-        let (from, by, all) = (self.now, self.delivery_deadline(), scope == WatchScope::AllLeases);
+        let from = self.now;
+        let by = self.delivery_deadline();
+        let all = scope == WatchScope::AllLeases;
         let node = self.nodes[index].make_mut();
         node.scope = Some(scope);
         node.leases = VecDeque::from([TimedDelivery { from, by, item: SimWatchItem::Snapshot { all, updates } }]);

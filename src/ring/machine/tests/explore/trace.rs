@@ -26,7 +26,8 @@ impl State {
                 format!("{} sees {}", node.name, queue.front().map_or_else(String::new, |head| watched(&head.item)))
             }
             Move::Inbox(index, number) | Move::TimeOutResponse(index, number) => {
-                let (node, late) = (node(index), matches!(step, Move::TimeOutResponse(..)));
+                let node = node(index);
+                let late = matches!(step, Move::TimeOutResponse(..));
                 let item = match &node.inbox[usize::from(number)].item {
                     InboxItem::WriteResult { op, result, .. } => format!("op {}: {result:?}", op.0 & 0xffff),
                     InboxItem::HookEnds { op } => format!("hook {} ends", op.0 & 0xffff),
@@ -43,8 +44,10 @@ impl State {
                     _ => "stays in flight",
                 };
                 let matches_revision = self.kv.revision(&write.key) == write.expected;
-                let (by, op) = (write.process + 1, write.op.0 & 0xffff);
-                let (key, record) = (write.key.text(), brief(&write.record));
+                let by = write.process + 1;
+                let op = write.op.0 & 0xffff;
+                let key = write.key.text();
+                let record = brief(&write.record);
                 format!(
                     "store: op {op} of n{by} {outcome}: {key} {record} ({})",
                     if matches_revision { "fits" } else { "conflict" }

@@ -281,7 +281,8 @@ impl State {
         self.budget.timeouts -= 1;
         tally.count(CoverageEvent::TimedOut);
         write.stray = true;
-        let (op, deadline) = (write.op, write.deadline);
+        let op = write.op;
+        let deadline = write.deadline;
         if self.nodes[write.process].session == write.session {
             let result = Err(CasError::Unknown(String::new()));
             self.post(write.process, deadline, InboxItem::WriteResult { op, result, deadline });
@@ -312,7 +313,8 @@ impl State {
             }
             InboxItem::Offered(offer) => {
                 let sender = self.nodes.iter().position(|node| node.id().as_ref() == Some(&offer.from));
-                let (partition, epoch) = (offer.partition, offer.epoch);
+                let partition = offer.partition;
+                let epoch = offer.epoch;
                 let rejection = self.step_with_reply(index, Input::Offered { op: OFFERED, offer }, tally)?;
                 if let Some((from, reason)) = sender.zip(rejection) {
                     self.post(from, self.now, InboxItem::OfferRejected { partition, epoch, reason });
@@ -359,8 +361,12 @@ impl State {
             return Ok(None);
         }
         if fate != HeartbeatFate::Acked {
-            let (by, deadline, session) = (self.delivery_deadline(), self.now + *timeout, node.session);
-            let (op, key, record) = (*op, key.clone(), super::executor::without_renewal_count(record.clone()));
+            let by = self.delivery_deadline();
+            let deadline = self.now + *timeout;
+            let session = node.session;
+            let op = *op;
+            let key = key.clone();
+            let record = super::executor::without_renewal_count(record.clone());
             let write = InFlightWrite {
                 process: index,
                 session,
@@ -384,7 +390,8 @@ impl State {
             return Ok(None);
         }
         let record = super::executor::without_renewal_count(record.clone());
-        let (op, key) = (*op, key.clone());
+        let op = *op;
+        let key = key.clone();
         self.nodes[index] = SharedPart::new(node);
         let revision = self.kv.make_mut().put(&key, &record, self.now);
         self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;

@@ -34,7 +34,8 @@ impl World {
 
     /// Checks a write before it is applied.
     pub(super) fn check_write(&self, key: &Key, record: &Record) -> Checked {
-        let (kv, now) = (&self.kv, self.now);
+        let kv = &self.kv;
+        let now = self.now;
         match (key, record) {
             (Key::Own(partition), Record::Own(claim)) => self.checker.check_claim_transition(kv, *partition, claim),
             (Key::Lease(node), Record::Lease(lease)) => match kv.lease(node) {
@@ -97,7 +98,8 @@ impl World {
         if self.current_config().is_none_or(|config| config != RingConfig::default()) {
             return self.unplanned().or_else(|| self.unmet_pin());
         }
-        let (lowest, highest) = (counts.iter().min()?, counts.iter().max()?);
+        let lowest = counts.iter().min()?;
+        let highest = counts.iter().max()?;
         (highest - lowest > 1).then(|| format!("owners are out of balance: {counts:?}"))
     }
 }

@@ -128,7 +128,8 @@ impl World {
         }
         node.lease_watch += 1;
         node.lease_live = false;
-        let (session, watch) = (node.session, node.lease_watch);
+        let session = node.session;
+        let watch = node.lease_watch;
         let delay = self.rng.random_range(MS..=20 * MS);
         self.schedule_in(delay, WorldEvent::LeaseWatch { process, session, watch });
     }
@@ -146,7 +147,8 @@ impl World {
         let node = &mut self.processes[process];
         let part = &mut node.partitions[partition.index()];
         part.parked_at = epoch;
-        let (session, mode_version) = (node.session, part.mode_version);
+        let session = node.session;
+        let mode_version = part.mode_version;
         let max_delay = if !running {
             MS
         } else if self.faulty && self.roll_percent(3) {
@@ -215,7 +217,8 @@ impl World {
     }
 
     fn run_hook(&mut self, process: usize, op: OpId) {
-        let (run_id, session) = (self.processes[process].run_id, self.processes[process].session);
+        let run_id = self.processes[process].run_id;
+        let session = self.processes[process].session;
         let max_delay = match self.rng.random_range(0..100) {
             _ if !self.faulty => 20 * MS,
             roll if roll < self.fault_rates.hang => 6 * LEASE,
@@ -274,7 +277,9 @@ impl World {
         let is_target =
             |node: &super::WorldProcess| node.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(to);
         let Some(target) = self.processes.iter().position(is_target) else {
-            let (partition, epoch, reason) = (offer.partition, offer.epoch, "no responders".to_owned());
+            let partition = offer.partition;
+            let epoch = offer.epoch;
+            let reason = "no responders".to_owned();
             let input = Input::OfferRefused { partition, epoch, reason };
             self.schedule_in(MS, WorldEvent::Deliver { process: from, session, input });
             return Ok(());

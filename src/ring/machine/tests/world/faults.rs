@@ -138,7 +138,8 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         self.fault_rates.fault_duration = ISOLATION_DURATION;
         let at = rng.random_range(LEASE..3 * LEASE);
-        let (from, isolated) = (rng.random_range(0..nodes), rng.random_range(1..nodes));
+        let from = rng.random_range(0..nodes);
+        let isolated = rng.random_range(1..nodes);
         for process in (from..from + isolated).map(|process| process % nodes) {
             self.schedule_at(at + rng.random_range(0..MS), WorldEvent::Fault(Fault::Isolate(process)));
         }
@@ -217,7 +218,9 @@ impl World {
         let scope = machine.first_scope();
         (node.machine, node.lags) = (Some(machine), lags);
         (node.session, node.wake_at) = (node.session + 1, 0);
-        let (session, up, drain) = (node.session, node.reported_up, node.draining);
+        let session = node.session;
+        let up = node.reported_up;
+        let drain = node.draining;
         self.schedule_in(MS, WorldEvent::RingWatch { process, session });
         self.watch_leases(process, Some(scope));
         self.deliver(process, session, Input::Connection(up))?;

@@ -9,7 +9,8 @@ type SeedRunner = fn(u64, bool) -> (Checked, Vec<String>);
 
 /// The lowest seed that fails with these guards disabled, and the invariant it breaks.
 fn lowest_failing_seed(run_seed: SeedRunner, guards: &[Guard], seeds: u64) -> Option<(u64, String)> {
-    let (next, found) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
+    let next = AtomicU64::new(1);
+    let found = AtomicU64::new(u64::MAX);
     let search = || {
         let _off = without(guards);
         let mut failed = None;

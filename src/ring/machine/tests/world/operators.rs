@@ -62,7 +62,9 @@ impl World {
 
     fn write_config(&mut self, config: Result<RingConfig, String>) -> Checked {
         self.trace(|| format!("operators: {config:?}"));
-        let (key, record, expected) = (Key::Config, Record::Config(config), Revision::NONE);
+        let key = Key::Config;
+        let record = Record::Config(config);
+        let expected = Revision::NONE;
         self.write(&WorldWrite { process: 0, session: 0, op: OpId(0), key, expected, record, respond_by: None })
             .map(drop)
     }

@@ -89,8 +89,8 @@ impl World {
 
     pub(super) fn request_drop(&mut self, context: StepContext) -> Checked {
         let replica = self.replica(context.process, context.partition);
-        let (logs_received, must_request) =
-            (replica.logs_received, replica.unwanted == Some(context.epoch) && replica.log.is_some());
+        let logs_received = replica.logs_received;
+        let must_request = replica.unwanted == Some(context.epoch) && replica.log.is_some();
         if !must_request {
             replica.drop_requested = false;
             return Ok(());

@@ -100,7 +100,9 @@ pub(super) enum SimReplicationStep {
 impl SimLeader {
     pub(super) fn new(epoch: Epoch, set: CopySet) -> Self {
         let followers = BTreeMap::new();
-        let (ticking, transfer, recovery) = (false, false, None);
+        let ticking = false;
+        let transfer = false;
+        let recovery = None;
         Self { epoch, op: OpId(0), set, followers, written: 0, ticking, transfer, recovery }
     }
 
@@ -257,7 +259,9 @@ impl World {
         let Some(leader) = replica.leader.as_mut().filter(|leader| leader.epoch == context.epoch) else {
             return Ok(());
         };
-        let (mut sends, mut silent, mut behind) = (Vec::new(), Vec::new(), false);
+        let mut sends = Vec::new();
+        let mut silent = Vec::new();
+        let mut behind = false;
         let set = leader.set.clone();
         for (id, follower) in &mut leader.followers {
             if follower.acked == Some(log.len()) {
@@ -290,7 +294,8 @@ impl World {
             }
         }
         for node in silent {
-            let (partition, epoch) = (context.partition, context.epoch);
+            let partition = context.partition;
+            let epoch = context.epoch;
             self.schedule_in(
                 MS,
                 WorldEvent::Deliver {
@@ -366,7 +371,8 @@ impl World {
         let replica = self.replica(context.process, context.partition);
         let Some(log) = replica.log.as_ref().map(Vec::len) else { return };
         let Some(leader) = replica.leader.as_mut().filter(|leader| leader.recovery.is_none()) else { return };
-        let (op, learns) = (leader.op, leader.set.learners.contains(from));
+        let op = leader.op;
+        let learns = leader.set.learners.contains(from);
         let Some(follower) = leader.followers.get_mut(from) else { return };
         let Some(length) = follower.acked else { return };
         let joined = follower.goal.take_if(|goal| *goal <= length).is_some();
@@ -374,7 +380,9 @@ impl World {
         if !joined && !learned {
             return;
         }
-        let (partition, epoch, node) = (context.partition, context.epoch, from.clone());
+        let partition = context.partition;
+        let epoch = context.epoch;
+        let node = from.clone();
         let max_delay = if self.faulty && self.roll_percent(20) { LEASE } else { 10 * MS };
         let delay = self.rng.random_range(MS / 10..=max_delay);
         let input = Input::CaughtUp { partition, epoch, node, op };
@@ -420,7 +428,9 @@ impl World {
         let done = |id: &NodeId| leader.followers.get(id).is_none_or(|follower| follower.acked == Some(log));
         if leader.set.in_sync.iter().all(done) {
             leader.transfer = false;
-            let (partition, epoch, result) = (context.partition, context.epoch, Ok(0));
+            let partition = context.partition;
+            let epoch = context.epoch;
+            let result = Ok(0);
             let input = Input::Transferred { partition, epoch, result };
             self.schedule_in(
                 MS / 10,

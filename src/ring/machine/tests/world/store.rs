@@ -163,7 +163,8 @@ impl World {
             Err(CasError::Conflict)
         };
         self.trace(|| {
-            let (by, key) = (write.process + 1, write.key.text());
+            let by = write.process + 1;
+            let key = write.key.text();
             format!("store: p{by} {key}@{} {} -> {result:?}", write.expected.0, brief(&write.record))
         });
         if let Some(deadline) = write.respond_by {
@@ -175,7 +176,8 @@ impl World {
     }
 
     pub(super) fn write(&mut self, write: &WorldWrite) -> Result<Revision, String> {
-        let (key, record) = (&write.key, &write.record);
+        let key = &write.key;
+        let record = &write.record;
         self.check_write(key, record)?;
         if let (Key::Own(partition), Record::Own(claim)) = (key, record) {
             self.record_claim(*partition, claim)?;

@@ -37,22 +37,27 @@ fn main() {
     if let Some(case) = CASES.iter().find(|case| std::env::args().any(|argument| argument == case.name)) {
         return run(case);
     }
+
     let compiler = Command::new("rustc").arg("--version").output().unwrap().stdout;
     let is_alike = compiler.starts_with(COMPILER.as_bytes()) && cfg!(all(target_arch = "x86_64", debug_assertions));
     let allowed = if is_alike { 1.0 - TIGHT..1.0 + TIGHT } else { 0.0..4.0 / 3.0 };
     let mut all_hold = true;
+
     for case in &CASES {
         let Some(counted) = count(case) else {
             assert!(std::env::var_os("NATS_RING_REQUIRE_VALGRIND").is_none(), "valgrind is required, and missing");
             return println!("**** SKIPPED: instructions are counted by valgrind, which is not installed ****");
         };
+
         let ratio = counted / case.instructions;
         println!(
             "{:28} {counted:7.0} instructions, {ratio:.3} of what is written down; allowed {allowed:.2?}",
             case.name
         );
+
         all_hold &= allowed.contains(&ratio);
     }
+
     assert!(all_hold, "if that was meant, write the new counts into benches/instructions.rs");
 }
 
@@ -61,11 +66,14 @@ fn count(case: &Case) -> Option<f64> {
     let folder = tempfile::tempdir().unwrap();
     let mut callgrind = Command::new("valgrind");
     callgrind.args(["--tool=callgrind", "--toggle-collect=instructions::counted", "--callgrind-out-file=counts"]);
+
     let ended = callgrind.arg(std::env::current_exe().unwrap()).arg(case.name).current_dir(&folder).output().ok()?;
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+
     let counts = std::fs::read_to_string(folder.path().join("counts")).unwrap();
     let total: f64 = counts.lines().find_map(|line| line.strip_prefix("totals: ")).unwrap().parse().unwrap();
     assert!(total > 0.0, "callgrind did not find the function that is counted");
+
     Some(total / REQUESTS as f64)
 }
 
@@ -74,17 +82,22 @@ fn run(case: &Case) {
     let _within = runtime.enter();
     let ring = TestRing::builder().partitions(12).build();
     let limits = Limits::default();
+
     let join = |number| {
         let node = NodeName::new(format!("node-{number}")).unwrap();
         let config = CacheConfig { memory_bytes: 1 << 28, max_value_bytes: limits.max_value_bytes, node: node.clone() };
         let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
+
         runtime.block_on(ring.add_node(node.as_str(), Arc::new(cache)))
     };
+
     let nodes: Vec<_> = (0..case.nodes).map(join).collect();
     runtime.block_on(ring.settled());
+
     let keys = (0..).map(|number| Bytes::from(format!("key-{number}")));
     let keys: Vec<_> = keys.filter(|key| nodes[0].owns_key(key) == (case.nodes == 1)).take(REQUESTS).collect();
     let cache = CacheClient::new(Arc::new(nodes[0].clone()), limits).with_consistency(case.writes.unwrap_or_default());
+
     runtime.block_on(ask(&cache, &keys, true));
     counted(&runtime, &cache, &keys, case.writes.is_some());
 }

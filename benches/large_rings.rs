@@ -66,6 +66,7 @@ fn load() -> String {
 fn cpu(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let after_the_name = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
+
     // User and system time, in hundredths of a second.
     Duration::from_millis(after_the_name.skip(11).take(2).map(|time| time.parse::<u64>().unwrap_or(0) * 10).sum())
 }
@@ -73,7 +74,9 @@ fn cpu(pid: u32) -> Duration {
 async fn measure(size: Size) {
     let Size { nodes, partitions, busy, idle } = size;
     println!("{nodes} nodes, {partitions} partitions, {busy} busy threads; load of the machine before: {}", load());
+
     let server = NatsServer::start();
+
     for _ in 0..busy {
         std::thread::spawn(|| {
             loop {
@@ -81,40 +84,49 @@ async fn measure(size: Size) {
             }
         });
     }
+
     let logs = std::env::var_os("LOGS").map(PathBuf::from);
     let began = Instant::now();
     let mut workers: Vec<Worker> =
         (0..nodes).map(|number| Worker::start(&server.url(), number, partitions, logs.as_deref())).collect();
     let mut ring = Observed::begin(&server).await;
     let owned = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_owned()).await;
+
     println!("every partition has its owner after {:.1?}", owned - began);
     let whole = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_whole()).await;
     let pids: Vec<u32> = workers.iter().flat_map(Worker::pids).collect();
     let all = || pids.iter().copied().map(cpu).sum::<Duration>();
     let server_used = cpu(server.process_id());
     let nodes_used = all();
+
     println!(
         "whole with all copies after {:.1?}; {}; processor time: server {server_used:.1?}, nodes {nodes_used:.1?}",
         whole - began,
         ring.summary()
     );
+
     if !idle.is_zero() {
         ring.pass(CALM).await;
         let from = Instant::now();
         let server_before = cpu(server.process_id());
         let nodes_before = all();
+
         ring.pass(idle).await;
         let share = |used: Duration| 100.0 * used.as_secs_f64() / from.elapsed().as_secs_f64();
         let server = share(cpu(server.process_id()) - server_before);
         let nodes = share(all() - nodes_before);
+
         println!("at rest: server {server:.0} % of a core, all nodes together {nodes:.0} %");
     }
+
     let last = workers.pop().unwrap();
     let gone = last.name.clone();
     drop(last);
+
     let killed = Instant::now();
     let owned = ring.until(WHOLE_LIMIT, |ring| !ring.is_owner(&gone) && ring.is_owned()).await;
     println!("killed {gone}: its partitions have owners after {:.1?}", owned - killed);
+
     let whole = ring.until(WHOLE_LIMIT, |ring| !ring.is_planned(&gone) && ring.is_whole()).await;
     println!("all copies are there again after {:.1?}; load of the machine: {}", whole - killed, load());
 }

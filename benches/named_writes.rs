@@ -47,7 +47,9 @@ async fn main() {
     let slice = Duration::from_millis(if short { 100 } else { 1000 });
     let server = NatsServer::start();
     let nodes = NODES.map(|name| NodeProcess::spawn(name, &server.url(), &[]));
+
     wait_for_copies(&nodes[0]).await;
+
     for consistency in ["eventual", "quorum"] {
         let client = async_nats::connect(server.url()).await.unwrap();
         let writer = Writer { client, consistency, names: AtomicU64::new(0) };
@@ -61,10 +63,12 @@ async fn wait_for_copies(node: &NodeProcess) {
     node.wait_ready(Duration::from_secs(20)).await;
     let http = Http::new();
     let url = node.url("/ring").await;
+
     eventually(Duration::from_secs(30), "three copies of each partition", || async {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();
         let whole = |row: &&Value| row["in_sync"].as_array().is_some_and(|replicas| replicas.len() == NODES.len());
+
         if rows.iter().filter(whole).count() == 64 { Ok(()) } else { Err(ring.to_string()) }
     })
     .await;
@@ -75,6 +79,7 @@ impl Writer {
         let consistency = self.consistency;
         let value = "v".repeat(VALUE_BYTES);
         let mut headers = async_nats::HeaderMap::new();
+
         if named {
             let name = self.names.fetch_add(1, Ordering::Relaxed);
             headers.insert("Nats-Ring-Request-Id", format!("{consistency}-{name}"));
@@ -82,6 +87,7 @@ impl Writer {
             // A dummy header keeps the message size the same.
             headers.insert("Nats-Ring-Request-No", format!("{consistency}-{round}"));
         }
+
         let body = format!(r#"{{"key":"key-{}","value":"{value}","consistency":"{consistency}"}}"#, round % KEYS);
         let began = Instant::now();
         let answer =
@@ -89,6 +95,7 @@ impl Writer {
         let elapsed = began.elapsed();
         let answer: Value = serde_json::from_slice(&answer.payload).unwrap();
         assert!(answer["success"] == true, "{answer}");
+
         elapsed
     }
 
@@ -99,6 +106,7 @@ impl Writer {
             named.push(self.write(round, true).await);
             plain.push(self.write(round, false).await);
         }
+
         let ratio = median(&mut named).as_secs_f64() / median(&mut plain).as_secs_f64();
         figures::row(&format!("{}, named", self.consistency), named);
         figures::row(&format!("{}, without a name", self.consistency), plain);
@@ -112,10 +120,12 @@ impl Writer {
             named.push(self.rate(slice, true).await);
             plain.push(self.rate(slice, false).await);
         }
+
         let spread = |all: &[f64]| {
             let (low, high) = all.iter().fold((f64::INFINITY, 0.0_f64), |(l, h), x| (l.min(*x), h.max(*x)));
             format!("{low:.0}..{high:.0}/s")
         };
+
         println!("{}, {IN_FLIGHT} in flight: named {}, without {}", self.consistency, spread(&named), spread(&plain));
         let ratio = named.iter().sum::<f64>() / plain.iter().sum::<f64>();
         println!("{}: named / without, writes a second: {ratio:.3}", self.consistency);
@@ -126,6 +136,7 @@ impl Writer {
         let writes = futures::stream::iter(0..).map(|round| self.write(round, named));
         let answered = writes.buffer_unordered(IN_FLIGHT);
         let counted = answered.take_while(|_| std::future::ready(began.elapsed() < during)).count().await;
+
         counted as f64 / began.elapsed().as_secs_f64()
     }
 }

@@ -47,6 +47,7 @@ impl Load {
         let variable = |name| std::env::var(name).ok().filter(|text| !text.is_empty());
         let is_short = variable("NATS_RING_BENCH_SHORT").is_some();
         let value_bytes = variable("VALUE_BYTES").map_or(250_000, |text| text.parse().expect("VALUE_BYTES"));
+
         Self {
             factors: if is_short { &[0.5] } else { &[0.5, 0.8, 1.0, 2.0, 5.0, 10.0, 10.0] },
             step: Duration::from_secs(if is_short { 1 } else { 10 }),
@@ -76,6 +77,7 @@ impl Load {
                 writes.push(tokio::spawn(async move { ring.put(node, &key, value, &consistency).await }));
             }
         }
+
         writes
     }
 
@@ -93,6 +95,7 @@ impl Load {
             let percent = 100.0 * useful / peak;
             let overloaded = rate(index, |write| write.failed_with("overloaded"));
             let failed = rate(index, |write| !write.is_acknowledged() && !write.failed_with("overloaded"));
+
             println!("{factor:4.1}x {offered:10.1} {useful:9.1} {percent:7.0}% {overloaded:13.1} {failed:9.1}");
         }
 
@@ -118,11 +121,14 @@ async fn recovery_time(ring: &ProxiedRing, keys: &[String], normal: Duration) ->
         if probe_latency(ring, keys).await.is_none_or(|latency| latency > normal) {
             normal_since = Instant::now();
         }
+
         if normal_since.elapsed() >= STABLE_TIME {
             return Some(normal_since - start);
         }
+
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     None
 }
 

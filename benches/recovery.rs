@@ -45,6 +45,7 @@ fn main() {
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let plan = if short { Plan { kills: 2, changes: 1 } } else { Plan { kills: 20, changes: 10 } };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+
     runtime.block_on(async {
         let crashes = crashes(plan.kills).await;
         let (shares, ready, pauses, load) = planned(plan.changes).await;
@@ -63,6 +64,7 @@ fn spawn(number: usize, server: &NatsServer) -> NodeProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", &name, "--nats", &server.url(), "--http", ":0"]);
     command.env("RUST_LOG", "info,nats_ring::node::events=debug");
+
     NodeProcess::spawn_command(&name, command)
 }
 
@@ -74,9 +76,11 @@ async fn crashes(kills: usize) -> Vec<Duration> {
     let server = NatsServer::start();
     let mut nodes: Vec<NodeProcess> = (0..3).map(|n| spawn(n, &server)).collect();
     let mut took = Vec::new();
+
     for kill in 0..kills {
         share(&nodes).await;
         set(&nodes[0], &all(), "value").await.unwrap();
+
         // Nodes are ordered by age, so the first is the coordinator.
         let victim = nodes.remove(kill % 3);
         let base = nodes[kill % 2].url("").await;
@@ -84,6 +88,7 @@ async fn crashes(kills: usize) -> Vec<Duration> {
         took.push(all_answered(&base).await);
         nodes.push(spawn(3 + kill, &server));
     }
+
     took
 }
 
@@ -100,6 +105,7 @@ async fn all_answered(base: &str) -> Duration {
         }
     }))
     .await;
+
     killed.elapsed()
 }
 
@@ -117,6 +123,7 @@ impl Load {
         let failed = Arc::new(AtomicUsize::new(0));
         let stopped = Arc::clone(&stop);
         let failures = Arc::clone(&failed);
+
         let task = tokio::spawn(async move {
             let mut pace = tokio::time::interval(LOAD_PACE);
             let mut answered = 0;
@@ -124,6 +131,7 @@ impl Load {
                 if stopped.load(Ordering::SeqCst) {
                     break;
                 }
+
                 pace.tick().await;
                 let body = serde_json::json!({ "key": key }).to_string();
                 match client.request("cache-platform.get", body.into()).await {
@@ -131,8 +139,10 @@ impl Load {
                     _ => _ = failures.fetch_add(1, Ordering::SeqCst),
                 }
             }
+
             answered
         });
+
         Self { stop, failed, task }
     }
 
@@ -150,10 +160,12 @@ async fn planned(changes: usize) -> Planned {
     let mut nodes: Vec<NodeProcess> = (0..2).map(|n| spawn(n, &server)).collect();
     share(&nodes).await;
     set(&nodes[0], &all(), &"v".repeat(1000)).await.unwrap();
+
     let load = Load::start(&server).await;
     let mut shares = Vec::new();
     let mut ready = Vec::new();
     let mut pauses = Vec::new();
+
     for change in 0..changes {
         let began = Instant::now();
         nodes.push(spawn(2 + change, &server));
@@ -161,12 +173,15 @@ async fn planned(changes: usize) -> Planned {
         ready.push(began.elapsed());
         share(&nodes).await;
         shares.push(began.elapsed());
+
         let leaving = nodes.remove(0);
         leaving.sigterm();
         assert_eq!(leaving.wait_exit(DRAIN_LIMIT).await, Some(0), "{}", leaving.log());
+
         pauses.extend(pauses_in(&leaving.log()));
         share(&nodes).await;
     }
+
     pauses.extend(nodes.iter().flat_map(|node| pauses_in(&node.log())));
     (shares, ready, pauses, load.end().await)
 }

@@ -49,6 +49,7 @@ async fn add(ring: &TestRing, n: u32) {
     let node = NodeName::new(&name).unwrap();
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
     let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
+
     ring.add_node(name.as_str(), Arc::new(cache)).await;
 }
 
@@ -58,28 +59,35 @@ async fn run(case: &Case) {
     for n in 1..=case.nodes {
         add(&ring, n).await;
     }
+
     ring.settled().await;
     let started = processor_time();
     let end = ring.elapsed() + Duration::from_secs(1) * case.seconds;
     let cache = CacheClient::new(ring.caller(), LIMITS);
     let mut count = 0u32;
+
     while ring.elapsed() < end {
         let Some(pause) = Duration::from_secs(1).checked_div(case.requests_per_second) else {
             ring.advance(end - ring.elapsed()).await;
             break;
         };
+
         count += 1;
         let key = Bytes::from(format!("key-{}", count % 1000));
+
         if count.is_multiple_of(2) {
             cache.set(key, Bytes::from("\"value\""), None).await.unwrap();
         } else {
             cache.get(key).await.unwrap();
         }
+
         ring.advance(pause).await;
     }
+
     let passed = processor_time();
     ring.crash("node-1").await;
     ring.settled().await;
+
     let recovered = processor_time();
     let in_one = f64::from(case.seconds) / (passed - started).as_secs_f64();
     println!(
@@ -91,8 +99,10 @@ async fn run(case: &Case) {
         (started - began).as_secs_f64() * 1e3,
         (recovered - passed).as_secs_f64() * 1e3,
     );
+
     if let Some(Limit { at_least, at_most }) = case.limit {
         assert!(in_one >= at_least, "{in_one:.0} simulated seconds in one, limit {at_least}");
+
         for (what, took) in [("starting", started - began), ("a crash", recovered - passed)] {
             assert!(took <= at_most, "{what} took {took:?}, limit {at_most:?}");
         }
@@ -103,6 +113,7 @@ fn main() {
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let wanted = std::env::args().skip(1).find(|arg| !arg.starts_with('-')).unwrap_or_default();
     let many = |at_least, seconds| Some(Limit { at_least, at_most: Duration::from_secs(seconds) });
+
     for (nodes, partitions, requests_per_second, seconds, limit) in [
         (3, 16, 0, 600, None),
         (3, 64, 0, 600, None),
@@ -116,6 +127,7 @@ fn main() {
     ] {
         let skipped = short && partitions > 64 && limit.is_none();
         let seconds = if short && limit.is_none() { seconds / 10 } else { seconds };
+
         if !skipped && (format!("{nodes}x{partitions}").contains(&wanted) || wanted.is_empty()) {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

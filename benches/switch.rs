@@ -48,8 +48,10 @@ fn main() {
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let (sizes, switches): (&[usize], usize) = if short { (&[1], 6) } else { (&[1, 200], 100) };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+
     runtime.block_on(async {
         println!("three nodes, factor 3, {WRITERS} writers at quorum to the partition that moves");
+
         for megabytes in sizes {
             measure(megabytes * MEGABYTE, switches).await;
         }
@@ -59,22 +61,28 @@ fn main() {
 async fn measure(bytes: usize, switches: usize) {
     let mut bed = Bed::start().await;
     bed.fill(bytes).await;
+
     let megabytes = bytes / MEGABYTE;
     let load = Load::start(&bed.cache);
     load.flows().await;
+
     let took = bed.third_copy().await;
     let rate = bytes as f64 / MEGABYTE as f64 / took.as_secs_f64();
     let gap = load.longest_gap_since(Instant::now() - took);
+
     println!(
         "{megabytes:3} MB  copy under writes, planned to in sync: {took:.2?}, {rate:.0} MB/s; longest gap of the writers {gap:.1?}"
     );
+
     let gaps = bed.switch(switches, &load).await;
     let (written, failed) = load.end().await;
     let of = format!("partition={PARTITION} ");
     let logs = bed.nodes.iter().map(NodeProcess::log).collect::<Vec<_>>().join("\n");
     let own = logs.lines().filter(|line| line.contains(&of)).collect::<Vec<_>>().join("\n");
+
     row(&format!("{megabytes:3} MB  pause of a planned switch"), pauses_in(&own));
     row(&format!("{megabytes:3} MB  longest gap of the writers"), gaps);
+
     let abandoned = own.lines().filter(|line| line.contains("move abandoned")).count();
     println!("{megabytes:3} MB  {written} writes acknowledged, {failed} failed; {abandoned} moves abandoned");
 }
@@ -95,6 +103,7 @@ impl Bed {
         for node in &nodes {
             node.wait_ready(LIMIT).await;
         }
+
         let ring = RingName::new("cache-platform").unwrap();
         let admin = Admin::open(&Connection::open(&server.connect_options()).await.unwrap(), &ring).await.unwrap();
         let client = RingClient::connect(server.connect_options(), ring).await.unwrap();
@@ -103,6 +112,7 @@ impl Bed {
         let cache = CacheClient::new(Arc::new(client), limits).with_consistency(Consistency::Quorum);
         let store = async_nats::jetstream::new(nats).get_key_value("ring-cache-platform").await.unwrap();
         let bed = Self { server, nodes, admin, cache, store };
+
         bed.copies(2).await;
         bed
     }
@@ -114,6 +124,7 @@ impl Bed {
             let value = value.clone();
             async move { cache.set(key.into(), value.into(), None).await.map(|_| ()) }
         });
+
         futures::stream::iter(writes).buffer_unordered(16).try_collect::<()>().await.unwrap();
     }
 
@@ -125,6 +136,7 @@ impl Bed {
             if rows[PARTITION.index()].len() == 3 { Ok(()) } else { Err("two copies") }
         })
         .await;
+
         let began = Instant::now();
         self.copies(3).await;
         began.elapsed()
@@ -147,11 +159,13 @@ impl Bed {
             let at = names.iter().position(|name| *name == owner).unwrap();
             let target = &names[(at + 1) % names.len()];
             let began = Instant::now();
+
             self.admin.pin(PARTITION, target).await.unwrap();
             self.admin.wait_for_convergence(LIMIT).await.unwrap();
             tokio::time::sleep(AROUND).await;
             gaps.push(load.longest_gap_since(began));
         }
+
         gaps
     }
 
@@ -183,16 +197,20 @@ impl Load {
             let stop = Arc::clone(&stop);
             let acknowledged = Arc::clone(&acknowledged);
             let cache = cache.clone();
+
             tokio::spawn(async move {
                 let mut failed = 0;
                 let mut pace = tokio::time::interval(WRITE_PACE);
                 pace.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
                 let keys: Vec<String> = keys(&format!("writer-{number}")).take(100).collect();
                 for key in keys.iter().cycle() {
                     if stop.load(Ordering::SeqCst) {
                         break;
                     }
+
                     pace.tick().await;
+
                     match cache.set(key.clone().into(), "1".into(), None).await {
                         Ok(_) => acknowledged.lock().unwrap().push(Instant::now()),
                         Err(error) => {
@@ -201,9 +219,11 @@ impl Load {
                         }
                     }
                 }
+
                 failed
             })
         });
+
         let writers = writers.collect();
         Self { stop, acknowledged, writers }
     }
@@ -212,6 +232,7 @@ impl Load {
         let now = Instant::now();
         let since: Vec<Instant> = self.acknowledged.lock().unwrap().iter().copied().filter(|at| *at >= began).collect();
         let moments: Vec<Instant> = std::iter::once(began).chain(since).chain([now]).collect();
+
         moments.windows(2).map(|pair| pair[1].saturating_duration_since(pair[0])).max().unwrap_or_default()
     }
 
@@ -222,6 +243,7 @@ impl Load {
                 tokio::time::sleep(WRITE_PACE).await;
             }
         };
+
         tokio::time::timeout(LIMIT, flowing).await.unwrap();
     }
 
@@ -231,6 +253,7 @@ impl Load {
         for writer in self.writers {
             failed += writer.await.unwrap();
         }
+
         (self.acknowledged.lock().unwrap().len(), failed)
     }
 }
@@ -242,6 +265,7 @@ fn keys(of: &str) -> impl Iterator<Item = String> {
         let of = of.to_owned();
         move |number| format!("{of}-{number}")
     });
+
     all.filter(move |key| KeyHash::Xxh3.partition(key.as_bytes(), count) == PARTITION)
 }
 
@@ -250,5 +274,6 @@ fn spawn(server: &NatsServer, number: usize) -> NodeProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", &name, "--nats", &server.url(), "--http", ":0", "--partitions", &PARTITIONS.to_string()]);
     command.args(["--memory", "1GiB"]).env("RUST_LOG", "info,nats_ring::node::events=debug");
+
     NodeProcess::spawn_command(&name, command)
 }

@@ -71,6 +71,7 @@ impl CacheNode {
         let has_data_dir = node.has_data_dir();
         let ring = node.start(Arc::clone(&service) as _).await?;
         let weak_ring = ring.downgrade();
+
         // If no other node remains, the service flushes its pending database writes before it releases a partition.
         service.set_stop_conditions(has_data_dir, move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));
         let publishing = Arc::clone(&service).run_change_feed(ring.bus(), ring.status().ring);
@@ -78,10 +79,12 @@ impl CacheNode {
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);
         let backing_stores =
             AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_backing_stores(cache.clone())));
+
         ring.ready().await?;
         let repair_ring = ring.clone();
         let repairing = service.run_repair(cache.clone(), move || repair_ring.copies_held());
         let repair = AbortOnDropHandle::new(tokio::spawn(repairing));
+
         Ok(Self {
             cache,
             ring,

@@ -146,6 +146,7 @@ fn rust_files(folder: &str) -> Vec<PathBuf> {
             }
         }
     }
+
     found.sort();
     found
 }
@@ -168,12 +169,14 @@ fn layer_violations(file: &Path, text: &str) -> Vec<String> {
     let Some(allowed) = listed(MAY_USE, layer) else {
         return vec![format!("{}: layer '{layer}' is not in the table of tests/architecture.rs", file.display())];
     };
+
     let refused = listed(EXCEPT, layer).unwrap_or(&[]);
     let paths = Source::read(text).crate_paths(modules.len());
     let wrong = paths.iter().filter(|path| {
         let own = path.segments.first() == Some(layer);
         !own && (!covers(allowed, &path.segments) || covers(refused, &path.segments))
     });
+
     wrong
         .map(|path| {
             format!("{}:{}: '{layer}' may not use crate::{}", file.display(), path.line, path.segments.join("::"))
@@ -185,6 +188,7 @@ fn word_violations(file: &Path, text: &str) -> Vec<String> {
     let source = Source::read(text);
     let name = file.to_string_lossy().replace('\\', "/");
     let mut wrong = Vec::new();
+
     if module_path(file).first().is_some_and(|layer| PURE.contains(&layer.as_str())) {
         for word in NOT_IN_PURE {
             if let Some(line) = source.line_of(word) {
@@ -192,10 +196,12 @@ fn word_violations(file: &Path, text: &str) -> Vec<String> {
             }
         }
     }
+
     let may_name_nats = NAMES_NATS.iter().any(|start| name.starts_with(start));
     if let (false, Some(line)) = (may_name_nats, source.line_of("async_nats")) {
         wrong.push(format!("{name}:{line}: async_nats is named outside {NAMES_NATS:?}"));
     }
+
     wrong
 }
 
@@ -204,9 +210,11 @@ fn sub_layer_of(file: &Path) -> (String, usize) {
     let mut modules = module_path(file).into_iter();
     let layer = modules.next().unwrap_or_default();
     let Some(order) = listed(SUB_LAYERS, &layer) else { return (layer, 0) };
+
     let index_of = |name: &str| order.iter().position(|listed| *listed == name);
     let is_in_root = file.iter().count() == 3;
     let index = modules.next().and_then(|name| index_of(&name)).or(index_of(".").filter(|_| is_in_root));
+
     (layer, index.unwrap_or_else(|| panic!("{}: its folder is not in SUB_LAYERS", file.display())))
 }
 
@@ -217,11 +225,13 @@ fn sub_layer_violations(graph: &ImportGraph) -> Vec<String> {
         let (to_layer, to) = sub_layer_of(import.to);
         from_layer == to_layer && from < to
     });
+
     upward
         .map(|import| {
             let from = import.from.display();
             let to = import.to.display();
             let path = import.path;
+
             format!("{from}:{}: {} is defined in a later sub-layer, in {to}", path.line, path.segments.join("::"))
         })
         .collect()
@@ -232,6 +242,7 @@ fn scattered_types(graph: &ImportGraph) -> Vec<String> {
     let scattered = graph.method_files().into_iter().filter(|((home, _), files)| {
         files.len() > MAX_FILES_PER_TYPE || files.iter().any(|file| sub_layer_of(file) != sub_layer_of(home))
     });
+
     scattered.map(|((home, name), files)| format!("{name} of {} has methods in {files:?}", home.display())).collect()
 }
 
@@ -247,6 +258,7 @@ fn product_files() -> Vec<(PathBuf, String)> {
             tests.push(module);
         }
     }
+
     files.into_iter().filter(|(file, _)| !tests.iter().any(|test| module_path(file).starts_with(test))).collect()
 }
 
@@ -284,6 +296,7 @@ fn no_source_folder_has_more_than_twenty_files() {
     for file in rust_files("src") {
         *counts.entry(file.parent().unwrap().to_owned()).or_default() += 1;
     }
+
     counts.retain(|_, count| *count > MAX_FILES_PER_FOLDER);
     assert!(counts.is_empty(), "{counts:?}");
 }
@@ -323,6 +336,7 @@ fn every_file_has_a_module_comment() {
             wrong.push(format!("{}: does not open with //!", file.display()));
         }
     }
+
     assert_none(&wrong);
 }
 
@@ -335,6 +349,7 @@ fn no_test_is_ignored() {
         let text = fs::read_to_string(root().join(file)).unwrap();
         blank_comments_and_literals(&text).contains("#[ignore")
     };
+
     assert_none(&files.filter(ignores).map(|file| file.display().to_string()).collect::<Vec<_>>());
 }
 
@@ -347,14 +362,17 @@ fn every_test_filter_in_the_makefile_matches_a_name() {
         let words: Vec<&str> = code.split_whitespace().collect();
         names.extend(words.windows(2).filter(|pair| matches!(pair[0], "fn" | "mod")).map(|pair| pair[1].to_owned()));
     }
+
     let makefile = fs::read_to_string(root().join("Makefile")).unwrap();
     let commands = makefile.lines().filter_map(|line| line.split_once("CARGO) test "));
     let mut filters = Vec::new();
+
     for (_, arguments) in commands.filter(|(_, arguments)| !arguments.contains("--no-run")) {
         let words: Vec<&str> = arguments.split_whitespace().collect();
         let free = words.windows(2).filter(|pair| pair[0] != "--test" && !pair[1].starts_with(['-', '$']));
         filters.extend(free.flat_map(|pair| pair[1].split("::")));
     }
+
     assert!(filters.len() > 10, "{filters:?}");
     filters.retain(|filter| !names.iter().any(|name| name.contains(filter)));
     assert!(filters.is_empty(), "no test or module matches {filters:?}");
@@ -377,6 +395,7 @@ fn the_architecture_page_shows_every_layer_and_the_order_of_sub_layers() {
             Some(order) => format!(" {layer}: {}", order[..order.len() - 1].join(" < ")),
             None => format!("  {layer}"),
         };
+
         assert!(diagram.replace('|', " ").contains(&shown), "the diagram lacks '{shown}'");
     }
 }
@@ -388,16 +407,21 @@ fn the_table_of_guards_is_written_from_their_comments() {
     let page = fs::read_to_string(&file).unwrap();
     let rows = page.lines().skip_while(|line| !line.starts_with("| guard |")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
+
     let row = |guard: &Guard| {
         let name = format!("| `{}`", guard.name());
         let (rule, without) = guard.comment().split_once(" Without it: ").unwrap();
         let shown = rows.iter().find(|row| row.starts_with(&name)).and_then(|row| row.splitn(4, " | ").nth(3));
+
         format!("{name} |{rule} | {}{} | {}", without[..1].to_uppercase(), &without[1..], shown.unwrap_or("— | — |"))
     };
+
     let written = page.replace(&rows.join("\n"), &Guard::ALL.iter().map(row).collect::<Vec<_>>().join("\n"));
+
     if std::env::var_os("NATS_RING_WRITE_GUARDS").is_some() {
         return fs::write(file, written).unwrap();
     }
+
     assert!(written == page, "tests/sim/guards.md is out of date: make guards-table");
 }
 
@@ -425,10 +449,13 @@ fn a_forbidden_dependency_is_detected_in_every_syntax() {
             "{planted}: {wrong:?}"
         );
     }
+
     let part = layer_violations(Path::new("src/rpc/router.rs"), "use crate::coord::{Claim, Revision};");
     assert_eq!(part, ["src/rpc/router.rs:1: 'rpc' may not use crate::coord::Claim"]);
+
     let store = layer_violations(Path::new("src/ring/machine.rs"), "use crate::coord::{Revision, Store};");
     assert_eq!(store, ["src/ring/machine.rs:1: 'ring' may not use crate::coord::Store"]);
+
     let unknown = layer_violations(Path::new("src/shortcut.rs"), "");
     assert!(unknown[0].contains("layer 'shortcut' is not in the table"), "{unknown:?}");
 }
@@ -444,6 +471,7 @@ fn graph_with(planted: &str) -> ImportGraph {
         ("src/cache/engine/run.rs", "pub fn run(store: super::Store) {}"),
         ("src/cache/engine/store.rs", "use crate::cache::Key; pub struct Store(Key); impl Store {}"),
     ];
+
     ImportGraph::new(&files.map(|(file, text)| (PathBuf::from(file), text.to_owned())))
 }
 
@@ -451,6 +479,7 @@ fn graph_with(planted: &str) -> ImportGraph {
 fn an_import_from_a_later_sub_layer_is_detected_through_re_exports() {
     let clean = graph_with("use std::fmt; pub struct Key; impl fmt::Debug for Key {}");
     assert!(sub_layer_violations(&clean).is_empty() && clean.cycles().is_empty());
+
     for (planted, cycle_length) in [
         ("use crate::cache::engine::Store;", 2),
         ("use crate::cache::{model, Old as Renamed};", 2),
@@ -478,6 +507,7 @@ fn impure_identifiers_and_misplaced_nats_use_are_detected() {
             assert_eq!(word_violations(pure, planted).len(), 1, "{planted}");
         }
     }
+
     assert_eq!(word_violations(Path::new("src/node/mod.rs"), "use async_nats::Client;").len(), 1);
     assert_eq!(word_violations(Path::new("src/coord/nats/watch.rs"), "use async_nats::Client;").len(), 0);
 }
@@ -500,6 +530,7 @@ fn comments_literals_and_test_modules_are_ignored() {
         #[cfg(test)]
         mod elsewhere;
     "###;
+
     assert_eq!(layer_violations(ring, innocent), Vec::<String>::new());
     assert_eq!(word_violations(ring, innocent), Vec::<String>::new());
     assert_eq!(Source::read(innocent).test_modules, ["elsewhere"]);
@@ -513,6 +544,7 @@ fn production_builds_cannot_disable_guards() {
     let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let mut section = "";
     let mut named = Vec::new();
+
     for line in manifest.lines().map(str::trim).filter(|line| !line.starts_with('#')) {
         if line.starts_with('[') {
             section = line;
@@ -520,6 +552,7 @@ fn production_builds_cannot_disable_guards() {
             named.push((section, line));
         }
     }
+
     let own = r#"nats-ring = { path = ".", features = ["testing", "guard-switches"] }"#;
     assert_eq!(named, [("[features]", "guard-switches = []"), ("[dev-dependencies]", own)]);
 }

@@ -42,6 +42,7 @@ fn grant(partition: u16) -> Grant {
         epoch: Epoch::new(1),
         incarnation: Incarnation { start: 1, id: Uuid::from_u128(2) },
     };
+
     Grant::new(PartitionId::new(partition), token, Validity::new(Gate::closed(Arc::new(BootClock))))
 }
 
@@ -63,6 +64,7 @@ fn set_and_get(cache: &CacheService, grants: &[Grant], number: u64, value_len: u
     let payload = format!("{{\"key\":\"{key}\",\"value\":\"{}\"{ttl}}}", "v".repeat(value_len - 2));
     let partition = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) % u64::from(PARTITIONS);
     let grant = &grants[partition as usize];
+
     block_on(cache.handle(grant, request("set", &key, payload))).unwrap();
     block_on(cache.handle(grant, request("get", &key, String::new()))).unwrap();
 }
@@ -80,9 +82,11 @@ fn fill(cache: &CacheService, grants: &[Grant], from: u64, length: fn(u64) -> us
                 while written < BOUND_BYTES * TURNOVERS / THREADS {
                     let length = length(number);
                     set_and_get(cache, grants, number, length, ttl);
+
                     // A lower bound on the entry's accounted size.
                     written += length as u64 + 192;
                     number += THREADS;
+
                     if number % 256 == thread {
                         // Stands in for the node's periodic sweep.
                         cache.sweep(BootClock.now(), 1000);
@@ -92,6 +96,7 @@ fn fill(cache: &CacheService, grants: &[Grant], from: u64, length: fn(u64) -> us
             });
         }
     });
+
     peak.into_inner()
 }
 
@@ -102,9 +107,11 @@ fn resident_memory_stays_within_1_2_times_the_bound_over_values_of_all_sizes() {
     let config = CacheConfig { memory_bytes: BOUND_BYTES, max_value_bytes: MAX_VALUE_BYTES, node };
     let cache = CacheService::new(config, Arc::new(BootClock));
     let grants: Vec<_> = (0..PARTITIONS).map(grant).collect();
+
     block_on(cache.on_own(&grants)).unwrap();
     let baseline = resident_bytes();
     type Phase = (&'static str, fn(u64) -> usize, bool);
+
     let phases: [Phase; 6] = [
         ("100 B", |_| 100, false),
         ("64 KiB", |_| 64 * 1024, false),
@@ -113,12 +120,14 @@ fn resident_memory_stays_within_1_2_times_the_bound_over_values_of_all_sizes() {
         ("mixed", |number| [100, 1024, 300, 64 * 1024, 5000][(number % 5) as usize], false),
         ("1 KiB again", |_| 1024, true),
     ];
+
     for (number, (name, length, ttl)) in phases.into_iter().enumerate() {
         let peak = fill(&cache, &grants, number as u64 * 1_000_000_000, length, ttl);
         let stats = cache.stats();
         let resident = peak - baseline;
         let factor = resident as f64 / BOUND_BYTES as f64;
         let held = (stats.entries, stats.bytes);
+
         eprintln!("{name}: {held:?} entries and bytes, at most {resident} bytes resident, {factor:.3} x bound");
         assert!(stats.bytes <= BOUND_BYTES, "{name}: entries of {} bytes", stats.bytes);
         assert!(stats.bytes > BOUND_BYTES * 8 / 10, "{name}: the bound is not used: {} bytes", stats.bytes);

@@ -26,6 +26,7 @@ async fn edit(server: &NatsServer, description: &str) -> String {
     let jetstream = jetstream(server).await;
     let config = jetstream.get_stream(STREAM).await.unwrap().cached_info().config.clone();
     let edited = Config { description: Some(description.to_owned()), ..config };
+
     jetstream.update_stream(edited).await.unwrap().created.to_string()
 }
 
@@ -47,6 +48,7 @@ async fn entries_survive_a_bucket_edit_between_two_nats_restarts() {
     let mut server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let spawn = |name| NodeProcess::spawn(name, &server.url(), &["--lease", "3s"]);
     let nodes = ["node-1", "node-2", "node-3"].map(spawn);
+
     whole(&nodes).await;
     let http = Http::new();
     for key in 0..KEYS {
@@ -54,25 +56,31 @@ async fn entries_survive_a_bucket_edit_between_two_nats_restarts() {
         let set = http.post(&url, &json!({"key": format!("key-{key}"), "value": key})).await.unwrap();
         assert_eq!(set.status, 200, "{}", set.text());
     }
+
     let mut created = BTreeSet::new();
     for restart in ["first", "second"] {
         server.restart();
         created.insert(edit(&server, restart).await);
+
         let cordoned = format!(r#"{{"format":1,"cordoned":["{restart}-restart"]}}"#);
         let bucket = jetstream(&server).await.get_key_value("ring-cache-platform").await.unwrap();
         bucket.put("config", cordoned.into()).await.unwrap();
+
         // A node that logs this change has already checked that the bucket is the same one as before.
         for node in &nodes {
             node.wait_log(&format!("{restart}-restart"), LIMIT).await;
         }
     }
+
     whole(&nodes).await;
     assert_eq!(created.len(), 2, "this server keeps the time of creation: the test shows nothing");
+
     for key in 0..KEYS {
         let url = nodes[(key + 1) % 3].url(&format!("/get?key=key-{key}")).await;
         let answer = http.get(&url).await.unwrap();
         assert_eq!((answer.status, &answer.json()["value"]), (200, &json!(key)), "key-{key}");
     }
+
     for node in &nodes {
         assert!(!node.log().contains("lost or rolled back; resuming"), "{}", node.log());
     }

@@ -35,6 +35,7 @@ async fn assert_stores_and_returns_a_value(program: &Path) {
         command.args(arguments).args(["--nats", &server.url()]);
         command
     };
+
     let node = NodeProcess::spawn_command("node-1", run(&["--node", "node-1", "--http", ":0"]));
     node.wait_ready(READY_LIMIT).await;
     stdout_of(&mut run(&["set", "greeting", "hello"]));
@@ -47,8 +48,10 @@ async fn the_package_installs_a_working_program_of_at_most_30_mb() {
     let mut package = Command::new(env!("CARGO"));
     package.current_dir(root()).args(["package", "--no-verify", "--allow-dirty", "--target-dir"]).arg(folder.path());
     stdout_of(&mut package);
+
     let name = concat!("nats-ring-", env!("CARGO_PKG_VERSION"));
     stdout_of(Command::new("tar").current_dir(folder.path()).arg("-xzf").arg(format!("package/{name}.crate")));
+
     let program = install(folder.path(), &["--path", name]);
     let size_bytes = program.metadata().unwrap().len();
     println!("the installed program has {size_bytes} bytes");

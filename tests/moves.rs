@@ -40,12 +40,14 @@ impl Cluster {
         for number in 1..=count {
             cluster.join(&format!("node-{number}")).await;
         }
+
         cluster.settled().await;
         cluster
     }
 
     async fn join(&mut self, name: &str) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+
         // A long lease, so that a machine busy with other tests does not suspend the node.
         command.args([
             "--node",
@@ -59,6 +61,7 @@ impl Cluster {
             "--lease",
             "6s",
         ]);
+
         command.env("RUST_LOG", "info,nats_ring::node::events=debug");
         let node = NodeProcess::spawn_command(name, command);
         node.wait_ready(READY).await;
@@ -69,9 +72,12 @@ impl Cluster {
     async fn drain(&mut self, names: &[&str]) {
         let (leaving, staying) = std::mem::take(&mut self.nodes).into_iter().partition(|n| names.contains(&&*n.name));
         self.nodes = staying;
+
         let leaving: Vec<NodeProcess> = leaving;
         assert_eq!(leaving.len(), names.len());
+
         leaving.iter().for_each(NodeProcess::sigterm);
+
         for node in leaving {
             assert_eq!(node.wait_exit(LEFT).await, Some(0), "{}:\n{}", node.name, node.log());
             report_moves(&node);
@@ -83,6 +89,7 @@ impl Cluster {
         for node in &self.nodes {
             addresses.push(node.url("").await);
         }
+
         addresses
     }
 
@@ -101,6 +108,7 @@ impl Cluster {
                 let served = partitions.iter().filter(|p| p["state"] == "serving").count();
                 let owned = |n: &NodeProcess| partitions.iter().filter(|p| p["owner"] == json!(n.name)).count();
                 let shares: Vec<usize> = self.nodes.iter().map(owned).collect();
+
                 if served == 64 && shares.iter().all(|owned| *owned >= share) {
                     Ok(())
                 } else {
@@ -123,6 +131,7 @@ impl Cluster {
         for node in &self.nodes {
             figures.push(self.ask(node, "/stats").await.unwrap()["cache"][field].as_u64().unwrap());
         }
+
         figures
     }
 }
@@ -133,15 +142,18 @@ fn report_moves(node: &NodeProcess) {
     let field = |line: &str, name: &str| line.split(&format!("{name}=")).nth(1)?.split(' ').next().map(str::to_owned);
     let mut pauses: Vec<Duration> = Vec::new();
     let mut bytes = 0u64;
+
     for line in log.lines().filter(|line| line.contains("move finished")) {
         let pause = field(line, "pause").and_then(|text| text.replace("µ", "u").parse::<PauseText>().ok());
         pauses.extend(pause.map(|PauseText(pause)| pause));
         bytes += field(line, "bytes").and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
     }
+
     pauses.sort();
     let at =
         |share: f64| pauses.get((pauses.len().saturating_sub(1) as f64 * share) as usize).copied().unwrap_or_default();
     let abandoned: Vec<_> = log.lines().filter(|line| line.contains("move abandoned")).collect();
+
     eprintln!(
         "{}: gave {} partitions, {:.1} MB; pause p50 {:.0?}, max {:.0?}; {} moves abandoned {abandoned:#?}",
         node.name,
@@ -171,12 +183,14 @@ async fn after(what: &str, began: Instant, cluster: &Cluster, bulk: &Arc<Bulk>, 
     cluster.settled().await;
     let changed = began.elapsed();
     let reading = Instant::now();
+
     bulk.read_all(&traffic.client, &cluster.addresses().await).await;
     let slowest = std::mem::take(&mut *traffic.account.slowest.lock().await);
     eprintln!(
         "{what}: {changed:.1?}; all read in {:.1?}; slowest request of a plain client {slowest:.0?}",
         reading.elapsed()
     );
+
     let problems = traffic.account.problems.lock().await;
     assert!(problems.is_empty(), "{what}: {} problems: {:#?}", problems.len(), &problems[..problems.len().min(10)]);
     assert!(cluster.cache_figures("evicted").await.iter().all(|evicted| *evicted == 0));
@@ -232,12 +246,15 @@ async fn check_account(cluster: &Cluster, account: &Account) {
         "{answered} requests of plain clients answered; {alive} entries seen alive before their time was over, {ended} seen \
          to end; longest overtime {overtime:.1?}"
     );
+
     let problems = account.problems.lock().await;
     assert!(problems.is_empty(), "{} problems: {:#?}", problems.len(), &problems[..problems.len().min(10)]);
+
     for (key, value) in account.last_written.lock().await.iter() {
         let answer = cluster.ask(&cluster.nodes[0], &format!("/get?key={key}")).await.unwrap();
         assert_eq!(answer["value"], json!(value), "{key}: the last acknowledged write is not what is read");
     }
+
     assert!(alive > 100 && ended > 100, "too few entries with a time to live: {alive}, {ended}");
     assert!(overtime <= OVERTIME_MAX, "an entry was found {overtime:?} after its time to live was over");
 }

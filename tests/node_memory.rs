@@ -44,6 +44,7 @@ fn spawn(name: &str, server: &NatsServer, more: &[&str]) -> NodeProcess {
     let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
     let mut command = Command::new(program);
     let memory = format!("{}MiB", memory_mib());
+
     command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--memory", &memory]).args(more);
     NodeProcess::spawn_command(name, command)
 }
@@ -68,6 +69,7 @@ impl Writers {
         let written = Arc::new(AtomicU64::new(0));
         let connections =
             addresses.iter().flat_map(|address| (0..CONNECTIONS_PER_NODE).map(|number| (*address, number)));
+
         let threads = connections.map(|(address, number)| {
             let stop = Arc::clone(&stop);
             let written = Arc::clone(&written);
@@ -77,6 +79,7 @@ impl Writers {
                 let _ = write_on(address, from, &stop, &written);
             })
         });
+
         let threads = threads.collect();
         Self { stop, written, threads }
     }
@@ -91,6 +94,7 @@ impl Writers {
 fn write_on(address: SocketAddr, from: u64, stop: &AtomicBool, written: &AtomicU64) -> std::io::Result<()> {
     let mut out = TcpStream::connect(address)?;
     out.set_read_timeout(Some(LIMIT))?;
+
     let mut answers = BufReader::new(out.try_clone()?);
     let mut number = from;
     while !stop.load(Ordering::Relaxed) {
@@ -101,15 +105,20 @@ fn write_on(address: SocketAddr, from: u64, stop: &AtomicBool, written: &AtomicU
                 requests,
                 "PUT /v1/keys/{number} HTTP/1.1\r\nhost: x\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\n\r\n"
             )?;
+
             requests.resize(requests.len() + length, b'v');
             number += 1;
         }
+
         out.write_all(&requests)?;
+
         for _ in 0..PIPELINED {
             read_answer(&mut answers)?;
         }
+
         written.fetch_add(requests.len() as u64, Ordering::Relaxed);
     }
+
     Ok(())
 }
 
@@ -120,10 +129,12 @@ fn read_answer(answers: &mut impl BufRead) -> std::io::Result<()> {
         if answers.read_line(&mut line)? == 0 {
             return Err(std::io::ErrorKind::UnexpectedEof.into());
         }
+
         let line = line.trim_end().to_ascii_lowercase();
         if let Some(text) = line.strip_prefix("content-length: ") {
             length = text.parse().unwrap();
         }
+
         if line.is_empty() {
             return std::io::copy(&mut answers.take(length), &mut std::io::sink()).map(|_| ());
         }
@@ -139,10 +150,12 @@ fn judge(what: &str, nodes: &[&NodeProcess], written: u64) {
         let now = memory_of(node, "VmRSS:");
         let figures = [most, now, given, bound, written].map(|bytes| bytes / MIB);
         let [most_mib, now_mib, given_mib, bound_mib, written_mib] = figures;
+
         println!(
             "{what}: {} at most {most_mib} MiB resident, now {now_mib}, given {given_mib}, bound {bound_mib}; written to all: {written_mib}",
             node.name
         );
+
         assert!(most <= bound, "{what}: {} had {most_mib} MiB resident, over {bound_mib}", node.name);
     }
 }
@@ -152,6 +165,7 @@ async fn fill(what: &str, nodes: &[&NodeProcess], round: u64) {
     for node in nodes {
         addresses.push(node.address().await);
     }
+
     let (longest, most_bytes) = phase();
     let writers = Writers::start(&addresses, round);
     let all = async {
@@ -159,6 +173,7 @@ async fn fill(what: &str, nodes: &[&NodeProcess], round: u64) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
+
     let _ = tokio::time::timeout(longest, all).await;
     judge(what, nodes, writers.stop());
 }
@@ -170,11 +185,13 @@ async fn alone() {
     judge("at rest", &[&node], 0);
     fill("alone", &[&node], 0).await;
     fill("alone, full", &[&node], 1).await;
+
     let batch = (0..10_000).map(|key| serde_json::json!({"command": "exists", "key": key.to_string()})).collect();
     let http = common::http::Http::with_limit(LIMIT);
     let url = node.url("/v1/batch").await;
     let answers = futures::future::join_all((0..4).map(|_| http.post(&url, &batch))).await;
     assert!(answers.into_iter().all(|answer| answer.unwrap().status == 200));
+
     judge("the largest batches, at once", &[&node], 0);
 }
 
@@ -183,6 +200,7 @@ async fn idle_connections() {
     let server = NatsServer::start();
     let node = spawn("node-1", &server, &[]);
     node.wait_ready(LIMIT).await;
+
     let address = node.address().await;
     let request = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: 700000\r\n\r\n{}", "v".repeat(700_000));
     let put = |_| {
@@ -191,8 +209,10 @@ async fn idle_connections() {
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.write_all(request.as_bytes()).and_then(|()| stream.read_exact(&mut status)).unwrap();
         assert_eq!(&status, b"HTTP/1.1 20");
+
         stream
     };
+
     let _open: Vec<_> = (0..500).map(put).collect();
     judge("500 idle connections", &[&node], 0);
 }
@@ -205,15 +225,19 @@ async fn three() {
     let first = spawn("node-1", &server, &[]);
     let second = spawn("node-2", &server, &[]);
     let third = spawn_third();
+
     for node in [&first, &second, &third] {
         node.wait_ready(LIMIT).await;
     }
+
     fill("three", &[&first, &second, &third], 0).await;
     third.sigterm();
     fill("one is stopped", &[&first, &second], 1).await;
     third.wait_exit(LIMIT).await;
     fill("one is away", &[&first, &second], 2).await;
+
     let third = spawn_third();
+
     // The writes must overlap the node's sync, which `/ready` would wait for.
     let http = common::http::Http::new();
     let url = third.url("/health").await;
@@ -222,6 +246,7 @@ async fn three() {
         if health.contains(r#""phase":"active""#) { Ok(()) } else { Err(health) }
     })
     .await;
+
     fill("it is back", &[&first, &second, &third], 3).await;
 }
 

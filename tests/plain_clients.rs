@@ -78,12 +78,15 @@ impl Way {
 async fn worker(number: usize, way: Way, client: async_nats::Client, seen: Arc<Seen>) {
     let mut tick = tokio::time::interval(PACE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
     for round in 0u64.. {
         let key = format!("worker-{number}-key-{}", round % 16);
         let (subject, set) = way.set(&key, round);
         tick.tick().await;
+
         let stored = request(&client, &subject, set, &seen).await;
         tick.tick().await;
+
         let (subject, get) = way.get(&key);
         if let Some(found) = request(&client, &subject, get, &seen).await
             && stored.is_some()
@@ -91,6 +94,7 @@ async fn worker(number: usize, way: Way, client: async_nats::Client, seen: Arc<S
         {
             seen.wrong.lock().await.push(format!("{key}: set {round}, got {found}"));
         }
+
         if seen.stopped() {
             return;
         }
@@ -108,11 +112,13 @@ async fn request(client: &async_nats::Client, subject: &str, body: String, seen:
                 seen.latencies.lock().await.push(sent.elapsed());
                 return Some(value);
             }
+
             value.to_string()
         }
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no answer within {CLIENT_TIMEOUT:?}"),
     };
+
     seen.failed.lock().await.push((sent, format!("{subject}: {failure}")));
     None
 }
@@ -122,9 +128,11 @@ async fn start_clients(server: &NatsServer, way: Way) -> (Arc<Seen>, JoinSet<()>
     let options = async_nats::ConnectOptions::new().request_timeout(None);
     let client = options.connect(server.url()).await.unwrap();
     let mut workers = JoinSet::new();
+
     for number in 0..WORKERS {
         workers.spawn(worker(number, way, client.clone(), Arc::clone(&seen)));
     }
+
     (seen, workers)
 }
 
@@ -171,31 +179,41 @@ async fn clients_that_the_server_maps_to_the_owner_lose_nothing_while_nodes_join
 async fn nothing_is_lost_over_twenty_changes(server: &NatsServer, flags: &[&str], way: Way) {
     let mut nodes = vec![start_node("node-0", server, flags).await, start_node("node-1", server, flags).await];
     wait_served(&nodes[0]).await;
+
     let (seen, mut workers) = start_clients(server, way).await;
     let began = Instant::now();
     let mut changes = 0;
+
     for number in 2..12 {
         nodes.push(start_node(&format!("node-{number}"), server, flags).await);
+
         // Drain the oldest node, which is always the coordinator.
         let leaving = nodes.remove(0);
         leaving.sigterm();
+
         let code = leaving.wait_exit(LEFT).await;
         assert_eq!(code, Some(0), "{}:\n{}", leaving.name, leaving.log());
+
         changes += 2;
     }
+
     let elapsed = began.elapsed();
     seen.stop.store(true, Ordering::SeqCst);
+
     while workers.join_next().await.is_some() {}
     let answered = seen.answered.load(Ordering::SeqCst);
     let rate = answered as f64 / elapsed.as_secs_f64();
+
     eprintln!(
         "{changes} joins and leaves in {elapsed:.1?}: {answered} requests answered, {rate:.0}/s, p50 {:?}, p99 {:?}, max {:?}",
         seen.percentile(0.5).await,
         seen.percentile(0.99).await,
         seen.percentile(1.0).await,
     );
+
     let failed: Vec<String> = seen.failed.lock().await.iter().map(|(_, why)| why.clone()).collect();
     assert!(failed.is_empty(), "{} failed: {:#?}", failed.len(), &failed[..failed.len().min(20)]);
+
     let wrong = seen.wrong.lock().await.clone();
     assert!(wrong.is_empty(), "{} wrong: {:#?}", wrong.len(), &wrong[..wrong.len().min(20)]);
     assert!(changes >= 20 && rate >= 500.0, "{changes} changes at {rate:.0} requests/s");
@@ -209,21 +227,27 @@ async fn after_a_node_freezes_the_failures_of_plain_clients_end_within_eight_sec
         start_node("node-2", &server, &[]).await,
         start_node("node-3", &server, &[]).await,
     ];
+
     let (seen, mut workers) = start_clients(&server, Way::AnyNode).await;
     common::eventually::eventually(READY, "clients are answered", || async {
         if seen.answered.load(Ordering::SeqCst) > 500 { Ok(()) } else { Err("too few answers") }
     })
     .await;
+
     let frozen = Instant::now();
     nodes[1].sigstop();
+
     // Eight seconds in which failures are allowed, then five in which none may occur.
     tokio::time::sleep(Duration::from_secs(13)).await;
     seen.stop.store(true, Ordering::SeqCst);
+
     while workers.join_next().await.is_some() {}
     let failed = seen.failed.lock().await;
     let last = failed.iter().map(|(sent, _)| sent.saturating_duration_since(frozen)).max();
+
     eprintln!("a third of the nodes frozen: {} failed, the last one sent {last:?} after it", failed.len());
     assert!(!failed.is_empty(), "a frozen member of the queue group swallowed nothing: the test does not test");
+
     let late: Vec<_> =
         failed.iter().filter(|(sent, _)| sent.saturating_duration_since(frozen) > Duration::from_secs(8)).collect();
     assert!(late.is_empty(), "{} failed after 8 s: {:?}", late.len(), late.iter().take(5).collect::<Vec<_>>());

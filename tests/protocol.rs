@@ -38,10 +38,12 @@ fn full_path(file: &str) -> Result<String, String> {
     if let Some(path) = SHORT.iter().find_map(|(short, long)| Some(format!("{long}{}", file.strip_prefix(short)?))) {
         return Ok(path);
     }
+
     let programs = fs::read_dir(root().join("tests")).unwrap().map(|entry| entry.unwrap().file_name());
     let programs = programs.map(|name| format!("tests/{}/{file}", name.to_string_lossy()));
     let mut found: Vec<String> =
         programs.chain([format!("tests/{file}")]).filter(|path| root().join(path).is_file()).collect();
+
     match (found.pop(), found.is_empty()) {
         (None, _) => Err(format!("there is no file {file} in tests or a folder of it")),
         (Some(path), true) => Ok(path),
@@ -60,11 +62,13 @@ fn tests_that_begin(source: &str, beginning: &str) -> Vec<String> {
                 if is_test && name.starts_with(beginning) {
                     found.push(name.to_owned());
                 }
+
                 is_test = false;
             }
             None => is_test |= line.starts_with("#[test]") || line.starts_with("#[tokio::test"),
         }
     }
+
     found
 }
 
@@ -74,6 +78,7 @@ fn missing(file: &str, beginning: &str) -> Option<String> {
         Ok(path) => path,
         Err(why) => return Some(why),
     };
+
     let Ok(source) = fs::read_to_string(root().join(&path)) else { return Some(format!("there is no file {path}")) };
     match tests_that_begin(&source, beginning).as_slice() {
         [_] => None,
@@ -87,9 +92,11 @@ fn every_row_of_the_failure_tables_names_a_test_that_is_there() {
     let wrong: Vec<String> =
         page.lines().flat_map(named_tests).filter_map(|(file, beginning)| missing(file, beginning)).collect();
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
+
     let rows = page.lines().filter(|line| line.starts_with("| ") && !line.ends_with("| test |"));
     let rows: Vec<&str> = rows.filter(|line| !line.starts_with("|---")).collect();
     assert!(rows.len() > 60, "{} rows", rows.len());
+
     let silent: Vec<&&str> = rows.iter().filter(|row| named_tests(row).is_empty()).collect();
     assert!(silent.is_empty(), "rows without a test: {silent:#?}");
 }
@@ -122,6 +129,7 @@ fn anchors(page: &str) -> BTreeSet<String> {
         let kept = heading.to_lowercase().replace(' ', "-");
         kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
     };
+
     headings.map(anchor).collect()
 }
 
@@ -137,6 +145,7 @@ fn every_link_between_the_documents_leads_somewhere() {
                 "" => root().join(&page),
                 path => root().join(&page).parent().unwrap().join(path),
             };
+
             if !target.exists() {
                 wrong.push(format!("{page}: {link}: there is no such file"));
             } else if let Some(anchor) = anchor
@@ -146,6 +155,7 @@ fn every_link_between_the_documents_leads_somewhere() {
             }
         }
     }
+
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
@@ -165,10 +175,12 @@ fn prose_is_wrapped_at_120_columns() {
         let mut in_code = false;
         for (index, line) in text(&page).lines().enumerate() {
             in_code ^= line.starts_with("```");
+
             if !in_code && !line.starts_with('|') && line.chars().count() > 120 {
                 too_long.push(format!("{page}:{}", index + 1));
             }
         }
     }
+
     assert_eq!(too_long, Vec::<String>::new());
 }

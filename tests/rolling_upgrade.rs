@@ -93,9 +93,11 @@ impl Cluster {
         let previous = release.program();
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("store.toml"), STORE).unwrap();
+
         let server = NatsServer::start();
         let front = Arc::default();
         let cluster = Self { server, release, previous, folder, nodes: Vec::new(), front, http: Http::new() };
+
         cluster.database().execute_batch("create table notes(id integer primary key, body text)").unwrap();
         cluster
     }
@@ -109,11 +111,14 @@ impl Cluster {
             Program::Old => Command::new(&self.previous),
             Program::New => Command::new(env!("CARGO_BIN_EXE_nats-ring")),
         };
+
         // A long lease, so that a busy machine does not cause suspensions, which are not under test here.
         command.args(["--node", name, "--nats", &self.server.url(), "--http", ":0", "--lease", "6s"]);
+
         if (program, self.release) != (Program::Old, Release::V0_1) {
             command.current_dir(self.folder.path()).args(["--config", "store.toml"]);
         }
+
         let node = NodeProcess::spawn_command(name, command);
         node.wait_ready(READY).await;
         self.nodes.push((program, node));
@@ -124,9 +129,11 @@ impl Cluster {
         let at = self.nodes.iter().position(|(_, node)| node.name == name).unwrap();
         let (before, node) = self.nodes.remove(at);
         assert_ne!(before, program, "{name}");
+
         self.open_front().await;
         node.sigterm();
         assert_eq!(node.wait_exit(LEFT).await, Some(0), "{name}:\n{}", node.log());
+
         self.settled().await;
         self.join(program, name).await;
         self.settled().await;
@@ -144,6 +151,7 @@ impl Cluster {
         for (_, node) in &self.nodes {
             addresses.push(node.url("").await);
         }
+
         addresses
     }
 
@@ -162,11 +170,14 @@ impl Cluster {
                 let rows = ring["partitions"].as_array().unwrap();
                 let row =
                     |row: &Value| (row["state"] == "serving").then(|| (row["owner"].clone(), row["epoch"].clone()));
+
                 tables.push(rows.iter().map(row).collect::<Option<Vec<_>>>().ok_or("not all are served")?);
             }
+
             let owned = |name: &str| tables[0].iter().filter(|(owner, _)| *owner == json!(name)).count();
             let shares: Vec<usize> = self.nodes.iter().map(|(_, node)| owned(&node.name)).collect();
             let even = tables[0].len() == 64 && shares.iter().all(|owned| *owned >= share);
+
             if even && tables.iter().all(|table| *table == tables[0]) { Ok(()) } else { Err(format!("{shares:?}")) }
         })
         .await;
@@ -178,14 +189,17 @@ impl Cluster {
             let list =
                 || Command::new(&program).args(["nodes", "--json", "--nats", &self.server.url()]).output().unwrap();
             let mut asked = list();
+
             // Release 0.1 ends a listing by the consumer's pending count, which can miss a lease that is being renewed.
             let is_missing = |name: &String| !String::from_utf8_lossy(&asked.stdout).contains(name);
+
             if self.release == Release::V0_1
                 && program == self.previous
                 && self.nodes.iter().any(|(_, node)| is_missing(&node.name))
             {
                 asked = list();
             }
+
             let said = String::from_utf8_lossy(&asked.stdout);
             assert!(asked.status.success(), "{program:?}: {said} {}", String::from_utf8_lossy(&asked.stderr));
             assert!(self.nodes.iter().all(|(_, node)| said.contains(&node.name)), "{program:?}: {said}");
@@ -200,6 +214,7 @@ impl Cluster {
             let writes = ring["nodes"].as_array().unwrap().iter().find(|member| member["coordinator"] == json!(true));
             found.push(writes.unwrap_or_else(|| panic!("nobody coordinates: {ring}"))["node"].clone());
         }
+
         assert!(found.iter().all(|name| *name == found[0]), "{found:?}");
         self.nodes.iter().find(|(_, node)| found[0] == json!(node.name)).unwrap().0
     }
@@ -229,17 +244,21 @@ impl Front {
         let http = Http::new();
         let mut tick = tokio::time::interval(FRONT_PACE);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
         for round in 0.. {
             if self.stop.load(Ordering::SeqCst) {
                 return;
             }
+
             tick.tick().await;
             let key = format!("front-{client}-{}", round % 16);
             let set = http.post(&format!("{}/set", self.address(round)), &json!({"key": key, "value": round})).await;
+
             match set {
                 Ok(answer) if answer.status == 200 => self.answered.fetch_add(1, Ordering::Relaxed),
                 other => return self.problem(format!("set {key}: {other:?}")),
             };
+
             match http.get(&format!("{}/get?key={key}", self.address(round + 1))).await {
                 Ok(answer) if answer.status == 200 && answer.json()["value"] == json!(round) => {
                     self.answered.fetch_add(1, Ordering::Relaxed);
@@ -262,22 +281,30 @@ async fn replace_each(
     for name in order {
         let began = Instant::now();
         cluster.replace(name, to).await;
+
         let changed = began.elapsed();
         let coordinator = cluster.coordinator().await;
+
         if cluster.nodes.iter().any(|(program, _)| *program != to) {
             mixed.push(coordinator);
         }
+
         cluster.operators_see_all().await;
+
         if cluster.release != Release::V0_1 {
             tags_and_database_writes_work(cluster).await;
         }
+
         bulk.read_all(&traffic.client, &cluster.addresses().await).await;
         eprintln!("{name} replaced by {to:?} in {changed:.1?}; the coordinator is {coordinator:?}");
+
         let plain = traffic.account.problems.lock().await;
         assert!(plain.is_empty(), "{name}: {} problems: {:#?}", plain.len(), &plain[..plain.len().min(10)]);
+
         let front = cluster.front.problems.lock().unwrap_or_else(PoisonError::into_inner);
         assert!(front.is_empty(), "{name}: {front:#?}");
     }
+
     mixed
 }
 
@@ -285,6 +312,7 @@ async fn replace_each(
 /// calls, so their counts also show that nothing from an earlier call was lost or has reappeared.
 async fn tags_and_database_writes_work(cluster: &Cluster) {
     const PER_NODE: i64 = 8;
+
     let rows = || cluster.database().query_row("select count(*) from notes", [], |row| row.get::<_, i64>(0)).unwrap();
     let http = &cluster.http;
     for address in cluster.addresses().await {
@@ -299,6 +327,7 @@ async fn tags_and_database_writes_work(cluster: &Cluster) {
                 assert_eq!(response.status, 200, "{body}: {}", response.text());
             }
         }
+
         assert_eq!(rows(), first + PER_NODE);
         let count = async |tag: &str| http.get(&format!("{address}/v1/count?tag={tag}")).await.unwrap().json();
         assert_eq!(count("dropped").await["count"], PER_NODE);
@@ -319,11 +348,14 @@ async fn tags_and_database_writes_are_rejected(cluster: &Cluster) {
                 let body = json!({"key": key, "value": "text", "tags": tags});
                 let set = http.post(&node.url("/set").await, &body).await.unwrap();
                 assert!(set.status == 503 && set.text().contains("upgrade 'node-1'"), "{key}: {}", set.text());
+
                 rejected += 1;
             }
         }
+
         assert!(rejected > 0, "{prefix}");
     }
+
     let count = http.get(&node.url("/v1/count").await).await.unwrap();
     assert!(count.status == 503 && count.text().contains("runs an earlier release"), "{}", count.text());
 }
@@ -336,6 +368,7 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
     let count = 60;
     let set = |n: usize| json!({"command": "set", "key": format!("mixed-{n}"), "value": n});
     let incr = |n: usize| json!({"command": "incr", "key": format!("mixed-{n}"), "by": 2});
+
     for (number, commands) in
         [(0..count).map(set).collect::<Vec<_>>(), (0..count).map(incr).collect()].iter().enumerate()
     {
@@ -343,17 +376,20 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
         let failed = answer["answers"].as_array().unwrap().iter().find(|answer| !answer["error"].is_null());
         assert_eq!(failed, None, "{number}");
     }
+
     let mut done = 0;
     let mut refused = 0;
     for n in 0..count {
         let added = http.post(&node.url(&format!("/v1/keys/mixed-{n}/incr")).await, &json!(1)).await.unwrap();
         assert_eq!((added.status, added.text()), (200, (n + 3).to_string()), "mixed-{n}");
+
         let merged = http.post(&node.url(&format!("/v1/keys/mixed-{n}/merge")).await, &json!({})).await.unwrap();
         match merged.status {
             204 => done += 1,
             _ => refused += usize::from(merged.status == 400 && merged.text().contains("upgrade")),
         }
     }
+
     let gone = http.request_with(hyper::Method::DELETE, &node.url("/v1/keys?all=1").await, &[], None).await.unwrap();
     assert!(gone.status >= 400 && gone.text().contains("upgrade"), "{} {}", gone.status, gone.text());
     assert!(done > 0 && refused > 0 && done + refused == count, "{done} done, {refused} refused");
@@ -365,17 +401,21 @@ async fn evict_each_other(release: Release) {
     cluster.join(Program::Old, "node-1").await;
     cluster.join(Program::New, "node-2").await;
     cluster.settled().await;
+
     if release == Release::V0_1 {
         commands_reach_owners_of_either_program(&cluster).await;
         tags_and_database_writes_are_rejected(&cluster).await;
     }
+
     for (killed, joins, name) in [(Program::Old, Program::Old, "node-3"), (Program::New, Program::New, "node-4")] {
         assert_eq!(cluster.coordinator().await, killed);
         let (program, oldest) = cluster.nodes.remove(0);
         assert_eq!(program, killed);
+
         oldest.kill9();
         cluster.settled().await;
         assert_ne!(cluster.coordinator().await, killed);
+
         cluster.join(joins, name).await;
         cluster.settled().await;
     }
@@ -386,14 +426,17 @@ async fn write_round(node: &NodeProcess, round: usize, consistency: &str) -> Vec
     let http = Http::new();
     let url = node.url("/set").await;
     let mut versions = Vec::new();
+
     for key in 0..ROUND_KEYS {
         let body = json!({"key": format!("key-{key}"), "value": round, "consistency": consistency});
         let stored = eventually(SETTLED, "a write", || async {
             let set = http.post(&url, &body).await?;
             if set.status == 200 { Ok(set.json()) } else { Err(set.text()) }
         });
+
         versions.push(stored.await["version"].as_str().unwrap().parse().unwrap());
     }
+
     versions
 }
 
@@ -503,23 +546,28 @@ async fn upgrade_and_roll_back(release: Release) {
 /// All old nodes are drained, one ahead of the others, and the current version starts from their data directories.
 async fn restore_persisted_data(release: Release) {
     const KEPT: usize = 200;
+
     let previous = release.program();
     let server = NatsServer::start();
     let folders = tempfile::tempdir().unwrap();
     let http = Http::new();
+
     let start = |program: &Path| {
         ["node-1", "node-2", "node-3"].map(|name| {
             let mut command = Command::new(program);
             command
                 .args(["--node", name, "--nats", &server.url(), "--http", ":0", "--keep"])
                 .arg(folders.path().join(name));
+
             NodeProcess::spawn_command(name, command)
         })
     };
+
     let old = start(&previous);
     for node in &old {
         node.wait_ready(READY).await;
     }
+
     for key in 0..KEPT {
         let url = old[key % 3].url("/set").await;
         eventually(SETTLED, "a write that three copies have", || async {
@@ -529,20 +577,26 @@ async fn restore_persisted_data(release: Release) {
         })
         .await;
     }
+
     old[0].sigterm();
     old[0].wait_exit(LEFT).await;
+
     for key in (0..KEPT).step_by(2) {
         let url = old[1].url(&format!("/delete?key=key-{key}")).await;
         assert_eq!(http.delete(&url).await.unwrap().status, 200);
     }
+
     old[1..].iter().for_each(NodeProcess::sigterm);
+
     for node in &old[1..] {
         node.wait_exit(LEFT).await;
     }
+
     let new = start(Path::new(env!("CARGO_BIN_EXE_nats-ring")));
     for node in &new {
         node.wait_ready(SETTLED).await;
     }
+
     for key in 0..KEPT {
         let url = new[key % 3].url(&format!("/get?key=key-{key}")).await;
         eventually(SETTLED, &format!("key-{key} is as it was left"), || async {

@@ -9,6 +9,7 @@ pub fn row(what: &str, mut all: Vec<Duration>) {
     let p50 = at(0.5);
     let p99 = at(0.99);
     let max = at(1.0);
+
     println!("{what:40} p50 {p50:>9.1?}  p99 {p99:>9.1?}  max {max:>9.1?}  of {}", all.len());
 }
 
@@ -25,5 +26,6 @@ fn duration(text: &str) -> Duration {
     let parsed = units.iter().find_map(|(unit, seconds)| {
         text.strip_suffix(unit).and_then(|number| number.parse::<f64>().ok()).map(|number| number * seconds)
     });
+
     Duration::from_secs_f64(parsed.unwrap_or_else(|| panic!("not a duration: {text}")))
 }

@@ -43,8 +43,10 @@ impl Observed {
                 let follower = RecordWatcher::new(Arc::new(store), WatchScope::Ring, identity);
                 let claims = HashMap::new();
                 let plan = None;
+
                 return Self { _connection: connection, follower, claims, plan, plans: 0, changes: 0, dropped: 0 };
             }
+
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -83,9 +85,11 @@ impl Observed {
                 println!("  still waiting after {:.0?}: {}", began.elapsed(), self.summary());
                 report_at += REPORT_EVERY;
             }
+
             assert!(began.elapsed() < limit, "not within {limit:?}: {}", self.summary());
             self.pass(LOOK_EVERY).await;
         }
+
         Instant::now()
     }
 
@@ -105,6 +109,7 @@ impl Observed {
         let copies: usize = self.claims.values().map(|claim| claim.replicas.len()).sum();
         let members = self.members();
         let Self { plans, changes, dropped, .. } = self;
+
         format!(
             "{members} members, {held} owners, {copies} replicas, {plans} plans, {changes} claim writes, \
              {dropped} evictions"
@@ -132,6 +137,7 @@ impl Observed {
                 claim.replicas.len() == row.len() && claim.replicas.iter().all(|copy| row.contains(&copy.node))
             })
         };
+
         self.plan.is_some() && self.rows().all(all_copies)
     }
 

@@ -21,6 +21,7 @@ impl Worker {
         let log = logs.map_or_else(Stdio::null, |logs| File::create(logs.join(format!("{name}.log"))).unwrap().into());
         let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
         let mut command = Command::new(program);
+
         command.args(["--platform", RING, "--node", &name, "--nats", url, "--http", "127.0.0.1:0"]);
         command.args(["--memory", "16MiB", "--partitions", &partitions.to_string()]);
         Self { supervisor: command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap(), name }
@@ -31,6 +32,7 @@ impl Worker {
         let supervisor = self.supervisor.id();
         let children = Command::new("pgrep").args(["-P", &supervisor.to_string()]).output().expect("pgrep").stdout;
         let children = String::from_utf8_lossy(&children);
+
         [supervisor].into_iter().chain(children.lines().filter_map(|pid| pid.parse().ok())).collect()
     }
 }
@@ -41,6 +43,7 @@ impl Drop for Worker {
         for pid in self.pids().into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::KILL);
         }
+
         let _ = self.supervisor.wait();
     }
 }

@@ -50,6 +50,7 @@ fn main() -> Done {
             let operation = Operation::named(operation).ok_or("unknown operation")?;
             let during = Duration::from_secs(seconds.parse()?);
             let load = ceiling::load::run(nats, nodes.parse()?, operation, in_flight.parse()?, during);
+
             Builder::new_current_thread().enable_all().build()?.block_on(load)
         }
         ["workers", ref rest @ ..] => workers::run(rest),
@@ -69,13 +70,16 @@ async fn http(port: u16) -> Done {
 async fn respond(nats: &str, number: &str) -> Done {
     let client = async_nats::connect(nats).await?;
     let mut requests = client.subscribe(format!("bare.{number}")).await?;
+
     // Run on a worker thread, like a node's readers.
     let responding = tokio::spawn(async move {
         while let Some(reply) = requests.next().await.and_then(|request| request.reply) {
             client.publish(reply, Bytes::from_static(VALUE)).await?;
         }
+
         Ok(())
     });
+
     responding.await?
 }
 
@@ -89,12 +93,16 @@ async fn ask(nats: &str, in_flight: usize, during: Duration) -> Done {
             client.request(subject, Bytes::from_static(b"key-1234")).await?;
             took.push(began.elapsed());
         }
+
         Done::Ok(took)
     };
+
     let mut took = try_join_all((0..in_flight).map(one_after_another)).await?.concat();
     took.sort_unstable();
+
     let ms = |percent: usize| took[took.len() * percent / 100].as_secs_f64() * 1000.0;
     let per_second = took.len() as f64 / during.as_secs_f64();
     println!("{}", serde_json::json!({ "per_second": per_second, "p50_ms": ms(50), "p99_ms": ms(99) }));
+
     Ok(())
 }

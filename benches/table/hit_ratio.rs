@@ -35,11 +35,14 @@ fn main() {
         ("Zipf 1.0, other keys every 200,000 reads", (0..).zip(zipf(1.0)).map(shifting).collect()),
         ("a loop over 40,000 keys", (0..REQUESTS).map(|at| at % 40_000).collect()),
     ];
+
     println!("| load | entries | nats-ring | LRU | moka | optimum |\n|---|---|---|---|---|---|");
+
     for (name, keys) in loads {
         let (hits, entries) = node(&keys);
         let all = [hits, by_rank(&keys, entries, 0..), moka(&keys, entries), optimum(&keys, entries)];
         let shares = all.map(|hits| format!("{:.1} %", 100.0 * hits as f64 / REQUESTS as f64));
+
         println!("| {name} | {entries} | {} |", shares.join(" | "));
     }
 }
@@ -59,6 +62,7 @@ fn node(keys: &[u64]) -> (u64, u64) {
     let token = FencingToken { ring: Uuid::nil(), generation: Generation::new(1), epoch: Epoch::new(1), incarnation };
     let validity = Validity::new(Gate::closed(clock));
     let grants: Vec<_> = partitions.ids().map(|id| Grant::new(id, token.clone(), validity.clone())).collect();
+
     block_on(cache.on_own(&grants)).unwrap();
     let ask = |operation: &str, key: u64, payload: Bytes| {
         let operation = operation.to_owned();
@@ -66,8 +70,10 @@ fn node(keys: &[u64]) -> (u64, u64) {
         let grant = &grants[KeyHash::default().partition(&key, partitions).index()];
         let request =
             Request { operation, key, payload, form: Form::Plain, remaining: Duration::from_secs(1), once: None };
+
         block_on(cache.handle(grant, request)).unwrap()
     };
+
     let value = Bytes::from(format!(r#"{{"value":"{}"}}"#, "v".repeat(98)));
     let mut entries = 0;
     for some in keys.chunks(5000) {
@@ -76,9 +82,11 @@ fn node(keys: &[u64]) -> (u64, u64) {
                 ask("set", *key, value.clone());
             }
         }
+
         cache.sweep(Time::ZERO, 1000);
         entries = entries.max(cache.stats().entries);
     }
+
     (cache.stats().hits, entries)
 }
 
@@ -87,16 +95,20 @@ fn by_rank(keys: &[u64], entries: u64, ranks: impl Iterator<Item = usize>) -> u6
     let mut rank_of = HashMap::new();
     let mut order = BTreeSet::new();
     let mut hits = 0;
+
     for (key, rank) in keys.iter().zip(ranks) {
         if let Some(before) = rank_of.insert(key, rank) {
             order.remove(&(before, key));
             hits += 1;
         }
+
         order.insert((rank, key));
+
         if order.len() as u64 > entries {
             rank_of.remove(order.pop_first().unwrap().1);
         }
     }
+
     hits
 }
 

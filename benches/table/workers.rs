@@ -51,6 +51,7 @@ async fn pause(nats: &str, prefix: &str, unix_seconds: f64) -> Done {
     let jetstream = jetstream::new(async_nats::connect(nats).await?);
     let names: Vec<String> = jetstream.get_stream(STREAM).await?.consumer_names().try_collect().await?;
     let until = humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_secs_f64(unix_seconds)).to_string();
+
     for name in names.iter().filter(|name| name.starts_with(prefix)) {
         let response: Value =
             jetstream.request(format!("CONSUMER.PAUSE.{STREAM}.{name}"), &json!({ "pause_until": until })).await?;
@@ -58,6 +59,7 @@ async fn pause(nats: &str, prefix: &str, unix_seconds: f64) -> Done {
             return Err(format!("{name}: {response}").into());
         }
     }
+
     Ok(())
 }
 
@@ -68,6 +70,7 @@ async fn print_counts() -> Done {
         if printed.replace(count) != Some(count) {
             println!("{count}");
         }
+
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -76,14 +79,17 @@ async fn plain(nats: &str) -> Done {
     let config = pull::Config { durable_name: Some("plain".to_owned()), ..pull::Config::default() };
     let consumer = jetstream::new(async_nats::connect(nats).await?).create_consumer_on_stream(config, STREAM).await?;
     let mut messages = consumer.messages().await?;
+
     tokio::spawn(print_counts());
     let consume = tokio::spawn(async move {
         while let Some(message) = messages.try_next().await? {
             HANDLED.fetch_add(1, Ordering::Relaxed);
             message.ack().await?;
         }
+
         Ok(())
     });
+
     consume.await?
 }
 
@@ -95,6 +101,7 @@ impl Handler for CountAfter {
         if !self.0.is_zero() {
             tokio::time::sleep(self.0).await;
         }
+
         HANDLED.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -108,9 +115,11 @@ async fn member(nats: &str, ring: &str, node: &str, handler_ms: u64) -> Done {
 
 async fn worker(port: u16) -> Done {
     const INSTANCE: [(&str, &str); 1] = [("ring-instance", "1")];
+
     let routes = axum::Router::new()
         .route("/health", get(async || (INSTANCE, r#"{"operations":["get"],"hooks":[]}"#)))
         .route("/call/get", post(async |_: Bytes| (INSTANCE, VALUE)));
+
     Ok(axum::serve(listen(port).await?, routes).await?)
 }
 
@@ -118,6 +127,7 @@ async fn worker(port: u16) -> Done {
 fn poster(worker_port: &str) -> Done<impl AsyncFn(Bytes) -> Done<Bytes> + use<>> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
+
     let http = Client::builder(TokioExecutor::new()).build(connector);
     let url: hyper::Uri = format!("http://127.0.0.1:{worker_port}/call/get").parse()?;
     Ok(async move |body| {
@@ -129,9 +139,11 @@ async fn relay(nats: &str, worker_port: &str) -> Done {
     let client = async_nats::connect(nats).await?;
     let post = poster(worker_port)?;
     let mut requests = client.subscribe("relay").await?;
+
     while let Some(async_nats::Message { reply: Some(reply), payload, .. }) = requests.next().await {
         client.publish(reply, post(payload).await?).await?;
     }
+
     Ok(())
 }
 
@@ -142,18 +154,22 @@ async fn calls(nats: &str, worker_port: &str) -> Done {
         RingClient::connect(&Connections::open(&ConnectOptions::new([nats])).await?, RingName::new("three")?).await?;
     let post = poster(worker_port)?;
     let mut kinds = ["bare.0", "http", "relay", "one.get", "library", "three.get"].map(|kind| (kind, Vec::new()));
+
     for number in 0..12_000 {
         let (kind, took) = &mut kinds[number / 100 % 6];
         let body = Bytes::from(format!(r#"{{"key":"k{number}"}}"#));
         let began = Instant::now();
+
         let response = match *kind {
             "http" => post(body).await?,
             "library" => router.call(&body, "get", body.clone()).await?.payload,
             subject => client.request(subject, body).await?.payload,
         };
+
         took.push(began.elapsed());
         assert_eq!(response, VALUE);
     }
+
     kinds.iter_mut().for_each(|(_, took)| took.sort_unstable());
     println!("{}", Value::from_iter(kinds.map(|(kind, took)| (kind, took[took.len() / 2].as_secs_f64() * 1e6))));
     Ok(())

@@ -61,6 +61,7 @@ impl RingBucket {
             let mut view = BucketView::default();
             let ring = self.start_watch(WatchScope::Ring, &mut view).await?;
             let leases = self.start_watch(WatchScope::AllLeases, &mut view).await?;
+
             if view.meta.is_none() && !view.unreadable.contains_key("meta") {
                 return Err(AdminError::NoRing {
                     ring: self.ring.clone(),
@@ -68,9 +69,11 @@ impl RingBucket {
                     what: "is empty",
                 });
             }
+
             if let Some(reason) = view.unreadable.get("meta") {
                 return Err(AdminError::Unreadable { key: "meta".to_owned(), reason: reason.clone() });
             }
+
             Ok((view, merge_by_revision(ring, leases)))
         })
         .await
@@ -111,14 +114,18 @@ impl RingBucket {
                     }
                 }
             }
+
             Ok(())
         });
+
         if let Ok(Err(error)) = await_renewals.await {
             return Err(error);
         }
+
         let was_watched_long_enough = |node: &NodeName| {
             view.leases.get(node).is_some_and(|lease| limit >= Duration::from_millis(lease.lease_ms) / 2)
         };
+
         let (suspects, undecided): (BTreeSet<NodeName>, BTreeSet<NodeName>) =
             not_renewed(&view, &renewed).partition(|node| was_watched_long_enough(node));
         Ok((view, LeaseObservation { suspects, conclusive: undecided.is_empty() }))
@@ -148,6 +155,7 @@ fn merge_by_revision(first: WatchStream, second: WatchStream) -> BucketChanges {
         let next_revision = |item: Poll<Option<&WatchItem>>| item.map(|item| item.map(revision_of));
         let first_revision = next_revision(Pin::new(&mut first).poll_peek(context));
         let second_revision = next_revision(Pin::new(&mut second).poll_peek(context));
+
         let take_first = match (first_revision, second_revision) {
             (Poll::Ready(Some(first_revision)), Poll::Ready(Some(second_revision))) => {
                 first_revision <= second_revision
@@ -156,6 +164,7 @@ fn merge_by_revision(first: WatchStream, second: WatchStream) -> BucketChanges {
             (Poll::Pending, Poll::Ready(_)) => false,
             (Poll::Pending, Poll::Pending) => return Poll::Pending,
         };
+
         if take_first { first.poll_next_unpin(context) } else { second.poll_next_unpin(context) }
     })
     .boxed()

@@ -34,18 +34,22 @@ impl BucketView {
     pub(super) fn apply(&mut self, entry: &Entry) -> bool {
         let known_revision = self.revisions.get(&entry.key).copied().unwrap_or(Revision::NONE);
         let Some(key) = Key::parse(&entry.key).filter(|_| entry.revision > known_revision) else { return false };
+
         self.revisions.insert(entry.key.clone(), entry.revision);
         let Some(value) = &entry.value else {
             self.apply_deletion(&key);
             return true;
         };
+
         self.unreadable.remove(&entry.key);
+
         match Record::decode(&key, value) {
             Ok(record) => self.insert_record(key, record, entry.revision),
             Err(error) => {
                 self.unreadable.insert(entry.key.clone(), error.to_string());
             }
         }
+
         true
     }
 
@@ -57,6 +61,7 @@ impl BucketView {
                 if let Err(reason) = &config {
                     self.unreadable.insert(key.text(), reason.clone());
                 }
+
                 (self.config, self.config_revision) = (Some(config), revision);
             }
             (Key::Lease(node), Record::Lease(lease)) => _ = self.leases.insert(node, lease),
@@ -109,6 +114,7 @@ impl BucketView {
             let is_live = self.live_incarnation(node).is_some_and(|id| id.incarnation == member.incarnation);
             is_live && member.state != MemberState::Left
         });
+
         let mut live: Vec<PlanMember> = current.map(|(node, member)| PlanMember::announced(node, member)).collect();
         live.sort_by_key(|member| member.since);
         live
@@ -121,6 +127,7 @@ impl BucketView {
         let owner = claim.holder()?;
         let is_restored = self.meta.as_ref().is_some_and(|meta| claim.generation < meta.generation);
         let is_gone = self.plan.as_ref().is_some_and(|plan| plan.gone.contains(owner));
+
         (!is_restored && !is_gone && self.live_incarnation(&owner.node).as_ref() == Some(owner)).then_some(owner)
     }
 

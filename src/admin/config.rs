@@ -39,15 +39,18 @@ impl ConfigUpdate<'_> {
             Self::Uncordon(node) if !config.cordoned.contains(*node) => Some(*node),
             _ => None,
         };
+
         let known = view.known_nodes();
         if let Some(node) = node.filter(|node| !known.contains(node)) {
             return Err(AdminError::UnknownNode { node: node.clone(), known });
         }
+
         let partition = match self {
             Self::Pin(partition, _) => Some(*partition),
             Self::Unpin(partition) if !config.pins.contains_key(partition) => Some(*partition),
             _ => None,
         };
+
         let partitions = view.partitions();
         match partition.filter(|partition| !partitions.contains(*partition)) {
             Some(partition) => Err(AdminError::UnknownPartition { partition, partitions }),
@@ -83,15 +86,19 @@ impl ConfigUpdate<'_> {
     /// Caveats for the operator about the change's effect.
     fn notes(&self, view: &BucketView, config: &RingConfig) -> Vec<String> {
         let mut notes = Vec::new();
+
         if let Self::Pin(partition, node) = *self {
             notes.extend(ineffective_pin_warning(view, partition, node));
         }
+
         if config.paused && matches!(self, Self::Uncordon(_) | Self::Unpin(_)) {
             notes.push("rebalancing is paused: this change moves no partitions until you resume".to_owned());
         }
+
         if matches!(self, Self::Replicas(_) | Self::Consistency(_)) {
             notes.extend(capacity_warnings(view, config));
         }
+
         let members = view.live_members();
         let mut not_draining = members.iter().filter(|member| !member.draining);
         if matches!(self, Self::Cordon(_)) && not_draining.all(|member| config.cordoned.contains(&member.id.node)) {
@@ -99,6 +106,7 @@ impl ConfigUpdate<'_> {
                 "every live node is cordoned: partitions without an owner are still assigned to these nodes".to_owned(),
             );
         }
+
         notes
     }
 }
@@ -111,11 +119,13 @@ pub(super) async fn update_config(bucket: &RingBucket, update: ConfigUpdate<'_>)
         if !maybe_applied {
             return error;
         }
+
         // A write without a response may have been applied, whatever failed after it.
         let retry_failure = match error {
             AdminError::Contended { .. } | AdminError::Timeout { .. } => String::new(),
             error => format!(" (the retry failed: {error})"),
         };
+
         let what = format!("outcome unknown: the ring's settings may have been changed{retry_failure}; the update");
         AdminError::Timeout { what, limit: bucket.timeout }
     })
@@ -132,10 +142,13 @@ async fn write_config(
         let view = bucket.read().await?;
         let current = editable_config(&view)?;
         update.check(&view, &current)?;
+
         let mut updated = current.clone();
         update.apply(&mut updated);
+
         // If the value already matches after a write with no response, assume that this write made the change.
         let mut changed = *maybe_applied;
+
         if updated != current {
             let value = Record::Config(Ok(updated.clone())).encode();
             match bucket.store.cas(&Key::Config.text(), view.config_revision, value, bucket.timeout).await {
@@ -150,9 +163,11 @@ async fn write_config(
                 }
             }
         }
+
         let config = ConfigView::from(&updated);
         return Ok(ConfigChange { changed, config, notes: update.notes(&view, &updated) });
     }
+
     Err(AdminError::Contended { key: Key::Config.text(), tries: ATTEMPTS_MAX })
 }
 
@@ -165,12 +180,15 @@ fn capacity_warnings(view: &BucketView, config: &RingConfig) -> Vec<String> {
             "replication is off while '{unsupported_node}' runs a version or service that does not support it"
         )];
     }
+
     let node_count = members.iter().filter(|member| !member.draining).count();
     let factor = config.factor().get();
     let mut notes = Vec::new();
+
     if node_count < factor {
         notes.push(format!("too few nodes: partitions have {node_count} of {factor} replicas until more nodes join"));
     }
+
     let needed = config.consistency.replicas_needed(factor);
     if node_count < needed {
         let level = config.consistency;
@@ -179,6 +197,7 @@ fn capacity_warnings(view: &BucketView, config: &RingConfig) -> Vec<String> {
              rejected until more nodes join"
         ));
     }
+
     notes
 }
 
@@ -216,9 +235,11 @@ mod tests {
         let key_hash = KeyHash::default();
         let meta =
             Record::Meta(Meta { nonce: uuid::Uuid::nil(), generation: Generation::new(1), partitions, key_hash });
+
         store.cas(&Key::Meta.text(), Revision::NONE, meta.encode(), Duration::from_secs(1)).await.unwrap();
         let bus = Arc::new(MemSwitch::new(1).bus());
         let admin = Admin::over(RingName::new("ring").unwrap(), Arc::new(store.clone()), bus).await.unwrap();
+
         store.script(Some(first));
         store.set_faults(Faults { cas: vec![(later, 1.0)], ..Faults::default() });
         admin.pause().await.unwrap_err().code()
@@ -229,6 +250,7 @@ mod tests {
         for later in [Fault::NotSent, Fault::Conflict, Fault::TimeoutLost] {
             assert_eq!(pause_error_code(Fault::TimeoutLate, later).await, "timeout", "{later:?}");
         }
+
         assert_eq!(pause_error_code(Fault::Conflict, Fault::NotSent).await, "store");
         assert_eq!(pause_error_code(Fault::Conflict, Fault::Conflict).await, "contended");
     }

@@ -41,6 +41,7 @@ pub(super) async fn start(
     let acknowledged = DrainStep::Acknowledged { node: response.node, start: response.start, partitions: owned };
     let limit = options.limit.min(WATCH_LIMIT_MAX);
     let deadline = Instant::now() + limit;
+
     let tracker = DrainTracker {
         bucket: bucket.clone(),
         id,
@@ -53,10 +54,12 @@ pub(super) async fn start(
         has_reread: false,
         finished: false,
     };
+
     let later_steps = futures::stream::unfold(tracker, |mut tracker| async move {
         let step = tracker.next().await?;
         Some((step, tracker))
     });
+
     Ok(futures::stream::once(std::future::ready(Ok(acknowledged))).chain(later_steps).boxed())
 }
 
@@ -104,6 +107,7 @@ async fn start_with_retries(
             }
         }
     }
+
     Err(AdminError::Contended { key: DRAINS_KEY.to_owned(), tries: CHECKS_MAX })
 }
 
@@ -140,6 +144,7 @@ async fn request_drain(
     let subject = Intent::Drain.at(&subject::node(ring, id));
     let no_response = |reason: String| AdminError::NoAnswer { node: id.node.clone(), reason };
     let mut last_error = String::new();
+
     for _ in 0..ACK_ATTEMPTS {
         match bus.request(&subject, Vec::new(), request.encode(), ACK_TIMEOUT).await {
             Ok(response) => return Ok(response.payload),
@@ -147,6 +152,7 @@ async fn request_drain(
             Err(error) => return Err(no_response(error.to_string())),
         }
     }
+
     Err(no_response(last_error))
 }
 
@@ -171,6 +177,7 @@ impl DrainTracker {
         if self.finished {
             return None;
         }
+
         let deadline = self.deadline;
         let step = match tokio::time::timeout_at(deadline, self.step()).await {
             Ok(step) => step,
@@ -179,6 +186,7 @@ impl DrainTracker {
                 Err(AdminError::DrainSlow { node: self.id.node.clone(), left: still_owned, limit: self.limit })
             }
         };
+
         self.finished = !matches!(step, Ok(DrainStep::Progress { .. }));
         Some(step)
     }
@@ -191,6 +199,7 @@ impl DrainTracker {
                 self.last_reported = still_owned;
                 return Ok(DrainStep::Progress { left: still_owned, of: self.initially_owned });
             }
+
             if let Some(outcome) = self.outcome(still_owned) {
                 // Changes to different keys are unordered: the lease may appear to end before the last claim moves.
                 // Read the bucket afresh, once, before reporting a failure.
@@ -198,8 +207,10 @@ impl DrainTracker {
                     self.view = self.bucket.read().await?;
                     continue;
                 }
+
                 return outcome;
             }
+
             let item = self.changes.next().await.ok_or_else(watch_closed)?;
             for entry in into_entries(item)? {
                 self.view.apply(&entry);
@@ -213,6 +224,7 @@ impl DrainTracker {
         let node = self.id.node.clone();
         let lease = self.view.leases.get(&node)?;
         let failed = |cause| Some(Err(AdminError::DrainBroken { node: node.clone(), how: cause }));
+
         match lease.state {
             _ if lease.incarnation != self.id.incarnation && still_owned > 0 => failed("restarted"),
             _ if lease.incarnation != self.id.incarnation => Some(Ok(DrainStep::Left { node })),
@@ -246,6 +258,7 @@ mod tests {
         let epoch = Epoch::new(epoch);
         let state = ClaimState::Held;
         let claim = Claim { generation, epoch, replicas: vec![owner.clone()], owner, state };
+
         (Key::Own(PartitionId::new(0)), Record::Own(claim))
     }
 
@@ -272,20 +285,24 @@ mod tests {
         for (key, record) in [meta(), claim(current_owner, 2), lease(&a, LeaseState::Left)] {
             store.cas(&key.text(), Revision::NONE, record.encode(), Duration::from_secs(1)).await.unwrap();
         }
+
         let bucket = RingBucket {
             ring: RingName::new("ring").unwrap(),
             store: Arc::new(store),
             timeout: Duration::from_secs(10),
         };
+
         let mut view = BucketView::default();
         for ((key, record), revision) in [(meta(), 1), (claim(a.clone(), 1), 2), (lease(&a, LeaseState::Live), 3)] {
             view.apply(&entry(key, record, revision));
         }
+
         let (key, record) = lease(&a, LeaseState::Left);
         let left = WatchItem::Change(entry(key, record, 9));
         let changes = futures::stream::iter([left]).chain(futures::stream::pending()).boxed();
         let limit = Duration::from_secs(20);
         let deadline = Instant::now() + limit;
+
         let mut tracker = DrainTracker {
             bucket,
             id: a,
@@ -298,10 +315,12 @@ mod tests {
             has_reread: false,
             finished: false,
         };
+
         let mut steps = Vec::new();
         while let Some(step) = tracker.next().await {
             steps.push(step);
         }
+
         steps
     }
 
@@ -310,6 +329,7 @@ mod tests {
         let node = NodeName::new("a").unwrap();
         let moved = steps_after_lease_ends(id("b")).await;
         assert_eq!(moved, [Ok(DrainStep::Progress { left: 0, of: 1 }), Ok(DrainStep::Left { node: node.clone() })]);
+
         let how = "stopped before it had finished";
         assert_eq!(steps_after_lease_ends(id("a")).await, [Err(AdminError::DrainBroken { node, how })]);
     }

@@ -178,6 +178,7 @@ fn drain_risk(node: &NodeName, owned: usize, stranded: usize) -> String {
     if stranded == 0 {
         return format!("without node '{node}', too few replicas would remain for the ring's consistency level");
     }
+
     format!("no other node can take {stranded} of the {owned} partitions of node '{node}', so their data could be lost")
 }
 

@@ -19,11 +19,13 @@ pub(super) async fn watch(bucket: &RingBucket) -> Result<RingEvents, AdminError>
         plan_version: view.plan.as_ref().map_or(0, |plan| plan.version),
         members: member_names(view.plan.as_ref()),
     };
+
     let source = RingEventSource { view, changes, pending: VecDeque::from([watching]), finished: false };
     let events = futures::stream::unfold(source, |mut source| async move {
         let event = source.next().await?;
         Some((event, source))
     });
+
     Ok(events.boxed())
 }
 
@@ -42,9 +44,11 @@ impl RingEventSource {
             if let Some(event) = self.pending.pop_front() {
                 return Some(event);
             }
+
             if self.finished {
                 return None;
             }
+
             let entries = match self.changes.next().await {
                 Some(WatchItem::Snapshot(entries)) => entries,
                 Some(WatchItem::Change(entry)) => vec![entry],
@@ -55,6 +59,7 @@ impl RingEventSource {
                 }
                 None => return None,
             };
+
             for entry in entries {
                 self.pending.extend(apply_entry(&mut self.view, &entry));
             }
@@ -65,6 +70,7 @@ impl RingEventSource {
 /// Applies `entry` to `view` and returns the resulting events.
 fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
     let Some(key) = Key::parse(&entry.key) else { return Vec::new() };
+
     // The values from before the change. Only the record that `key` names is cloned.
     let old_error = view.unreadable.get(&entry.key).cloned();
     let old_config = view.effective_config();
@@ -75,12 +81,15 @@ fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
         Key::Own(partition) => (None, None, None, view.claims.get(partition).cloned()),
         Key::Meta | Key::Config => (None, None, None, None),
     };
+
     if !view.apply(entry) {
         return Vec::new();
     }
+
     if let Some(reason) = view.unreadable.get(&entry.key).filter(|reason| old_error.as_ref() != Some(reason)) {
         return vec![RingEvent::Unreadable { key: entry.key.clone(), reason: reason.clone() }];
     }
+
     match key {
         Key::Plan => plan_events(view, old_plan.as_ref()),
         Key::Config if view.effective_config() != old_config => {
@@ -88,6 +97,7 @@ fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
         }
         Key::Lease(node) => {
             let Some(current) = view.leases.get(&node) else { return Vec::new() };
+
             let is_unchanged =
                 old_lease.is_some_and(|old| old.incarnation == current.incarnation && old.state == current.state);
             let start = current.incarnation.start;
@@ -100,10 +110,12 @@ fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
         }
         Key::Member(node) => {
             let Some(current) = view.members.get(&node) else { return Vec::new() };
+
             let is_unchanged =
                 old_member.is_some_and(|old| old.incarnation == current.incarnation && old.state == current.state);
             let started_draining = current.state == MemberState::Draining && !is_unchanged;
             let start = current.incarnation.start;
+
             started_draining.then_some(RingEvent::MemberDraining { node, start }).into_iter().collect()
         }
         Key::Own(partition) => claim_event(view, partition, old_claim.as_ref()).into_iter().collect(),
@@ -114,18 +126,21 @@ fn apply_entry(view: &mut BucketView, entry: &Entry) -> Vec<RingEvent> {
 /// The events for a new plan: one for each member that `old_plan` lacks, then one for the plan itself.
 fn plan_events(view: &BucketView, old_plan: Option<&PlanRecord>) -> Vec<RingEvent> {
     let Some(plan) = &view.plan else { return Vec::new() };
+
     let was_member =
         |id: &NodeId| old_plan.is_some_and(|old_plan| old_plan.members.iter().any(|member| member.id == *id));
     let joined = plan.members.iter().filter(|member| !was_member(&member.id));
     let mut events: Vec<RingEvent> = joined
         .map(|member| RingEvent::MemberJoined { node: member.id.node.clone(), start: member.id.incarnation.start })
         .collect();
+
     events.push(RingEvent::PlanWritten {
         version: plan.version,
         author: plan.author.node.clone(),
         members: member_names(Some(plan)),
         moves: pending_moves(view).len(),
     });
+
     events
 }
 

@@ -28,6 +28,7 @@ async fn mark_as_left(bucket: &RingBucket, node: &NodeName) -> Result<bool, Admi
     for _ in 0..ATTEMPTS_MAX {
         let view = bucket.read().await?;
         let Some(record) = record_to_write(&view, node)? else { return Ok(maybe_applied) };
+
         let expected = view.revisions.get(&key).copied().unwrap_or_default();
         match bucket.store.cas(&key, expected, Record::Member(record).encode(), bucket.timeout).await {
             Ok(_) => return Ok(true),
@@ -43,6 +44,7 @@ async fn mark_as_left(bucket: &RingBucket, node: &NodeName) -> Result<bool, Admi
             }
         }
     }
+
     Err(AdminError::Contended { key, tries: ATTEMPTS_MAX })
 }
 
@@ -51,13 +53,17 @@ fn record_to_write(view: &BucketView, node: &NodeName) -> Result<Option<Member>,
     if view.live_incarnation(node).is_some() {
         return Err(AdminError::AlreadyMember { node: node.clone() });
     }
+
     let config = view.effective_config();
     let known = view.known_nodes();
+
     // A cordon or pin outlives the records of its node.
     if !known.contains(node) && !config.cordoned.contains(node) && !config.pins.values().any(|pinned| pinned == node) {
         return Err(AdminError::UnknownNode { node: node.clone(), known });
     }
+
     let Some(stored) = view.members.get(node) else { return Ok(None) };
+
     // The last incarnation may have died before it announced itself.
     let incarnation = view.leases.get(node).map_or(stored.incarnation, |lease| lease.incarnation);
     let left = Member { incarnation, state: MemberState::Left, return_ms: 0, replicates: false, ..stored.clone() };
@@ -89,13 +95,17 @@ mod tests {
             replicates: true,
             return_ms: 0,
         };
+
         assert!(!drained.is_forgotten());
         let mut view = BucketView::default();
         let lease = Lease { incarnation, state: LeaseState::Left, beat: 1, lease_ms: 3000, resumed: None };
+
         view.leases.insert(node.clone(), lease);
         view.members.insert(node.clone(), drained);
+
         let forgotten = record_to_write(&view, &node).unwrap().unwrap();
         assert!(forgotten.is_forgotten());
+
         view.members.insert(node.clone(), forgotten);
         assert_eq!(record_to_write(&view, &node), Ok(None));
     }

@@ -51,6 +51,7 @@ impl Admin {
         let found = NatsStore::find(connection, ring).await.map_err(|error| AdminError::Store(error.to_string()))?;
         let no_ring = || AdminError::NoRing { ring: ring.clone(), bucket: bucket_name(ring), what: "does not exist" };
         let store = Arc::new(found.ok_or_else(no_ring)?);
+
         Self::over(ring.clone(), store, Arc::new(NatsBus::new(connection.clone()))).await
     }
 
@@ -89,6 +90,7 @@ impl Admin {
             Duration::ZERO => (self.bucket.read().await?, LeaseObservation::default()),
             limit => self.bucket.observe_leases(limit).await?,
         };
+
         Ok(overview::overview(&self.bucket.ring, &view, &observation))
     }
 

@@ -57,22 +57,27 @@ impl NodeReports {
         let mut combined = Self::default();
         let mut syncs = Vec::new();
         let mut waiting = BTreeMap::<PartitionId, WaitingPartition>::new();
+
         for (node, response) in responses {
             let Some(response) = response else {
                 combined.silent.push(node);
                 continue;
             };
+
             combined.suspended.extend(response.suspended.map(|suspended| SuspendedNode { node, suspended }));
+
             // Every node counts the waiting partitions of the whole ring, some with a delay, so take the maximum and
             // not the sum.
             combined.waiting_partitions = combined.waiting_partitions.max(response.waiting_partitions);
             waiting.extend(response.waiting.into_iter().map(|entry| (entry.partition, entry)));
             syncs.push(response.copies_under_way);
         }
+
         combined.copies_under_way = CatchUpProgress::merge(syncs, LISTED_MAX);
         combined.waiting = waiting.into_values().collect();
         combined.silent.sort();
         combined.suspended.sort_by(|a, b| a.node.cmp(&b.node));
+
         combined
     }
 }
@@ -87,6 +92,7 @@ pub(super) async fn collect(bus: &dyn Bus, ring: &RingName, timeout: Duration, o
 pub(super) async fn mark_shutting_down(bus: &dyn Bus, bucket: &RingBucket, view: &mut BucketView, node: &NodeName) {
     let mut others = overview(&bucket.ring, view, &LeaseObservation::default());
     others.nodes.retain(|other| other.node != *node);
+
     for (name, status) in query_live(bus, &bucket.ring, bucket.timeout, &others).await {
         if status.is_some_and(|status| status.not_ready.as_deref() == Some(SHUTTING_DOWN))
             && let Some(member) = view.members.get_mut(&name)
@@ -119,9 +125,11 @@ async fn query_node(
     let no_response = |reason| AdminError::NoAnswer { node: node.node.clone(), reason };
     let response = response.map_err(|error| no_response(error.to_string()));
     let status = response.and_then(|response| StatusAnswer::decode(&response.payload).map_err(no_response));
+
     if let Err(error) = &status {
         tracing::debug!(%error, "node did not report its status");
     }
+
     (node.node, status.ok())
 }
 
@@ -138,6 +146,7 @@ mod tests {
             partition: PartitionId::new(partition),
             waits: LossWait::until_empty_start(vec![name("x")], 7.5),
         };
+
         let response = |node: &str, suspended, partitions: &[u16]| StatusAnswer {
             node: name(node),
             start: 1,
@@ -148,12 +157,14 @@ mod tests {
             waiting_partitions: partitions.len(),
             waiting: partitions.iter().copied().map(waiting).collect(),
         };
+
         let suspended = Suspended { serves_with_copies: true, remaining_seconds: 3.0 };
         let reports = NodeReports::from_responses(vec![
             (name("c"), None),
             (name("b"), Some(response("b", Some(suspended), &[4, 9]))),
             (name("a"), Some(response("a", None, &[4]))),
         ]);
+
         assert_eq!(reports.silent, [name("c")]);
         assert_eq!(reports.suspended, [SuspendedNode { node: name("b"), suspended }]);
         assert_eq!((reports.waiting_partitions, reports.waiting.len(), reports.copies_under_way.learners), (2, 2, 4));

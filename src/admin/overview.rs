@@ -21,11 +21,13 @@ pub(super) fn overview(ring: &RingName, view: &BucketView, observation: &LeaseOb
             partitions.iter().filter(move |partition| partition.state == wanted).map(|partition| partition.partition);
         found.collect::<Vec<PartitionId>>()
     };
+
     let unowned = in_state(OwnershipState::Unowned);
     let orphaned = in_state(OwnershipState::Orphaned);
     let under_replicated =
         partitions.iter().filter(|partition| partition.under_replicated).map(|partition| partition.partition).collect();
     let coordinator = view.live_members().first().map(|member| member.id.node.clone());
+
     Overview {
         ring: ring.clone(),
         partition_count: view.partitions(),
@@ -60,12 +62,14 @@ fn reservations(view: &BucketView) -> Vec<ReservationOverview> {
     let has_returned = |id: &NodeId| {
         plan.is_some_and(|plan| plan.members.iter().any(|member| member.id.node == id.node && member.id != *id))
     };
+
     let pending = plan.into_iter().flat_map(|plan| &plan.kept).filter(|reservation| !has_returned(&reservation.id));
     let to_overview = |reservation: &PlanReservation| ReservationOverview {
         node: reservation.id.node.clone(),
         places: reservation.partitions.len(),
         for_ms: reservation.return_ms,
     };
+
     pending.map(to_overview).collect()
 }
 
@@ -76,8 +80,10 @@ pub(super) fn pending_moves(view: &BucketView) -> Vec<PartitionMove> {
         let owner = keeper(view, partition).or_else(|| view.live_owner(partition).map(|id| id.node.clone()));
         let from = owner;
         let to = Some(planned.clone());
+
         (from != to).then_some(PartitionMove { partition, from, to })
     };
+
     view.partitions().ids().filter_map(pending_move).collect()
 }
 
@@ -86,6 +92,7 @@ fn keeper(view: &BucketView, partition: PartitionId) -> Option<NodeName> {
     let owner = view.live_owner(partition).filter(|owner| view.planned_owner(partition) == Some(&owner.node))?;
     let is_unreplicated = |id: &NodeId| view.members.get(&id.node).is_some_and(|member| !member.replicates);
     let mut listed = live_replicas(view, partition).into_iter().filter(|id| id.node != owner.node);
+
     listed.find(|id| is_unreplicated(id) && is_unreplicated(owner)).map(|id| id.node.clone())
 }
 
@@ -129,6 +136,7 @@ fn learners(view: &BucketView, partition: PartitionId) -> Vec<NodeName> {
     let row = view.plan.as_ref().and_then(|plan| plan.rows.get(partition.index()));
     let replicas = live_replicas(view, partition);
     let missing = row.into_iter().flatten().filter(|name| !replicas.iter().any(|id| id.node == **name));
+
     if supports_replication(view) { missing.cloned().collect() } else { Vec::new() }
 }
 
@@ -136,6 +144,7 @@ fn replicas_differ_from_plan(view: &BucketView, partition: PartitionId) -> bool 
     let row = view.plan.as_ref().and_then(|plan| plan.rows.get(partition.index())).map_or(&[][..], Vec::as_slice);
     let replicas = view.claims.get(&partition).map_or(&[][..], |claim| &claim.replicas);
     let unplanned = replicas.iter().any(|id| !row.contains(&id.node));
+
     supports_replication(view) && (unplanned || !learners(view, partition).is_empty())
 }
 
@@ -143,6 +152,7 @@ fn partition_overview(view: &BucketView, config: &RingConfig, partition: Partiti
     let claim = view.claims.get(&partition);
     let owner = view.owner(partition);
     let planned = view.planned_owner(partition).cloned();
+
     let ownership = match owner {
         None => OwnershipState::Unowned,
         Some(_) if view.live_owner(partition).is_none() => OwnershipState::Orphaned,
@@ -150,6 +160,7 @@ fn partition_overview(view: &BucketView, config: &RingConfig, partition: Partiti
         Some(id) if planned.as_ref().is_some_and(|to| *to != id.node) => OwnershipState::Moving,
         Some(_) => OwnershipState::Owned,
     };
+
     PartitionOverview {
         partition,
         owner: owner.map(|id| id.node.clone()),
@@ -171,10 +182,12 @@ fn node_overview(
     lease: &Lease,
 ) -> NodeOverview {
     let id = NodeId { node: name.clone(), incarnation: lease.incarnation };
+
     // Ignore the member record of an earlier incarnation.
     let member = view.members.get(name).filter(|member| member.incarnation == lease.incarnation);
     let draining = member.is_some_and(|member| member.state != MemberState::Active);
     let rows = view.plan.iter().flat_map(|plan| &plan.rows);
+
     NodeOverview {
         node: name.clone(),
         state: match lease.state {
@@ -225,5 +238,6 @@ pub(super) fn ineffective_pin_warning(view: &BucketView, partition: PartitionId,
         Some(member) if member.excluded.contains(&partition) => "the node recently failed to start the partition",
         Some(_) => return None,
     };
+
     Some(format!("the pin of partition {partition} to node '{node}' has no effect: {reason}"))
 }

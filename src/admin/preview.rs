@@ -19,11 +19,13 @@ fn planned_rows(view: &BucketView, members: &[PlanMember]) -> Result<Vec<Vec<Nod
     let config = view.effective_config();
     let claim = |partition| view.claims.get(&partition);
     let reservations = view.plan.as_ref().map_or(&[][..], |plan| &plan.kept);
+
     // The planner assigns nothing new to a *frozen* member, one whose lease renewal is overdue. A preview assumes that
     // there is none.
     let is_frozen = |_: &PlanMember| false;
     let constraints = PlanConstraints { config: &config, kept: reservations };
     let planned = plan_rows(view.partitions(), members, claim, is_frozen, constraints);
+
     Ok(planned.map_err(|error| AdminError::Plan(error.to_string()))?.rows)
 }
 
@@ -36,18 +38,22 @@ fn preview(view: &BucketView, members: &[PlanMember]) -> Result<Preview, AdminEr
         names.map(|name| (name, NodeShare { node: name.clone(), before: 0, after: 0 })).collect();
     let mut moves = Vec::new();
     let mut stranded = Vec::new();
+
     for (partition, row) in view.partitions().ids().zip(&rows) {
         let from = view.live_owner(partition).map(|id| &id.node);
         let to = row.first();
         from.and_then(|name| shares.get_mut(name)).into_iter().for_each(|share| share.before += 1);
         to.and_then(|name| shares.get_mut(name)).into_iter().for_each(|share| share.after += 1);
+
         if to.is_none() {
             stranded.push(partition);
         }
+
         if from != to {
             moves.push(PartitionMove { partition, from: from.cloned(), to: to.cloned() });
         }
     }
+
     Ok(Preview { moves, nodes: shares.into_values().collect(), stranded, paused: view.effective_config().paused })
 }
 
@@ -72,6 +78,7 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
     let stranded_anyway = preview(view, &view.live_members())?.stranded;
     let depends_on_node =
         |partition: &PartitionId| view.owner(*partition) == Some(id) || !stranded_anyway.contains(partition);
+
     Ok(plan_without_node.stranded.into_iter().filter(depends_on_node).collect())
 }
 
@@ -79,6 +86,7 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
 /// node stays in each in-sync set until the planned replicas have joined it, so the plan decides.
 pub(super) fn below_consistency_without(view: &BucketView, node: &NodeName) -> Result<Vec<PartitionId>, AdminError> {
     let Some(needed) = replicas_needed(view) else { return Ok(Vec::new()) };
+
     let rows = planned_rows(view, &other_members(view, node))?;
     Ok(view
         .partitions()
@@ -105,6 +113,7 @@ pub(super) fn with_node(
     if view.live_incarnation(node).is_some() {
         return Err(AdminError::AlreadyMember { node: node.clone() });
     }
+
     let mut members = other_members(view, node);
     members.push(PlanMember {
         id: NodeId { node: node.clone(), incarnation: Incarnation { start: 0, id: Uuid::nil() } },
@@ -117,5 +126,6 @@ pub(super) fn with_node(
         replicates: view.live_members().iter().all(|member| member.replicates),
         return_ms: 0,
     });
+
     preview(view, &members)
 }

@@ -24,11 +24,14 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
     let live = leases.values().filter(|lease| lease.state == LeaseState::Live);
     let longest_lease = live.map(|lease| Duration::from_millis(lease.lease_ms)).max().unwrap_or_default();
     let (mut view, observation) = bucket.observe_leases(longest_lease).await?;
+
     if !view.known_nodes().contains(node) {
         return Err(AdminError::UnknownNode { node: node.clone(), known: view.known_nodes() });
     }
+
     mark_shutting_down(bus, bucket, &mut view, node).await;
     let mut reasons = convergence_blockers(&overview(&bucket.ring, &view, &observation), Some(node));
+
     if let Some(id) = view.live_incarnation(node) {
         let stranded = stranded_by(&view, &id)?;
         let is_last_node = other_members(&view, node).iter().all(|member| member.draining);
@@ -37,9 +40,11 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
             let message = format!("no other node can take over {affected} from '{node}', so data would be lost");
             reasons.push(Reason { code: "nobody_else", message });
         }
+
         reasons.extend(sole_replica_reason(&view, &id));
         reasons.extend(consistency_reason(&view, node)?);
     }
+
     Ok(Safety { node: node.clone(), safe: reasons.is_empty(), reasons })
 }
 
@@ -53,11 +58,13 @@ pub(super) async fn wait_for_convergence(bucket: &RingBucket, limit: Duration) -
             let reason =
                 convergence_blockers(&snapshot, None).into_iter().next().or_else(|| replica_sync_reason(&snapshot));
             let Some(reason) = reason else { return Ok(snapshot) };
+
             last_reason = reason.message;
             let item = changes.next().await.ok_or_else(watch_closed)?;
             into_entries(item)?.iter().for_each(|entry| _ = view.apply(entry));
         }
     };
+
     let converged = tokio::time::timeout(limit, converge).await;
     converged.unwrap_or(Err(AdminError::Restless { limit, reason: last_reason }))
 }
@@ -69,10 +76,12 @@ fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
         let replicas = live_replicas(view, *partition);
         replicas.contains(&id) && replicas.len() == 1
     };
+
     let at_risk: Vec<PartitionId> = view.partitions().ids().filter(is_sole_replica).collect();
     if at_risk.is_empty() || effective_replicas(view, &config) == 1 {
         return None;
     }
+
     let message = format!("'{}' has the only in-sync replica of {}", id.node, describe_partitions(&at_risk));
     Some(Reason { code: "only_copy", message })
 }
@@ -85,6 +94,7 @@ fn consistency_reason(view: &BucketView, node: &NodeName) -> Result<Option<Reaso
         "without '{node}', too few replicas of {} would remain for consistency {level}",
         describe_partitions(&affected)
     );
+
     Ok((!affected.is_empty()).then_some(Reason { code: "not_enough_replicas", message }))
 }
 
@@ -99,24 +109,30 @@ pub(super) fn replica_sync_reason(snapshot: &Overview) -> Option<Reason> {
 pub(super) fn convergence_blockers(snapshot: &Overview, except: Option<&NodeName>) -> Vec<Reason> {
     let mut reasons = Vec::new();
     let mut add_reason = |code, message: String| reasons.push(Reason { code, message });
+
     if snapshot.plan_version == 0 {
         add_reason("no_plan", "the ring has no plan yet".to_owned());
     } else if !snapshot.plan_current {
         add_reason("replanning", "the plan does not reflect the latest configuration yet".to_owned());
     }
+
     if !snapshot.unowned.is_empty() {
         add_reason("unowned", format!("there is no owner for {}", describe_partitions(&snapshot.unowned)));
     }
+
     if !snapshot.orphaned.is_empty() {
         add_reason("orphaned", format!("the owner of {} is down", describe_partitions(&snapshot.orphaned)));
     }
+
     let has_owner = |pending: &&PartitionMove| {
         !snapshot.unowned.contains(&pending.partition) && !snapshot.orphaned.contains(&pending.partition)
     };
+
     let moving: Vec<PartitionId> = snapshot.moves.iter().filter(has_owner).map(|pending| pending.partition).collect();
     if !moving.is_empty() {
         add_reason("moving", format!("a handoff is pending for {}", describe_partitions(&moving)));
     }
+
     for node in &snapshot.nodes {
         let name = &node.node;
         let must_not_drain = except != Some(&node.node);
@@ -127,6 +143,7 @@ pub(super) fn convergence_blockers(snapshot: &Overview, except: Option<&NodeName
             _ => {}
         }
     }
+
     reasons
 }
 
@@ -134,6 +151,7 @@ fn describe_partitions(partitions: &[PartitionId]) -> String {
     let listed: Vec<String> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let omitted = partitions.len().saturating_sub(MAX_LISTED);
     let suffix = if omitted == 0 { String::new() } else { format!(" and {omitted} more") };
+
     format!("partition{} {}{suffix}", if partitions.len() == 1 { "" } else { "s" }, listed.join(", "))
 }
 
@@ -163,6 +181,7 @@ mod tests {
             let since = Revision(since);
             let excluded = Vec::new();
             let weight = 1;
+
             let member = Member {
                 incarnation,
                 since,
@@ -175,9 +194,11 @@ mod tests {
                 replicates,
                 return_ms: 0,
             };
+
             view.leases.insert(node.clone(), lease);
             view.members.insert(node, member);
         }
+
         let owner = id(replicas[0]);
         let rows = vec![vec![owner.node.clone(), id(if replicas[0] == "a" { "b" } else { "a" }).node]];
         let generation = Generation::new(1);
@@ -187,10 +208,12 @@ mod tests {
         let gone = Vec::new();
         let kept = Vec::new();
         let plan = PlanRecord { version, author: id("a"), generation, members, gone, rows, config, kept };
+
         view.plan = Some(plan);
         let epoch = Epoch::new(4);
         let replicas = replicas.iter().map(|name| id(name)).collect();
         let claim = Claim { generation, epoch, owner, replicas, state: ClaimState::Held };
+
         view.claims.insert(PartitionId::new(0), claim);
         view
     }
@@ -201,8 +224,10 @@ mod tests {
         let one_in_sync = two_nodes(&["a"], true);
         assert_eq!(reason(&one_in_sync, "a").unwrap(), "'a' has the only in-sync replica of partition 0");
         assert_eq!(reason(&one_in_sync, "b"), None, "it has none");
+
         let mut both_in_sync = two_nodes(&["b", "a"], true);
         assert_eq!((reason(&both_in_sync, "a"), reason(&both_in_sync, "b")), (None, None));
+
         both_in_sync.leases.get_mut(&id("b").node).unwrap().state = LeaseState::Evicted;
         assert_eq!(reason(&both_in_sync, "a"), None, "the only node needs no second replica");
         assert_eq!(
@@ -240,6 +265,7 @@ mod tests {
             view.plan.as_mut().unwrap().config.consistency = consistency;
             consistency_reason(&view, &id("a").node).unwrap().is_some()
         };
+
         assert_eq!(Consistency::ALL.map(|level| is_blocked(true, level)), [false, true, true]);
         assert_eq!(Consistency::ALL.map(|level| is_blocked(false, level)), [false; 3]);
     }
@@ -250,15 +276,20 @@ mod tests {
             let mut view = two_nodes(&["a", "b"], true);
             let partitions = PartitionCount::new(1).unwrap();
             let key_hash = KeyHash::default();
+
             view.meta =
                 Some(Meta { nonce: Uuid::nil(), generation: Generation::new(generation), partitions, key_hash });
             view.leases.retain(|node, _| has_lease || *node != id("a").node);
+
             let snapshot = overview(&RingName::new("r").unwrap(), &view, &LeaseObservation::default());
             let is_blocked = convergence_blockers(&snapshot, None).iter().any(|reason| reason.code == "orphaned");
             assert_eq!(is_blocked, !snapshot.orphaned.is_empty());
+
             (snapshot.orphaned.len(), snapshot.nodes.iter().map(|node| node.owned).sum::<usize>())
         };
+
         assert_eq!(orphaned_and_owned(1, true), (0, 1));
+
         for (generation, has_lease) in [(1, false), (2, false), (2, true)] {
             assert_eq!(orphaned_and_owned(generation, has_lease), (1, 0), "{generation} {has_lease}");
         }
@@ -274,15 +305,18 @@ mod tests {
         assert_eq!((&partition.replicas, &partition.learners), (&names(&["a"]), &names(&["b"])));
         assert!(partition.under_replicated && one_in_sync.copies_wanted == 2);
         assert_eq!((one_in_sync.copying.len(), replica_sync_reason(&one_in_sync).unwrap().code), (1, "copying"));
+
         let both_in_sync = snapshot(&two_nodes(&["a", "b"], true));
         assert!(
             !both_in_sync.partitions[0].under_replicated
                 && both_in_sync.copying.is_empty()
                 && replica_sync_reason(&both_in_sync).is_none()
         );
+
         let mut surplus = two_nodes(&["a", "b"], true);
         surplus.plan.as_mut().unwrap().rows[0].pop();
         assert_eq!(snapshot(&surplus).copying, [PartitionId::new(0)], "a replica is to be dropped");
+
         let unreplicated = snapshot(&two_nodes(&["a"], false));
         assert_eq!(
             (unreplicated.copies_wanted, unreplicated.partitions[0].learners.len(), unreplicated.copying.len()),

@@ -35,6 +35,7 @@ impl From<&RingConfig> for ConfigView {
         let ReplicationSettings { replicas, consistency, on_loss } = config.replication_settings();
         let cordoned = config.cordoned.clone();
         let pins = config.pins.clone();
+
         Self { paused: config.paused, cordoned, pins, replicas, consistency, on_loss }
     }
 }

@@ -120,9 +120,11 @@ mod tests {
                 c => words.last_mut().unwrap().push(c),
             }
         }
+
         let words: Vec<String> = words.into_iter().filter(|word| !word.is_empty()).collect();
         let program = words.iter().position(|word| word == "nats-ring")?;
         let only_variables_precede = words[..program].iter().all(|word| word.contains('='));
+
         only_variables_precede.then(|| words[program..].to_vec())
     }
 
@@ -138,16 +140,21 @@ mod tests {
                 let (_, examples) = help.split_once("Examples:\n").unwrap_or_else(|| panic!("{name} has no examples"));
                 invocations.extend(examples.lines().take_while(|line| !line.is_empty()).filter_map(parse_invocation));
             }
+
             assert!(!invocations.is_empty(), "{name}: no example calls the program");
+
             for words in invocations {
                 if let Err(error) = Cli::command().try_get_matches_from(&words) {
                     assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp, "{words:?}: {error}");
                 }
+
                 let is_own_example = name == "nats-ring" || name == "serve" || words[1] == name;
                 assert!(is_own_example, "{name} has an example of another command: {words:?}");
+
                 example_count += 1;
             }
         }
+
         assert!(example_count > 20, "{example_count} examples found");
     }
 
@@ -162,6 +169,7 @@ mod tests {
             if !has_flag && !command.has_subcommands() {
                 without_file.push(command.get_name());
             }
+
             to_visit.extend(command.get_subcommands().filter(|command| !command.is_hide_set()));
         }
 
@@ -179,6 +187,7 @@ mod tests {
         let flags = |command: &clap::Command| -> Vec<String> {
             command.get_arguments().filter_map(|arg| arg.get_long().map(str::to_owned)).collect()
         };
+
         assert_eq!(flags(&program), flags(program.find_subcommand("serve").unwrap()));
     }
 }

@@ -135,6 +135,7 @@ pub(super) enum ClientCommand {
 /// [`CliError`], with a message and an exit code.
 pub(super) fn run(command: ClientCommand) -> Result<(), CliError> {
     logging::start_if_enabled()?;
+
     match runtime::block_on(dispatch(command)) {
         Ok(()) | Err(Stop::PipeClosed) => Ok(()),
         Err(Stop::Failed(failure)) => Err(failure),

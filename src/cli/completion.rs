@@ -23,9 +23,11 @@ pub(in crate::cli) struct CompletionArgs {
 pub(super) fn completion(args: &CompletionArgs) -> CommandResult {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "nats-ring", &mut script);
+
     if args.shell == Shell::Bash {
         // clap_complete escapes the hyphen of the program's name differently in case labels, which then never match.
         script = String::from_utf8_lossy(&script).replace("nats__subcmd__ring", "nats__ring").into_bytes();
     }
+
     Ok(std::io::stdout().write_all(&script)?)
 }

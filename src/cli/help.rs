@@ -78,12 +78,15 @@ fn render(command: &Command, is_root: bool, detail: Detail) -> String {
     sections.push(command.clone().render_usage().ansi().to_string());
     sections.extend(command_sections(command, is_root, detail));
     sections.extend(argument_sections(command, detail));
+
     let long = command.get_after_long_help().filter(|_| detail == Detail::Long);
     sections.extend(long.or(command.get_after_help()).map(|text| reflow(&text.to_string())));
+
     if detail == Detail::Short && command.get_arguments().any(|arg| !arg.is_hide_set() && !is_common(arg)) {
         let name = command.get_bin_name().unwrap_or(command.get_name());
         sections.push(format!("Run '{name} --help' for all options and their environment variables."));
     }
+
     sections.join("\n\n")
 }
 
@@ -92,16 +95,20 @@ fn command_sections(command: &Command, is_root: bool, detail: Detail) -> Vec<Str
         let names: Vec<&str> = std::iter::once(command.get_name()).chain(command.get_visible_aliases()).collect();
         (names.join(", "), command.get_about().map(ToString::to_string).unwrap_or_default())
     };
+
     if !is_root {
         let rows = command.get_subcommands().filter(|command| !command.is_hide_set()).map(row);
         return tables(vec![("Commands".to_owned(), rows.collect())]);
     }
+
     let members = |names: &'static str| names.split(' ').filter_map(|name| command.find_subcommand(name));
     let groups = COMMAND_GROUPS.into_iter();
+
     if detail == Detail::Long {
         let group = |(title, names)| (format!("{title} commands"), members(names).map(row).collect());
         return tables(groups.map(group).collect());
     }
+
     let list = |names| members(names).map(Command::get_name).collect::<Vec<_>>().join(", ");
     tables(vec![("Commands".to_owned(), groups.map(|(title, names)| (title.to_owned(), list(names))).collect())])
 }
@@ -114,11 +121,13 @@ fn argument_sections(command: &Command, detail: Detail) -> Vec<String> {
         let title = if arg.is_positional() { "Arguments" } else { arg.get_help_heading().unwrap_or(GENERAL) };
         let term = arg.get_short().map_or_else(|| arg.to_string(), |short| format!("-{short}, {arg}"));
         let row = (term, description(arg, detail));
+
         match groups.iter_mut().find(|(group_title, _)| group_title == title) {
             Some((_, rows)) => rows.push(row),
             None => groups.push((title.to_owned(), vec![row])),
         }
     }
+
     tables(groups)
 }
 
@@ -130,17 +139,21 @@ fn description(arg: &Arg, detail: Detail) -> String {
     if arg.get_id() == "help" {
         return "Print a summary (-h) or the full help (--help)".to_owned();
     }
+
     let long = arg.get_long_help().filter(|_| detail == Detail::Long);
     let mut parts = Vec::from_iter(long.or(arg.get_help()).map(ToString::to_string));
+
     if arg.get_action().takes_values() {
         let values = arg.get_possible_values();
         let values: Vec<&str> = values.iter().filter(|value| !value.is_hide_set()).map(|v| v.get_name()).collect();
         if !values.is_empty() && !arg.is_hide_possible_values_set() {
             parts.push(format!("[values: {}]", values.join(", ")));
         }
+
         let default = arg.get_default_values().first().filter(|_| !arg.is_hide_default_value_set());
         parts.extend(default.map(|value| format!("[default: {}]", value.display())));
     }
+
     // Only the name: the value may be a secret.
     parts.extend(arg.get_env().filter(|_| detail == Detail::Long).map(|name| format!("[env: {}]", name.display())));
     parts.join(" ")
@@ -151,6 +164,7 @@ fn tables(groups: Vec<(String, Vec<Row>)>) -> Vec<String> {
     let terms = groups.iter().flat_map(|(_, rows)| rows).map(|(term, _)| term.chars().count());
     let term_width = terms.max().unwrap_or(0);
     let margin = " ".repeat(term_width + 2 * INDENT.len());
+
     let table = |(title, rows): (String, Vec<Row>)| {
         let mut text = format!("{HEADING}{title}:{HEADING:#}");
         for (term, description) in rows {
@@ -158,8 +172,10 @@ fn tables(groups: Vec<(String, Vec<Row>)>) -> Vec<String> {
             let lines = wrap(&description, WIDTH.saturating_sub(margin.len())).join(&format!("\n{margin}"));
             text += format!("\n{INDENT}{TERM}{term}{TERM:#}{padding}{INDENT}{lines}").trim_end();
         }
+
         text
     };
+
     groups.into_iter().filter(|(_, rows)| !rows.is_empty()).map(table).collect()
 }
 
@@ -175,6 +191,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
             _ => lines.push(word),
         }
     }
+
     lines
 }
 
@@ -184,6 +201,7 @@ fn reflow(text: &str) -> String {
     let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
     let lines: Vec<&str> = text.lines().collect();
     let mut output = Vec::new();
+
     for block in lines.chunk_by(|a, b| is_prose(a) && is_prose(b)) {
         match block {
             [title] if is_prose(title) && title.ends_with(':') && title.split(' ').count() <= 2 => {
@@ -196,16 +214,19 @@ fn reflow(text: &str) -> String {
             _ => output.extend(wrap(&block.join(" "), WIDTH)),
         }
     }
+
     output.join("\n")
 }
 
 /// Splits a long indented line. An example stays valid shell: its comment moves above it.
 fn split_indented(line: &str) -> Vec<String> {
     let (code, comment) = line.split_once(" # ").unwrap_or((line, ""));
+
     // Leave room for the indent and `# `. The code below needs room for a deeper indent and ` \`.
     let mut lines: Vec<String> = wrap(comment, WIDTH - 4).iter().map(|part| format!("{INDENT}# {part}")).collect();
     let continuation = if code.trim_start().starts_with("nats-ring ") { " \\\n    " } else { "\n    " };
     lines.push(format!("{INDENT}{}", wrap(code, WIDTH - 6).join(continuation)));
+
     lines
 }
 
@@ -225,6 +246,7 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let mut program = Cli::command();
         program.build();
+
         let mut commands: Vec<&str> = program.get_subcommands().map(Command::get_name).collect();
         let mut grouped: Vec<&str> = COMMAND_GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         commands.sort_unstable();
@@ -238,6 +260,7 @@ mod tests {
         for arg in program.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "config") {
             assert!(arg.get_help_heading().is_some_and(|title| FLAG_GROUPS.contains(&title)), "{}", arg.get_id());
         }
+
         for name in COMMON_FLAGS.split(' ') {
             assert!(program.get_arguments().any(|arg| arg.get_long() == Some(name)), "{name}");
         }
@@ -247,6 +270,7 @@ mod tests {
     fn the_help_of_every_command_fits_the_width() {
         let mut program = Cli::command();
         program.build();
+
         let mut to_visit = vec![&program];
         while let Some(command) = to_visit.pop() {
             for detail in [Detail::Short, Detail::Long] {
@@ -255,6 +279,7 @@ mod tests {
                     assert!(line.chars().count() <= WIDTH, "{}: {line}", command.get_name());
                 }
             }
+
             to_visit.extend(command.get_subcommands().filter(|command| command.get_name() != "help"));
         }
     }

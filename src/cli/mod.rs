@@ -54,6 +54,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         crate::sidecar::reap();
         return ExitCode::SUCCESS;
     }
+
     let result = match parse(&arguments) {
         Ok((cli, matches)) => match cli.into_command() {
             CliCommand::Serve(args) => serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches)),
@@ -70,6 +71,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
                 for warning in variables::warnings(&Cli::command(), &matches) {
                     let _ = writeln!(io::stderr(), "nats-ring: {warning}");
                 }
+
                 commands::run(*command).map(|()| ExitCode::SUCCESS)
             }
             CliCommand::Dev(args) => dev::dev(*args).map(|()| ExitCode::SUCCESS),
@@ -77,6 +79,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         },
         Err(error) => usage(&error, &arguments).map(|()| ExitCode::SUCCESS),
     };
+
     logging::finish(result.as_ref().err());
     result.unwrap_or_else(|failure| ExitCode::from(failure.code as u8))
 }
@@ -85,12 +88,14 @@ fn parse(arguments: &[OsString]) -> Result<(Cli, ArgMatches), Error> {
     let arguments = normalise::with_two_dashes(arguments);
     let program = variables::without_empty(Cli::command());
     let arguments = normalise::command_first(arguments, &program);
+
     let matches = program.try_get_matches_from(&arguments).map_err(|error| match error.kind() {
         // The custom help is rendered only on request. Parsing again with it installed makes clap select the right
         // subcommand's help, in the short or long form.
         ErrorKind::DisplayHelp => help::install(Cli::command()).try_get_matches_from(&arguments).err().unwrap_or(error),
         _ => error,
     })?;
+
     let cli = Cli::from_arg_matches(&matches)?;
     Ok((cli, matches))
 }
@@ -120,12 +125,14 @@ fn usage(parse_error: &Error, arguments: &[OsString]) -> Result<(), CliError> {
 
 fn one_line_message(parse_error: &Error, arguments: &[OsString]) -> String {
     let text = secret_args::redacted(parse_error);
+
     // Drop clap's trailing hints, which read badly on one line.
     let is_trailer = |line: &str| line.starts_with("Usage:") || line.starts_with("tip:");
     let lines = text.lines().map(str::trim).take_while(|line| !is_trailer(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with("For more")).collect();
     let message = words.join(" ");
     let message = normalise::as_typed(message.strip_prefix("error: ").unwrap_or(&message), arguments);
+
     normalise::negative_value_message(&message, arguments).unwrap_or(message)
 }
 

@@ -17,6 +17,7 @@ pub(super) fn with_two_dashes(arguments: &[OsString]) -> Vec<OsString> {
             *word = OsString::from_iter([OsStr::new("-"), word.as_os_str()]);
         }
     }
+
     arguments
 }
 
@@ -36,10 +37,12 @@ pub(super) fn as_typed(message: &str, arguments: &[OsString]) -> String {
 pub(super) fn negative_value_message(message: &str, arguments: &[OsString]) -> Option<String> {
     let (flag, _) = message.strip_prefix("unexpected argument '")?.split_once('\'')?;
     flag.strip_prefix('-')?.parse::<u8>().ok()?;
+
     let mut words = arguments.iter().filter_map(|word| word.to_str());
     let word = words.find(|word| word.starts_with(flag) && word.parse::<f64>().is_err())?;
     let duration_hint =
         if crate::types::parse_duration(&word[1..]).is_ok() { "a TTL or duration cannot be negative; " } else { "" };
+
     Some(format!("invalid value '{word}': {duration_hint}put -- before a key or value that starts with a dash"))
 }
 
@@ -52,6 +55,7 @@ pub(super) fn named_command<'a>(arguments: &[OsString], program: &'a Command) ->
         command = subcommand;
         path = format!("{path} {}", command.get_name());
     }
+
     (command, path)
 }
 
@@ -62,6 +66,7 @@ pub(super) fn command_first(arguments: impl IntoIterator<Item = OsString>, progr
         let name = arguments.remove(command);
         arguments.insert(1, name);
     }
+
     arguments
 }
 
@@ -73,6 +78,7 @@ fn command_after_flags(arguments: &[OsString], program: &Command) -> Option<usiz
             !flag.contains('=') && takes_value(find_flag(program, flag)?, arguments.get(index + 1)?, program);
         index += if takes_next { 2 } else { 1 };
     }
+
     // The top level has no positional arguments, so any other word is reported as an unknown command.
     (index > 1 && index < arguments.len() && !arguments[index].to_str()?.starts_with('-')).then_some(index)
 }
@@ -105,6 +111,7 @@ mod tests {
             let words = command_first(line.split(' ').map(OsString::from), &Cli::command());
             words.into_iter().map(|word| word.into_string().unwrap_or_default()).collect::<Vec<_>>().join(" ")
         };
+
         for (given, expected) in [
             ("n --nats a:1 status --check", "n status --nats a:1 --check"),
             ("n --json --platform=x get key", "n get --json --platform=x key"),
@@ -116,6 +123,7 @@ mod tests {
         ] {
             assert_eq!(ordered(given), expected);
         }
+
         for unchanged in [
             "n",
             "n status --json",
@@ -167,6 +175,7 @@ mod tests {
                 assert!(!is_free_form && arg.get_short().is_none(), "{} {}", command.get_name(), arg.get_id());
                 assert!(arg.get_long().is_none_or(|long| is_one_dash_long_flag(format!("-{long}").as_bytes())));
             }
+
             to_visit.extend(command.get_subcommands());
         }
     }

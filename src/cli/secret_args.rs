@@ -14,6 +14,7 @@ fn rejected_text(error: &Error) -> Option<&str> {
         ErrorKind::InvalidSubcommand | ErrorKind::ArgumentConflict => ContextKind::InvalidSubcommand,
         _ => ContextKind::InvalidValue,
     };
+
     match error.get(kind)? {
         ContextValue::String(text) if !text.is_empty() => Some(text),
         _ => None,
@@ -33,19 +34,23 @@ pub(super) fn misread_secret_message(error: &Error, arguments: &[OsString]) -> O
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand | ErrorKind::ArgumentConflict);
     let rejected = rejected_text(error).filter(|_| is_unexpected)?;
     let words: Vec<_> = arguments.iter().map(|word| word.to_string_lossy()).collect();
+
     words.iter().enumerate().find_map(|(index, word)| {
         let flag = word.strip_prefix('-')?.trim_start_matches('-');
         let (name, is_joined) = flag.split_once('=').map_or((flag, false), |(name, _)| (name, true));
         let is_secret = SETTINGS.iter().any(|setting| setting.name == name && setting.is_secret());
+
         // A command without this flag rejects the flag itself.
         if !is_secret || rejected.trim_start_matches('-') == name {
             return None;
         }
+
         let mut following = words.iter().skip(index + 1);
         let value = if is_joined { None } else { following.next() };
         if value.is_some_and(|value| value.starts_with('-')) {
             return Some(format!("--{name} has no value; write one that starts with a dash as --{name}=VALUE"));
         }
+
         let is_split = following.take_while(|word| !word.starts_with('-')).any(|word| word == rejected);
         is_split.then(|| format!("unexpected argument after the value of --{name}; put a value with spaces in quotes"))
     })

@@ -133,6 +133,7 @@ fn is_sidecar(settings: &ResolvedSettings) -> bool {
 fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>, CliError> {
     let options = login::connect_options(&config.nats, config.wait)?;
     runtime::block_on(async { Ok::<_, CliError>(options.check().await?) })?;
+
     if let Some((certificate, key)) = extended.http_tls.clone() {
         TlsFiles::open(certificate, key).map_err(|reason| {
             CliError::new(
@@ -141,13 +142,16 @@ fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>
             )
         })?;
     }
+
     if let Some(folder) = &config.keep {
         check_creatable(folder).map_err(|error| StartError::data_dir(folder, &error))?;
     }
+
     #[cfg(feature = "otlp")]
     if let Some(url) = &extended.otlp {
         return serve::otlp::check(url);
     }
+
     Ok(Vec::new())
 }
 
@@ -160,6 +164,7 @@ fn check_creatable(folder: &Path) -> io::Result<()> {
             found => return found.and_then(|_| tempfile::tempfile_in(path)).map(drop),
         }
     }
+
     tempfile::tempfile_in(".").map(drop)
 }
 
@@ -223,14 +228,17 @@ fn print(rows: &[SettingRow], warnings: &[String], mut output: Output) -> Comman
         let field = |SettingRow { name, value, source }: &SettingRow| {
             (name.clone(), json!({ "value": value, "source": source.kind, "origin": source.origin }))
         };
+
         let settings: serde_json::Map<_, _> = rows.iter().map(field).collect();
         return output.document(&json!({ "settings": settings, "warnings": warnings }));
     }
+
     let mut table = Table::titled(&["setting", "source", "value"]);
     for SettingRow { name, value, source } in rows {
         let source = format!("{} {}", source.kind, source.origin.as_deref().unwrap_or_default());
         let value = one_line(value.as_deref().unwrap_or("-"));
         table.row(vec![name.as_str().into(), one_line(source.trim_end()).into(), value.into()]);
     }
+
     output.table(&table)
 }

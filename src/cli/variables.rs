@@ -30,6 +30,7 @@ fn is_empty(name: &str) -> bool {
 
 fn is_unset(name: &str) -> bool {
     let has_value = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+
     // An empty password counts as set if a user name is set too, because a NATS user may have an empty password.
     let is_password = name == PASSWORD_VARIABLE && has_value(USER_VARIABLE) && !has_value(PASSWORD_FILE_VARIABLE);
     is_empty(name) && !is_password
@@ -41,6 +42,7 @@ pub(super) fn warnings(program: &Command, matches: &ArgMatches) -> Vec<String> {
     let of_sidecar = program.find_subcommand("sidecar").into_iter().flat_map(Command::get_arguments);
     let known: Vec<&str> = program.get_arguments().chain(of_sidecar).filter_map(variable).collect();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+
     names.filter_map(|name| typo_warning(&name, &known)).chain(empty_secret_warnings(program, matches)).collect()
 }
 
@@ -49,28 +51,34 @@ fn empty_secret_warnings(command: &Command, matches: &ArgMatches) -> Vec<String>
     if let Some((name, matches)) = matches.subcommand() {
         return command.find_subcommand(name).map_or_else(Vec::new, |command| empty_secret_warnings(command, matches));
     }
+
     let secrets = command
         .get_arguments()
         .filter(|argument| argument.get_long().and_then(find_setting).is_some_and(Setting::is_secret));
+
     let warning = |name| {
         let effect = if is_unset(name) { "it is ignored" } else { "the password is empty" };
         format!("{name} is set but empty, so {effect}: give it a value or unset it")
     };
+
     secrets.filter_map(variable).filter(|name| is_empty(name)).map(warning).collect()
 }
 
 fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
     let suffix = name.strip_prefix(VARIABLE_PREFIX).filter(|_| !known.contains(&name))?;
+
     // Other programs accept `NAME_FILE` for any variable.
     if let Some(base) = name.strip_suffix("_FILE").filter(|base| known.contains(base)) {
         return Some(format!("ignoring unknown variable {name}: did you mean {base}?"));
     }
+
     let similarity =
         |other: &&str| strsim::normalized_damerau_levenshtein(suffix, other.trim_start_matches(VARIABLE_PREFIX));
     let nearest = known
         .iter()
         .max_by(|a, b| similarity(a).total_cmp(&similarity(b)))
         .filter(|other| similarity(other) >= TYPO_SIMILARITY_MIN)?;
+
     Some(format!("ignoring unknown variable {name}: did you mean {nearest}?"))
 }
 
@@ -83,6 +91,7 @@ mod tests {
         let known = ["NATS_RING_MEMORY", "NATS_RING_NATS_USER", "NATS_RING_HTTP"];
         let warning = typo_warning("NATS_RING_MEMMORY", &known);
         assert!(warning.is_some_and(|warning| warning.ends_with("did you mean NATS_RING_MEMORY?")));
+
         for not_a_typo in ["NATS_RING_MEMORY", "NATS_RING_SERVICE_HOST", "NATS_RING_PORT_8080_TCP", "MEMMORY"] {
             assert_eq!(typo_warning(not_a_typo, &known), None, "{not_a_typo}");
         }

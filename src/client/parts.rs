@@ -35,6 +35,7 @@ impl ClientParts {
         let store_error = |reason: String| ClientError::Store { ring: self.ring.clone(), reason };
         let identity = self.store.identity().await.map_err(|error| store_error(error.to_string()))?;
         let found = read_meta(&*self.store).await.map_err(|error| ClientError::from_read_meta(&self.ring, error))?;
+
         Ok(found.map(|(_, meta)| FoundRing { meta, identity }))
     }
 }

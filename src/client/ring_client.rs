@@ -65,10 +65,12 @@ impl RingClient {
             Nats::Own(options) => Connection::open(&options).await?,
             Nats::Shared(connections) => connections.data().clone(),
         };
+
         let found = NatsStore::find(&connection, &ring).await;
         let store = found
             .map_err(|error| ClientError::Store { ring: ring.clone(), reason: error.to_string() })?
             .ok_or_else(|| ClientError::no_such_ring(&ring))?;
+
         let bus = Arc::new(NatsBus::new(connection));
         Self::start(ClientParts {
             ring,
@@ -93,11 +95,14 @@ impl RingClient {
         let tasks = TaskTracker::new();
         let follow_ring = Arc::clone(&routing).keep_following(found);
         let task_stop = stop.clone();
+
         tasks.spawn(async move { task_stop.run_until_cancelled(follow_ring).await });
         tasks.close();
+
         let client = Self {
             inner: Arc::new(RingClientInner { ring, routing, _stop_on_drop: stop.clone().drop_guard(), stop, tasks }),
         };
+
         match tokio::time::timeout(FIRST_READ_TIMEOUT, client.inner.routing.wait_until_loaded()).await {
             Ok(()) => Ok(client),
             Err(_) => {
@@ -177,9 +182,11 @@ impl Caller for RingClient {
         options: CallOptions,
     ) -> Result<Reply, CallError> {
         let router = self.inner.routing.router();
+
         if self.inner.stop.is_cancelled() {
             return Err(self.closed_error(router.partition(&key)));
         }
+
         router.call_owner(key, operation, payload, options).await
     }
 
@@ -191,9 +198,11 @@ impl Caller for RingClient {
         options: (ReadFrom, Duration),
     ) -> Result<(Reply, Option<Duration>), CallError> {
         let router = self.inner.routing.router();
+
         if self.inner.stop.is_cancelled() {
             return Err(self.closed_error(router.partition(&key)));
         }
+
         router.read_from(key, operation, payload, options).await
     }
 
@@ -211,9 +220,11 @@ impl Caller for RingClient {
 
     async fn call_many(&self, calls: Vec<OneCall>, timeout: Duration) -> Vec<Result<Reply, CallError>> {
         let router = self.inner.routing.router();
+
         if self.inner.stop.is_cancelled() {
             return calls.iter().map(|call| Err(self.closed_error(router.partition(&call.key)))).collect();
         }
+
         router.call_many(calls, timeout).await
     }
 }

@@ -65,9 +65,11 @@ impl ClaimTracker {
     /// from a lagging server, so missing claims are ignored.
     fn apply_snapshot(&mut self, partitions: PartitionCount, updates: Vec<Update>) -> Vec<(PartitionId, RouteOwner)> {
         let mut changes: Vec<(PartitionId, RouteOwner)> = Vec::new();
+
         if !std::mem::replace(&mut self.snapshot_seen, true) {
             changes.extend(partitions.ids().map(|partition| (partition, None)));
         }
+
         changes.extend(updates.into_iter().filter_map(|update| self.apply_change(update)));
         changes
     }
@@ -75,12 +77,15 @@ impl ClaimTracker {
     /// Returns the route change for an update, or `None` if it is not a claim or is stale.
     fn apply_change(&mut self, update: Update) -> Option<(PartitionId, RouteOwner)> {
         let (Key::Own(partition), Record::Own(claim)) = (update.key, update.record) else { return None };
+
         if self.revisions.get(&partition).is_some_and(|known| *known >= update.revision) {
             return None;
         }
+
         self.revisions.insert(partition, update.revision);
         let mut in_sync_sets = self.in_sync_sets.write().unwrap_or_else(PoisonError::into_inner);
         in_sync_sets.insert(partition, claim.replicas.clone());
+
         Some((partition, claim.holder().map(|owner| (owner.clone(), claim.epoch))))
     }
 }
@@ -110,8 +115,10 @@ impl Routing {
         let ring = &self.parts.ring;
         let mut found = first;
         let mut backoff = INITIAL_BACKOFF;
+
         loop {
             let started = self.parts.clock.now();
+
             match AssertUnwindSafe(self.follow(&found)).catch_unwind().await {
                 Ok(FollowEnd::Reset(reason)) => tracing::warn!(
                     %ring, reason,
@@ -125,10 +132,12 @@ impl Routing {
                 }
                 Err(_) => tracing::error!(%ring, "the task that follows the ring panicked; restarting it"),
             }
+
             // A watch that lasted a while was healthy, so the backoff starts again.
             if self.parts.clock.now().since(started) > MAX_BACKOFF {
                 backoff = INITIAL_BACKOFF;
             }
+
             found = self.wait_for_ring(&mut backoff).await;
         }
     }
@@ -138,6 +147,7 @@ impl Routing {
         loop {
             tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
             *backoff = (*backoff * 2).min(MAX_BACKOFF);
+
             match self.parts.find_ring().await {
                 Ok(Some(found)) => {
                     self.reconfigure_router(&found.meta);
@@ -164,18 +174,22 @@ impl Routing {
         let router = self.router();
         let mut claims = ClaimTracker::default();
         let in_sync_sets = Arc::clone(&claims.in_sync_sets);
+
         router.set_in_sync_lookup(Arc::new(move |partition| {
             in_sync_sets.read().unwrap_or_else(PoisonError::into_inner).get(&partition).cloned().unwrap_or_default()
         }));
+
         while let Some(event) = watcher.next().await {
             let updates = match &event {
                 RecordEvent::Snapshot(updates) => updates.as_slice(),
                 RecordEvent::Change(update) => std::slice::from_ref(update.as_ref()),
                 RecordEvent::Reset(reason) => return FollowEnd::Reset(reason.clone()),
             };
+
             if let Some(meta) = changed_meta(updates, &found.meta) {
                 return FollowEnd::Meta(Box::new(meta));
             }
+
             match event {
                 RecordEvent::Snapshot(updates) => {
                     router.table().update(claims.apply_snapshot(found.meta.partitions, updates));
@@ -185,6 +199,7 @@ impl Routing {
                 RecordEvent::Reset(_) => {}
             }
         }
+
         FollowEnd::Reset("the watch ended".to_owned())
     }
 }
@@ -197,6 +212,7 @@ fn build_router(parts: &ClientParts, meta: &Meta) -> ConfiguredRouter {
     let clock = Arc::clone(&parts.clock);
     let chance = parts.chance.clone();
     let router = Router::new(RouterParts { bus, table, clock, chance, key_hash, partitions });
+
     ConfiguredRouter { partitions, key_hash, router: Arc::new(router) }
 }
 
@@ -221,6 +237,7 @@ mod tests {
         let epoch = Epoch::new(epoch);
         let claim = Claim { generation, epoch, owner, replicas: Vec::new(), state: ClaimState::Held };
         let key = Key::Own(PartitionId::new(partition));
+
         Update { key, revision: Revision(revision), record: Record::Own(claim) }
     }
 

@@ -69,9 +69,11 @@ fn expand_variables(path: &str) -> Result<String, String> {
         let name_bytes = after.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || *byte == b'_').count();
         let braced = after.strip_prefix('{').and_then(|after| after.split_once('}'));
         let (name, after) = braced.unwrap_or(after.split_at(name_bytes));
+
         expanded += before;
         expanded += &if name.is_empty() { "$".to_owned() } else { variable(name)? };
         rest = after;
     }
+
     Ok(expanded + rest)
 }

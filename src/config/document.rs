@@ -65,6 +65,7 @@ pub(super) fn from_toml(text: &str) -> Result<Value, String> {
         Some(span) => syntax_error(text, line_at(text, span.start), &format!("invalid TOML: {}", error.message())),
         None => format!("invalid TOML: {}", error.message()),
     })?;
+
     Ok(toml_table(text, table.into_inner()))
 }
 
@@ -74,6 +75,7 @@ fn toml_table(text: &str, table: DeTable<'_>) -> Value {
         key: key.into_inner().into_owned(),
         value: toml_value(text, value),
     });
+
     Value::Map(fields.collect())
 }
 
@@ -102,9 +104,11 @@ pub(super) fn from_json(text: &str) -> Result<Value, String> {
 fn json_value(text: &str, raw: &RawValue, depth: usize) -> Result<Value, String> {
     let line = |raw: &RawValue| line_at(text, raw.get().as_ptr().addr().saturating_sub(text.as_ptr().addr()));
     let invalid = |_| format!("line {}: invalid JSON: a string has an invalid escape sequence", line(raw));
+
     if depth > DEPTH_MAX {
         return Err(too_deep(line(raw)));
     }
+
     Ok(match raw.get().bytes().next() {
         Some(b'{') => {
             let fields: BTreeMap<String, &RawValue> = serde_json::from_str(raw.get()).map_err(invalid)?;
@@ -154,6 +158,7 @@ impl YamlReader<'_> {
             let problem = error.info().split(": `").next().unwrap_or_default();
             syntax_error(self.text, error.marker().line(), &format!("invalid YAML: {problem}"))
         })?;
+
         Ok((event, position.line()))
     }
 
@@ -162,6 +167,7 @@ impl YamlReader<'_> {
         if depth > DEPTH_MAX {
             return Err(too_deep(line));
         }
+
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => (yaml_scalar(text, style, tag, line)?, anchor),
             Event::SequenceStart(anchor, _) => (self.list(depth + 1)?, anchor),
@@ -172,10 +178,12 @@ impl YamlReader<'_> {
             }
             _ => return Err(format!("line {line}: invalid YAML: expected a value")),
         };
+
         // 0 means that the value has no anchor.
         if anchor != 0 {
             self.anchors.insert(anchor, value.clone());
         }
+
         Ok(value)
     }
 
@@ -196,12 +204,15 @@ impl YamlReader<'_> {
             if event == Event::MappingEnd {
                 return Ok(Value::Map(fields));
             }
+
             let Value::Text(key) = self.value(event, line, depth)? else {
                 return Err(format!("line {line}: expected a key; put a value that starts with '{{' in quotes"));
             };
+
             if let Some(first) = fields.iter().find(|field| field.key == key) {
                 return Err(format!("line {line}: duplicate of the key on line {}", first.line));
             }
+
             let (event, value_line) = self.next_event()?;
             fields.push(MapEntry { key, line, value: self.value(event, value_line, depth)? });
         }
@@ -213,11 +224,13 @@ fn yaml_scalar(text: String, style: TScalarStyle, tag: Option<Tag>, line: usize)
     if tag.as_ref().is_some_and(|tag| tag.handle != STANDARD_TAGS) {
         return Err(format!("line {line}: YAML tags are not supported; put a value that starts with '!' in quotes"));
     }
+
     let is_string = tag.is_some_and(|tag| tag.suffix == "str");
     let is_null = match style {
         TScalarStyle::SingleQuoted | TScalarStyle::DoubleQuoted => false,
         TScalarStyle::Literal | TScalarStyle::Folded => text.trim().is_empty(),
         TScalarStyle::Plain => text.is_empty() || !is_string && matches!(text.as_str(), "~" | "null"),
     };
+
     Ok(if is_null { Value::Null } else { Value::Text(text) })
 }

@@ -47,6 +47,7 @@ pub enum ConfigError {
 fn invalid_message(field: &str, given: &str, expected: &str) -> String {
     let renamed = find_setting(field).and_then(|setting| Some((setting.name, setting.old_name?)));
     let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
+
     // "requires …" means that the value is valid but depends on another setting that is missing.
     if expected.starts_with("requires ") {
         format!("{name} {expected}")

@@ -75,6 +75,7 @@ impl ExtendedConfig {
     /// Returns [`ConfigError::Invalid`] for the first invalid setting.
     pub(crate) fn new(settings: &ResolvedSettings, config: &Config) -> Result<Self, ConfigError> {
         let given = settings.text("snapshot-interval")?.unwrap_or_default();
+
         // `ConfigError::Invalid` identifies settings by their old names: `keep-every` is `--snapshot-interval`, and
         // `watched` is `--supervise`. Likewise, `config.keep` is `--data-dir`.
         let snapshot_interval = settings.optional("keep-every", parse::snapshot_interval)?;
@@ -82,13 +83,16 @@ impl ExtendedConfig {
             let limit = "requires --data-dir".to_owned();
             return Err(ConfigError::Invalid { field: "keep-every", given, limit });
         }
+
         let invalid_redacted = |field, limit: &str| {
             let given = "…".to_owned();
             let limit = limit.to_owned();
             Err(ConfigError::Invalid { field, given, limit })
         };
+
         let is_printable_ascii =
             |text: &str| !text.is_empty() && text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
+
         // Secrets from files and variables often end with a newline.
         let token = settings.text("http-token")?.map(|token| token.trim().to_owned());
         let http_login = match (token, settings.text("http-user")?, settings.text("http-password")?) {
@@ -103,6 +107,7 @@ impl ExtendedConfig {
             }
             _ => return invalid_redacted("http-user", "set both http-user (without a colon) and http-password"),
         };
+
         let http_tls = match (settings.text("http-cert")?, settings.text("http-key")?) {
             (None, None) => None,
             (Some(certificate), Some(key)) => {
@@ -110,12 +115,14 @@ impl ExtendedConfig {
             }
             _ => return invalid_redacted("http-cert", "set both http-cert and http-key (PEM files)"),
         };
+
         if settings.text("near-cache")?.is_none()
             && let Some(given) = settings.text("max-staleness")?
         {
             let limit = "requires --near-cache, such as 64MiB".to_owned();
             return Err(ConfigError::Invalid { field: "max-staleness", given, limit });
         }
+
         let max_staleness = settings.value("max-staleness", parse::max_staleness)?;
         let near_cache = settings.optional("near-cache", parse::near_cache)?;
         Ok(Self {

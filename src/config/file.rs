@@ -26,6 +26,7 @@ pub(super) fn read(path: &Path) -> Result<(Values, Vec<StoreSettings>), ConfigEr
         Some("json") => document::from_json,
         _ => return Err(file_error("the file name must end in .toml, .yaml, .yml or .json".to_owned())),
     };
+
     text_file::read(path).and_then(|text| parse(&text)).and_then(split_settings).map_err(file_error)
 }
 
@@ -68,10 +69,12 @@ fn store_tables(MapEntry { line, value, .. }: MapEntry) -> Result<Vec<Vec<MapEnt
         Value::List(stores) => stores,
         store => vec![store],
     };
+
     let fields = |store| match store {
         Value::Map(fields) => Ok(fields),
         _ => Err(format!("line {line}: store must be a table with keys such as url, or a list of such tables")),
     };
+
     stores.into_iter().map(fields).collect()
 }
 
@@ -102,6 +105,7 @@ fn scalars(fields: Vec<MapEntry>, names: &[&str]) -> Result<Values, String> {
                     Value::Text(text) => Ok(text),
                     _ => Err(format!("line {line}: {key} must be a list of strings")),
                 };
+
                 let items = items.into_iter().map(text).collect::<Result<Vec<_>, _>>()?;
                 values.extend((!items.is_empty()).then(|| (key, items.join(","))));
             }
@@ -113,6 +117,7 @@ fn scalars(fields: Vec<MapEntry>, names: &[&str]) -> Result<Values, String> {
             }
         }
     }
+
     Ok(values)
 }
 
@@ -139,5 +144,6 @@ fn decimal(text: String) -> String {
     let in_radix = |(prefix, radix)| i128::from_str_radix(digits.strip_prefix(prefix)?, radix).ok();
     let integer = [("0x", 16), ("0o", 8), ("0b", 2), ("", 10)].into_iter().find_map(in_radix);
     let float = || digits.parse::<f64>().ok().filter(|number| number.is_finite()).map(|number| number.to_string());
+
     integer.map(|number| number.to_string()).or_else(float).unwrap_or(text)
 }

@@ -94,11 +94,13 @@ impl NatsConfig {
             (None, None) => None,
             _ => return Err(ConfigError::HalfCertificate),
         };
+
         let tls = NatsTls {
             ca_file: settings.nats_ca.as_deref().map(|file| parse::key_file("nats-ca", file)).transpose()?,
             client_certificate,
             first: parse::setting("nats-tls-first", settings.nats_tls_first.clone(), parse::boolean)?,
         };
+
         let inbox_prefix = settings.nats_inbox_prefix.as_deref();
         Ok(Self {
             login: login(&settings)?,
@@ -120,15 +122,18 @@ fn login(settings: &Settings) -> Result<NatsLogin, ConfigError> {
         (None, None) => None,
         _ => return Err(ConfigError::Credentials("set both nats-user and nats-password")),
     };
+
     let token = settings.nats_token.clone().map(NatsLogin::Token);
     let file = |field, text: &str| {
         if text_file::is_embedded(text.as_ref()) { Ok(text.into()) } else { parse::key_file(field, text) }
     };
+
     let creds =
         settings.nats_creds.as_deref().map(|text| file("nats-creds", text).map(NatsLogin::CredsFile)).transpose()?;
     let nkey =
         settings.nats_nkey.as_deref().map(|text| file("nats-nkey", text).map(NatsLogin::NkeySeedFile)).transpose()?;
     let mut methods = [user, token, creds, nkey].into_iter().flatten();
+
     match (methods.next(), methods.next()) {
         (method, None) => Ok(method.unwrap_or_default()),
         _ => Err(ConfigError::Credentials(

@@ -54,12 +54,14 @@ fn read(name: &str, upper: &Settings) -> Result<Settings, ConfigError> {
     let text = text_file::read(&file).map_err(|error| {
         context_error(format!("{}: {error}; 'nats context ls' lists the available contexts", file.display()))
     })?;
+
     // Report only the line and column, because an excerpt could contain a password.
     let context: Context = serde_json::from_str(&text)
         .map_err(|error| context_error(format!("{}: {}", file.display(), describe_error(&error))))?;
     if let Some((field, alternative)) = context.unsupported_field() {
         return Err(context_error(format!("{field} is not supported; {alternative}")));
     }
+
     context.settings(upper).map_err(context_error)
 }
 
@@ -73,9 +75,11 @@ fn context_path(name: &str) -> Result<PathBuf, String> {
     if name.is_empty() || name.contains("..") || name.contains(['/', '\\']) {
         return Err("expected a context name as listed by 'nats context ls'".to_owned());
     }
+
     let config = std::env::var_os("XDG_CONFIG_HOME").filter(|path| !path.is_empty()).map(PathBuf::from);
     let config = config.or_else(|| std::env::home_dir().map(|home| home.join(".config")));
     let config = config.ok_or("cannot locate contexts: set XDG_CONFIG_HOME or HOME")?;
+
     Ok(config.join("nats/context").join(format!("{name}.json")))
 }
 
@@ -97,6 +101,7 @@ impl Context {
                 "use PEM files with --nats-cert and --nats-key",
             ),
         ];
+
         unsupported.into_iter().find(|(is_set, ..)| *is_set).map(|(_, field, alternative)| (field, alternative))
     }
 
@@ -107,6 +112,7 @@ impl Context {
             Some(_) => Ok(None),
             None => resolve(field, text, context_values::path).map(non_empty),
         };
+
         let login = self.login(upper)?;
         Ok(Settings {
             nats: non_empty(self.url),
@@ -126,8 +132,10 @@ impl Context {
         if upper.has_token_or_file() || upper_has_user && self.user.is_empty() {
             return Ok(login);
         }
+
         if !self.user.is_empty() {
             login.nats_user = Some(self.user.clone());
+
             if upper.nats_password.is_none() {
                 // A user without a password has an empty one.
                 login.nats_password = Some(resolve("password", &self.password, context_values::secret)?);
@@ -140,10 +148,12 @@ impl Context {
             let jwt = resolve("user_jwt", &self.user_jwt, context_values::secret)?;
             let seed = resolve("user_seed", &self.user_seed, context_values::secret)?;
             let creds = creds_block("NATS USER JWT", &jwt) + &creds_block("USER NKEY SEED", &seed);
+
             login.nats_creds = Some(text_file::embed(&creds));
         } else if !self.token.is_empty() {
             login.nats_token = Some(resolve("token", &self.token, context_values::secret)?);
         }
+
         Ok(login)
     }
 }
@@ -158,5 +168,6 @@ fn creds_block(label: &str, value: &str) -> String {
     if value.contains("-----BEGIN") {
         return format!("{value}\n");
     }
+
     format!("-----BEGIN {label}-----\n{}\n------END {label}------\n", value.trim())
 }

@@ -71,6 +71,7 @@ pub(super) fn checked<T>(
             "otlp" => quoted(&redact::url(text.trim())),
             _ => quoted(text),
         };
+
         ConfigError::Invalid { field, given, limit }
     })
 }
@@ -92,21 +93,25 @@ pub(super) fn servers(text: &str) -> Parsed<Vec<String>> {
     if servers.is_empty() {
         return Err("expected one or more nats://host:port URLs, separated by commas".to_owned());
     }
+
     // Such a character ends the URL or its host early, so part of the password would be looked up and logged as a host.
     let is_cut = |url: &String| {
         let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
         let location = rest.split('?').next().unwrap_or_default();
         rest.rsplit_once('@').map_or(!redact::is_location(location), |(login, _)| login.contains(['/', '?', '#']))
     };
+
     // After a comma in a token, its first part looks like a host without a port, and the rest has no scheme.
     let first_login = servers.iter().position(|url| url.contains('@')).filter(|at| !servers[*at].contains("://"));
     let last_scheme = servers[..first_login.unwrap_or(0)].iter().rev().find_map(|url| url.split_once("://"));
     let is_cut_at_comma = last_scheme.is_some_and(|(_, rest)| !rest.contains(':'));
+
     if is_cut_at_comma || (text.contains('@') && servers.iter().any(is_cut)) {
         return Err("expected nats://user:password@host:port; in a password or token, write ',' as %2C, '/' as %2F, \
                     '?' as %3F and '#' as %23"
             .to_owned());
     }
+
     Ok(servers)
 }
 
@@ -117,6 +122,7 @@ pub(super) fn key_file(field: &'static str, text: &str) -> Result<PathBuf, Confi
         let limit = "expected the path of a file, not its contents".to_owned();
         return Err(ConfigError::Invalid { field, given: HIDDEN.to_owned(), limit });
     }
+
     Ok(path(text))
 }
 
@@ -151,6 +157,7 @@ pub(super) fn inbox_prefix(text: &str) -> Parsed<String> {
     if text.len() <= INBOX_PREFIX_MAX_BYTES && text.split('.').all(token) {
         return Ok(text.to_owned());
     }
+
     Err("expected subject tokens such as _INBOX or _INBOX.ring, without wildcards".to_owned())
 }
 
@@ -159,6 +166,7 @@ pub(crate) fn http_address(text: &str) -> Parsed<SocketAddr> {
     let loopback = |port: &str| port.parse().ok().map(|port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     let loopback_port = text.strip_prefix(':').or_else(|| text.strip_prefix("localhost:"));
     let address = loopback_port.map_or_else(|| text.parse().ok(), loopback);
+
     address.ok_or_else(|| {
         "expected :PORT (loopback) or ADDRESS:PORT such as 0.0.0.0:8080, port 0 (any free one) to 65535".to_owned()
     })
@@ -178,6 +186,7 @@ pub(super) fn zone(text: &str) -> Parsed<String> {
     if is_valid && text.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
         return Ok(text.to_owned());
     }
+
     Err(format!("expected 1 to {ZONE_MAX_BYTES} printable ASCII characters"))
 }
 
@@ -258,9 +267,11 @@ pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
 /// Parses a collector's URL, with or without the `/v1/traces` path.
 pub(super) fn otlp(text: &str) -> Parsed<String> {
     const TRACES: &str = "/v1/traces";
+
     if !cfg!(feature = "otlp") {
         return Err("this binary was built without the otlp feature; remove the setting".to_owned());
     }
+
     let base = text.trim().trim_end_matches('/').trim_end_matches(TRACES);
     let is_usable =
         |url: hyper::Uri| matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#']);

@@ -16,11 +16,13 @@ pub(super) fn secret_or_file(
     file: Option<String>,
 ) -> Result<Option<String>, ConfigError> {
     let Some(file) = file else { return Ok(given) };
+
     let invalid = |limit: String| ConfigError::Invalid { field: name, given: HIDDEN.to_owned(), limit };
     let secret = read(&file).map_err(|reason| invalid(format!("cannot use {name}-file: {reason}")))?;
     if given.is_some_and(|given| without_line_end(&given) != secret) {
         return Err(invalid(format!("{name}-file holds a different secret; set only one of them")));
     }
+
     Ok(Some(secret))
 }
 

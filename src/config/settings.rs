@@ -145,6 +145,7 @@ impl Settings {
         if upper.has_token_or_file() {
             (self.nats_user, self.nats_password) = (None, None);
         }
+
         if upper.has_token_or_file() || upper.nats_user.is_some() || upper.nats_password.is_some() {
             (self.nats_token, self.nats_creds, self.nats_nkey) = (None, None, None);
         }

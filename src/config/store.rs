@@ -101,6 +101,7 @@ pub(super) fn checked(stores: Vec<StoreSettings>) -> Result<Vec<StoreConfig>, Co
         let limit = "two stores have this prefix; each needs its own".to_owned();
         return Err(ConfigError::Invalid { field: "store.prefix", given: duplicate.value("prefix").to_owned(), limit });
     }
+
     stores.into_iter().map(|store| store.check(|name| std::env::var(name).ok())).collect()
 }
 
@@ -158,9 +159,11 @@ impl StoreSettings {
             given: parse::quoted(given),
             limit: limit.to_owned(),
         };
+
         let given = |name| self.get(name).map(str::to_owned);
         let url = self.value("url");
         let prefix = self.value("prefix");
+
         let lookup = match (given("table"), given("key"), given("value"), given("query")) {
             (Some(table), Some(key), value, None) => Lookup::Table { table, key, value },
             (None, None, None, Some(query)) => Lookup::Query(query),
@@ -170,19 +173,23 @@ impl StoreSettings {
                 return Err(invalid("store", prefix, limit));
             }
         };
+
         let mode = match self.value("mode") {
             "read" => StoreMode::Read,
             "write-through" => StoreMode::WriteThrough,
             "write-behind" => StoreMode::WriteBehind(self.parsed("store.write-delay", parse::write_delay)?),
             other => return Err(invalid("store.mode", other, "expected read, write-through or write-behind")),
         };
+
         if mode != StoreMode::Read && !matches!(lookup, Lookup::Table { value: Some(_), .. }) {
             let limit = "write-through and write-behind require table, key and value (the value column)";
             return Err(invalid("store", prefix, limit));
         }
+
         if let Some(channel) = self.get("notify").filter(|_| url.trim_start().starts_with("sqlite:")) {
             return Err(invalid("store.notify", channel, "change notifications require PostgreSQL"));
         }
+
         Ok(StoreConfig {
             connections: self.parsed("store.connections", parse::store_connections)?,
             url: expand_variables(url, variable)?,
@@ -212,6 +219,7 @@ fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Res
         given: given.to_owned(),
         limit: limit.to_owned(),
     };
+
     let mut out = String::new();
     let mut rest = url.trim();
     while let Some((before, after)) = rest.split_once("${") {
@@ -219,15 +227,19 @@ fn expand_variables(url: &str, variable: impl Fn(&str) -> Option<String>) -> Res
         let value =
             variable(name).ok_or_else(|| invalid(&format!("${{{name}}}"), "the environment variable is not set"))?;
         let value = value.trim();
+
         out.push_str(before);
+
         // A whole URL or an SQLite file path is inserted verbatim.
         if url.trim() == format!("${{{name}}}") || url.trim().starts_with("sqlite:") {
             out.push_str(value);
         } else {
             out.extend(utf8_percent_encode(value, URL_COMPONENT));
         }
+
         rest = after;
     }
+
     Ok(out + rest)
 }
 
@@ -243,6 +255,7 @@ mod tests {
             "PASSWORD" => Some("p@ss/word".to_owned()),
             _ => None,
         };
+
         assert_eq!(expand_variables("${URL}", variable).unwrap(), "postgres://a:b@c/d");
         let parts = expand_variables("postgres://app:${PASSWORD}@db/shop", variable).unwrap();
         assert_eq!(parts, "postgres://app:p%40ss%2Fword@db/shop");

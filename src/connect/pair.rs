@@ -58,6 +58,7 @@ impl Connections {
         let data_options = ConnectOptions { subscription_capacity: SUBSCRIPTION_CAPACITY, ..options_for("data") };
         let data = Connection::open(&data_options).await?;
         let heartbeat = Connection::open_for_heartbeats(&options_for("heartbeat")).await?;
+
         spawn_failover_monitor(&heartbeat, &data, heartbeat_interval.saturating_mul(MISSED_HEARTBEATS_MAX));
         let listener = Listener::beside(&data, name("requests"));
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
@@ -81,6 +82,7 @@ impl Connections {
         let data = Connection::from_client(data, "supplied data client").await?;
         let heartbeat = Connection::from_client(heartbeat, "supplied heartbeat client").await?;
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
+
         spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
         Ok(Self { data, heartbeat, listener: None, reconnect_delay_max })
     }
@@ -174,6 +176,7 @@ mod tests {
         let (reader, mut writer) = listener.accept().await.unwrap().0.into_split();
         let info = r#"INFO {"version":"2.12.0","proto":1,"headers":true,"max_payload":1048576}"#;
         writer.write_all(format!("{info}\r\n").as_bytes()).await.unwrap();
+
         let mut lines = BufReader::new(reader).lines();
         let mut inbox_id = String::new();
         while let Ok(Some(line)) = lines.next_line().await {
@@ -194,6 +197,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(serve_without_jetstream(listener));
+
         let client = async_nats::connect(address).await.unwrap();
         let message = Connections::from_clients(client.clone(), client).await.unwrap_err().to_string();
         assert!(message.starts_with("NATS at the supplied client's address has no JetStream"), "{message}");

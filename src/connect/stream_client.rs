@@ -62,6 +62,7 @@ impl From<RawMessage> for Pulled {
         let Some(reply) = raw.reply else {
             return Self::Status { subject, status: read_status(&raw.headers).unwrap_or_default().to_owned(), headers };
         };
+
         Self::Delivery(StreamDelivery {
             subject,
             ack_subject: String::from_utf8_lossy(&reply).into_owned(),
@@ -80,6 +81,7 @@ impl From<async_nats::Message> for Pulled {
             headers.flat_map(|(name, values)| values.iter().map(|value| (name.to_string(), value.to_string())));
         let subject = message.subject.to_string();
         let headers = headers.collect();
+
         let Some(reply) = message.reply else {
             let code = message.status.map_or(0, |code| code.as_u16());
             return Self::Status {
@@ -88,6 +90,7 @@ impl From<async_nats::Message> for Pulled {
                 headers,
             };
         };
+
         let ack_subject = reply.to_string();
         let payload = Bytes::copy_from_slice(&message.payload);
         Self::Delivery(StreamDelivery { subject, ack_subject, headers, payload, bytes: message.length })
@@ -133,6 +136,7 @@ impl StreamClient {
                 header_map.append(name, value);
             }
         }
+
         let response = self.request(subject.to_owned(), Some(header_map), payload).await?;
         let is_stored = response["stream"].is_string() && response["seq"].is_u64();
         if is_stored { Ok(()) } else { Err(format!("the response on {subject} is not from a stream").into()) }
@@ -153,9 +157,11 @@ impl StreamClient {
             InboxError::NoResponders => format!("JetStream is not listening on {subject}"),
             InboxError::Timeout => format!("no response on {subject}; check JetStream and this user's permissions"),
         })?;
+
         let body: Value = serde_json::from_slice(&response.payload)
             .map_err(|error| format!("cannot parse the response on {subject}: {error}"))?;
         let Some(error) = body.get("error") else { return Ok(body) };
+
         let description = format!("{subject}: {}", error["description"].as_str().unwrap_or_default());
         Err(JetStreamError { code: error["err_code"].as_u64(), description })
     }
@@ -165,16 +171,20 @@ impl StreamClient {
         let client = self.connection.client();
         let prefix = client.new_inbox();
         let subject = format!("{prefix}.*");
+
         if let Some(listener) = &self.listener {
             let mut subscription = listener.subscribe(&subject, None, capacity);
+
             if listener.flush(REQUEST_TIMEOUT).await {
                 let messages = stream::poll_fn(move |context| subscription.poll_next(context));
                 return Ok(PullInbox { prefix, responses: messages.map(Pulled::from).boxed() });
             }
+
             return Err("cannot open a connection for the stream's messages; check NATS and max_connections"
                 .to_owned()
                 .into());
         }
+
         match tokio::time::timeout(REQUEST_TIMEOUT, client.subscribe(subject)).await {
             Ok(Ok(messages)) => Ok(PullInbox { prefix, responses: messages.map(Pulled::from).boxed() }),
             _ => Err("cannot subscribe to an inbox".to_owned().into()),
@@ -194,6 +204,7 @@ impl StreamClient {
                 let _ = self.connection.client().publish(subject, Bytes::new()).await;
             }
         };
+
         self.send(publish_all).await;
     }
 

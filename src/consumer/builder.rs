@@ -42,6 +42,7 @@ impl Consumer {
             dead_letter: None,
             lag_alert: 10_000,
         };
+
         Self { settings, service: Arc::new(NoRequests) }
     }
 
@@ -106,6 +107,7 @@ impl Consumer {
         let nats = node.connect().await?;
         let client = StreamClient::new(nats.data());
         let deadline = BootClock.now() + nats.data().startup_timeout();
+
         let layout = loop {
             match self.check_stream(&client, &node).await {
                 Err(ConsumerError::JetStream(reason)) if BootClock.now() < deadline => {
@@ -115,9 +117,11 @@ impl Consumer {
                 result => break result?,
             }
         };
+
         let context = ConsumerContext::new(self.settings, client, node.ring_name().clone(), layout);
         let service = Arc::new(ConsumerService::new(context, self.service));
         let node = node.key_hash(KeyHash::Nats).extend_hook_limit(service.stop_timeout()).with_default_queries();
+
         let ring = node.start(service.clone()).await.map_err(|error| match error {
             StartError::Node(NodeError::Meta(MetaError::Disagrees { what, ring, node, .. })) => {
                 ConsumerError::unsuitable(
@@ -127,6 +131,7 @@ impl Consumer {
             }
             error => error.into(),
         })?;
+
         tokio::spawn(service.supervise(ring.ended()));
         Ok(ring)
     }
@@ -146,6 +151,7 @@ impl Consumer {
             ),
             ("service", !self.service.replicates(), "one that does not replicate"),
         ];
+
         match checks.into_iter().find(|(_, is_valid, _)| !is_valid) {
             Some((setting, _, limit)) => {
                 Err(ConsumerError::unsuitable(format!("invalid {setting}"), format!("expected {limit}")))
@@ -158,9 +164,11 @@ impl Consumer {
         let stream = StreamInfo::fetch(client, &self.settings.stream).await?;
         let layout = stream.check(client, node.partition_count()).await?;
         stream.check_consumer_limits(client, node.ring_name(), node.partition_count()).await?;
+
         if let Some(subject) = &self.settings.dead_letter {
             check_dead_letter(client, &stream, subject).await?;
         }
+
         Ok(layout)
     }
 }

@@ -26,18 +26,22 @@ pub(super) async fn deliver(partition: &PartitionContext, lane: LaneId, mut mess
     let mut counted_failures = 0;
     loop {
         let Some(permit) = acquire_turn(partition).await else { return };
+
         message.attempt = message.attempt.saturating_add(1);
         let result = call_handler(partition, &message).await;
         drop(permit);
+
         let Err(error) = result else {
             partition.consumer.handled.fetch_add(1, Ordering::Relaxed);
             break;
         };
+
         // Boxed, because this future is created and moved for every message.
         if Box::pin(handle_failure(partition, lane, &message, error, &mut counted_failures)).await {
             break;
         }
     }
+
     partition.progress().scheduler.finish(lane);
     partition.advanced.notify_one();
 }
@@ -53,9 +57,11 @@ async fn acquire_turn(partition: &PartitionContext) -> Option<SemaphorePermit<'_
                 partition.wait_until(Grant::is_current).await;
                 permit
             };
+
             Box::pin(partition.stopping.run_until_cancelled(wait)).await??
         }
     };
+
     (!partition.stopping.is_cancelled()).then_some(permit)
 }
 
@@ -69,14 +75,17 @@ async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> 
             .map(|(_, value)| &**value)
             .collect()
     };
+
     let span = Span::for_request(|| format!("process {}", settings.stream), header);
     let trace = span.context().or_else(|| parse_traceparent(header(TRACE_HEADER).first()?));
     let call = AssertUnwindSafe(with_trace_context(trace, settings.handler.handle(&partition.grant, message)));
+
     let result = match lazy_timeout(settings.attempt_timeout(), pin!(call.catch_unwind())).await {
         Some(Ok(result)) => result,
         Some(Err(_)) => Err("the handler panicked".into()),
         None => Err(format!("no result within {:?}", settings.message_timeout).into()),
     };
+
     result.inspect_err(|_| span.fail("failed"))
 }
 
@@ -91,32 +100,41 @@ async fn handle_failure(
     let consumer = &partition.consumer;
     let settings = &partition.consumer.settings;
     consumer.failures.fetch_add(1, Ordering::Relaxed);
+
     // A write that was fenced, or a timeout while this process was frozen, says nothing about the message.
     let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
     *counted_failures = counted_failures.saturating_add(counts.into());
+
     let is_exhausted = counts && *counted_failures >= settings.max_attempts;
     let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
+
     if let Some(subject) = settings.dead_letter.as_ref().filter(|_| is_exhausted) {
         let Err(error) = dead_letter(partition, subject, message, &reason).await else {
             consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
             partition.warn("message moved to the dead-letter subject", &describe(&reason));
             return true;
         };
+
         reason = format!("cannot store the dead letter ({error}) after: {reason}");
     }
+
     if is_exhausted && matches!(subject_at(&consumer.client, &settings.stream, message.sequence).await, Ok(None)) {
         partition.warn("failing message skipped, because the stream has removed it", &describe(&reason));
         return true;
     }
+
     partition.warn("message failed; retrying", &describe(&reason));
+
     if message.attempt >= settings.max_attempts {
         partition.progress().scheduler.block(lane, describe(&reason));
         partition.advanced.notify_one();
     }
+
     let doubled = settings.retry_delay.saturating_mul(2_u32.saturating_pow(message.attempt - 1));
     let delay = doubled.min(RETRY_DELAY_MAX).max(settings.retry_delay);
     partition.stopping.run_until_cancelled(tokio::time::sleep(delay)).await;
+
     false
 }
 
@@ -128,6 +146,7 @@ async fn dead_letter(
 ) -> Result<(), JetStreamError> {
     let consumer = &partition.consumer;
     let stream = &partition.consumer.settings.stream;
+
     // The time distinguishes the messages of a stream that was recreated.
     let id = format!("{}.{stream}.{}.{}", consumer.ring, message.sequence, message.timestamp_nanos);
     let added = [
@@ -137,9 +156,11 @@ async fn dead_letter(
         ("Ring-Sequence", message.sequence.to_string()),
         ("Ring-Error", reason.to_owned()),
     ];
+
     // JetStream would act on headers such as `Nats-Expected-Stream` and `Nats-Rollup`.
     let is_kept = |name: &str| !name.starts_with("Nats-") && added.iter().all(|(other, _)| *other != name);
     let mut headers: Vec<_> = message.headers.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
     headers.extend(added.map(|(name, value)| (name.to_owned(), value)));
+
     consumer.client.store(subject, &headers, message.payload.clone()).await
 }

@@ -65,15 +65,18 @@ impl<'a> Durable<'a> {
         let consumer = &self.partition.consumer;
         let _permit = consumer.replacement_permits.acquire().await?;
         let older = self.list_older().await?;
+
         self.load(&older).await?;
         let name = self.name(self.next_id);
         self.next_id.serial += 1;
+
         let checkpoint = self.partition.progress().scheduler.rewind();
         if let Err(error) = self.create(&name, &checkpoint).await {
             // It may exist all the same, and repeated attempts must not use up the stream's consumer limit.
             let _ = self.call("DELETE", &name, Value::Null).await;
             return Err(error.into());
         }
+
         self.delete(&older).await;
         Ok(name)
     }
@@ -84,6 +87,7 @@ impl<'a> Durable<'a> {
         let names = consumer_names(&consumer.client, &consumer.settings.stream).await?;
         let ids = names.iter().filter_map(|name| DurableId::parse(name, &consumer.ring));
         let ids: Vec<_> = ids.filter(|(partition, _)| *partition == grant.partition).map(|(_, id)| id).collect();
+
         match ids.iter().filter(|id| id.ring == self.next_id.ring && **id >= self.next_id).max() {
             Some(id) if id.epoch > self.next_id.epoch => {
                 return Err(format!("consumer {} belongs to a later owner", self.name(*id)).into());
@@ -91,6 +95,7 @@ impl<'a> Durable<'a> {
             Some(id) => self.next_id.serial = id.serial + 1,
             None => {}
         }
+
         // Checked after the listing, so that it cannot include a consumer of a ring that has replaced this one.
         if grant.is_current() { Ok(ids) } else { Err("this node's lease has lapsed".into()) }
     }
@@ -99,17 +104,21 @@ impl<'a> Durable<'a> {
     async fn load(&mut self, older: &[DurableId]) -> Result<(), BoxError> {
         let consumer = &self.partition.consumer;
         let mut inherited = Checkpoint::default();
+
         if self.stream_created.is_none() {
             for id in older {
                 inherited = inherited.union(&self.stored_checkpoint(*id).await?);
             }
         }
+
         let stream = StreamInfo::fetch(&consumer.client, &consumer.settings.stream).await?;
         stream.check_unchanged(&consumer.layout)?;
+
         // A replica's last sequence may be behind, which would look like a rollback.
         if stream.is_leaderless() {
             return Err(format!("stream {} has no leader", stream.name).into());
         }
+
         let scheduler = &mut self.partition.progress().scheduler;
         let last = stream.state("last_seq");
         match &self.stream_created {
@@ -122,9 +131,11 @@ impl<'a> Durable<'a> {
             }
             Some(_) => {}
         }
+
         self.acks_cumulatively = stream.keeps_acked_messages();
         consumer.keeps_acked_messages.store(self.acks_cumulatively, Ordering::Relaxed);
         self.stream_created = Some(stream.created().to_owned());
+
         Ok(())
     }
 
@@ -136,6 +147,7 @@ impl<'a> Durable<'a> {
             info["config"]["metadata"][CHECKPOINT_KEY].as_str().and_then(|text| serde_json::from_str(text).ok());
         let saved: Checkpoint = saved.unwrap_or_default();
         let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
+
         // When the stream removes a delivered message, the server acknowledges it, and with it any unfinished ones
         // before it. Only a floor at a message that still exists is certainly the owner's.
         if floor > saved.floor() && info["config"]["ack_policy"] == "all" {
@@ -144,6 +156,7 @@ impl<'a> Durable<'a> {
                 return Ok(saved);
             }
         }
+
         Ok(saved.union(&Checkpoint::at(floor)))
     }
 
@@ -157,15 +170,18 @@ impl<'a> Durable<'a> {
             "ack_wait": ACK_WAIT_NANOS,
             "max_ack_pending": MAX_ACK_PENDING,
         });
+
         let mut created = self.write("create", config.clone(), checkpoint).await;
         if created.as_ref().is_err_and(|error| error.code == Some(MAX_ACK_PENDING_TOO_HIGH)) {
             // The server then applies its own limit.
             config["max_ack_pending"] = 0.into();
             created = self.write("create", config, checkpoint).await;
         }
+
         let mut created = created?;
         self.partition.progress().unread = created["num_pending"].as_u64().unwrap_or_default();
         self.config = Some(created["config"].take());
+
         Ok(())
     }
 
@@ -197,10 +213,12 @@ impl<'a> Durable<'a> {
     pub(super) async fn save(&mut self) -> Result<(), BoxError> {
         // Without a consumer, nothing was handled.
         let Some(config) = self.config.clone() else { return Ok(()) };
+
         let checkpoint = self.partition.progress().scheduler.checkpoint();
         if self.write("update", config, &checkpoint).await.is_err() {
             self.replace().await?;
         }
+
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ pub(super) fn covers(outer: &str, inner: &str) -> bool {
             _ => {}
         }
     }
+
     inner.next().is_none()
 }
 
@@ -49,6 +50,7 @@ impl KeyPattern {
             None if !token.starts_with("{{") => token,
             _ => "*",
         });
+
         Self::parse(&Vec::from_iter(tokens).join("."))
     }
 
@@ -66,14 +68,18 @@ impl KeyPattern {
         let mut wildcards = 0;
         let mut key_wildcard = 0;
         let mut tokens = Vec::new();
+
         for token in self.0.split('.') {
             let is_wildcard = token == "*" || token == KEY_TOKEN;
             wildcards += usize::from(is_wildcard);
+
             if token == KEY_TOKEN {
                 key_wildcard = wildcards;
             }
+
             tokens.push(if is_wildcard { format!("{{{{wildcard({wildcards})}}}}") } else { token.to_owned() });
         }
+
         format!("{{{{partition({},{key_wildcard})}}}}.{}", partitions.get(), tokens.join("."))
     }
 }
@@ -95,6 +101,7 @@ fn arguments(token: &str, function: &str) -> Option<Vec<usize>> {
         Some(index) if function == "wildcard" => index,
         _ => call.strip_prefix("{{")?.strip_prefix(function)?.strip_prefix('(')?.strip_suffix(")}}")?,
     };
+
     list.split(',').map(|number| number.parse().ok()).collect()
 }
 
@@ -106,6 +113,7 @@ impl SubjectLayout {
             tokens.iter().enumerate().filter_map(|(index, token)| Some((index, arguments(token, "partition")?)));
         let (partition_index, call) = calls.next().ok_or("has no partition function")?;
         let [partitions, key] = call[..] else { return Err("must partition by exactly one wildcard") };
+
         let key_index = tokens.iter().position(|token| arguments(token, "wildcard") == Some(vec![key]));
         let filter_token = |(index, token): (usize, &&str)| match arguments(token, "wildcard") {
             None if index != partition_index && token.contains("{{") => {
@@ -114,6 +122,7 @@ impl SubjectLayout {
             None if index != partition_index => Ok((*token).to_owned()),
             _ => Ok("*".to_owned()),
         };
+
         Ok(Self {
             partitions,
             tokens: tokens.iter().enumerate().map(filter_token).collect::<Result<_, _>>()?,
@@ -138,6 +147,7 @@ impl SubjectLayout {
         let range = end_of(self.partition_index)..end_of(self.partition_index + 1);
         stored.drain(range);
         stored.truncate(stored.trim_end_matches('.').len());
+
         stored
     }
 }
@@ -151,6 +161,7 @@ mod tests {
     fn the_partition_and_the_key_may_be_any_tokens() {
         let own = KeyPattern::parse("o.*.{key}.>").unwrap().destination(PartitionCount::DEFAULT);
         assert_eq!(own, "{{partition(64,2)}}.o.{{wildcard(1)}}.{{wildcard(2)}}.>");
+
         for (destination, filter, stored, published) in [
             (own.as_str(), "7.o.*.*.>", "7.o.eu.k.a.b", "o.eu.k.a.b"),
             ("o.{{ Partition(64, 1) }}.$1", "o.7.*", "o.7.k", "o.k"),
@@ -183,6 +194,7 @@ mod tests {
         for (outer, inner) in [("a.*", "a.b"), ("a.>", "a.*.>"), ("*.*", "a.*"), ("a.>", "a.*")] {
             assert!(covers(outer, inner) && covers(inner, inner) && !covers(inner, outer), "{outer} {inner}");
         }
+
         assert!(!covers("a.>", "a") && !covers("a.*", "a.b.c"));
     }
 
@@ -191,18 +203,22 @@ mod tests {
         let pieces = [".", ".", ".", "*", ">", "{key}", "é", "$1", " ", "{{", "{{partition(4,1)}}", ")}}"];
         let random = RandomSource::seeded(1);
         let mut accepted = 0;
+
         for length in (0..50_000).map(|round| round % 8) {
             let text: String = (0..length).map(|_| pieces[random.number() as usize % pieces.len()]).collect();
             if let Ok(layout) = SubjectLayout::parse(&text) {
                 assert_eq!(layout.key(&layout.filter(PartitionId::new(1))), "*", "{text}");
             }
+
             if let Some(pattern) = KeyPattern::parse(&text) {
                 let destination = pattern.destination(PartitionCount::DEFAULT);
                 let stored = KeyPattern::of_destination(&destination).unwrap().0;
                 assert_eq!(SubjectLayout::parse(&destination).unwrap().without_partition(stored), text);
+
                 accepted += 1;
             }
         }
+
         assert!(accepted > 100, "{accepted}");
     }
 }

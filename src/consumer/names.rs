@@ -24,6 +24,7 @@ impl DurableId {
         let epoch = fields.next()?.parse().ok()?;
         let serial = fields.next()?.parse().ok()?;
         let id = Self { epoch, serial, ring: u32::from_str_radix(fields.next()?, 16).ok()? };
+
         (id.name(ring, partition) == name).then_some((partition, id))
     }
 }
@@ -51,6 +52,7 @@ impl<'a> AckSubject<'a> {
         let deliveries = numbers.next()??;
         let stream_sequence = numbers.next()??;
         let consumer_sequence = numbers.next()??;
+
         Some(Self {
             prefix,
             deliveries,
@@ -72,6 +74,7 @@ mod tests {
         let partition = PartitionId::new(7);
         let id = DurableId { ring: 0xbeef, epoch: 3, serial: 1 };
         assert_eq!(DurableId::parse("a-7-3-1-0000beef", &ring), Some((partition, id)));
+
         for other in ["a-1-7-3-1-0000beef", "ab-7-3-1-0000beef", "a-7-3-1-2", "a-7", "a", ""] {
             assert_eq!(DurableId::parse(other, &ring), None, "{other}");
         }
@@ -89,6 +92,7 @@ mod tests {
                 timestamp_nanos: 1_700_000_000,
                 pending: 9,
             };
+
             assert_eq!(AckSubject::parse(&subject), Some(expected));
             assert!((0..subject.len()).all(|length| AckSubject::parse(&subject[..length]).is_none()));
         }

@@ -35,10 +35,12 @@ async fn consume(partition: &PartitionContext) {
             () = handle_until_stopped(partition) => break durable,
         }
     };
+
     while let Err(error) = durable.save().await {
         if error.is::<StreamReplaced>() {
             return;
         }
+
         partition.warn("cannot store the checkpoint; retrying", &error.to_string());
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -58,6 +60,7 @@ async fn read(partition: &PartitionContext, durable: &mut Durable<'_>) -> Stream
             Err(error) if error.is::<StreamReplaced>() => return StreamReplaced,
             Err(error) => error.to_string(),
         };
+
         partition.warn("cannot read the partition; retrying with a new consumer", &reason);
         partition.progress().read_error = Some(reason);
         tokio::time::sleep(delay).await;
@@ -89,6 +92,7 @@ async fn handle_until_stopped(partition: &PartitionContext) {
             }
         }
     };
+
     partition.stopping.run_until_cancelled(dispatch).await;
     running.count().await;
 }

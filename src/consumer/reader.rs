@@ -101,16 +101,20 @@ impl<'a> ConsumerReader<'a> {
             if self.acks_cumulatively && !self.partition.consumer.keeps_acked_messages.load(Ordering::Relaxed) {
                 return Err("the stream's retention has changed".to_owned());
             }
+
             let now = Instant::now();
             if now >= self.next_ack_at && self.acknowledge().await {
                 self.next_ack_at = now + ACK_INTERVAL;
             }
+
             if now >= self.check_at || (self.pull.is_none() && now >= self.periodic_check_at) {
                 self.check().await?;
             }
+
             if self.pull.is_none() && self.partition.progress().scheduler.make_room() {
                 self.send_pull().await;
             }
+
             let is_ack_delayed = !self.unacked.is_empty() && now < self.next_ack_at;
             tokio::select! {
                 biased;
@@ -122,12 +126,14 @@ impl<'a> ConsumerReader<'a> {
                 () = sleep_until(if is_ack_delayed { self.next_ack_at } else { self.check_at }) => {}
             }
         }
+
         Ok(())
     }
 
     async fn send_pull(&mut self) {
         let consumer = &self.partition.consumer;
         self.pulls += 1;
+
         let reply = format!("{}.{}", self.inbox.prefix, self.pulls);
         let mut request = json!({ "expires": PULL_EXPIRY.as_nanos() as u64 });
         let pull = if std::mem::take(&mut self.is_next_large) {
@@ -137,6 +143,7 @@ impl<'a> ConsumerReader<'a> {
             request["max_bytes"] = PULL_BYTES.into();
             PendingPull { reply, messages: self.batch, bytes: PULL_BYTES, _large_permit: None }
         };
+
         request["batch"] = pull.messages.into();
         consumer.client.pull(&self.address, pull.reply.clone(), request).await;
         (self.pull, self.check_at) = (Some(pull), Instant::now() + PULL_TIMEOUT);
@@ -146,6 +153,7 @@ impl<'a> ConsumerReader<'a> {
         while let Some(Some(response)) = self.inbox.responses.next().now_or_never() {
             self.receive(response)?;
         }
+
         Ok(())
     }
 
@@ -154,6 +162,7 @@ impl<'a> ConsumerReader<'a> {
             Pulled::Delivery(delivery) => return self.accept(delivery),
             Pulled::Status { subject, status, headers } => self.end_pull(&subject, &status, &headers),
         }
+
         Ok(())
     }
 
@@ -161,21 +170,26 @@ impl<'a> ConsumerReader<'a> {
         let StreamDelivery { subject, ack_subject, headers, payload, bytes } = delivery;
         let ack = AckSubject::parse(&ack_subject).ok_or_else(|| format!("unexpected reply subject {ack_subject}"))?;
         let sequence = ack.stream_sequence;
+
         if ack.consumer_sequence != self.received + 1 || ack.deliveries != 1 || sequence <= self.last_sequence {
             return Err(format!("deliveries before message {sequence} were lost or repeated"));
         }
+
         if self.received == 0 {
             ack.prefix.clone_into(&mut self.ack_prefix);
         }
+
         (self.received, self.last_sequence) = (ack.consumer_sequence, sequence);
         self.unacked.push_back(sequence);
         self.pull.take_if(|pull| {
             (pull.messages, pull.bytes) = (pull.messages - 1, pull.bytes.saturating_sub(bytes));
             pull.messages == 0 || pull.bytes == 0
         });
+
         let layout = &self.partition.consumer.layout;
         let key = layout.key(&subject).to_owned();
         let subject = layout.without_partition(subject);
+
         let message = StreamMessage {
             key,
             subject,
@@ -185,18 +199,22 @@ impl<'a> ConsumerReader<'a> {
             headers,
             payload,
         };
+
         let mut progress = self.partition.progress();
         progress.scheduler.push(lane_of(&message.key), sequence, bytes, message);
         (progress.unread, progress.read_error) = (ack.pending, None);
         self.partition.received.notify_one();
+
         Ok(())
     }
 
     fn end_pull(&mut self, reply: &str, status: &str, headers: &[(String, String)]) {
         let Some(pull) = self.pull.as_ref().filter(|pull| pull.reply == reply) else { return };
+
         let unsent = headers.iter().find(|(name, _)| name == "Nats-Pending-Messages");
         let has_all = unsent.is_some_and(|(_, count)| count.parse() == Ok(pull.messages));
         let mut progress = self.partition.progress();
+
         if status.contains("Exceeds MaxBytes") {
             self.is_next_large = pull.bytes == PULL_BYTES;
         } else if !status.starts_with("408") {
@@ -206,6 +224,7 @@ impl<'a> ConsumerReader<'a> {
         } else if !has_all || progress.unread > 0 || !self.unacked.is_empty() {
             self.check_at = Instant::now();
         }
+
         (self.pull, progress.read_error) = (None, None);
     }
 
@@ -214,43 +233,54 @@ impl<'a> ConsumerReader<'a> {
         let floor = self.partition.progress().scheduler.floor();
         let finished = self.unacked.partition_point(|sequence| *sequence <= floor);
         let Some(last) = finished.checked_sub(1) else { return false };
+
         self.acked = self.unacked[last];
         let consumer_sequences = self.received - self.unacked.len() as u64 + 1..;
         let subject = |(sequence, of_consumer)| format!("{}1.{sequence}.{of_consumer}.0.0", self.ack_prefix);
         let messages = self.unacked.drain(..finished).zip(consumer_sequences);
+
         self.partition
             .consumer
             .client
             .ack(messages.skip(if self.acks_cumulatively { last } else { 0 }).map(subject))
             .await;
+
         true
     }
 
     /// Updates the lag, and fails if the consumer is gone, or deliveries or acknowledgements were lost.
     async fn check(&mut self) -> Result<(), String> {
         let client = &self.partition.consumer.client;
+
         // Recent acknowledgements may still be on their way.
         let mut expected_floor = 0;
+
         if Instant::now() >= self.periodic_check_at {
             self.periodic_check_at = Instant::now() + CHECK_INTERVAL;
             expected_floor = std::mem::replace(&mut self.acked_earlier, self.acked);
         }
+
         if self.pull.is_some() {
             let reason = format!("no response to a pull request to {}; check this user's permissions", self.address);
             self.partition.progress().read_error.get_or_insert(reason);
         }
+
         match client.call(&format!("CONSUMER.INFO.{}", self.address), Value::Null).await {
             Ok(info) => {
                 self.failed_checks = 0;
                 let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
+
                 // The next owner would ignore such a floor, and a new consumer stores the progress instead.
                 if self.acks_cumulatively && expected_floor > 0 && floor > self.acked {
                     return Err("the server has moved the ack floor, as it does at a purge".to_owned());
                 }
+
                 if floor < expected_floor {
                     return Err("acknowledgements were lost".to_owned());
                 }
+
                 self.partition.progress().unread = info["num_pending"].as_u64().unwrap_or_default();
+
                 // The deliveries take another connection than this response.
                 while self.received < info["delivered"]["consumer_seq"].as_u64().unwrap_or_default() {
                     let response = tokio::time::timeout(PULL_TIMEOUT, self.inbox.responses.next()).await;
@@ -259,11 +289,13 @@ impl<'a> ConsumerReader<'a> {
             }
             Err(error) => {
                 self.failed_checks += 1;
+
                 if error.code == Some(CONSUMER_NOT_FOUND) || self.failed_checks == FAILED_CHECKS_MAX {
                     return Err(error.to_string());
                 }
             }
         }
+
         (self.pull, self.check_at) = (None, Instant::now() + PULL_TIMEOUT);
         Ok(())
     }

@@ -82,13 +82,16 @@ impl<T> Scheduler<T> {
             true => Some(self.lanes.entry(id).or_insert_with(|| KeyLane::new(0))),
             false => self.lanes.get_mut(&id),
         };
+
         match lane.filter(|lane| sequence > lane.accepted) {
             Some(lane) if lane.shed > 0 => lane.shed += 1,
             Some(lane) => {
                 lane.accepted = sequence;
                 self.messages += 1;
                 self.bytes += bytes;
+
                 let unfinished = Unfinished { sequence, bytes };
+
                 if lane.head.is_some() {
                     lane.waiting.push_back((unfinished, message));
                 } else {
@@ -98,9 +101,11 @@ impl<T> Scheduler<T> {
             }
             None => {}
         }
+
         if self.cursor < self.through && sequence >= self.through {
             self.lanes.retain(|_, lane| !lane.is_idle());
         }
+
         (self.cursor, self.through) = (sequence, self.through.max(sequence));
     }
 
@@ -113,9 +118,11 @@ impl<T> Scheduler<T> {
     pub(super) fn finish(&mut self, id: LaneId) {
         let Some(lane) = self.lanes.get_mut(&id) else { return };
         let Some(head) = lane.head.take() else { return };
+
         lane.blocked_by = None;
         self.messages -= 1;
         self.bytes -= head.bytes;
+
         if let Some((next, message)) = lane.waiting.pop_front() {
             lane.head = Some(next);
             self.ready.push_back((id, message));
@@ -138,6 +145,7 @@ impl<T> Scheduler<T> {
         if self.is_full() {
             self.shed();
         }
+
         !self.is_full()
     }
 
@@ -166,6 +174,7 @@ impl<T> Scheduler<T> {
         let checkpoint = self.checkpoint();
         self.lanes.values_mut().for_each(|lane| lane.shed = 0);
         (self.cursor, self.needs_rewind) = (checkpoint.floor(), false);
+
         checkpoint
     }
 
@@ -201,6 +210,7 @@ mod tests {
         let mut read = 0;
         let mut running = Vec::<(LaneId, u64)>::new();
         let mut finished = Vec::new();
+
         for _ in 0..50_000 {
             match below(100) {
                 0 => {
@@ -223,10 +233,12 @@ mod tests {
                     }
                 }
             }
+
             if scheduler.floor() == stream[stream.len() - 1].0 {
                 break;
             }
         }
+
         finished
     }
 
@@ -237,6 +249,7 @@ mod tests {
             let mut stream: Vec<_> =
                 (1..=80).map(|index| (index * (1 + seed % 3), random.number() % (1 + seed % 7))).collect();
             let mut finished = simulate(&stream, &random);
+
             finished.sort_by_key(|(_, lane)| *lane);
             stream.sort_by_key(|(_, lane)| *lane);
             assert_eq!(finished, stream, "seed {seed}");
@@ -248,14 +261,18 @@ mod tests {
         let mut scheduler = Scheduler::new(&Checkpoint::default());
         (1..=256).for_each(|sequence| scheduler.push(0, sequence, 1, sequence));
         assert_eq!((scheduler.next_ready(), scheduler.make_room()), (Some((0, 1)), false));
+
         scheduler.block(0, "poison".to_owned());
+
         for sequence in (257..10_257).step_by(2) {
             assert!(scheduler.make_room());
             scheduler.push(0, sequence, 1, sequence);
             scheduler.push(sequence, sequence + 1, 1, sequence + 1);
             assert_eq!(scheduler.next_ready(), Some((sequence, sequence + 1)));
+
             scheduler.finish(sequence);
         }
+
         assert_eq!((scheduler.messages, scheduler.lanes.len(), scheduler.backlog()), (1, 1, 5256));
         assert_eq!(scheduler.checkpoint(), Checkpoint::new(10_256, [(0, 0)].into_iter()));
     }

@@ -63,6 +63,7 @@ impl ConsumerService {
             () = ended => {}
             () = async { while run_catching_panic("stream check", self.watch_stream()).await {} } => {}
         }
+
         self.running().clear();
     }
 
@@ -72,6 +73,7 @@ impl ConsumerService {
         loop {
             tokio::time::sleep(STREAM_CHECK_INTERVAL).await;
             let Ok(stream) = StreamInfo::fetch(client, &settings.stream).await else { continue };
+
             self.context.keeps_acked_messages.store(stream.keeps_acked_messages(), Ordering::Relaxed);
             let problem = stream.check_unchanged(layout).err();
             if self.stream_problem.send_replace(problem.clone()) != problem {
@@ -88,7 +90,9 @@ impl ConsumerService {
     /// Returns once no handler of the partition is running.
     async fn stop(&self, partition: PartitionId, reason: Release) -> Result<(), BoxError> {
         let Some(RunningPartition { context, mut task }) = self.running().remove(&partition) else { return Ok(()) };
+
         let mut result = Ok(());
+
         if reason == Release::Handoff {
             context.stopping.cancel();
             tokio::select! {
@@ -96,8 +100,10 @@ impl ConsumerService {
                 () = context.wait_until(Grant::is_revoked) => {}
                 () = tokio::time::sleep(self.stop_timeout()) => {}
             }
+
             result = Err("the checkpoint was not stored, so the next owner may repeat messages".into());
         }
+
         task.abort();
         let _ = task.await;
         result
@@ -114,16 +120,19 @@ impl ConsumerService {
             stalled: self.stream_problem.borrow().clone(),
             ..ConsumerReport::default()
         };
+
         for (partition, running) in self.running().iter() {
             let progress = running.context.progress();
             let lag = progress.unread + progress.scheduler.backlog();
             report.lag += lag;
             report.partitions.insert(*partition, lag);
             report.blocked_keys += progress.scheduler.blocked().count() as u64;
+
             if let Some(reason) = progress.read_error.as_deref().or(progress.scheduler.blocked().min()) {
                 report.stalled.get_or_insert_with(|| format!("partition {partition}: {reason}"));
             }
         }
+
         report
     }
 }
@@ -132,16 +141,19 @@ impl ConsumerService {
 impl Service for ConsumerService {
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         self.inner.on_own(grants).await?;
+
         for grant in grants {
             let context = Arc::new(PartitionContext::new(Arc::clone(&self.context), grant.clone()));
             let task = AbortOnDropHandle::new(tokio::spawn(partition::run(Arc::clone(&context))));
             self.running().insert(grant.partition, RunningPartition { context, task });
         }
+
         Ok(())
     }
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
         let stopped = join_all(grants.iter().map(|grant| self.stop(grant.partition, reason))).await;
+
         // The partition may have been lost during that wait.
         let reason = if grants.iter().any(Grant::is_revoked) { Release::Lost } else { reason };
         self.inner.on_release(grants, reason).await?;

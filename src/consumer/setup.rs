@@ -86,6 +86,7 @@ impl StreamSetup {
         let wanted =
             pattern.as_ref().ok().and_then(|pattern| SubjectLayout::parse(&pattern.destination(partitions)).ok());
         let is_partitioned = current == Some(partitions) && (self.subject.is_none() || layout == wanted);
+
         match &target {
             None => plan.create_mirror(&origin, &pattern?)?,
             Some(_) if self.mirror.is_some() && !(is_partitioned && plan.config["mirror"]["name"] == *self.stream) => {
@@ -95,16 +96,19 @@ impl StreamSetup {
             Some(target) if is_partitioned => drop(target.check(&plan.client, partitions).await?),
             Some(target) => plan.set_transform(target, &pattern?)?,
         }
+
         let needed = target.as_ref().map_or(0, |target| target.state("consumer_count")) + consumers_needed(partitions);
         let limit = target.as_ref().and_then(StreamInfo::max_consumers);
         if !is_within_limit(needed, limit, origin.account_max_consumers(&plan.client).await?)? {
             plan.config["max_consumers"] = needed.into();
             plan.changes.push(format!("raise the consumer limit of {} to {needed}", plan.stream));
         }
+
         if target.is_some_and(|target| target.expires_consumers()) {
             plan.config["consumer_limits"]["inactive_threshold"] = 0.into();
             plan.changes.push(format!("stop {} from deleting inactive consumers", plan.stream));
         }
+
         Ok(plan)
     }
 
@@ -114,6 +118,7 @@ impl StreamSetup {
             let remedy = "mark exactly one token as the key, as in 'orders.*.{key}'";
             return KeyPattern::parse(text).ok_or_else(|| ConsumerError::unsuitable(problem, remedy));
         }
+
         let is_obvious = matches!(origin.subjects()[..], [subject] if subject.matches('*').count() == 1);
         origin.guess_pattern(self.mirror.is_some()).filter(|_| is_obvious).ok_or_else(|| {
             let problem = format!("--subject must say which token in the subjects of {} is the key", origin.name);
@@ -133,27 +138,33 @@ impl StreamPlan {
         let destination = pattern.destination(self.partitions);
         let transformed = origin.transformed_pattern().as_ref().map(KeyPattern::source);
         let stored = transformed.as_deref().map_or_else(|| origin.subjects(), |stored| vec![stored]);
+
         if !stored.is_empty() && !stored.iter().any(|subject| covers(subject, &source) || covers(&source, subject)) {
             return Err(mismatch(origin, pattern, &stored.join(", ")));
         }
+
         let drops_old = origin.config()["retention"] == "limits" && origin.config()["discard"] == "old";
         for setting in MIRRORED_SETTINGS.into_iter().chain(SIZE_LIMITS.into_iter().filter(|_| drops_old)) {
             if let Some(value) = origin.config().get(setting) {
                 self.config[setting] = value.clone();
             }
         }
+
         self.config["mirror"] =
             json!({ "name": origin.name, "subject_transforms": [{ "src": source, "dest": destination }] });
         self.changes.push(format!(
             "create {} as a mirror of {} that stores {source} as {destination}",
             self.stream, origin.name
         ));
+
         if !drops_old {
             self.changes.push(format!("leave {} without a size limit; it also keeps handled messages", self.stream));
         }
+
         if origin.config()["retention"] != "limits" {
             self.changes.push(format!("let {} delete the mirrored messages, as it does for any consumer", origin.name));
         }
+
         Ok(())
     }
 
@@ -163,8 +174,10 @@ impl StreamPlan {
                 stream.remedy(self.partitions, Some(pattern).filter(|_| stream.transformed_pattern().is_none()));
             return Err(ConsumerError::unsuitable(format!("stream {} {obstacle}", stream.name), remedy));
         }
+
         let source = pattern.source();
         let destination = pattern.destination(self.partitions);
+
         match stream.subjects()[..] {
             ref subjects if subjects.iter().all(|subject| covers(&source, subject)) => {}
             // Any other subject would be stored in no partition, and never be consumed.
@@ -176,6 +189,7 @@ impl StreamPlan {
                 return Err(mismatch(stream, pattern, &format!("all the subjects ({})", subjects.join(", "))));
             }
         }
+
         self.config["subject_transform"] = json!({ "src": source, "dest": destination });
         self.changes.push(format!("make {} store {source} as {destination}", stream.name));
         Ok(())
@@ -205,6 +219,7 @@ impl StreamPlan {
             let action = if self.is_new { "CREATE" } else { "UPDATE" };
             self.client.call(&format!("STREAM.{action}.{}", self.stream), self.config.clone()).await?;
         }
+
         StreamInfo::fetch(&self.client, &self.stream).await?.check(&self.client, self.partitions).await.map(drop)
     }
 }

@@ -27,6 +27,7 @@ pub(super) fn check_stream_name(name: &str) -> Result<(), ConsumerError> {
     if is_token(name) && name.len() <= 255 && !name.contains(['/', '\\']) {
         return Ok(());
     }
+
     let problem = format!("'{:.64}' is not a stream name", name.escape_debug().to_string());
     Err(ConsumerError::unsuitable(problem, "use up to 255 bytes without spaces, dots, wildcards or slashes"))
 }
@@ -49,6 +50,7 @@ fn shell_word(text: &str) -> String {
 impl StreamInfo {
     pub(super) async fn find(client: &StreamClient, name: &str) -> Result<Option<Self>, ConsumerError> {
         check_stream_name(name)?;
+
         match client.call(&format!("STREAM.INFO.{name}"), Value::Null).await {
             Err(error) if error.code == Some(STREAM_NOT_FOUND) => Ok(None),
             result => Ok(Some(Self { name: name.to_owned(), info: result? })),
@@ -107,6 +109,7 @@ impl StreamInfo {
             Ok(_) => "has another subject transform".to_owned(),
             Err(problem) => problem,
         };
+
         Err(format!("stream {} now {problem}; messages that it stores meanwhile may never be consumed", self.name))
     }
 
@@ -118,6 +121,7 @@ impl StreamInfo {
             (self.state("messages") > 0, "holds messages, which a new subject transform would not partition"),
             (self.state("consumer_count") > 0, "has consumers, which rely on its current subjects"),
         ];
+
         obstacles.into_iter().find_map(|(applies, obstacle)| applies.then_some(obstacle))
     }
 
@@ -126,16 +130,19 @@ impl StreamInfo {
         let own = self.config().get("subject_transform");
         let mut inputs = self.subjects();
         let transforms = Vec::from_iter(self.transforms());
+
         for origin in self.origins() {
             if items(&origin["subject_transforms"]).next().is_none() {
                 inputs.push(origin["filter_subject"].as_str().unwrap_or(">"));
             }
         }
+
         let destination =
             transforms.first().and_then(|first| first["dest"].as_str()).ok_or("has no subject transform")?;
         if transforms.iter().any(|transform| transform["dest"] != destination) {
             return Err("has subject transforms with different destinations".to_owned());
         }
+
         let layout =
             SubjectLayout::parse(destination).map_err(|problem| format!("has a subject transform that {problem}"))?;
         let source = own.and_then(|own| own["src"].as_str()).unwrap_or_default();
@@ -169,6 +176,7 @@ impl StreamInfo {
         let pattern = shell_word(pattern.or(guess.as_ref()).map_or("SUBJECT.{key}", KeyPattern::as_str));
         let command = format!("{} --subject {pattern}", self.prepare_command(partitions));
         let mirror = shell_word(&format!("{}_BY_KEY", self.name));
+
         match needs_mirror {
             true => format!("consume a partitioned mirror instead; to create it, run: {command} --into {mirror}"),
             false => format!("to partition it, run: {command}"),
@@ -188,26 +196,33 @@ impl StreamInfo {
         let unsuitable =
             |problem: &str, remedy| ConsumerError::unsuitable(format!("stream {} {problem}", self.name), remedy);
         let remedy = self.remedy(partitions, None);
+
         if self.is_work_queue() {
             return Err(unsuitable("has work-queue retention, which cannot hand off a partition's consumer", remedy));
         }
+
         let layout = self.layout().map_err(|problem| unsuitable(&problem, remedy.clone()))?;
         if layout.partitions != usize::from(partitions.get()) {
             let problem = format!("has {} partitions, not {}", layout.partitions, partitions.get());
             return Err(unsuitable(&problem, format!("use --partitions {}, or {remedy}", layout.partitions)));
         }
+
         // A transform applies only to later messages, so the oldest one shows whether any were missed.
         let request = json!({ "seq": self.state("first_seq").max(1), "next_by_subj": ">" });
         let Some(subject) = &find_subject(client, &self.name, request).await? else { return Ok(layout) };
+
         let filter = layout.filter(server_partition(layout.key(subject).as_bytes(), partitions));
+
         // JSON cannot carry a subject that is not UTF-8, so its hash is unknown.
         if covers(&filter, subject) || subject.contains(char::REPLACEMENT_CHARACTER) {
             return Ok(layout);
         }
+
         let problem = format!("holds messages from before its subject transform, such as {}", subject.escape_debug());
         let name = shell_word(&self.name);
         let remedy =
             format!("process them first, then delete them with: nats stream purge {name} --seq FIRST_PARTITIONED");
+
         Err(unsuitable(&problem, remedy))
     }
 
@@ -236,12 +251,15 @@ impl StreamInfo {
                 format!("to keep them, run: {}", self.prepare_command(partitions)),
             ));
         }
+
         let names = consumer_names(client, &self.name).await?;
         let others = names.iter().filter(|name| DurableId::parse(name, ring).is_none()).count() as u64;
         let needed = others + consumers_needed(partitions);
+
         if is_within_limit(needed, self.max_consumers(), self.account_max_consumers(client).await?)? {
             return Ok(());
         }
+
         let problem = format!("stream {} must allow {needed} consumers", self.name);
         Err(ConsumerError::unsuitable(
             problem,
@@ -260,6 +278,7 @@ pub(super) fn is_within_limit(
         let problem = format!("the NATS account allows {limit} consumers per stream, and {needed} are needed");
         return Err(ConsumerError::unsuitable(problem, "raise the account's max_consumers, or use fewer --partitions"));
     }
+
     Ok(needed <= of_stream.or(of_account).unwrap_or(DEFAULT_MAX_CONSUMERS))
 }
 
@@ -274,10 +293,12 @@ pub(super) async fn check_dead_letter(
         let remedy = format!("to create one, run: nats stream add DEAD --subjects {} --defaults", shell_word(subject));
         return Err(ConsumerError::unsuitable(format!("no stream stores the dead-letter subject {subject}"), remedy));
     };
+
     if name == consumed.name || consumed.origins().any(|origin| origin["name"] == name) {
         let problem = format!("the dead-letter subject {subject} belongs to stream {name}, which this ring consumes");
         return Err(ConsumerError::unsuitable(problem, "use a subject of another stream"));
     }
+
     Ok(())
 }
 
@@ -307,10 +328,13 @@ pub(super) async fn consumer_names(client: &StreamClient, stream: &str) -> Resul
         if names.last().is_some_and(|last| page.first().is_none_or(|first| *first > last.as_str())) {
             return Err("the list of consumers changed while it was read".to_owned().into());
         }
+
         names.extend(page.iter().map(|name| (*name).to_owned()));
+
         if (offset + page.len()) as u64 >= response["total"].as_u64().unwrap_or_default() || page.is_empty() {
             return Ok(names);
         }
+
         offset += page.len() - PAGE_OVERLAP.min(page.len() / 2);
     }
 }

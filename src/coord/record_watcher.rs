@@ -90,14 +90,17 @@ impl RecordWatcher {
                     }
                 },
             };
+
             let event = match item {
                 Some(item) => self.decode_item(item),
                 None => self.on_watch_lost().await,
             };
+
             if event.is_some() {
                 return event;
             }
         }
+
         None
     }
 
@@ -105,23 +108,27 @@ impl RecordWatcher {
     /// can batch them.
     pub(crate) fn take_queued_claims(&mut self, max: usize) -> Vec<Update> {
         let Some(items) = &mut self.items else { return Vec::new() };
+
         let is_claim = |item: &WatchItem| matches!(item, WatchItem::Change(entry) if entry.key.starts_with("own."));
         let next_queued = || match Pin::new(&mut *items).next_if(is_claim).now_or_never()?? {
             WatchItem::Change(entry) => Some(read_entry(entry)),
             _ => None,
         };
+
         std::iter::from_fn(next_queued).take(max).flatten().collect()
     }
 
     /// Handles a lost watch: yields a reset if the store's identity changed, and otherwise backs off.
     async fn on_watch_lost(&mut self) -> Option<RecordEvent> {
         self.items = None;
+
         if self.store.identity().await.is_ok_and(|identity| identity != self.identity) {
             self.finished = true;
             return Some(RecordEvent::Reset(
                 "the bucket's 'meta' record changed: the bucket was recreated or rolled back".to_owned(),
             ));
         }
+
         // Jitter keeps the watchers from all retrying at once.
         tokio::time::sleep(self.rng.jittered(self.backoff)).await;
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
@@ -130,10 +137,12 @@ impl RecordWatcher {
 
     fn decode_item(&mut self, item: WatchItem) -> Option<RecordEvent> {
         self.backoff = MIN_BACKOFF;
+
         if let Some(error) = unsupported_format(&item) {
             self.finished = true;
             return Some(RecordEvent::Reset(error.to_string()));
         }
+
         match item {
             WatchItem::Snapshot(entries) => {
                 Some(RecordEvent::Snapshot(entries.into_iter().filter_map(read_entry).collect()))
@@ -159,9 +168,11 @@ fn unsupported_format(item: &WatchItem) -> Option<RecordError> {
         WatchItem::Change(entry) => std::slice::from_ref(entry),
         WatchItem::Gap(_) | WatchItem::Reset(_) => return None,
     };
+
     let key = Key::Meta.text();
     let meta = entries.iter().find(|entry| entry.key == key)?;
     let error = Record::decode(&Key::Meta, meta.value.as_ref()?).err()?;
+
     matches!(error, RecordError::Format { .. }).then_some(error)
 }
 
@@ -197,6 +208,7 @@ pub(crate) async fn read_records(store: &dyn Store, scope: WatchScope) -> Result
     let store_error = |reason: String| ReadMetaError::Store(reason);
     let mut items = store.watch(scope).await.map_err(|error| store_error(error.to_string()))?;
     let first = tokio::time::timeout(READ_TIMEOUT, items.next());
+
     match first.await.map_err(|_| store_error(format!("no response within {READ_TIMEOUT:?}")))? {
         Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().filter_map(read_entry).collect()),
         other => Err(store_error(format!("the watch began with an unexpected item: {other:?}"))),
@@ -224,10 +236,12 @@ pub(crate) async fn read_meta_value(
     let store_error = |reason: String| ReadMetaError::Store(reason);
     let read = tokio::time::timeout(READ_TIMEOUT, store.meta()).await;
     let found = read.map_err(|_| store_error(format!("no response within {READ_TIMEOUT:?}")))?;
+
     let Some(Entry { value: Some(value), revision, .. }) = found.map_err(|error| store_error(error.to_string()))?
     else {
         return Ok(None);
     };
+
     match Record::decode(&Key::Meta, &value) {
         Ok(Record::Meta(meta)) => Ok(Some((revision, meta, value))),
         Ok(_) => Ok(None),

@@ -364,6 +364,7 @@ pub(super) fn encode_body<T: Serialize>(body: &T) -> Bytes {
 
 fn decode_body<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, RecordError> {
     let malformed = |source| RecordError::Malformed { key: key.text(), source };
+
     // Fast path: every version so far writes `format` first, which saves a separate parse.
     if !value.starts_with(FORMAT_PREFIX) {
         let FormatOnly { format } = serde_json::from_slice(value).map_err(malformed)?;
@@ -371,6 +372,7 @@ fn decode_body<T: DeserializeOwned>(key: &Key, value: &[u8]) -> Result<T, Record
             return Err(RecordError::Format { key: key.text(), found: format });
         }
     }
+
     // Validating UTF-8 once saves the parser from validating each string.
     match str::from_utf8(value) {
         Ok(text) => serde_json::from_str(text),
@@ -426,6 +428,7 @@ mod tests {
             node: NodeName::new("node-1").unwrap(),
             incarnation: Incarnation { start: 3, id: Uuid::from_u128(9) },
         };
+
         Record::Own(Claim {
             generation: Generation::new(1),
             epoch: Epoch::new(4),
@@ -446,8 +449,10 @@ mod tests {
         let key = Key::Own(PartitionId::new(7));
         let text = String::from_utf8(claim().encode().to_vec()).unwrap();
         assert!(text.as_bytes().starts_with(FORMAT_PREFIX));
+
         let format_last = text.replace("\"format\":1,", "").replace("\"held\"}", "\"held\",\"format\": 1}");
         assert_eq!(Record::decode(&key, format_last.as_bytes()).unwrap(), claim());
+
         let without_format = text.replace("\"format\":1,", "");
         assert!(matches!(Record::decode(&key, without_format.as_bytes()), Err(RecordError::Malformed { .. })));
     }
@@ -473,6 +478,7 @@ mod tests {
         let mut decoded = config(text).unwrap();
         assert_eq!((decoded.paused, decoded.cordoned.len()), (true, 0));
         assert_eq!(decoded.pins[&PartitionId::new(17)].as_str(), "b");
+
         decoded.cordoned.insert(NodeName::new("a").unwrap());
         let written: serde_json::Value = serde_json::from_slice(&Record::Config(Ok(decoded)).encode()).unwrap();
         let expected = serde_json::json!({"format": 1, "paused": true, "cordoned": ["a"], "pins": {"17": "b"},
@@ -483,14 +489,18 @@ mod tests {
     #[test]
     fn an_invalid_config_decodes_to_a_record_with_an_error() {
         assert_eq!(config(r#"{"format":1}"#).unwrap(), RingConfig::default());
+
         for bad in ["", "{}", "[]", r#"{"format":1,"paused":"yes"}"#, r#"{"format":1,"cordoned":["a b"]}"#] {
             assert!(config(bad).unwrap_err().contains("'config'"), "{bad}");
         }
+
         assert!(config(r#"{"format":2}"#).unwrap_err().contains("format 2"));
+
         for bad in ["0", "8", "256", "\"3\"", "-1"] {
             let error = config(&format!("{{\"format\":1,\"replicas\":{bad}}}")).unwrap_err();
             assert!(error.contains("'config'"), "{error}");
         }
+
         assert!(config(r#"{"format":1,"replicas":8}"#).unwrap_err().contains("from 1 to 7"));
         assert!(config(r#"{"format":1,"consistency":"most"}"#).is_err());
         assert!(config(r#"{"format":1,"on_loss":"panic"}"#).is_err());
@@ -505,6 +515,7 @@ mod tests {
             (2, Consistency::Quorum, OnLoss::Wait)
         );
         assert_eq!(Record::Config(Ok(decoded)).encode(), text);
+
         let absent = config(r#"{"format":1}"#).unwrap();
         assert_eq!((absent.replicas, absent.factor().get()), (None, 3));
         assert_eq!((absent.consistency, absent.on_loss), (Consistency::Eventual, OnLoss::Accept));
@@ -523,6 +534,7 @@ mod tests {
         ] {
             assert_eq!(Key::parse(&key.text()), Some(key));
         }
+
         assert_eq!(Key::parse("own.x"), None);
         assert_eq!(Key::parse("other"), None);
     }

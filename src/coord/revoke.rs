@@ -36,10 +36,12 @@ pub(crate) async fn revoke_lease(
         let Some(Ok(Record::Lease(lease))) = entry.value.map(|value| Record::decode(&key, &value)) else {
             return Ok(false);
         };
+
         if lease.incarnation != node.incarnation || lease.state != LeaseState::Live {
             // An earlier write that got no response may have been applied.
             return Ok(*maybe_applied && lease.incarnation == node.incarnation && lease.state == LeaseState::Evicted);
         }
+
         let revoked = Record::Lease(Lease { state: LeaseState::Evicted, ..lease }).encode();
         match store.cas(&key.text(), entry.revision, revoked, timeout).await {
             Ok(_) => return Ok(true),
@@ -48,6 +50,7 @@ pub(crate) async fn revoke_lease(
             Err(error) => return Err(StoreError(error.to_string())),
         }
     }
+
     Err(StoreError(format!("the lease of {} changed {ATTEMPTS_MAX} times in a row", node.node)))
 }
 
@@ -76,16 +79,20 @@ mod tests {
                 lease_ms: 9,
                 resumed: None,
             };
+
             store.cas("lease.a", expected, Record::Lease(lease).encode(), TIMEOUT).await.unwrap()
         };
+
         assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "the node has no lease");
         write(2, Revision::NONE).await;
         assert_eq!(end_lease(&store, &node_id(1), TIMEOUT).await, Ok(false), "a newer incarnation holds the lease");
         assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(true));
+
         let last = store.get("lease.a").await.unwrap().unwrap();
         let Record::Lease(lease) = Record::decode(&Key::Lease(node_id(2).node), &last.value.unwrap()).unwrap() else {
             panic!()
         };
+
         assert_eq!((lease.incarnation, lease.state), (node_id(2).incarnation, LeaseState::Evicted));
         assert_eq!(end_lease(&store, &node_id(2), TIMEOUT).await, Ok(false), "the lease is already revoked");
     }

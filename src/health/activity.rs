@@ -78,6 +78,7 @@ impl ActivityReading {
             let key: String = whole.chars().take(HOT_KEY_MAX_CHARS).collect();
             ReportedKey { truncated: key.len() < whole.len(), key, per_second: *per_second }
         };
+
         NodeActivity {
             by_latency: std::array::from_fn(|bucket| rate(&|reading| reading.requests.by_latency[bucket])),
             concurrency: (self.requests.seconds - earlier.requests.seconds).max(0.0) / seconds,

@@ -241,6 +241,7 @@ impl AlertTracker {
                 changes.push(AlertChange::Resolved(*kind, alert.last_seen_at.since(alert.raised_at)));
             }
         }
+
         self.raised.retain(|_, alert| now.since(alert.last_seen_at) < ALERT_RETENTION);
         changes
     }
@@ -260,6 +261,7 @@ impl AlertTracker {
                     kind,
                     RaisedAlert { raised_at: now, last_seen_at: now, is_active: true, times, detail: detail.clone() },
                 );
+
                 Some(AlertChange::Raised(kind, detail))
             }
         }
@@ -276,6 +278,7 @@ impl AlertTracker {
             detail: alert.detail.clone(),
             hint: kind.hint().to_owned(),
         };
+
         self.raised.iter().map(to_alert).collect()
     }
 }
@@ -291,13 +294,16 @@ mod tests {
         let hot = BTreeMap::from([(AlertKind::HotKey, "k".to_owned())]);
         let mut changes = Vec::new();
         let mut listed = Vec::new();
+
         for second in 0..4000 {
             let now = Time::ZERO + Duration::from_secs(second);
             let holds = matches!(second, 0..=5 | 20..=40 | 43..=50);
             let changed = tracker.update(now, &if holds { hot.clone() } else { BTreeMap::new() });
+
             changes.extend(changed.into_iter().map(|change| (second, change)));
             listed.extend(tracker.list(now, &node).iter().map(|_| second));
         }
+
         let resolved = AlertChange::Resolved(AlertKind::HotKey, Duration::from_secs(20));
         assert_eq!(changes, [(30, AlertChange::Raised(AlertKind::HotKey, "k".to_owned())), (55, resolved)]);
         assert_eq!(listed, (30..3650).collect::<Vec<_>>());

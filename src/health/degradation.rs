@@ -46,13 +46,16 @@ impl Degradation {
         self.readings.push_back(usage);
         self.error_times.retain(|time| now.since(*time) < ERROR_WINDOW);
         self.error_times.extend(error.map(|_| now));
+
         let mean = |field: fn(&Usage) -> f64| self.readings.iter().map(field).sum::<f64>() / READINGS_AVERAGED as f64;
         let cpu = mean(|usage| usage.cpu);
         let memory = mean(|usage| usage.memory);
         let (resource, utilisation) = if cpu >= memory { ("CPU", cpu) } else { ("memory", memory) };
+
         if error.is_some() || utilisation >= threshold * RECOVERY_FRACTION {
             self.last_unhealthy_at = now;
         }
+
         if let Some(error) = error.filter(|_| self.error_times.len() >= ERROR_SECONDS_THRESHOLD) {
             self.reason = Some(format!("{} errors in the last minute, most recently: {error}", self.error_times.len()));
         } else if utilisation > threshold {
@@ -63,6 +66,7 @@ impl Degradation {
         } else if now.since(self.last_unhealthy_at) >= RECOVERY_DELAY {
             self.reason = None;
         }
+
         self.reason.clone()
     }
 }
@@ -81,6 +85,7 @@ mod tests {
                 node.evaluate(now, Usage { cpu, memory: 0.1 }, error).is_some()
             })
         };
+
         phases.iter().map(run_phase).collect()
     }
 

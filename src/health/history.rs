@@ -32,6 +32,7 @@ impl RingSample {
         let ratio = |part: f64, whole: f64| (whole > 0.0).then(|| part / whole);
         let requests = sum(&NodeActivity::requests_per_second);
         let hits = sum(&|node| node.hits_per_second);
+
         // The bucket's upper bound, or the highest bound for the last bucket, which has none.
         let last = LATENCY_BOUNDS_MICROS.len() - 1;
         let p99_bucket =
@@ -70,6 +71,7 @@ impl ActivityHistory {
             seconds_ago: now.since(*at).as_millis() as f64 / 1000.0,
             ..*sample
         };
+
         self.0.iter().map(aged).collect()
     }
 }
@@ -91,8 +93,10 @@ mod tests {
             (reading.vitals.hits, reading.vitals.misses) = (hits * uptime, misses * uptime);
             reading.requests.by_latency[bucket] = (hits + misses) * uptime;
             reading.requests.seconds = concurrency * uptime as f64;
+
             reading
         };
+
         reading(100 + seconds).since(&reading(100))
     }
 
@@ -108,6 +112,7 @@ mod tests {
             resident_bytes: Some(20),
             ..RingSample::default()
         };
+
         assert_eq!(RingSample::new(&[&fast, &slow], None), expected);
         assert_eq!(RingSample::new(&[&fast, &fast, &fast, &slow], None).p99_latency_seconds, Some(0.001));
     }
@@ -121,6 +126,7 @@ mod tests {
     fn the_history_has_a_sample_every_two_seconds_for_five_minutes() {
         let mut history = ActivityHistory::default();
         (0..=1000).for_each(|second| history.record(at(second), RingSample::default));
+
         let ages = history.samples(at(1000)).into_iter().map(|sample| sample.seconds_ago);
         assert!(ages.rev().eq((0..=300).step_by(2).map(f64::from)));
     }

@@ -75,10 +75,12 @@ impl Meter {
     fn refresh_limits(&mut self, now: Time) {
         if let Some(result) = self.refresh.as_mut().and_then(FutureExt::now_or_never) {
             self.refresh = None;
+
             if let Ok(limits) = result {
                 self.limits = limits;
             }
         }
+
         if self.refresh.is_none() && now.since(self.refreshed_at) >= LIMITS_REFRESH_INTERVAL {
             (self.refresh, self.refreshed_at) = (Some(spawn_blocking(ResourceLimits::read)), now);
         }
@@ -89,6 +91,7 @@ impl Meter {
         let cpu_time = process_cpu_time();
         let elapsed = now.since(self.last_read_at);
         let cpu_used = cpu_time.saturating_sub(self.last_cpu_time);
+
         (self.last_read_at, self.last_cpu_time) = (now, cpu_time);
         let memory = container::resident_bytes().zip(self.limits.memory_bytes);
         Usage {

@@ -97,6 +97,7 @@ impl HealthReport {
                 .map(|ago| ago.saturating_add(age.as_secs())),
             ..alert.clone()
         });
+
         aged.filter(|alert| alert.resolved_seconds_ago.is_none_or(|ago| ago < ALERT_RETENTION.as_secs()))
     }
 }
@@ -137,10 +138,12 @@ impl HealthBoard {
         let mut reports = self.reports.write().unwrap_or_else(PoisonError::into_inner);
         if !reports.contains_key(&report.load.node) {
             reports.retain(|_, entry| entry.age(now) < ALERT_RETENTION);
+
             if reports.len() >= NODES_MAX {
                 return;
             }
         }
+
         reports.insert(report.load.node.clone(), ReceivedReport { received_at: now, report });
     }
 
@@ -149,6 +152,7 @@ impl HealthBoard {
         let mut alerts: Vec<Alert> =
             reports.values().flat_map(|entry| entry.report.aged_alerts(entry.age(now))).collect();
         alerts.sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
+
         Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
     }
 
@@ -163,15 +167,18 @@ impl HealthBoard {
     pub(crate) fn record_history(&self, serving: &BTreeSet<NodeName>, uptime: Duration, now: Time) {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let reports = self.reports();
+
         // Until the first round of reports has arrived, the sums would rise for no reason. Version 0.1 sends none.
         let is_first_round = reports.values().any(|entry| uptime < entry.report.validity());
         if is_first_round && (serving.is_empty() || !serving.iter().all(|node| reports.contains_key(node))) {
             return;
         }
+
         history.record(now, || {
             let fresh = reports.values().filter(|entry| {
                 entry.fresh_load(now).is_some_and(|load| entry.report.is_withdrawn || serving.contains(&load.node))
             });
+
             let lags = fresh.clone().filter_map(|entry| Some(entry.report.load.consumer.as_ref()?.lag));
             let activity = Vec::from_iter(fresh.filter_map(|entry| entry.report.activity.as_ref()));
             RingSample::new(&activity, lags.reduce(u64::saturating_add))
@@ -206,6 +213,7 @@ impl HealthBoard {
         let reports = self.reports();
         let mut loads = reports.values().filter_map(|entry| entry.fresh_load(now));
         let other = loads.find(|load| load.consumer.as_ref().is_none_or(|consumer| consumer.stream != stream))?;
+
         Some(format!("{} is in the ring but does not consume stream {stream}", other.node))
     }
 

@@ -128,6 +128,7 @@ impl AlertRules {
             reads: vitals.hits + vitals.misses,
             move_progress: (ring.moves_due, ring.full_sync_bytes),
         });
+
         let RingSignals { unreachable, zones, under_replicated, .. } = *ring;
         let active = ring.serving.len();
         let detail = |kind| match kind {
@@ -155,6 +156,7 @@ impl AlertRules {
             AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),
             AlertKind::ConsumerStalled => vitals.consumer.as_ref()?.stalled.clone(),
         };
+
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
     }
 
@@ -175,6 +177,7 @@ impl AlertRules {
         if load.memory > MEMORY_SHORT_ABOVE {
             return Some(format!("the process uses {:.0} % of its memory limit", load.memory * 100.0));
         }
+
         let evicted = vitals.evicted.saturating_sub(self.history.back()?.evicted);
         let entries = vitals.entries;
         (evicted > entries / EVICTED_DIVISOR)

@@ -27,8 +27,10 @@ pub(crate) fn descriptor_limit() -> Option<u64> {
 #[cfg(feature = "cli")]
 pub(crate) fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
     /// The most that macOS accepts, even if the hard limit is higher.
     const MACOS_OPEN_MAX: u64 = 10_240;
+
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
     if raise_to(maximum).is_err() && current.is_some_and(|current| current < MACOS_OPEN_MAX) {
@@ -85,6 +87,7 @@ fn lowest_quota(mount_point: &Path, cgroups: &str) -> Option<f64> {
         let (quota, period) = read_number(dir, "cpu.max", 0).zip(read_number(dir, "cpu.max", 1)).or_else(v1_quota)?;
         Some(quota as f64 / period as f64)
     };
+
     cgroup_dirs(mount_point, cgroups, "cpu").iter().filter_map(quota).reduce(f64::min)
 }
 
@@ -104,10 +107,12 @@ fn cgroup_dirs(mount_point: &Path, cgroups: &str, controller: &str) -> Vec<PathB
             "" => mount_point.to_owned(),
             _ => mount_point.join(controllers.split(',').find(|name| *name == controller)?),
         };
+
         let relative_path: PathBuf =
             Path::new(group).components().filter(|part| matches!(part, Component::Normal(_))).collect();
         Some(relative_path.ancestors().map(|dir| root.join(dir)).collect::<Vec<_>>())
     };
+
     cgroups.lines().filter_map(dirs_of_line).flatten().collect()
 }
 
@@ -151,9 +156,12 @@ mod tests {
         let root = mount_point.path();
         write(&root.join("a/b"), "cpu.max", "max 100000\n");
         assert_eq!(lowest_quota(root, "0::/a/b\n"), None);
+
         write(&root.join("a"), "cpu.max", "25000 100000\n");
         assert_eq!(lowest_quota(root, "0::/a/b\n"), Some(0.25));
+
         write(&root.join("cpu"), "cpu.cfs_period_us", "100000\n");
+
         for (quota, cores) in [("-1\n", None), ("150000\n", Some(1.5))] {
             write(&root.join("cpu"), "cpu.cfs_quota_us", quota);
             assert_eq!(lowest_quota(root, "3:cpu,cpuacct:/docker/7\n"), cores);

@@ -12,13 +12,17 @@ pub(crate) fn url(text: &str) -> String {
         Some((scheme, rest)) if is_scheme(scheme) => (format!("{scheme}://"), rest),
         _ => (String::new(), text),
     };
+
     let (before_query, query) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
     let (login, location) = before_query.rsplit_once('@').map_or((None, before_query), |(a, b)| (Some(a), b));
+
     // An `@` after the `?` belongs either to a parameter or to a password that contains the `?`.
     if query.contains('@') || !is_location(location) {
         return format!("{scheme}{HIDDEN}");
     }
+
     let Some(login) = login else { return format!("{scheme}{location}") };
+
     // In the URLs of other systems, a login without a password is a token.
     let user = login.split(':').next().filter(|user| scheme.starts_with("postgres") && is_plain(user));
     format!("{scheme}{}@{location}", user.unwrap_or(HIDDEN))
@@ -32,6 +36,7 @@ pub(crate) fn is_location(text: &str) -> bool {
         let (name, port) = after_ipv6.split_once(':').unwrap_or((after_ipv6, ""));
         is_plain(name) && (port.is_empty() || port.parse::<u16>().is_ok())
     };
+
     hosts.split(',').all(is_host) && path.split('/').all(is_plain)
 }
 
@@ -47,12 +52,15 @@ pub(crate) fn value(text: &str) -> String {
     if is_key_material(text) {
         return HIDDEN.to_owned();
     }
+
     if text.contains("://") || text.split_once('@').is_some_and(|(login, _)| login.contains(':')) {
         return url(text);
     }
+
     let lowercase = text.to_ascii_lowercase();
     let name_ends = ["token", "password"].into_iter().flat_map(|name| lowercase.match_indices(name));
     let name_ends = name_ends.map(|(start, name)| start + name.len());
+
     match name_ends.filter(|end| text[*end..].starts_with([' ', '\t', '=', ':', '"', '\''])).min() {
         Some(end) => format!("{}{HIDDEN}", &text[..=end]),
         None => text.to_owned(),
@@ -65,11 +73,13 @@ pub(crate) fn is_key_material(text: &str) -> bool {
     /// Five dashes and `BEGIN`, in base64.
     const ENCODED_BEGIN: &str = "LS0tLS1CRUdJT";
     const SEED_CHARS_MIN: usize = 50;
+
     let is_seed = |word: &str| {
         let is_base32 =
             word.bytes().take(SEED_CHARS_MIN).all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
         word.starts_with('S') && word.len() >= SEED_CHARS_MIN && is_base32
     };
+
     ["-----BEGIN", ENCODED_BEGIN, ";base64,"].iter().any(|marker| text.contains(marker))
         || text.split(|c: char| c.is_whitespace() || "\"'=".contains(c)).any(is_seed)
 }

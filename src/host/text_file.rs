@@ -46,9 +46,11 @@ fn decode(mut bytes: Vec<u8>) -> Result<String, String> {
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") || bytes.contains(&0) {
         return Err("the file is encoded as UTF-16: save it as UTF-8".to_owned());
     }
+
     if bytes.starts_with(UTF8_BOM) {
         bytes.drain(..UTF8_BOM.len());
     }
+
     String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8: save it as UTF-8".to_owned())
 }
 
@@ -59,9 +61,11 @@ mod tests {
     #[test]
     fn a_bom_is_stripped_and_other_encodings_are_reported() {
         assert_eq!(decode(b"\xef\xbb\xbfa: 1".to_vec()), Ok("a: 1".to_owned()));
+
         for utf_16 in [&b"\xff\xfea\0"[..], b"\xfe\xff\0a", b"a\0b\0"] {
             assert!(decode(utf_16.to_vec()).is_err_and(|error| error.contains("UTF-16")));
         }
+
         assert!(decode(b"Zo\xeb".to_vec()).is_err_and(|error| error.contains("UTF-8")));
     }
 }

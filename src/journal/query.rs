@@ -106,15 +106,18 @@ impl JournalQuery {
         let involves_node = |node: &NodeName| {
             entry.node == *node || ["to", "from", "detected_by"].iter().any(|field| text(field) == Some(node.as_str()))
         };
+
         let involves_partition = |partition: PartitionId| {
             let listed = entry.fields.get("partitions").and_then(Value::as_array).into_iter().flatten();
             listed.chain(entry.fields.get("partition")).any(|value| *value == partition.get())
         };
+
         let involves_key = |(key, partition): &(String, PartitionId)| match text("key") {
             Some(value) => value == key,
             None if entry.kind == "cache.invalidated" => text("prefix").is_none_or(|prefix| key.starts_with(prefix)),
             None => involves_partition(*partition),
         };
+
         self.node.as_ref().is_none_or(involves_node)
             && self.partition.is_none_or(involves_partition)
             && self.key.as_ref().is_none_or(involves_key)
@@ -169,6 +172,7 @@ impl JournalQuery {
     ) -> Result<Self, ParameterError> {
         const EXPECTED_TIME: &str =
             "a duration before now, such as 30m or 2d, or a UTC timestamp, such as 2026-12-24T18:00:00Z";
+
         let query = parameters.into_iter().try_fold(Self::default(), |query, (name, text)| {
             let (query, expected) = match name.as_str() {
                 "since" => (parse_time(&text).map(|since| query.since(since)), EXPECTED_TIME),
@@ -186,11 +190,14 @@ impl JournalQuery {
                 "cursor" => (text.parse().ok().map(|cursor| query.after(cursor)), "the cursor from the previous page"),
                 _ => return Err(ParameterError::Unknown { name }),
             };
+
             query.ok_or(ParameterError::Invalid { name, text, expected })
         })?;
+
         if query.cursor.is_none() && query.until.is_some_and(|until| until < query.since) {
             return Err(ParameterError::UntilBeforeSince);
         }
+
         Ok(query)
     }
 }
@@ -249,6 +256,7 @@ mod tests {
         for (name, text) in invalid {
             assert!(parsed(name, text).unwrap_err().message.contains(name), "{name} {text}");
         }
+
         assert_eq!(
             parsed("since", "1970-01-01T00:01:00Z").unwrap().since,
             SystemTime::UNIX_EPOCH + Duration::from_secs(60)

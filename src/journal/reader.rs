@@ -92,14 +92,17 @@ impl Journal {
         let subject_filter = query.subject_filter()?;
         let _permit = self.read_permits.acquire().await;
         let start = query.cursor.map_or(JournalStart::At(query.since), JournalStart::After);
+
         let Some(mut reader) = self.stream.read(start, &subject_filter).await.map_err(read_error)? else {
             let message = format!(
                 "ring '{}' has no journal: start its nodes with --journal 7d (if they already have that flag, \
                  'nats-ring alerts' says why the stream cannot be created)",
                 self.stream.ring()
             );
+
             return Err(ServiceError::new(ErrorCode::NotFound, message));
         };
+
         let page = self.scan_page(&mut reader, query).await;
         reader.close().await;
         page.map_err(read_error)
@@ -109,21 +112,26 @@ impl Journal {
         let mut page = JournalPage::default();
         let mut page_bytes = 0;
         let mut scanned = 0;
+
         while let Some(StoredJournalEntry { published_at: at, sequence, entry }) = reader.next().await? {
             if query.until.is_some_and(|until| at > until) {
                 break;
             }
+
             (page.scanned_until, scanned) = (Some(at), scanned + 1);
+
             // Skip invalid entries, since any client that may publish to the ring's subjects can write them.
             if let Some(parsed) = serde_json::from_slice(&entry).ok().filter(|parsed| query.matches(parsed)) {
                 page.entries.push(JournalEntry { at: timestamp(at), ..parsed });
                 page_bytes += entry.len() + ENTRY_OVERHEAD_BYTES;
             }
+
             if page.entries.len() >= query.limit || page_bytes >= self.page_max_bytes || scanned >= SCANNED_MAX {
                 page.cursor = reader.has_more().then_some(sequence);
                 break;
             }
         }
+
         Ok(page)
     }
 }
@@ -134,5 +142,6 @@ fn read_error(error: StoreError) -> ServiceError {
          stream",
         error.0
     );
+
     ServiceError::new(ErrorCode::Unavailable, message)
 }

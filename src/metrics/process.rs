@@ -14,25 +14,30 @@ use crate::host::container::resident_bytes;
 /// Builds the registry. Only the build information has the `nats_ring` prefix.
 pub(super) fn registry() -> Registry {
     let mut registry = Registry::default();
+
     if let Some(bytes) = resident_bytes() {
         let resident = ConstGauge::new(i64::try_from(bytes).unwrap_or(i64::MAX));
         registry.register_with_unit("process_resident_memory", "Resident memory size", Unit::Bytes, resident);
     }
+
     if let Some(seconds) = start_seconds() {
         let start = ConstGauge::new(seconds);
         let help = "Start time of the process since the Unix epoch";
         registry.register_with_unit("process_start_time", help, Unit::Seconds, start);
     }
+
     // A gauge, because the Prometheus text format, which `promtool check metrics` expects, has no info type.
     let build = Family::<[(&str, &str); 1], Gauge>::default();
     build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
     registry.sub_registry_with_prefix(PREFIX).register("build_info", "Version of nats-ring", build);
+
     registry
 }
 
 /// Process start in seconds since the Unix epoch: the boot time plus the process's start offset. Computed once.
 pub(super) fn start_seconds() -> Option<f64> {
     static START: OnceLock<Option<f64>> = OnceLock::new();
+
     *START.get_or_init(|| {
         let system_stat = std::fs::read_to_string("/proc/stat");
         let process_stat = std::fs::read_to_string("/proc/self/stat");
@@ -42,6 +47,7 @@ pub(super) fn start_seconds() -> Option<f64> {
 
 fn parse_start_time(system_stat: &str, process_stat: &str, ticks_per_second: u64) -> Option<f64> {
     let boot_seconds: u64 = system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+
     // The start time is field 22 (see proc(5)), which is the 20th after the program name. The name is in parentheses
     // and may contain any character.
     let (_, fields) = process_stat.rsplit_once(") ")?;
@@ -67,10 +73,12 @@ mod tests {
         #[allow(clippy::disallowed_methods)] // The metric is wall-clock time.
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64();
         let start = start_seconds().unwrap();
+
         // The kernel reports the boot time in whole seconds.
         assert!(start <= now + 1.0 && start > now - 24.0 * 3600.0, "{start} {now}");
         let mut text = String::new();
         prometheus_client::encoding::text::encode_registry(&mut text, &registry()).unwrap();
+
         let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned();
         assert!(value("process_resident_memory_bytes ").parse::<u64>().unwrap() > 1 << 20, "{text}");
         assert!(value("process_start_time_seconds ").parse::<f64>().unwrap() > 1e9, "{text}");

@@ -55,11 +55,13 @@ impl Metrics {
         let requests = RequestMetrics::new(operations);
         registry.register_collector(Box::new(requests.clone()));
         registry.register_collector(Box::new(TrafficMetrics));
+
         // Read `/proc/stat` now instead of during a scrape: some container runtimes serve it from another process.
         process::start_seconds();
         let moves =
             register_family(&mut registry, "moves", MOVES_HELP, "end", MoveOutcome::ALL.map(MoveOutcome::label));
         let hooks = register_family(&mut registry, "hook_failures", HOOKS_HELP, "hook", Hook::ALL.map(Hook::label));
+
         Self {
             requests,
             moves,
@@ -157,11 +159,13 @@ impl Metrics {
         let mut text = String::with_capacity(16 * 1024);
         let mut sampled = gauges.registry();
         extra.iter().for_each(|metric| metric.register(&mut sampled));
+
         // Writing into a string does not fail.
         let _ = encode_registry(&mut text, &self.registry)
             .and_then(|()| encode_registry(&mut text, &sampled))
             .and_then(|()| encode_registry(&mut text, &process::registry()))
             .and_then(|()| encode_eof(&mut text));
+
         text
     }
 }
@@ -214,6 +218,7 @@ mod tests {
         metrics.record_request("get", RequestOutcome::Ok, Duration::from_micros(300));
         metrics.record_request("get", RequestOutcome::of_error("unknown"), Duration::from_secs(2));
         metrics.record_request("set", RequestOutcome::of_error("something new"), Duration::ZERO);
+
         let text = metrics.encode(&Gauges::default());
         assert!(has_line(&text, r#"nats_ring_requests_total{operation="get",outcome="ok"} 1"#), "{text}");
         assert!(has_line(&text, r#"nats_ring_requests_total{operation="get",outcome="unknown"} 1"#));
@@ -228,9 +233,11 @@ mod tests {
     fn an_unknown_operation_adds_no_time_series() {
         let metrics = Metrics::new(&["get", "other"]);
         let lines = metrics.encode(&Gauges::default()).lines().count();
+
         for number in 0..100 {
             metrics.record_request(&format!("op{number}\"\n"), RequestOutcome::Ok, Duration::ZERO);
         }
+
         let text = metrics.encode(&Gauges::default());
         assert_eq!(text.lines().count(), lines);
         assert!(has_line(&text, r#"nats_ring_requests_total{operation="other",outcome="ok"} 100"#));
@@ -246,6 +253,7 @@ mod tests {
         metrics.record_eviction_seen();
         metrics.record_task_restart();
         metrics.record_confirmed_request();
+
         let text = metrics.encode(&Gauges::default());
         for line in [
             "nats_ring_epoch_changes_total 1",
@@ -290,6 +298,7 @@ mod tests {
                 SampledMetric::gauges_by("held_bytes", "Memory used by entries", "held_as", vec![("copied", 96.0)]),
             ],
         };
+
         let text = Metrics::new(&[]).encode(&gauges);
         for line in [
             "nats_ring_partitions 64",
@@ -317,6 +326,7 @@ mod tests {
         ] {
             assert!(has_line(&text, line), "{line} is not in\n{text}");
         }
+
         assert!(text.ends_with("# EOF\n") && text.matches("# EOF").count() == 1);
     }
 }

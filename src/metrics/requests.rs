@@ -53,12 +53,15 @@ impl RequestMetrics {
         else {
             return;
         };
+
         let counts = counts.local();
         let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         counts.outcomes[outcome as usize].fetch_add(count, Ordering::Relaxed);
+
         // Most requests fall into the first buckets, so a linear search is fastest.
         let bucket = LATENCY_BOUNDS_MICROS.iter().take_while(|bound| **bound * 1000 < nanos).count();
         counts.buckets[bucket].fetch_add(count, Ordering::Relaxed);
+
         // Adding a half rounds to the nearest tick.
         let ticks = nanos.saturating_mul(count).saturating_add(TICK_NANOS / 2) / TICK_NANOS;
         counts.total_ticks.fetch_add(ticks, Ordering::Relaxed);
@@ -66,16 +69,20 @@ impl RequestMetrics {
 
     pub(super) fn totals(&self) -> RequestTotals {
         use RequestOutcome::{Failed, NotEnoughReplicas, Overloaded, Unavailable, Unknown};
+
         let mut totals = RequestTotals::default();
         for (_, counts) in self.by_operation.iter().filter(|(name, _)| self.totals_include_other || *name != OTHER) {
             for (index, total) in totals.by_latency.iter_mut().enumerate() {
                 *total += sum(counts, |counts| &counts.buckets[index]);
             }
+
             for outcome in [NotEnoughReplicas, Overloaded, Unavailable, Unknown, Failed] {
                 totals.failures += sum(counts, |counts| &counts.outcomes[outcome as usize]);
             }
+
             totals.seconds += total_seconds(counts);
         }
+
         totals
     }
 }
@@ -98,6 +105,7 @@ impl Collector for RequestMetrics {
                 requests.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
             }
         }
+
         let mut latency =
             encoder.encode_descriptor("request_duration", LATENCY_HELP, Some(&Unit::Seconds), MetricType::Histogram)?;
         for (operation, counts) in self.by_operation.iter() {
@@ -108,8 +116,10 @@ impl Collector for RequestMetrics {
             let seconds = total_seconds(counts);
             let labels = [("operation", *operation)];
             let count = buckets.iter().map(|(_, count)| count).sum();
+
             latency.encode_family(&labels)?.encode_histogram::<NoLabelSet>(seconds, count, &buckets, None)?;
         }
+
         Ok(())
     }
 }

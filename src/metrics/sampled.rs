@@ -70,6 +70,7 @@ impl SampledMetric {
                 for (partition, value) in values {
                     family.get_or_create(&[("partition", *partition)]).set(*value);
                 }
+
                 target.register(*name, *help, family);
             }
             MetricValue::Gauges { label, values } => {
@@ -77,6 +78,7 @@ impl SampledMetric {
                 for (label_value, value) in values {
                     family.get_or_create(&vec![(*label, *label_value)]).set(*value);
                 }
+
                 target.register(*name, *help, family);
             }
         }
@@ -131,12 +133,15 @@ impl Gauges {
         let target = &mut registry;
         register_count(target, "partitions", "Partitions in the ring", self.partitions);
         register_count(target, "owned_partitions", "Partitions this node owns", self.owned_partitions);
+
         let help = "Partitions by state, as this node sees them";
         register_counts(target, "partitions_by_state", "state", help, &self.partitions_by_state);
         register_counts(target, "members", "state", "Members of the ring by state", &self.members_by_state);
+
         let help = "Partitions that lost all replicas, by the event they are waiting for";
         register_counts(target, "waiting_partitions", "waits_for", help, &self.waiting_partitions);
         register_count(target, "moves_under_way", "Planned moves in progress from this node", self.moves_under_way);
+
         let help = "Partitions owned by this node with fewer in-sync replicas than configured and possible";
         register_count(target, "under_replicated_partitions", help, self.under_replicated);
         register_count(
@@ -145,8 +150,10 @@ impl Gauges {
             "Replicas on other nodes that are catching up from this node",
             self.learners,
         );
+
         let help = "Bytes sent to other nodes in full syncs and acknowledged";
         target.register_with_unit("copied", help, Unit::Bytes, ConstCounter::new(self.copied_bytes));
+
         let help = "Bytes of missed writes sent to replicas to catch them up, excluding full syncs";
         target.register_with_unit("difference", help, Unit::Bytes, ConstCounter::new(self.difference_bytes));
         register_count(
@@ -155,6 +162,7 @@ impl Gauges {
             "Version of the partition assignment plan that this node follows",
             self.plan_version,
         );
+
         let margin = ConstGauge::new(self.lease_margin.as_secs_f64());
         target.register_with_unit(
             "lease_margin",
@@ -162,15 +170,20 @@ impl Gauges {
             Unit::Seconds,
             margin,
         );
+
         register_count(target, "suspended", "1 while this node cannot renew its lease", u8::from(self.suspended));
         let margin = ConstGauge::new(self.suspension_margin);
         let help = "Time left for this suspended node to serve with confirmation from replicas, otherwise 0";
+
         target.register_with_unit("suspension_margin", help, Unit::Seconds, margin);
         register_count(target, "ready", "1 while this node is ready", u8::from(self.ready));
+
         let help = "NATS messages dropped because this process read them too slowly";
         target.register("dropped_messages", help, ConstCounter::new(self.dropped_messages));
+
         let help = "Requests retried because the owner did not respond in time";
         target.register("router_resends", help, ConstCounter::new(self.resends));
+
         let cache = target.sub_registry_with_prefix("cache");
         self.cache.iter().for_each(|metric| metric.register(cache));
         registry
@@ -192,5 +205,6 @@ fn register_counts(
     for (label_value, number) in counts {
         family.get_or_create(&vec![(label, *label_value)]).set(i64::try_from(*number).unwrap_or(i64::MAX));
     }
+
     target.register(name, help, family);
 }

@@ -133,6 +133,7 @@ fn encode_counters<'a>(
     for (label_value, value) in values {
         family.encode_family(&[(label, label_value)])?.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
     }
+
     Ok(())
 }
 
@@ -147,5 +148,6 @@ fn encode_gauges<'a>(
     for (label_value, value) in values {
         family.encode_family(&[(label, label_value)])?.encode_gauge(&gauge_value(value))?;
     }
+
     Ok(())
 }

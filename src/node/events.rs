@@ -73,6 +73,7 @@ fn log(node: &NodeName, event: &Event) {
                 MemberChange::Draining => "is draining",
                 MemberChange::Gone => "removed",
             };
+
             tracing::info!(%node, member = %peer, "member {change}");
         }
         Event::PlacesKept { node: peer, places, within } => {
@@ -209,6 +210,7 @@ fn log(node: &NodeName, event: &Event) {
 /// Lists the first few partitions, and counts the rest.
 fn format_partitions(partitions: &[crate::types::PartitionId]) -> String {
     const MAX_LISTED: usize = 8;
+
     let listed: Vec<String> = partitions.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     let omitted = partitions.len().saturating_sub(MAX_LISTED);
     if omitted == 0 { listed.join(",") } else { format!("{} and {omitted} more", listed.join(",")) }

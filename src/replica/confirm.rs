@@ -60,6 +60,7 @@ impl Leader {
         if self.replaced || self.is_alone() {
             return None;
         }
+
         self.confirming.requested = Some(self.last_number);
         Some(Ticket { number: self.last_number, tail: self.log.tail() })
     }
@@ -72,6 +73,7 @@ impl Leader {
             true => (acked_numbers.min(), self.committed()),
             false => (acked_numbers.max(), self.log.tail()),
         };
+
         let can_confirm = !self.replaced && !self.is_alone();
         Confirmed { number: number.filter(|_| can_confirm).unwrap_or_default(), committed, replaced: self.replaced }
     }

@@ -100,6 +100,7 @@ impl Follower {
         let committed = leader.committed();
         let (mut log, bounds) = leader.into_log();
         pin_uncommitted(&mut log, committed, &bounds);
+
         let replica = CompleteReplica { log, consistent_from: None, stream: None };
         Self { bounds, promised, last_message_number: 0, state: ReplicaState::Complete(replica), last_received: None }
     }
@@ -127,6 +128,7 @@ impl Follower {
     /// promised a later epoch.
     pub fn into_leader(mut self, epoch: Epoch) -> Option<Leader> {
         self.follow(epoch);
+
         match self.state {
             ReplicaState::Complete(replica) if self.promised <= epoch => {
                 Some(Leader::new(epoch, replica.log, self.bounds))
@@ -183,6 +185,7 @@ impl Follower {
         if holds(Guard::ReplicaPromise) {
             self.follow(epoch);
         }
+
         self.at()
     }
 
@@ -204,22 +207,28 @@ impl Follower {
         if epoch < self.promised && holds(Guard::ReplicaEpoch) {
             return respond_only(ReplicationResponse::Stale { promised: self.promised });
         }
+
         if let ReplicationRequest::Leave { .. } = request {
             return respond_only(rejected("this node does not own the partition"));
         }
+
         if let ReplicationRequest::Promise { epoch } = request {
             return respond_only(ReplicationResponse::Promised { at: self.promise(epoch) });
         }
+
         self.follow(epoch);
+
         match request {
             ReplicationRequest::Append { number, prev, changes, committed, .. } => match self.check_order(number) {
                 Ok(()) => {
                     if let Some(newest) = changes.last() {
                         self.last_received = Some((now, now.since(newest.made)));
                     }
+
                     if let ReplicaState::Complete(replica) = &mut self.state {
                         pin_uncommitted(&mut replica.log, committed, &self.bounds);
                     }
+
                     self.append(epoch, prev, changes)
                 }
                 Err(rejection) => respond_only(rejection),
@@ -232,6 +241,7 @@ impl Follower {
                 if xxh3_64(&body) != checksum {
                     return respond_only(rejected(&format!("chunk {number} is corrupt: restart the full sync")));
                 }
+
                 let chunk = SyncChunk { body, age: Duration::from_millis(age_ms.into()) };
                 self.chunk(now, stream, number, chunk)
             }
@@ -249,7 +259,9 @@ impl Follower {
         if epoch <= self.promised {
             return;
         }
+
         (self.promised, self.last_message_number) = (epoch, 0);
+
         match &mut self.state {
             ReplicaState::Complete(replica) if replica.is_consistent() || !holds(Guard::ReplicaWhole) => {
                 (replica.consistent_from, replica.stream) = (None, None)
@@ -264,6 +276,7 @@ impl Follower {
         if number < self.last_message_number && holds(Guard::ReplicaLate) {
             return Err(rejected("superseded by a later message from the same owner; no action needed"));
         }
+
         self.last_message_number = number;
         Ok(())
     }
@@ -275,6 +288,7 @@ impl Follower {
         mut changes: Vec<ReplicatedChange>,
     ) -> (Vec<Apply>, ReplicationResponse) {
         let versions = || std::iter::once(prev).chain(changes.iter().map(|change| change.version));
+
         if let Some((previous, next)) =
             versions().zip(versions().skip(1)).find(|(previous, next)| !follows(*previous, *next))
         {
@@ -282,9 +296,11 @@ impl Follower {
                 "write {next} cannot directly follow {previous}: this is a bug in the sender"
             )));
         }
+
         let ReplicaState::Complete(replica) = &mut self.state else {
             return respond_only(ReplicationResponse::Elsewhere { at: None });
         };
+
         let tail = replica.log.tail();
         let last = changes.last().map_or(prev, |change| change.version);
         let already_applied = match versions().position(|version| version == tail) {
@@ -296,10 +312,13 @@ impl Follower {
             None if tail.epoch == epoch && prev < tail => return respond_only(ReplicationResponse::At(tail)),
             None => return respond_only(ReplicationResponse::Elsewhere { at: Some(tail) }),
         };
+
         changes.drain(..already_applied);
+
         for change in &changes {
             replica.log.push_copy(change);
         }
+
         let apply = if changes.is_empty() { Vec::new() } else { vec![Apply::Changes(changes)] };
         (apply, ReplicationResponse::At(last))
     }
@@ -310,9 +329,11 @@ impl Follower {
             ReplicaState::Complete(replica) => replica.stream == Some(stream),
             ReplicaState::Empty => false,
         };
+
         if is_duplicate {
             return respond_only(ReplicationResponse::Accepted);
         }
+
         self.state = ReplicaState::Syncing(IncomingSync::new(stream, since, self.bounds.held_max_bytes));
         let apply = if holds(Guard::ClearBeforeCopy) { vec![Apply::Clear] } else { Vec::new() };
         (apply, ReplicationResponse::Accepted)
@@ -342,10 +363,12 @@ impl Follower {
                 if let Err(reason) = incoming.check_complete(chunks) {
                     return rejected(&reason);
                 }
+
                 let log = Log::starting_at(incoming.since, self.bounds.log_bytes);
                 let at = log.tail();
                 self.state =
                     ReplicaState::Complete(CompleteReplica { log, consistent_from: Some(until), stream: Some(stream) });
+
                 ReplicationResponse::At(at)
             }
             ReplicaState::Complete(replica) if replica.stream == Some(stream) => {

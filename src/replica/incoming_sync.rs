@@ -47,17 +47,21 @@ impl IncomingSync {
         if number < self.next || self.buffered.contains_key(&number) {
             return Ok(Vec::new());
         }
+
         if number != self.next {
             self.buffer(now, number, chunk)?;
             return Ok(Vec::new());
         }
+
         let mut ready = vec![chunk];
         self.next += 1;
+
         while let Some(buffered) = self.buffered.remove(&self.next) {
             self.buffered_bytes -= buffered.chunk.body.len();
             ready.push(SyncChunk { age: buffered.chunk.age + now.since(buffered.arrived), ..buffered.chunk });
             self.next += 1;
         }
+
         Ok(ready)
     }
 
@@ -66,6 +70,7 @@ impl IncomingSync {
         if number - self.next >= CHUNK_WINDOW || bytes > self.max_buffered_bytes {
             return Err(format!("chunk {number} arrived too early: resend it after chunk {} is accepted", self.next));
         }
+
         self.buffered_bytes = bytes;
         self.buffered.insert(number, BufferedChunk { chunk, arrived: now });
         Ok(())
@@ -86,6 +91,7 @@ impl IncomingSync {
         if self.next == chunks {
             return Ok(());
         }
+
         Err(format!("only {} of {chunks} chunks have arrived: resend chunk {}", self.next, self.next))
     }
 }

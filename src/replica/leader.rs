@@ -111,11 +111,13 @@ impl Leader {
     /// Creates the leader for `epoch`, whose data is at the log's tail. Nothing is committed until the set is known.
     pub fn new(epoch: Epoch, log: Log, bounds: Bounds) -> Self {
         let mut offline = OfflineReplicas::default();
+
         if !bounds.return_delay.is_zero() {
             // Retain the writes from here on, so that the previous owner can return without a full sync. This is its
             // position, unless it had unreplicated writes.
             offline.record_departure(None, log.tail());
         }
+
         Self {
             epoch,
             inherited_tail: log.tail(),
@@ -161,19 +163,24 @@ impl Leader {
         let departed = self.peers.iter().filter(|(node, peer)| !is_listed(node) && (peer.is_member() || peer.joining));
         let departed: Vec<_> =
             departed.filter_map(|(node, peer)| Some((node.node.clone(), peer.acknowledged()?))).collect();
+
         for (node, at) in departed.into_iter().filter(|_| !self.bounds.return_delay.is_zero()) {
             self.offline.record_departure(Some(node), at);
         }
+
         self.peers.retain(|node, _| is_listed(node));
         self.confirming.is_changing = members.pending.is_some();
+
         for node in members.in_sync.iter().chain(members.pending.iter().flatten()).chain(&members.learners) {
             let peer = self.peers.entry(node.clone()).or_insert_with(Peer::new);
             let was_member = peer.is_member();
             (peer.in_sync, peer.pending) = (members.in_sync.contains(node), in_pending(node));
             peer.added_after_number =
                 (peer.pending && !peer.in_sync).then(|| peer.added_after_number.unwrap_or(self.last_number));
+
             if peer.is_member() {
                 peer.joining = false;
+
                 // A full sync clears the replica, which must never happen to a member. Cancel it.
                 if matches!(peer.in_flight, Some(InFlightRequest::FullSync { .. })) {
                     (peer.in_flight, peer.position) = (None, PeerPosition::Unknown);
@@ -182,13 +189,16 @@ impl Leader {
                 // A member is now a learner because its addition was not recorded or must be redone. If it has every
                 // committed write, it still counts as caught up.
                 peer.joining = !peer.silent && peer.acknowledged().is_some_and(|at| at >= self.committed);
+
                 if peer.joining {
                     self.reports.push(LeaderReport::CaughtUp(node.clone()));
                 }
+
                 peer.catch_up_target = tail;
                 peer.end_silence();
             }
         }
+
         self.recompute();
     }
 
@@ -201,16 +211,20 @@ impl Leader {
         if change.version != self.next_version() {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
         }
+
         let is_first = change.version == Version::first_of(self.epoch);
         self.log.push(change);
+
         // A write moves no follower, so little of `recompute` applies.
         if !self.peers.values().any(Peer::required_for_commit) {
             self.committed = self.log.tail();
         }
+
         // Until the first write or the first set, the log has the pin of its previous role.
         if is_first || self.log.has_outgrown_pin() {
             self.update_log_pin();
         }
+
         Ok(())
     }
 
@@ -218,6 +232,7 @@ impl Leader {
     pub fn due(&mut self, now: Time) -> Vec<ScheduledSend> {
         let mut nodes = Vec::new();
         self.queue_due(now, |node| nodes.push(node.clone()));
+
         let take = |to| self.take_queued(now, &to).map(|(number, send)| ScheduledSend { to, number, send });
         nodes.into_iter().filter_map(take).collect()
     }
@@ -228,18 +243,23 @@ impl Leader {
         if self.replaced {
             return;
         }
+
         if self.offline.expire(now, self.bounds.return_delay) {
             self.update_log_pin();
         }
+
         self.check_silence(now);
         let tail = self.log.tail();
         let confirm_after = self.confirming.requested;
+
         for (node, peer) in &mut self.peers {
             if peer.sends_at(tail, confirm_after).is_some_and(|at| now >= at) {
                 peer.in_flight = Some(InFlightRequest::Queued);
+
                 if peer.position != PeerPosition::NeedsFullSync {
                     peer.unacked_since.get_or_insert(now);
                 }
+
                 queue(node);
             }
         }
@@ -249,6 +269,7 @@ impl Leader {
     pub(crate) fn take_queued(&mut self, now: Time, to: &NodeId) -> Option<(u64, SendKind)> {
         let peer = self.peers.get_mut(to).filter(|_| !self.replaced)?;
         peer.in_flight.take_if(|request| *request == InFlightRequest::Queued)?;
+
         let number = self.last_number + 1;
         let writes = match peer.position {
             // Probe the follower's position with an empty append.
@@ -256,10 +277,13 @@ impl Leader {
             PeerPosition::At(at) => self.log.after(at, self.bounds.batch_max_bytes).map(|changes| (at, changes)),
             PeerPosition::NeedsFullSync => None,
         };
+
         let Some((prev, changes)) = writes else { return self.start_full_sync(now, to) };
+
         peer.in_flight = Some(InFlightRequest::Append { number });
         peer.unacked_since.get_or_insert(now);
         self.last_number = number;
+
         // Until the set is known, report the log's base: followers need not retain writes that this node no longer has.
         let committed = if self.committed == Version::default() { self.log.base() } else { self.committed };
         let request = ReplicationRequest::Append { epoch: self.epoch, number, prev, changes, committed };
@@ -273,6 +297,7 @@ impl Leader {
         peer.sends_at(self.log.tail(), None).filter(|at| now >= *at)?;
         self.last_number += 1;
         peer.in_flight = Some(InFlightRequest::FullSync { stream: self.last_number, since: None });
+
         Some((self.last_number, SendKind::Copy))
     }
 
@@ -289,7 +314,9 @@ impl Leader {
         else {
             return;
         };
+
         peer.in_flight = None;
+
         match response {
             Ok(ReplicationResponse::At(at)) => {
                 self.record_position(from, at);
@@ -302,6 +329,7 @@ impl Leader {
                 if peer.position == PeerPosition::At(at) {
                     peer.not_before = now + self.bounds.resend_after;
                 }
+
                 self.record_position(from, at);
             }
             Ok(ReplicationResponse::Elsewhere { at: None }) => self.mark_needs_full_sync(from),
@@ -314,6 +342,7 @@ impl Leader {
                 peer.stalled |= response == Err(ReplicationFailure::NoResponders);
             }
         }
+
         self.recompute();
     }
 
@@ -325,6 +354,7 @@ impl Leader {
         let tail = self.full_sync_tail(to, stream)?;
         self.peers.get_mut(to)?.in_flight = Some(InFlightRequest::FullSync { stream, since: Some(tail) });
         self.recompute();
+
         Some(tail)
     }
 
@@ -358,11 +388,14 @@ impl Leader {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(to) else { return };
         let Some(InFlightRequest::FullSync { stream: current, since }) = peer.in_flight else { return };
+
         if current != stream {
             return;
         }
+
         peer.in_flight = None;
         peer.back_off_full_sync(now, &self.bounds);
+
         match (result, since.filter(|since| self.log.contains(*since))) {
             (Ok(()), Some(since)) => {
                 (peer.position, peer.catch_up_target, peer.unacked_since) = (PeerPosition::At(since), tail, None);
@@ -372,6 +405,7 @@ impl Leader {
             }
             _ => {}
         }
+
         self.recompute();
     }
 
@@ -392,6 +426,7 @@ impl Leader {
         let wake_time = |peer: &Peer| {
             peer.sends_at(tail, confirm_after).into_iter().chain(peer.silent_at(self.bounds.silent_after)).min()
         };
+
         let wakes = self.peers.values().filter_map(wake_time).chain(self.offline.next_deadline());
         if self.replaced { None } else { wakes.min() }
     }
@@ -405,6 +440,7 @@ impl Leader {
             acknowledged: peer.acknowledged(),
             behind_bytes: peer.acknowledged().and_then(|version| self.log.bytes_after(version)),
         };
+
         self.peers.iter().map(peer_progress).collect()
     }
 
@@ -413,6 +449,7 @@ impl Leader {
         if request.epoch() < self.epoch {
             return ReplicationResponse::Stale { promised: self.epoch };
         }
+
         let own = self.epoch;
         let later = request.epoch();
         ReplicationResponse::Refused(format!(
@@ -448,6 +485,7 @@ impl Leader {
         let acked_since_added = |peer: &Peer| {
             peer.added_after_number.is_some_and(|added_after_number| peer.last_acked_number > added_after_number)
         };
+
         self.peers
             .iter()
             .filter(move |(_, peer)| acked_since_added(peer) && has_committed_writes(peer))
@@ -487,17 +525,21 @@ impl Leader {
     fn record_position(&mut self, node: &NodeId, at: Version) {
         let tail = self.log.tail();
         let Some(peer) = self.peers.get_mut(node) else { return };
+
         let previous = peer.acknowledged();
         let is_valid = previous == Some(at) || (previous.is_none_or(|previous| at > previous) && self.log.contains(at));
         if !is_valid {
             return self.mark_needs_full_sync(node);
         }
+
         if previous.is_none() {
             peer.catch_up_target = tail;
         }
+
         if peer.silent && peer.is_member() {
             self.reports.push(LeaderReport::Heard(node.clone()));
         }
+
         peer.position = PeerPosition::At(at);
         peer.end_silence();
     }
@@ -505,8 +547,10 @@ impl Leader {
     /// Marks a follower as needing a full sync, because it cannot resume from this owner's log.
     fn mark_needs_full_sync(&mut self, node: &NodeId) {
         let Some(peer) = self.peers.get_mut(node) else { return };
+
         // No response is outstanding any more, and a full sync has no silence timeout.
         (peer.position, peer.unacked_since) = (PeerPosition::NeedsFullSync, None);
+
         if !peer.may_be_cleared() && !peer.silent {
             peer.silent = true;
             self.reports.push(LeaderReport::Silent(node.clone()));
@@ -535,11 +579,13 @@ impl Leader {
         let acked_by_all =
             required.map(Peer::acknowledged).try_fold(self.log.tail(), |lowest, at| at.map(|at| lowest.min(at)));
         self.committed = self.committed.max(acked_by_all.unwrap_or_default());
+
         for (node, peer) in &mut self.peers {
             // Only an idle learner that has not yet been reported can become caught up.
             let Some(at) = peer.acknowledged().filter(|_| peer.may_be_cleared() && peer.in_flight.is_none()) else {
                 continue;
             };
+
             let is_within_one_batch =
                 self.log.bytes_after(at).is_some_and(|bytes| bytes <= self.bounds.batch_max_bytes);
             if is_within_one_batch && at >= peer.catch_up_target && at >= self.committed {
@@ -548,6 +594,7 @@ impl Leader {
                 self.reports.push(LeaderReport::CaughtUp(node.clone()));
             }
         }
+
         self.update_log_pin();
     }
 

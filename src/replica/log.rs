@@ -131,6 +131,7 @@ impl Log {
         let start = self.index_after(version)?;
         let limit = self.total_before(start).saturating_add(max_bytes as u64);
         let fitting = self.entries.range(start..).take_while(|entry| entry.total_bytes <= limit).count();
+
         Some(self.entries.range(start..).take(fitting.max(1)).map(|entry| entry.change.clone()).collect())
     }
 
@@ -163,9 +164,11 @@ impl Log {
         if body.len() > chunk_bytes / SHORT_BODY_DIVISOR {
             return body.clone();
         }
+
         if self.chunk.capacity() < body.len() {
             self.chunk = BytesMut::with_capacity(chunk_bytes);
         }
+
         self.chunk.extend_from_slice(body);
         self.chunk.split().freeze()
     }
@@ -173,13 +176,17 @@ impl Log {
     fn trim(&mut self) {
         while self.bytes() > self.max_bytes && self.entries.len() > 1 {
             let Some(oldest) = self.entries.front() else { return };
+
             let version = oldest.change.version;
             let total_bytes = oldest.total_bytes;
+
             if self.pin.is_some_and(|pin| pin.after < version && self.bytes() <= pin.max_bytes) {
                 return;
             }
+
             (self.base, self.total_at_base) = (version, total_bytes);
             self.entries.pop_front();
+
             // Release capacity left over from a burst or a pin.
             if self.entries.capacity() > SHRINK_THRESHOLD.max(4 * self.entries.len()) {
                 self.entries.shrink_to(2 * self.entries.len());
@@ -204,6 +211,7 @@ impl Log {
         if version == self.base {
             return Some(0);
         }
+
         // Fast path: sequence numbers within the latest epoch have no gaps, so the index can be computed.
         let tail = self.tail();
         if version.epoch == tail.epoch {
@@ -211,8 +219,10 @@ impl Log {
                 .entries
                 .len()
                 .checked_sub(usize::try_from(tail.sequence.checked_sub(version.sequence)?).ok()?.checked_add(1)?)?;
+
             return (self.entries[index].change.version == version).then_some(index + 1);
         }
+
         self.entries.binary_search_by(|entry| entry.change.version.cmp(&version)).ok().map(|index| index + 1)
     }
 }
@@ -230,8 +240,10 @@ mod tests {
             let change = ReplicatedChange { version: log.tail().next(), made: Time::ZERO, body };
             log.push_copy(&change);
             assert!(change.body.is_empty() || change.body.is_unique() == (change.body.len() <= 512), "{number}");
+
             written.push(change);
         }
+
         written.retain(|change| change.version > log.base());
         assert!((100..200).contains(&written.len()));
         assert_eq!(log.after(log.base(), usize::MAX), Some(written));

@@ -41,6 +41,7 @@ impl OfflineReplicas {
         let count_before = self.replicas.len();
         self.replicas.iter_mut().for_each(|replica| _ = replica.return_deadline.get_or_insert(now + delay));
         self.replicas.retain(|replica| replica.return_deadline.is_none_or(|deadline| now < deadline));
+
         self.replicas.len() != count_before
     }
 

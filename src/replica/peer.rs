@@ -125,6 +125,7 @@ impl Peer {
             (_, PeerPosition::Unknown) if self.is_member() => Some(log.base()),
             (_, PeerPosition::Unknown | PeerPosition::NeedsFullSync) => None,
         };
+
         after.filter(|version| log.contains(*version))
     }
 
@@ -134,6 +135,7 @@ impl Peer {
         if self.in_flight.is_some() {
             return None;
         }
+
         match self.position {
             PeerPosition::Unknown => Some(self.not_before),
             PeerPosition::At(version) => {
@@ -142,6 +144,7 @@ impl Peer {
                 let must_prove_replica = self
                     .added_after_number
                     .is_some_and(|added_after_number| self.last_acked_number <= added_after_number);
+
                 (version != tail || must_confirm || must_prove_replica).then_some(self.not_before)
             }
             PeerPosition::NeedsFullSync => {

@@ -46,7 +46,9 @@ impl CongestionWindow {
         if now < self.settles_at || self.limit >= max {
             return;
         }
+
         self.successes += 1;
+
         if self.successes >= self.limit {
             (self.limit, self.successes) = (self.limit + 1, 0);
         }
@@ -77,10 +79,12 @@ mod tests {
     fn congestion_halves_the_operations_in_flight_down_to_one() {
         let mut window = CongestionWindow::default();
         assert_eq!(window.limit(MAX), MAX);
+
         let limits = [0, 1, 2, 3].map(|second| {
             window.congested(at(second), 12, SECOND);
             window.limit(MAX)
         });
+
         assert_eq!(limits, [6, 3, 1, 1]);
     }
 
@@ -91,6 +95,7 @@ mod tests {
             window.congested(at(0), MAX, SECOND);
             window.succeeded(at(0), MAX);
         }
+
         assert_eq!(window.limit(MAX), MAX / 2);
     }
 
@@ -105,10 +110,12 @@ mod tests {
     fn each_window_of_successes_adds_one_up_to_the_maximum() {
         let mut window = CongestionWindow::default();
         window.congested(at(0), 1, SECOND);
+
         let limits = [(); 12].map(|()| {
             window.succeeded(at(1), 4);
             window.limit(MAX)
         });
+
         assert_eq!(limits, [2, 2, 3, 3, 3, 4, 4, 4, 4, 4, 4, 4]);
         assert_eq!((window.limit(2), window.limit(0)), (2, 1));
     }

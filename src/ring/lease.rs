@@ -124,6 +124,7 @@ impl OwnLease {
         self.last_acked_sent_at = self.last_acked_sent_at.max(sent);
         self.acked_at = now;
         self.late_writes = 0;
+
         gap
     }
 }

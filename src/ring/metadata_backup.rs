@@ -79,14 +79,17 @@ impl MetadataBackup {
             if self.claims.get(partition).is_some_and(|known| claim_order(&known.claim) > claim_order(claim)) {
                 continue;
             }
+
             let has_live_owner =
                 |claim: &Claim| claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
             self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_was_live: has_live_owner(claim) });
         }
+
         // Until there is a newer plan, the store may merely have lost the member records.
         if view.plan.as_ref().map(|seen| plan_order(&seen.record)) > self.plan.as_ref().map(plan_order) {
             self.expected_nodes.clear();
         }
+
         for (node, seen) in &view.members {
             if seen.record.state == MemberState::Left && seen.record.return_ms == 0 {
                 self.expected_nodes.remove(node);
@@ -94,20 +97,25 @@ impl MetadataBackup {
                 self.expected_nodes.insert(node.clone());
             }
         }
+
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
             && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
         {
             self.plan = Some(plan.clone());
         }
+
         let named = self.plan.iter().flat_map(|plan| plan.members.iter().map(|member| &member.id).chain(&plan.gone));
         let lease_of = |id: &NodeId| {
             let remembered = self.longest_lease.as_ref().filter(|(_, holder)| holder == id).map(|(lease, _)| *lease);
             Some((view.declared_lease(id).or(remembered)?, id.clone()))
         };
+
         self.longest_lease = named.filter_map(lease_of).max();
+
         if let Some(config) = &view.config {
             self.config = Some(config.record.clone());
         }
+
         self
     }
 
@@ -144,6 +152,7 @@ impl MetadataBackup {
             let is_up_to_date = |stored: &Claim| {
                 stored.epoch > claim.epoch || (stored.epoch, &stored.owner) == (claim.epoch, &claim.owner)
             };
+
             claim.generation == generation
                 && !view.claims.get(partition).is_some_and(|seen| is_up_to_date(&seen.record))
         })
@@ -159,6 +168,7 @@ impl MetadataBackup {
                 known.owner_was_live = false;
             }
         }
+
         self
     }
 }

@@ -62,6 +62,7 @@ fn insert_if_newer<K: Ord, T>(map: &mut BTreeMap<K, Revisioned<T>>, key: K, seen
     if map.get(&key).is_some_and(|known| known.revision >= seen.revision) {
         return false;
     }
+
     map.insert(key, seen);
     true
 }
@@ -77,12 +78,14 @@ impl View {
                     let members = record.members.iter().map(|member| (member.id.node.clone(), member.id.clone()));
                     self.planned = members.collect();
                     self.all_replicate = record.members.iter().all(|member| member.replicates);
+
                     let is_same_generation =
                         self.plan.as_ref().is_some_and(|known| known.record.generation == record.generation);
                     let earlier = self.youngest_planned.filter(|_| is_same_generation);
                     self.youngest_planned = record.members.iter().map(|member| member.since).chain(earlier).max();
                     self.plan = Some(Revisioned { revision, record });
                 }
+
                 newer
             }
             (Key::Config, Record::Config(parsed)) => {
@@ -91,6 +94,7 @@ impl View {
                     self.config_seen = Some(Revisioned { revision, record: parsed.as_ref().err().cloned() });
                     self.config = parsed.ok().map(|record| Revisioned { revision, record }).or(self.config.take());
                 }
+
                 newer
             }
             (Key::Member(node), Record::Member(record)) => {
@@ -103,19 +107,24 @@ impl View {
                 if self.claims.get(&partition).is_some_and(|known| known.revision >= revision) {
                     return false;
                 }
+
                 self.update_claim_refs(&record, |count| *count += 1);
                 let generation = record.generation;
+
                 if let Some(replaced) = self.claims.insert(partition, Revisioned { revision, record }) {
                     if generation < replaced.record.generation {
                         self.overwritten.insert(partition, (replaced.record.generation, replaced.record.epoch));
                     }
+
                     self.update_claim_refs(&replaced.record, |count| *count -= 1);
+
                     for id in replaced.record.replicas.iter().chain(replaced.record.holder()) {
                         if self.claim_refs.get(id) == Some(&ClaimRefCounts::default()) {
                             self.claim_refs.remove(id);
                         }
                     }
                 }
+
                 self.claims_version += 1;
                 true
             }
@@ -129,6 +138,7 @@ impl View {
             let counts = self.claim_refs.entry(id.clone()).or_default();
             change(if released { &mut counts.as_released_replica } else { &mut counts.as_replica });
         }
+
         if let Some(id) = claim.holder() {
             change(&mut self.claim_refs.entry(id.clone()).or_default().as_holder);
         }
@@ -161,6 +171,7 @@ impl View {
             .iter()
             .filter_map(|update| if let Key::Lease(node) = &update.key { Some(node) } else { None })
             .collect();
+
         self.leases
             .retain(|node, seen| present.contains(node) || !watched(node) || seen.record.state != LeaseState::Live);
     }
@@ -188,6 +199,7 @@ impl View {
     pub(crate) fn has_ended(&self, node: &NodeName, incarnation: Incarnation) -> bool {
         // An unseen lease proves nothing: the result is `false`, unless a test disables the guard.
         let Some(seen) = self.leases.get(node) else { return !guard::holds(Guard::AbsentLease) };
+
         let lease = &seen.record;
         if lease.incarnation == incarnation {
             lease.state != LeaseState::Live

@@ -110,10 +110,13 @@ mod tests {
             if number == 0 {
                 Err(BoxError::from("no zeros here"))?;
             }
+
             Ok(number)
         }
+
         let codes = [&b"\xff"[..], b"x", b"0"].map(|payload| handle(payload).unwrap_err().code);
         assert_eq!((codes, handle(b"7")), (["bad_request", "bad_request", "internal"].map(str::to_owned), Ok(7)));
+
         let custom = ServiceError::new("no_such_account", "7");
         assert_eq!(ServiceError::from(BoxError::from(custom.clone())), custom);
         assert!(ServiceError::new(ErrorCode::Overloaded, "").is_retryable() && !custom.is_retryable());

@@ -44,6 +44,7 @@ impl Gate {
     /// waiting for its end.
     pub(crate) fn set_suspension_limit(&self, limit: Duration) {
         let limit_nanos = (Time::ZERO + limit).as_nanos();
+
         if self.is_open() {
             self.suspension_limit_nanos.store(limit_nanos, Ordering::SeqCst);
         } else {
@@ -78,7 +79,9 @@ impl Gate {
         if open_until == 0 {
             return Duration::ZERO;
         }
+
         let limit = Duration::from_nanos(self.suspension_limit_nanos.load(Ordering::SeqCst));
+
         // The guard always holds in production. A test can disable it to prove the limit necessary; the limit is then
         // longer than any test runs.
         let limit = if guard::holds(Guard::SuspendLimit) { limit } else { limit * 1000 };
@@ -239,15 +242,19 @@ mod tests {
         let lease = Duration::from_secs(1);
         let gate = Gate::with_suspension(clock.clone(), lease * 10 - lease * 3 / 4);
         assert!(!gate.is_within_suspension(), "the gate has never been open");
+
         gate.open_until(clock.now() + lease * 3 / 4);
         clock.advance(lease * 10 - Duration::from_millis(1));
         assert!(!gate.is_open() && gate.is_within_suspension());
+
         clock.advance(Duration::from_millis(1));
         assert!(!gate.is_within_suspension());
+
         {
             let _off = without(&[Guard::SuspendLimit]);
             assert!(gate.is_within_suspension());
         }
+
         gate.open_until(clock.now() + lease);
         gate.close();
         assert!(!gate.is_within_suspension(), "an explicit close allows no suspension");

@@ -101,8 +101,10 @@ impl JournalBuffer {
             if let Some(fields) = fields.as_object_mut() {
                 fields.insert("count".to_owned(), count.into());
             }
+
             fields
         };
+
         let entries = by_type.into_iter().flat_map(|(kind, entries)| {
             entries
                 .single
@@ -110,6 +112,7 @@ impl JournalBuffer {
                 .chain(entries.counted.into_values().map(with_count))
                 .map(move |fields| (kind, fields))
         });
+
         (entries.collect(), missed)
     }
 }
@@ -125,6 +128,7 @@ mod tests {
             buffer.add("b.flood", json!({}));
             buffer.count("a.repeats", "same", || json!({ "first": number }));
         }
+
         let (entries, missed) = buffer.take();
         assert_eq!(entries[0], ("a.repeats", json!({ "first": 0, "count": 1000 })));
         assert_eq!((entries.len(), missed), (257, 744));

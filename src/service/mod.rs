@@ -350,12 +350,14 @@ pub trait Service: Send + Sync + 'static {
         struct KeyedPayload {
             key: String,
         }
+
         let keyed: KeyedPayload = serde_json::from_slice(payload).map_err(|error| {
             ServiceError::new(
                 ErrorCode::BadRequest,
                 format!("{operation}: expected JSON with a field \"key\": {error}"),
             )
         })?;
+
         Ok(Bytes::from(keyed.key))
     }
 

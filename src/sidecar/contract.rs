@@ -45,6 +45,7 @@ impl WorkerUrl {
         if let Some(headers) = request.headers_mut() {
             *headers = HeaderMap::with_capacity(HEADERS_MAX);
         }
+
         request.header(HOST, &self.authority)
     }
 }
@@ -61,8 +62,10 @@ impl FromStr for WorkerUrl {
             let host = authority.host().trim_matches(['[', ']']).to_owned();
             let base = text.trim_end_matches('/').to_owned();
             let authority = authority.as_str().parse().ok()?;
+
             (port > 0 && !host.is_empty()).then_some(Self { base, authority, parsed: url, host, port })
         };
+
         parse().ok_or("expected a URL such as http://127.0.0.1:9000")
     }
 }
@@ -114,8 +117,10 @@ impl WorkerDescription {
                 error.to_string()
             )
         })?;
+
         parsed.operations.sort();
         parsed.operations.dedup();
+
         // Like a ring's name, an operation is a token of NATS subjects.
         let is_invalid = |name: &&String| RingName::new(name).is_err() || RESERVED_OPERATIONS.contains(&name.as_str());
         let has = |hook| parsed.hooks.contains(&hook);
@@ -171,9 +176,11 @@ pub(super) fn response_error(status: StatusCode, body: &[u8]) -> ServiceError {
         400..500 => ErrorCode::BadRequest,
         _ => ErrorCode::Internal,
     };
+
     let text: String = String::from_utf8_lossy(body).trim().chars().take(ERROR_MAX_CHARS).collect();
     let separator = if text.is_empty() { "" } else { ": " };
     let text = text.replace(char::is_control, " ");
+
     ServiceError::new(code, format!("the worker responded with {}{separator}{text}", status.as_u16()))
 }
 
@@ -185,8 +192,10 @@ mod tests {
     fn a_worker_url_is_plain_http_with_an_optional_path() {
         let url: WorkerUrl = "http://[::1]:9000/ring/".parse().unwrap();
         assert_eq!((&*url.base, &*url.host, url.port), ("http://[::1]:9000/ring", "::1", 9000));
+
         let request = url.request(Method::GET, "/health").body(()).unwrap();
         assert!(request.uri() == "/ring/health" && request.headers()[HOST] == "[::1]:9000");
+
         for text in [
             "",
             "9000",

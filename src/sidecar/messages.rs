@@ -53,9 +53,11 @@ impl WorkerHandler {
         if suspects.len() >= SUSPECTS_MAX {
             suspects.pop_first();
         }
+
         let instances = suspects.entry(id).or_default();
         let is_new = instances.last().is_none_or(|last| !Arc::ptr_eq(last, instance));
         instances.extend(is_new.then(|| Arc::clone(instance)));
+
         is_new
     }
 
@@ -78,24 +80,30 @@ impl Handler for WorkerHandler {
         let id = (message.timestamp_nanos, message.sequence);
         let failures =
             self.suspects().get(&id).into_iter().flatten().filter(|instance| instance.check().is_err()).count();
+
         if failures >= FAILURES_TO_REJECT {
             return Err(
                 format!("the worker failed {failures} times during this message, so it is no longer sent").into()
             );
         }
+
         let turn = self.turns.acquire_many(if failures >= FAILURES_TO_RUN_ALONE { ALL_TURNS } else { 1 });
         let _turn =
             timeout(self.message_timeout, turn).await.map_err(|_| not_executed("another message is running alone"))?;
         let instance = worker.instance();
+
         instance.check()?;
+
         if !grant.is_current() {
             return Err(not_executed("this node no longer owns the partition").into());
         }
+
         let is_first_attempt = self.record_sending(id, &instance);
         let sent = worker.send(self.request(grant, message), message.payload.clone(), self.service.response_max_bytes);
         let timed_out =
             |_| Err(ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout)));
         let result = timeout(self.message_timeout, sent).await.unwrap_or_else(timed_out);
+
         match &result {
             Err(error) if error.code == ErrorCode::Unknown.as_str() && !worker.is_alive(&instance).await => {
                 return Err(ServiceError::new(ErrorCode::Unavailable, &error.message).into());
@@ -106,6 +114,7 @@ impl Handler for WorkerHandler {
             }
             _ => _ = self.suspects().remove(&id),
         }
+
         Ok(result.map(drop)?)
     }
 }

@@ -49,6 +49,7 @@ impl WorkerConnection {
     async fn open(url: Uri) -> Result<Self, BoxError> {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
+
         let (sender, driver) =
             http1::Builder::new().title_case_headers(true).handshake(connector.oneshot(url).await?).await?;
         Ok(Self { sender, driver: Box::new(driver.fuse()), idle_since: Time::ZERO })
@@ -82,16 +83,19 @@ impl WorkerConnection {
             };
             Err(ExchangeError { reason, may_have_arrived: true })
         });
+
         let response = poll_fn(|context| {
             // The driver passes its errors to the response or its body.
             let _ = self.driver.poll_unpin(context);
             read.poll_unpin(context)
         })
         .await?;
+
         // A worker may send its response before it has read the whole request.
         if response.status().is_success() && !self.sender.is_ready() {
             futures::future::select(&mut self.driver, pin!(self.sender.ready())).await;
         }
+
         Ok(response)
     }
 }
@@ -119,6 +123,7 @@ impl ConnectionPool {
         while idle.front().is_some_and(|oldest| now.since(oldest.idle_since) >= IDLE_TIMEOUT) {
             idle.pop_front();
         }
+
         std::iter::from_fn(|| idle.pop_back()).find_map(|mut connection| connection.is_reusable().then_some(connection))
     }
 
@@ -135,11 +140,14 @@ impl ConnectionPool {
                 may_have_arrived: false,
             })?,
         };
+
         let response = connection.exchange(request, max_bytes).await?;
+
         if !connection.driver.is_terminated() {
             connection.idle_since = BootClock.now();
             self.idle().push_back(connection);
         }
+
         Ok(response)
     }
 }
@@ -167,6 +175,7 @@ mod tests {
             while !lines.next_line().await.unwrap().unwrap().is_empty() {}
             stream.write_all(response.as_bytes()).await.unwrap();
         }
+
         stream
     }
 
@@ -184,6 +193,7 @@ mod tests {
                     assert_eq!(get(&pool).await.unwrap(), "ok");
                 }
             };
+
             tokio::join!(calls, respond(&listener, responses).map(drop));
         }
     }
@@ -204,6 +214,7 @@ mod tests {
             stream = respond(&listener, &[""]) => stream,
             result = get(&pool) => panic!("{result:?}"),
         };
+
         let _ = abandoned.write_all(OK.replace("ok", "no").as_bytes()).await;
         assert_eq!(tokio::join!(get(&pool), respond(&listener, &[OK])).0.unwrap(), "ok");
     }
@@ -215,6 +226,7 @@ mod tests {
         let call = async move { pool.exchange(Request::post("/").body(Full::from(body)).unwrap(), 100).await.unwrap() };
         let mut received = Vec::new();
         let read = async { respond(&listener, &[OK]).await.read_to_end(&mut received).await.unwrap() };
+
         tokio::time::timeout(LIMIT, futures::future::join(call, read)).await.unwrap();
         assert_eq!(received.last(), Some(&b'z'));
     }

@@ -46,6 +46,7 @@ impl WorkerProcess {
         command.env("PORT", url.port.to_string()).stdin(Stdio::null()).process_group(0);
         let mut reaper = Command::new(std::env::current_exe()?);
         reaper.arg(REAPER_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+
         Ok(Self { command, url, reaper: reaper.spawn()?, running: None })
     }
 
@@ -56,19 +57,23 @@ impl WorkerProcess {
                 sleep(POLL_INTERVAL).await;
             }
         };
+
         if timeout(PORT_WAIT, port_is_free).await.is_err() {
             return Err(format!("another process listens at {}: stop it, or change the port of --worker", self.url));
         }
+
         let program = self.command.as_std().get_program().display().to_string();
         let child = self.command.spawn().map_err(|error| format!("cannot start the worker '{program}': {error}"))?;
         tracing::info!(program, pid = child.id(), "worker started");
         self.running = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(|group| (child, group));
         self.update_reaper().await;
+
         Ok(())
     }
 
     async fn update_reaper(&mut self) {
         let group = self.running.as_ref().map(|(_, group)| group.as_raw_nonzero().to_string()).unwrap_or_default();
+
         if let Some(stdin) = &mut self.reaper.stdin
             && let Err(error) = stdin.write_all(format!("{group}\n").as_bytes()).await
         {
@@ -91,6 +96,7 @@ impl WorkerProcess {
             let _ = kill_process_group(*group, Signal::TERM);
             let _ = timeout(STOP_TIMEOUT, child.wait()).await;
         }
+
         self.kill().await;
     }
 

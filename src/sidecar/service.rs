@@ -79,6 +79,7 @@ impl WorkerService {
         if offered.contains(&operation) {
             return Ok(());
         }
+
         Err(ServiceError::bad_request(format!(
             "unknown operation '{operation:.64}'; expected one of: {}",
             offered.join(", ")
@@ -97,9 +98,11 @@ impl WorkerService {
             {
                 tracing::warn!(%error, "the worker could not release its lost partitions");
             }
+
             futures::future::join_all(held.iter().map(|grant| self.discard(grant.partition))).await;
             self.worker.instance().check().map_err(|error| ProbeError::Down(error.message))?;
         }
+
         *self.partitions() = WorkerPartitions::default();
         Ok(())
     }
@@ -108,19 +111,23 @@ impl WorkerService {
     async fn call_hook(&self, hook: WorkerHook, request: Builder, body: Bytes) -> Result<Bytes, ServiceError> {
         let instance = self.worker.instance();
         instance.check()?;
+
         if !instance.hooks.contains(&hook) {
             return Ok(Bytes::new());
         }
+
         match tokio::time::timeout(self.hook_timeout, self.worker.send(request, body, SNAPSHOT_MAX_BYTES)).await {
             Ok(result) => result
                 .map_err(|error| ServiceError::new(error.code, format!("POST {}: {}", hook.path(), error.message))),
             Err(_) => {
                 let reason =
                     format!("the worker did not respond to POST {} within {:?}", hook.path(), self.hook_timeout);
+
                 // Any other hook changes state, and would overlap with the next one.
                 if hook != WorkerHook::Snapshot {
                     instance.fail(&reason);
                 }
+
                 Err(ServiceError::new(ErrorCode::Unknown, reason))
             }
         }
@@ -145,10 +152,12 @@ impl Service for WorkerService {
             let mut entry = grant_json(grant);
             partitions.held.insert(grant.partition, grant.clone());
             partitions.owned.insert(grant.partition);
+
             // Before it retries a failed call, the ring calls `restore` or `follow` again.
             entry["fresh"] = (!partitions.with_state.remove(&grant.partition)).into();
             entry
         };
+
         Ok(self.notify(WorkerHook::Own, json!({ "grants": Vec::from_iter(grants.iter().map(record)) })).await?)
     }
 
@@ -157,12 +166,15 @@ impl Service for WorkerService {
         if self.worker.instance().check().is_err() {
             return Ok(());
         }
+
         let reason = if reason == Release::Handoff { "handoff" } else { "lost" };
         let body = json!({ "grants": Vec::from_iter(grants.iter().map(grant_json)), "reason": reason });
         let result = self.notify(WorkerHook::Release, body).await;
+
         if may_have_run(&result) {
             grants.iter().for_each(|grant| _ = self.partitions().owned.remove(&grant.partition));
         }
+
         Ok(result?)
     }
 
@@ -171,6 +183,7 @@ impl Service for WorkerService {
         let mut state = self.call_hook(hook, self.post_for(grant, hook.path()), Bytes::new()).await?;
         let chunks =
             std::iter::from_fn(move || (!state.is_empty()).then(|| Ok(state.split_to(max_bytes.min(state.len())))));
+
         Ok(Box::pin(futures::stream::iter(chunks)))
     }
 
@@ -179,9 +192,11 @@ impl Service for WorkerService {
         if !self.worker.instance().hooks.contains(&hook) {
             return Err(r#"the partition has state, but this worker does not list "restore" in its hooks"#.into());
         }
+
         self.partitions().held.insert(grant.partition, grant.clone());
         self.call_hook(hook, self.post_for(grant, hook.path()), chunks.concat().into()).await?;
         self.partitions().with_state.insert(grant.partition);
+
         Ok(())
     }
 
@@ -196,13 +211,16 @@ impl Service for WorkerService {
     async fn discard(&self, partition: PartitionId) {
         let _permit = self.discard_permits.acquire().await;
         self.partitions().with_state.remove(&partition);
+
         if self.worker.instance().check().is_err() || !self.partitions().held.contains_key(&partition) {
             return;
         }
+
         let result = self.notify(WorkerHook::Discard, json!({ "partition": partition })).await;
         if may_have_run(&result) {
             self.partitions().held.remove(&partition);
         }
+
         if let Err(error) = result {
             tracing::warn!(%partition, %error, "the worker could not discard a partition");
         }
@@ -215,9 +233,11 @@ impl Service for WorkerService {
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
         let operation = &request.operation;
         self.check_operation(operation)?;
+
         if !(1..=KEY_MAX_BYTES).contains(&request.key.len()) {
             return Err(ServiceError::bad_request(format!("a key must have 1 to {KEY_MAX_BYTES} bytes")));
         }
+
         // Half of the caller's time is left for the worker.
         let _permit =
             lazy_timeout(request.remaining / 2, pin!(self.request_permits.acquire())).await.ok_or_else(|| {
@@ -225,9 +245,11 @@ impl Service for WorkerService {
                     format!("not executed: the worker is busy with {CONCURRENT_REQUESTS} requests; retry later");
                 ServiceError::new(ErrorCode::Overloaded, message)
             })?;
+
         if !grant.is_current() {
             return Err(not_executed("this node no longer owns the partition"));
         }
+
         let call = self.post_for(grant, &["/call/", operation].concat()).header(KEY_HEADER, escape(&request.key));
         let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
         self.worker.send(call, request.payload, self.response_max_bytes).await

@@ -30,6 +30,7 @@ impl WorkerSupervisor {
         if let Some(process) = &mut self.process {
             process.start().await.map_err(ProbeError::Misconfigured)?;
         }
+
         let deadline = BootClock.now() + self.start_timeout;
         let adopt = async {
             loop {
@@ -39,6 +40,7 @@ impl WorkerSupervisor {
                 }
             }
         };
+
         tokio::select! {
             result = adopt => result,
             reason = exited(&mut self.process) => Err(ProbeError::Down(reason)),
@@ -54,23 +56,30 @@ impl WorkerSupervisor {
                 reason = self.service.worker.watch() => reason,
                 reason = exited(&mut self.process) => reason,
             };
+
             let status = ring.status();
             self.drain_failure = (status.phase == Phase::Draining && status.owned() > 0).then(|| reason.clone());
+
             if BootClock.now().since(adopted_at) > RESTART_DELAY_MAX {
                 delay = PROBE_INTERVAL;
             }
+
             loop {
                 tracing::warn!(reason, "worker failed; this node is out of the ring until it is healthy");
                 self.service.worker.instance().fail(&reason);
+
                 if let Some(process) = &mut self.process {
                     process.kill().await;
                 }
+
                 ring.withdraw(reason).await;
                 sleep(delay).await;
                 delay = (delay * 2).min(RESTART_DELAY_MAX);
+
                 let Err(error) = self.start().await else { break };
                 reason = error.to_string();
             }
+
             tracing::info!("worker is healthy; rejoining the ring");
             ring.rejoin();
         }
@@ -81,6 +90,7 @@ impl WorkerSupervisor {
         if let Some(mut process) = self.process {
             process.stop().await;
         }
+
         self.drain_failure.map_or(Ok(()), Err)
     }
 }

@@ -81,9 +81,11 @@ fn outcome_unknown(reason: &str) -> ServiceError {
 /// `Service::operations` needs static names. Each distinct name is leaked once, however often the worker restarts.
 fn intern(name: String) -> &'static str {
     static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     let name = names.get(name.as_str()).copied().unwrap_or_else(|| name.leak());
     names.insert(name);
+
     name
 }
 
@@ -116,6 +118,7 @@ impl Worker {
         let is_same = id == self.instance().id;
         let operations = operations.into_iter().map(intern).collect();
         let instance = WorkerInstance { id, operations, hooks, ..WorkerInstance::default() };
+
         *self.adopted.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(instance);
         Ok(is_same)
     }
@@ -137,6 +140,7 @@ impl Worker {
             let started = BootClock.now();
             let result = self.probe().await;
             let has_responded = instance.has_responded.swap(false, Ordering::Relaxed);
+
             match result {
                 Ok(response) if instance_id(response.headers()) == Some(&instance.id) => unhealthy_for = Duration::ZERO,
                 Ok(_) => return RESTARTED.to_owned(),
@@ -144,6 +148,7 @@ impl Worker {
                 Err(error) if has_responded && error.reason == NO_RESPONSE => unhealthy_for = Duration::ZERO,
                 Err(error) => {
                     unhealthy_for += PROBE_INTERVAL + BootClock.now().since(started).min(self.timeout / 2);
+
                     if unhealthy_for >= self.timeout {
                         return format!("the worker failed its health checks for {:?}: {}", self.timeout, error.reason);
                     }
@@ -179,6 +184,7 @@ impl Worker {
     pub(super) async fn send(&self, request: Builder, body: Bytes, max_bytes: usize) -> Result<Bytes, ServiceError> {
         let instance = self.instance();
         instance.check()?;
+
         // Without this header, some servers cannot tell that a body is empty.
         let request = request.header(CONTENT_LENGTH, body.len());
         let response = tokio::select! {
@@ -186,11 +192,14 @@ impl Worker {
             response = self.exchange(request, body, max_bytes) => response,
             reason = instance.wait_for_failure() => return Err(outcome_unknown(reason)),
         };
+
         let response = response.map_err(|ExchangeError { reason, may_have_arrived }| match may_have_arrived {
             true => outcome_unknown(&reason),
             false => not_executed(&reason),
         })?;
+
         instance.has_responded.store(true, Ordering::Relaxed);
+
         match instance_id(response.headers()) {
             Some(id) if id != instance.id => Err(outcome_unknown(instance.fail(RESTARTED))),
             Some(_) if is_close_delimited(&response) && Box::pin(self.has_died(&instance)).await => {
@@ -245,14 +254,17 @@ mod tests {
             for (status, body) in [(200, r#"{"hooks":[]}"#), (200, "1234"), (503, "busy"), (200, "12")] {
                 let mut stream = listener.accept().await.unwrap().0;
                 assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+
                 stream
                     .write_all(format!("HTTP/1.0 {status} \r\nRing-Instance: 1\r\n\r\n{body}").as_bytes())
                     .await
                     .unwrap();
             }
         });
+
         let worker = Worker::new(url, Duration::from_secs(60), false);
         worker.adopt().await.unwrap();
+
         let snapshot = || worker.send(worker.post("/snapshot"), Bytes::new(), 100);
         assert_eq!(snapshot().await.unwrap(), "1234");
         assert_eq!(snapshot().await.unwrap_err().code, "unknown");

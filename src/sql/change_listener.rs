@@ -39,26 +39,31 @@ async fn eviction_loop(
     let mut backoff = BACKOFF_MIN;
     loop {
         let subscription = engine.listen(channel).await;
+
         // Notifications may have been missed before any attempt but the first. That holds even if no attempt has
         // succeeded yet, because rows may have been loaded and changed in the meantime.
         let may_have_missed = !std::mem::take(&mut is_first_attempt);
         match subscription {
             Ok(mut subscription) => {
                 backoff = BACKOFF_MIN;
+
                 if may_have_missed {
                     invalidate_prefix(cache, prefix).await;
                 }
+
                 while let Some(key) = subscription.next().await {
                     if key.starts_with(prefix) && cache.owns(key.as_bytes()) {
                         evict(cache, key).await;
                     }
                 }
+
                 tracing::warn!(%database, channel, "database change listener disconnected; reconnecting");
             }
             Err(error) => {
                 tracing::warn!(%database, channel, %error, "cannot listen for database changes; retrying")
             }
         }
+
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(BACKOFF_MAX);
     }

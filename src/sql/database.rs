@@ -83,6 +83,7 @@ impl Database {
         if path.is_empty() || path == ":memory:" {
             return Err(DatabaseError::Invalid("specify a file, as in sqlite:shop.db".to_owned()));
         }
+
         let engine = Engine::Sqlite(Arc::new(Sqlite::new(path.into(), connections)));
         Ok(Self { engine, name: format!("sqlite:{path}") })
     }
@@ -101,8 +102,10 @@ impl Database {
             if may_quote_password && reason.contains("unknown option") {
                 return "it has an unknown option; in a password, write '&' as %26 and '@' as %40".to_owned();
             }
+
             reason
         });
+
         let engine = Engine::Postgres(Arc::new(postgres.map_err(DatabaseError::Invalid)?));
         Ok(Self { engine, name: redact::url(&url) })
     }
@@ -162,12 +165,15 @@ impl Database {
 #[cfg(feature = "postgres")]
 fn escape_query(url: &str) -> String {
     let Some((base, query)) = url.split_once('?') else { return url.to_owned() };
+
     let location = base.split_once("://").map_or(base, |(_, rest)| rest);
     let location = location.split_once('@').map_or(location, |(_, rest)| rest);
+
     // Otherwise the `?` is part of a password.
     let is_query = location.contains('/')
         && redact::is_location(location)
         && query.split('@').next().is_some_and(|start| start.contains('='));
+
     if is_query { format!("{base}?{}", query.replace('@', "%40")) } else { url.to_owned() }
 }
 
@@ -182,6 +188,7 @@ mod tests {
         for url in ["postgres://db/shop?password=a@b", "postgres://app:c@db:1/shop?password=a@b"] {
             assert_eq!(escape_query(url), url.replace("a@b", "a%40b"));
         }
+
         for url in ["postgres://app:a?b=c@db/shop", "postgres://app:a/b?c=d@db/shop", "postgres://app:1/b?c@db/shop"] {
             assert_eq!(escape_query(url), url);
         }
@@ -193,15 +200,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let pipe = folder.path().join("ca.pem");
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+
         let url = format!("postgres://127.0.0.1/shop?sslrootcert={}", pipe.display());
         let certificate = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert.pem();
         let (runtime_ran, wait_for_runtime) = std::sync::mpsc::sync_channel(1);
+
         // Reading the pipe blocks until this thread writes to it.
         let writer = std::thread::spawn(move || {
             let has_run = wait_for_runtime.recv_timeout(std::time::Duration::from_secs(30)).is_ok();
             std::fs::write(pipe, certificate).unwrap();
             has_run
         });
+
         let (database, _) = futures::join!(Database::open(&url, 1), async { runtime_ran.send(()) });
         database.unwrap();
         assert!(writer.join().unwrap(), "the file was read on the runtime's thread");

@@ -31,6 +31,7 @@ impl Database {
             #[cfg(feature = "postgres")]
             Engine::Postgres(_) => rows.for_postgres()?,
         };
+
         Ok(RowLoader { database: self.clone(), sql: sql.into(), rows: rows.clone() })
     }
 }
@@ -48,6 +49,7 @@ impl RowLoader {
                 let sqlite = Arc::clone(sqlite);
                 let sql = Arc::clone(&self.sql);
                 let checked = tokio::task::spawn_blocking(move || sqlite.check(&sql)).await;
+
                 checked.unwrap_or_else(|error| Err(CheckError::Away(error.to_string())))
             }
             #[cfg(feature = "postgres")]
@@ -62,6 +64,7 @@ impl RowLoader {
                 let sqlite = Arc::clone(sqlite);
                 let sql = Arc::clone(&self.sql);
                 let is_whole_row = self.rows.is_whole_row();
+
                 tokio::task::spawn_blocking(move || sqlite.find(&sql, &keys, is_whole_row)).await?
             }
             #[cfg(feature = "postgres")]
@@ -79,6 +82,7 @@ impl Loader for RowLoader {
         let row_keys: Vec<String> = stripped.iter().flatten().cloned().collect();
         let mut found = self.find(row_keys).await?.into_iter();
         let entry = |value: ColumnValue| value.into_entry(self.rows.content_type());
+
         Ok(stripped.iter().map(|key| key.as_ref().and_then(|_| found.next().flatten()).map(entry)).collect())
     }
 }

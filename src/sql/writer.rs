@@ -124,6 +124,7 @@ impl RowWriter {
                 let sqlite = Arc::clone(sqlite);
                 let store = Arc::clone(&self.store);
                 let key = key.to_owned();
+
                 blocking(move || sqlite.delete_rejected(&store, &key)).await
             }
             #[cfg(feature = "postgres")]
@@ -148,6 +149,7 @@ impl RowWriter {
             Ok(_) | Err(WriteError::Over) => {}
             Err(error) => return Err(error),
         }
+
         match self.write_rows(fence, std::slice::from_ref(write), Some(rejected), refused).await {
             Ok(()) => Ok(true),
             Err(WriteError::Over) => Ok(false),
@@ -159,10 +161,12 @@ impl RowWriter {
     #[cfg(feature = "cli")]
     pub(crate) fn is_loaded_form(&self, cached: &crate::cache::CacheEntry, write: &Written) -> bool {
         let Ok(RowChange { value: Some(value), .. }) = self.to_row(write) else { return false };
+
         let has_loaded_type = match self.rows.content_type() {
             Some(configured) => cached.content_type == *configured,
             None => [ContentType::JSON, ContentType::TEXT, ContentType::BINARY].contains(&cached.content_type),
         };
+
         let is_json = cached.content_type.is_json();
         has_loaded_type
             && (value.clone().into_json().is_ok_and(|json| is_json && is_same_json(json.as_bytes(), &cached.value))
@@ -180,10 +184,12 @@ impl RowWriter {
         on_duplicate: fn(usize, String) -> WriteError,
     ) -> Result<(), WriteError> {
         let Some(last_version) = writes.last().map(|last| last.version) else { return Ok(()) };
+
         let mut rows = Vec::with_capacity(writes.len());
         for (number, write) in writes.iter().enumerate() {
             rows.push(self.to_row(write).map_err(|reason| WriteError::Refused { number, reason })?);
         }
+
         let is_json_configured = self.is_json_configured();
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
@@ -191,6 +197,7 @@ impl RowWriter {
                 let sqlite = Arc::clone(sqlite);
                 let writer = self.clone();
                 let retried = retried.cloned();
+
                 blocking(move || {
                     let fence = writer.store_fence(fence, retried.as_ref());
                     sqlite.write(&fence, &writer.statements, is_json_configured, &rows, last_version)
@@ -218,11 +225,13 @@ impl RowWriter {
         let key = key.strip_prefix(self.rows.prefix()).unwrap_or(key).to_owned();
         let text =
             |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| "the value is not valid UTF-8".to_owned());
+
         let value = entry.as_ref().map(|(value, content_type)| match content_type {
             content_type if content_type.is_json() => text(value).map(ColumnValue::Json),
             content_type if content_type.is_text() => text(value).map(ColumnValue::Text),
             _ => Ok(ColumnValue::Bytes(value.to_vec())),
         });
+
         Ok(RowChange { key, value: value.transpose()? })
     }
 
@@ -268,6 +277,7 @@ impl Writer for RowWriter {
             let [store, partition, ring, epoch] = self.store_fence(fence, None).parameters().map(Some);
             [store, Some(key), Some(version), value, Some(reason), Some(at), partition, ring, epoch]
         };
+
         match &self.database.engine {
             #[cfg(feature = "sqlite")]
             Engine::Sqlite(sqlite) => {
@@ -282,6 +292,7 @@ impl Writer for RowWriter {
                         return Ok(());
                     }
                 }
+
                 Err(WriteError::Failed("the database's encoding cannot hold the record of a rejected write".into()))
             }
         }
@@ -301,6 +312,7 @@ fn is_same_json(left: &[u8], right: &[u8]) -> bool {
         characters.sort_unstable();
         serde_json::from_slice::<serde_json::Value>(text).ok().map(|value| (value, characters))
     };
+
     parse(left).is_some_and(|left| Some(left) == parse(right))
 }
 

@@ -75,12 +75,15 @@ fn pause() {
         "nats_ring::testing needs tokio's current-thread runtime, the default of #[tokio::test]: remove `flavor = \
          \"multi_thread\"`, or build the runtime with Builder::new_current_thread().enable_all()"
     );
+
     // Pausing twice panics and tokio cannot be queried, so test whether its clock advances.
     let real = real_now();
     let simulated = simulated_now();
+
     while real_now() == real {
         std::hint::spin_loop();
     }
+
     if simulated_now() != simulated {
         tokio::time::pause();
     }

@@ -36,6 +36,7 @@ pub(super) fn start(env: Arc<SimEnvironment>, connection: Arc<StoreConnection>, 
     let in_flight = VecDeque::new();
     let watch =
         DelayedWatch { env, connection, changes, in_flight, last_due: Duration::ZERO, disconnects, ended: false };
+
     Box::pin(futures::stream::unfold(watch, |mut watch| async move { watch.next().await.map(|item| (item, watch)) }))
 }
 
@@ -45,14 +46,17 @@ impl DelayedWatch {
         loop {
             let changed = connection.changed.notified();
             self.clear_if_disconnected();
+
             let can_deliver = connection.link().carries_in() && !self.env.is_silent();
             let now = self.env.clock.elapsed();
             if can_deliver && self.in_flight.front().is_some_and(|(due, _)| *due <= now) {
                 return self.in_flight.pop_front().map(|(_, item)| item);
             }
+
             if self.ended && self.in_flight.is_empty() {
                 return None;
             }
+
             let due = self.in_flight.front().map(|(due, _)| due.saturating_sub(now));
             let can_receive = !self.ended && self.in_flight.len() < IN_FLIGHT_MAX && can_deliver;
             tokio::select! {
@@ -80,6 +84,7 @@ impl DelayedWatch {
             self.ended = true;
             return;
         };
+
         let due = self.env.clock.elapsed() + self.env.watch_lag() + self.connection.inbound_delay();
         self.last_due = self.last_due.max(due);
         self.in_flight.push_back((self.last_due, item));

@@ -91,9 +91,11 @@ impl SimEnvironment {
     pub(super) async fn remove(&self, key: &str, revision: Revision) -> Result<(), StoreError> {
         let exists = self.store.get(key).await?.is_some_and(|entry| entry.revision == revision);
         self.store.remove(key, revision).await?;
+
         if exists {
             self.observe(&Observed::Store(StoreChange::Removed { key: key.to_owned() }));
         }
+
         Ok(())
     }
 
@@ -103,6 +105,7 @@ impl SimEnvironment {
             watch_repeat: faults.watch_repeat,
             watch_gap: faults.watch_gap,
         };
+
         self.store.set_faults(watch_faults);
         *locked(&self.faults) = faults;
     }
@@ -137,6 +140,7 @@ impl SimEnvironment {
         if !lag.is_zero() {
             self.count_fault(FaultKind::WatchLagged);
         }
+
         lag
     }
 
@@ -170,12 +174,14 @@ impl SimEnvironment {
             (FaultKind::WriteLate, faults.write_late),
             (FaultKind::WriteConflict, faults.write_conflict),
         ];
+
         let fault =
             probabilities.into_iter().find(|(_, probability)| self.rng.hits(*probability)).map(|(kind, _)| kind);
         let late = fault == Some(FaultKind::WriteLate);
         let extra_delay =
             if late { self.random_delay(Duration::from_millis(1), faults.late_by) } else { Duration::ZERO };
         let outbound_delay = self.random_delay(min, max) + extra_delay;
+
         (WriteConditions { outbound_delay, fault }, self.random_delay(min, max))
     }
 
@@ -186,20 +192,24 @@ impl SimEnvironment {
         conditions: &WriteConditions,
     ) -> Option<Result<Revision, CasError>> {
         let mut fault = conditions.fault;
+
         if self.is_silent() {
             self.count_fault(FaultKind::JetStreamSilent);
             fault = Some(if self.rng.hits(0.5) { FaultKind::WriteLost } else { FaultKind::WriteUnanswered });
         } else if let Some(fault) = fault {
             self.count_fault(fault);
         }
+
         if fault == Some(FaultKind::WriteLost) {
             return None;
         }
+
         let outcome = match fault {
             Some(FaultKind::WriteConflict) => Err(CasError::Conflict),
             // The fake store uses the timeout only in the messages of its own injected faults.
             _ => self.store.cas(&write.key, write.expected, write.value.clone(), Duration::ZERO).await,
         };
+
         self.observe(&Observed::Decided { write, outcome: &outcome });
         (fault != Some(FaultKind::WriteUnanswered)).then_some(outcome)
     }

@@ -52,6 +52,7 @@ impl TestRing {
         if link != Link::Up && self.outage() == Link::Up {
             self.env.count_fault(FaultKind::NatsAway);
         }
+
         self.record_outage(link);
         self.members().values_mut().for_each(|member| member.set_outage(link));
     }
@@ -113,9 +114,11 @@ impl TestRing {
         if !matches!(self.store().get(key).await, Ok(Some(entry)) if entry.value.is_some()) {
             return false;
         }
+
         self.env.count_fault(FaultKind::CleanUp);
         self.store().delete(key);
         self.env.observe(&Observed::Store(StoreChange::Removed { key: key.to_owned() }));
+
         true
     }
 
@@ -129,8 +132,10 @@ impl TestRing {
             .filter(|member| member.is_participating())
             .map(|member| member.ring.clone())
             .collect();
+
         let stale: Vec<StaleRecords> = nodes.iter().flat_map(|ring| ring.take_stale(max_age)).collect();
         let names = stale.iter().map(|stale| stale.node.clone()).collect();
+
         for StaleRecords { node, lease, member } in stale {
             let keys = [(Key::Member(node.clone()), member), (Key::Lease(node), Some(lease))];
             for (key, revision) in keys.into_iter().filter_map(|(key, revision)| Some((key, revision?))) {
@@ -139,6 +144,7 @@ impl TestRing {
                 let _ = self.env.remove(&key.text(), revision).await;
             }
         }
+
         names
     }
 
@@ -154,6 +160,7 @@ impl TestRing {
                 stale.extend([Key::Member(name.clone()).text(), Key::Lease(name).text()]);
             }
         }
+
         stale
     }
 
@@ -162,6 +169,7 @@ impl TestRing {
         let bus = self.switch.fault_counts();
         let watches = self.store().fault_counts();
         let mut counts: BTreeMap<FaultKind, u64> = FaultKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
+
         counts.extend(self.env.fault_counts());
         counts.extend([
             (FaultKind::WatchRepeated, watches.watch_repeat),
@@ -173,6 +181,7 @@ impl TestRing {
             (FaultKind::MessageSwallowed, bus.swallowed),
             (FaultKind::SubscribedLate, bus.subscribed_late),
         ]);
+
         counts
     }
 }

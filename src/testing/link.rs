@@ -46,6 +46,7 @@ impl Link {
         if self == Self::Down || other == Self::Down {
             return Self::Down;
         }
+
         match (self.carries_out() && other.carries_out(), self.carries_in() && other.carries_in()) {
             (true, true) => Self::Up,
             (false, true) => Self::Mute,

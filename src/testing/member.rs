@@ -117,6 +117,7 @@ pub(super) fn build_fakes(
         let link = Arc::clone(bus.link());
         let connection =
             Arc::new(StoreConnection::new(node_process.clone(), index == HEARTBEAT, clock.clone(), delay, link));
+
         env.add_connection(&connection);
         connection
     };
@@ -195,11 +196,14 @@ impl NodeControls {
         if links == self.links {
             return;
         }
+
         self.links = links;
+
         for (index, link) in links.into_iter().enumerate() {
             self.connections[index].set_link(link);
             self.stores[index].set_connected(link != Link::Down);
         }
+
         let [link, heartbeat] = links;
         let connected = link != Link::Down;
         self.bus.set_connected(connected);
@@ -218,6 +222,7 @@ impl NodeControls {
             self.connections[HEARTBEAT].delay(),
             Arc::clone(self.bus.link()),
         ));
+
         SimulatedStore { env: Arc::clone(&self.env), connection, store: self.env.store.connect(), bus: None }
     }
 
@@ -247,9 +252,11 @@ impl TestMember {
             Link::Silent => Some(FaultKind::LinkSilent),
             Link::Down => Some(FaultKind::LinkDown),
         };
+
         if let Some(kind) = kind.filter(|_| link != self.shared_link) {
             self.env.count_fault(kind);
         }
+
         self.controls.shared_link = link;
         self.controls.set_outage(outage);
     }
@@ -260,6 +267,7 @@ impl TestMember {
         if std::mem::replace(current, link) != link && link != Link::Up {
             self.env.count_fault(if index == DATA { FaultKind::DataLinkAlone } else { FaultKind::HeartbeatLinkAlone });
         }
+
         self.controls.set_outage(outage);
     }
 
@@ -271,6 +279,7 @@ impl TestMember {
         if std::mem::replace(&mut self.frozen, frozen) == frozen {
             return;
         }
+
         if frozen {
             self.env.count_fault(FaultKind::Pause);
             self.process.freeze();
@@ -285,10 +294,13 @@ impl TestMember {
         if std::mem::replace(&mut self.wedged, wedged) == wedged {
             return;
         }
+
         self.process.set_wedged(wedged);
+
         if wedged {
             self.env.count_fault(FaultKind::Wedge);
         }
+
         self.report(if wedged { ProcessChange::Wedged } else { ProcessChange::Unwedged });
     }
 

@@ -110,6 +110,7 @@ impl TestRing {
         let members = TestMembers::default();
         let process_counts = Mutex::default();
         let outage = Mutex::new(Link::Up);
+
         Self { settings, env, switch, members, process_counts, outage, rng, records: Mutex::default() }
     }
 
@@ -139,16 +140,20 @@ impl TestRing {
         let name = node.name.clone();
         let ended = self.members().get(&name).map(TestMember::has_ended);
         assert!(ended != Some(false), "node {name} is already running");
+
         if ended.is_some() {
             // The previous process stopped by itself but is still in `members`. Remove it; this counts no fault.
             self.crash(name.as_str()).await;
         }
+
         let number = self.next_process_number(&name);
         let (parts, mut controls) =
             build_fakes(&self.settings, &self.env, &self.switch, node, number, service, self.rng.fork());
         controls.set_outage(self.outage());
         controls.report(ProcessChange::Started);
+
         let ring = Ring::start_with_checkpoints(parts, self.settings.checkpoint_interval).await?;
+
         // An outage may have begun or ended during startup, when the node was not yet in `members`.
         controls.set_outage(self.outage());
         self.members().insert(name, TestMember::new(ring.clone(), controls));
@@ -163,6 +168,7 @@ impl TestRing {
         let mut process_counts = self.process_counts.lock().unwrap_or_else(PoisonError::into_inner);
         let number = process_counts.entry(name.clone()).or_default();
         *number += 1;
+
         *number
     }
 
@@ -236,9 +242,11 @@ impl TestRing {
         let deadline = self.elapsed() + within;
         loop {
             let Err(reason) = self.check_settled() else { return Ok(()) };
+
             if self.elapsed() >= deadline {
                 return Err(Unsettled { within, reason });
             }
+
             self.advance(SETTLE_POLL_INTERVAL).await;
         }
     }
@@ -250,12 +258,15 @@ impl TestRing {
             .filter(|member| member.is_participating())
             .map(|member| member.ring.clone())
             .collect();
+
         if nodes.is_empty() {
             return Err("the ring has no participating node".to_owned());
         }
+
         let records = std::mem::take(&mut *self.records());
         let mut checker = settle::SettleCheck { store: self.store(), records };
         let result = checker.check(self.settings.partitions, &nodes);
+
         *self.records() = checker.records;
         result
     }
@@ -270,6 +281,7 @@ impl TestRing {
                 owners.insert(partition, (holder.node.clone(), claim.epoch));
             }
         }
+
         owners
     }
 
@@ -292,21 +304,27 @@ impl TestRing {
             member.report(ProcessChange::Leaving);
             member.ring.clone()
         });
+
         let limit = self.settings.timing.drain_timeout + EXTRA_WAIT;
         let began = self.elapsed();
         let lease_key = Key::Lease(node_name(name)).text();
+
         // Progress extends a drain, and a node that is running ends a stalled one by itself.
         let result = loop {
             let lease = self.store().value(&lease_key);
+
             if let Ok(result) = tokio::time::timeout(limit, ring.shutdown()).await {
                 break result;
             }
+
             let is_running = self.store().value(&lease_key) != lease;
             let waited = self.elapsed() - began;
             assert!(is_running, "node {name} has not left within {waited:?} of simulated time; is it frozen?");
             assert!(waited < LONGEST_DRAIN, "node {name} is still draining after {waited:?} of simulated time");
         };
+
         drop(ring);
+
         // The node has stopped, so this only ends its remaining tasks and removes it from `members`.
         self.crash(name).await;
         result
@@ -320,16 +338,21 @@ impl TestRing {
                 self.env.count_fault(FaultKind::Crash);
                 member.report(ProcessChange::Crashed);
             }
+
             member.kill();
             member.process.clone()
         });
+
         self.members().remove(&node_name(name));
+
         for _ in 0..KILL_YIELDS_MAX {
             if process.tasks() == 0 {
                 return;
             }
+
             tokio::task::yield_now().await;
         }
+
         panic!("{} tasks of node {name} have not ended; does the service block its thread?", process.tasks());
     }
 
@@ -338,6 +361,7 @@ impl TestRing {
         let supervised =
             self.with_member(name, |member| member.ring.node_id().map(|node_id| (node_id, member.supervisor_store())));
         self.crash(name).await;
+
         if let Some((node_id, store)) = supervised {
             self.env.process.spawn(async move {
                 // If this fails, the lease expires normally.
@@ -452,10 +476,12 @@ impl TestRing {
         for partition in self.settings.partitions.ids() {
             used.extend(settle::claim(self.store(), partition).await.map(|claim| claim.owner.node));
         }
+
         if let Some(Record::Plan(plan)) = settle::record(self.store(), Key::Plan).await {
             let planned = plan.members.into_iter().map(|member| member.id.node);
             used.extend(planned.chain(plan.gone.into_iter().map(|id| id.node)));
         }
+
         used
     }
 }

@@ -31,19 +31,24 @@ impl SettleCheck<'_> {
     pub(super) fn check(&mut self, partitions: PartitionCount, nodes: &[Ring]) -> Result<(), String> {
         self.refresh(Key::Plan);
         check_names(self.plan()?, nodes)?;
+
         for partition in partitions.ids() {
             self.refresh(Key::Own(partition));
         }
+
         let plan = self.plan()?;
         let backing_off: BTreeSet<_> = nodes.iter().filter(|node| node.is_backing_off()).map(Ring::name).collect();
         let mut claims = Vec::with_capacity(usize::from(partitions.get()));
+
         for partition in partitions.ids() {
             let Some(CachedRecord { record: Record::Own(claim), .. }) = self.records.get(&Key::Own(partition)) else {
                 return Err(format!("partition {partition} never had an owner"));
             };
+
             check_claim(plan, partition, claim, &backing_off)?;
             claims.push((partition, claim));
         }
+
         let mut statuses = Vec::with_capacity(nodes.len());
         for node in nodes {
             let status = node.serving_status();
@@ -51,6 +56,7 @@ impl SettleCheck<'_> {
             claims.iter().try_for_each(|(partition, claim)| check_agreement(&status, *partition, claim))?;
             statuses.push(status);
         }
+
         check_incarnations(plan, &statuses)
     }
 
@@ -69,6 +75,7 @@ impl SettleCheck<'_> {
         {
             return;
         }
+
         let key_text = key.text();
         match self.store.value(&key_text).and_then(|value| Some((Record::decode(&key, &value).ok()?, value))) {
             Some((record, value)) => drop(self.records.insert(key, CachedRecord { key_text, value, record })),
@@ -83,9 +90,11 @@ fn check_idle(node: &Status) -> Result<(), String> {
         let reason = node.not_ready.clone().unwrap_or_default();
         return Err(format!("{} is not active but {:?}: {reason}", node.node, node.phase));
     }
+
     if let Some(reason) = &node.not_ready {
         return Err(format!("{} is not ready: {reason}", node.node));
     }
+
     match node.moves.first() {
         Some(handoff) => Err(format!(
             "partition {} is moving from {} to {}: {}",
@@ -103,6 +112,7 @@ fn check_names(plan: &PlanRecord, nodes: &[Ring]) -> Result<(), String> {
     if planned == running {
         return Ok(());
     }
+
     let names = |nodes: &BTreeSet<&NodeName>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
@@ -115,9 +125,11 @@ fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String>
     if planned == running {
         return Ok(());
     }
+
     let names = |map: &BTreeMap<&NodeName, u64>| {
         map.iter().map(|(node, start)| format!("{node} (start {start})")).collect::<Vec<_>>().join(", ")
     };
+
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
@@ -131,9 +143,11 @@ fn check_claim(
     let Some(planned_owner) = plan.rows.get(partition.index()).and_then(|row| row.first()) else {
         return Err(format!("the plan has no owner for partition {partition}"));
     };
+
     let may_hold = |member: &PlanMember| {
         member.id.node == *planned_owner || (backing_off.contains(planned_owner) && !member.draining)
     };
+
     match claim.state {
         ClaimState::Held if plan.members.iter().any(|member| member.id == claim.owner && may_hold(member)) => Ok(()),
         state => Err(format!(
@@ -150,9 +164,11 @@ fn check_agreement(node: &Status, partition: PartitionId, claim: &Claim) -> Resu
             && view.epoch == claim.epoch
             && view.state == PartitionState::Serving
     });
+
     if agrees {
         return Ok(());
     }
+
     let state = view.map(|view| format!("{:?} at {:?}, epoch {}", view.state, view.owner, view.epoch));
     Err(format!(
         "partition {partition} is owned by {} at epoch {}, but {} sees it as {}",

@@ -107,6 +107,7 @@ impl StoreConnection {
         if link == Link::Down && state.link != Link::Down {
             state.disconnects += 1;
         }
+
         state.link = link;
         drop(state);
         self.changed.notify_waiters();
@@ -121,9 +122,11 @@ impl StoreConnection {
             if state.disconnects != disconnects {
                 return false;
             }
+
             if carries(state.link) {
                 return true;
             }
+
             changed.await;
         }
     }
@@ -151,17 +154,22 @@ impl SimulatedStore {
         response_delay: Duration,
     ) -> Option<CasOutcome> {
         let disconnects = self.connection.disconnects();
+
         // A write sent while outgoing traffic is blocked arrives once the block ends, unless the connection was closed.
         if !self.connection.wait_for_link(disconnects, Link::carries_out).await {
             return None;
         }
+
         sleep_unless_zero(conditions.outbound_delay + self.connection.outbound_delay()).await;
+
         // The write shares its connection with the bus, so the bus's earlier subscriptions have reached the server too.
         if let Some(bus) = &self.bus {
             bus.simulate_round_trip();
         }
+
         let outcome = self.env.process_write(&write, &conditions).await?;
         sleep_unless_zero(response_delay + self.connection.inbound_delay()).await;
+
         let arrives = self.connection.wait_for_link(disconnects, Link::carries_in).await;
         (arrives && !self.env.is_silent()).then_some(outcome)
     }
@@ -172,9 +180,11 @@ impl SimulatedStore {
         let (conditions, response_delay) = self.env.pick_conditions(&self.connection);
         let trip = self.clone().round_trip(Arc::clone(write), conditions, response_delay);
         let delay = conditions.outbound_delay + response_delay + self.connection.round_trip_delay();
+
         if delay.is_zero() && self.connection.link() == Link::Up {
             return trip.await;
         }
+
         let (sender, receiver) = oneshot::channel();
         self.env.process.spawn(async move {
             if let Some(outcome) = trip.await {
@@ -182,6 +192,7 @@ impl SimulatedStore {
                 let _ = sender.send(outcome);
             }
         });
+
         receiver.await.ok()
     }
 
@@ -189,16 +200,20 @@ impl SimulatedStore {
     /// unresponsive always times out.
     async fn wait_until_readable(&self) -> Result<(), StoreError> {
         let disconnects = self.connection.disconnects();
+
         if self.connection.link() == Link::Down {
             return Err(StoreError("not connected".to_owned()));
         }
+
         let readable = async {
             if self.env.is_silent() {
                 std::future::pending::<()>().await;
             }
+
             sleep_unless_zero(self.connection.round_trip_delay()).await;
             self.connection.wait_for_link(disconnects, |link| link == Link::Up).await
         };
+
         match tokio::time::timeout(READ_TIMEOUT, readable).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(StoreError("the connection was lost".to_owned())),
@@ -219,18 +234,22 @@ impl Store for SimulatedStore {
         if self.connection.link() == Link::Down {
             return Err(CasError::NotSent("not connected".to_owned()));
         }
+
         let write = Arc::new(self.env.new_write(&self.connection, key, expected, value));
         self.env.observe(&Observed::Sent(&write));
+
         let response = async {
             match self.send_write(&write).await {
                 Some(outcome) => outcome,
                 None => std::future::pending().await,
             }
         };
+
         let outcome = tokio::time::timeout(timeout, response).await;
         let outcome =
             outcome.unwrap_or_else(|_| Err(CasError::Unknown(format!("no acknowledgement within {timeout:?}"))));
         let local = self.connection.clock.now();
+
         self.env.observe(&Observed::Answered { write: &write, outcome: &outcome, local });
         outcome
     }

@@ -121,6 +121,7 @@ impl AdmissionBudget {
         let others = BudgetShare::ALL.into_iter().filter(|other| *other != share);
         let guaranteed_parts: usize = others.map(BudgetShare::guaranteed_parts).sum();
         let parts = PARTS - guaranteed_parts - SMALL_RESERVE_PARTS - share.headroom_parts();
+
         Self::new(share_bytes.div_ceil(parts).saturating_mul(PARTS))
     }
 
@@ -160,15 +161,19 @@ impl AdmissionBudget {
         if used == 0 {
             return true;
         }
+
         let wanted = used.saturating_add(bytes);
         let part_bytes = self.limit_bytes() / PARTS;
         let guarantee = |share: BudgetShare| share.guaranteed_parts() * part_bytes;
+
         if wanted <= guarantee(share) {
             return true;
         }
+
         let others = BudgetShare::ALL.into_iter().filter(|other| *other != share);
         let claimed: usize = others.map(|other| self.used_bytes(other).max(guarantee(other))).sum();
         let closed_parts = share.headroom_parts() + if bytes > SMALL_BYTES { SMALL_RESERVE_PARTS } else { 0 };
+
         claimed.saturating_add(wanted) <= (PARTS - closed_parts) * part_bytes
     }
 
@@ -218,11 +223,13 @@ impl AdmissionBudget {
         {
             return Some(permit);
         }
+
         // Boxed, so that the rare wait does not enlarge the caller's future.
         let permit = Box::pin(tokio::time::timeout(timeout, self.wait_in_queue(share, bytes))).await.ok();
         if permit.is_none() {
             self.record_rejection(share);
         }
+
         permit
     }
 
@@ -230,12 +237,15 @@ impl AdmissionBudget {
         let state = &self.shares[share as usize];
         let _counted = [WaiterCount::new(&state.waiters), WaiterCount::new(&self.waiters)];
         let _first = state.queue.lock().await;
+
         loop {
             // Created before the check, so that a release in between is not missed.
             let released = pin!(self.released.notified());
+
             if let Some(permit) = self.try_reserve(share, bytes) {
                 return permit;
             }
+
             released.await;
         }
     }
@@ -263,6 +273,7 @@ impl AdmissionBudget {
 
     fn release(&self, share: BudgetShare, bytes: usize) {
         self.shares[share as usize].used_bytes.fetch_sub(bytes, Ordering::SeqCst);
+
         if self.waiters.load(Ordering::SeqCst) > 0 {
             self.released.notify_waiters();
         }
@@ -348,6 +359,7 @@ mod tests {
         let large = fill(&budget, BudgetShare::Calls, MIB);
         let small = fill(&budget, BudgetShare::Calls, 1024);
         assert_eq!((large.len(), small.len()), (16, 4096));
+
         let others = [
             BudgetShare::Connections,
             BudgetShare::Incoming,
@@ -355,8 +367,10 @@ mod tests {
             BudgetShare::Outgoing,
             BudgetShare::SmallBatches,
         ];
+
         let others = others.map(|share| fill(&budget, share, MIB / 4));
         assert!(others.iter().all(|permits| permits.len() == 8));
+
         let others = [BudgetShare::Requests, BudgetShare::Parked].map(|share| fill(&budget, share, MIB / 4));
         assert!(others.iter().all(|permits| permits.len() == 4));
         assert_eq!(BudgetShare::ALL.map(|share| budget.used_bytes(share)).iter().sum::<usize>(), 32 * MIB);
@@ -379,6 +393,7 @@ mod tests {
             let _used = budget.charge(BudgetShare::BatchResponses, used_mib * MIB);
             budget.in_flight_limit_bytes() / MIB
         });
+
         assert_eq!(limits, [16, 6, 2]);
     }
 
@@ -394,9 +409,11 @@ mod tests {
         let holder = budget.charge(BudgetShare::Requests, 1);
         let mut first = pin!(budget.reserve(BudgetShare::Requests, 1, TIMEOUT));
         assert!(first.as_mut().now_or_never().is_none());
+
         drop(holder);
         let mut second = pin!(budget.reserve(BudgetShare::Requests, 1, TIMEOUT));
         assert!(second.as_mut().now_or_never().is_none(), "overtook the first waiter");
+
         let _admitted = first.await.unwrap();
         assert!(second.await.is_none() && !budget.has_waiters(BudgetShare::Requests));
     }
@@ -406,8 +423,10 @@ mod tests {
         let budget = AdmissionBudget::new(MIB);
         let data = budget.charge(BudgetShare::Outgoing, 100).attach(Bytes::from_static(b"value"));
         let part = data.slice(1..);
+
         drop(data);
         assert_eq!((&part[..], budget.used_bytes(BudgetShare::Outgoing)), (&b"alue"[..], 5));
+
         drop(part);
         assert_eq!(budget.used_bytes(BudgetShare::Outgoing), 0);
     }

@@ -85,6 +85,7 @@ impl Decimal {
         while fraction > 0 && digits % 10 == 0 {
             (digits, fraction) = (digits / 10, fraction - 1);
         }
+
         (digits.unsigned_abs() < 10_u128.pow(DIGITS_MAX as u32)).then_some(Self { digits, fraction })
     }
 }
@@ -98,6 +99,7 @@ impl Ord for Decimal {
                 number.digits.rem_euclid(scale) * 10_i128.pow(FRACTION_MAX as u32 - u32::from(number.fraction));
             (number.digits.div_euclid(scale), fractional)
         };
+
         split(self).cmp(&split(other))
     }
 }
@@ -123,9 +125,11 @@ impl FromStr for Decimal {
         let (integer, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
         let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
         let fits = integer.len() <= DIGITS_MAX && fraction.len() <= FRACTION_MAX;
+
         if !is_number(integer) || !is_number(fraction) || !fits || (integer.len() > 1 && integer.starts_with('0')) {
             return Err(InvalidDecimal);
         }
+
         let digits: i128 = format!("{integer}{fraction}").parse().map_err(|_| InvalidDecimal)?;
         let digits = if unsigned.len() < text.len() { -digits } else { digits };
         Self::normalised(digits, fraction.len() as u8).ok_or(InvalidDecimal)
@@ -139,7 +143,9 @@ impl fmt::Display for Decimal {
         let digits = self.digits.unsigned_abs();
         let width = usize::from(self.fraction);
         let sign = if self.digits < 0 { "-" } else { "" };
+
         write!(f, "{sign}{}", digits / scale)?;
+
         if width > 0 { write!(f, ".{:0width$}", digits % scale) } else { Ok(()) }
     }
 }
@@ -160,6 +166,7 @@ mod tests {
         let read = |digits: i128, fraction: u8| {
             postcard::from_bytes::<Decimal>(&postcard::to_allocvec(&(digits, fraction)).unwrap()).ok()
         };
+
         assert_eq!([read(150, 2), read(1, 200), read(i128::MAX, 0)], [Some(decimal("1.5")), None, None]);
     }
 
@@ -182,6 +189,7 @@ mod tests {
         ] {
             assert_eq!(decimal(a).checked_add(decimal(b)).map(|sum| sum.to_string()).as_deref(), Some(sum));
         }
+
         let max = decimal("9999999999999999999999999999");
         assert_eq!(max.checked_add(decimal("1")), None);
         assert_eq!((decimal("-7").to_i64(), decimal("7.5").to_i64(), max.to_i64()), (Some(-7), None, None));

@@ -152,6 +152,7 @@ impl ErrorCode {
             Self::NotEnoughReplicas => ("not_enough_replicas", 503, Executed::NotNow),
             Self::Unknown => ("unknown", 504, Executed::Perhaps),
         };
+
         CodeProperties { name, http_status, executed }
     }
 }
@@ -176,6 +177,7 @@ mod tests {
         for code in ErrorCode::ALL {
             assert_eq!(ErrorCode::named(code.as_str()), Some(code));
         }
+
         assert_eq!((ErrorCode::named("no_such_account"), http_status_of("no_such_account")), (None, 500));
     }
 }

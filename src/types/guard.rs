@@ -404,12 +404,15 @@ mod tests {
         let first = Guard::ALL[0];
         let last = Guard::ALL[Guard::ALL.len() - 1];
         let disabled = without(&[first]);
+
         {
             let _both = without(&[last]);
             assert!(!holds(first) && !holds(last));
         }
+
         assert!(!holds(first) && holds(last));
         assert!(std::thread::spawn(move || holds(first)).join().is_ok_and(|is_enforced| is_enforced));
+
         drop(disabled);
         assert!(Guard::ALL.iter().all(|guard| holds(*guard)));
     }

@@ -125,6 +125,7 @@ mod tests {
             // The ring's `meta` record stores the same name.
             assert_eq!(serde_json::to_value(hash).unwrap(), hash.to_string());
         }
+
         assert_eq!("fnv1a".parse::<KeyHash>(), Err(UnknownKeyHash("fnv1a".into())));
     }
 
@@ -145,6 +146,7 @@ mod tests {
             ("closed}", None),
             ("{ }", Some(" ")),
         ];
+
         for (key, tag) in tags {
             assert_eq!(hash_tag(key.as_bytes()), tag.map(str::as_bytes), "{key}");
         }

@@ -33,6 +33,7 @@ fn check_name(kind: &'static str, text: &str) -> Result<(), InvalidName> {
     if has_valid_length && has_valid_characters {
         return Ok(());
     }
+
     Err(InvalidName { what: kind, given: text.chars().take(NAME_MAX_BYTES + 1).collect() })
 }
 
@@ -521,6 +522,7 @@ mod tests {
         for bad in ["", "a.b", "a b", "*", ">", "ü", "a/b", &"x".repeat(65)] {
             assert!(NodeName::new(bad).is_err(), "{bad:?} was accepted");
         }
+
         assert_eq!(NodeName::new("node-1_B").unwrap().as_str(), "node-1_B");
     }
 

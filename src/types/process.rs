@@ -145,10 +145,12 @@ impl Process {
 
     fn set_mode(&self, mode: RunMode) {
         let Some(control) = &self.control else { return };
+
         let mut state = control.state();
         if state.mode == RunMode::Dead {
             return;
         }
+
         state.mode = mode;
         drop(state);
         control.wake_all();
@@ -179,6 +181,7 @@ impl TaskRegistration {
     fn new(control: &Arc<ProcessControl>) -> Self {
         let mut state = control.state();
         state.last_task_id += 1;
+
         let task_id = state.last_task_id;
         state.tasks.insert(task_id, Waker::noop().clone());
         Self { control: Arc::clone(control), task_id, is_main_loop: false, waker: None }
@@ -192,11 +195,13 @@ impl TaskRegistration {
 
     fn current_mode(&mut self, context: &Context<'_>) -> RunMode {
         let mut state = self.control.state();
+
         // A task normally keeps one waker for its whole lifetime, so this registers it only once.
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             self.waker = Some(context.waker().clone());
             state.tasks.insert(self.task_id, context.waker().clone());
         }
+
         if self.is_main_loop && state.wedged && state.mode == RunMode::Running { RunMode::Frozen } else { state.mode }
     }
 }
@@ -237,14 +242,17 @@ mod tests {
                 task_count.fetch_add(1, Ordering::SeqCst);
             }
         });
+
         (count, task)
     }
 
     async fn count_increments(count: &AtomicU64) -> u64 {
         let before = count.load(Ordering::SeqCst);
+
         for _ in 0..8 {
             tokio::task::yield_now().await;
         }
+
         count.load(Ordering::SeqCst) - before
     }
 
@@ -253,9 +261,11 @@ mod tests {
         let process = Process::simulated();
         let (count, _task) = spawn_counter(&process);
         assert!(count_increments(&count).await > 0);
+
         process.freeze();
         count_increments(&count).await;
         assert_eq!(count_increments(&count).await, 0);
+
         process.thaw();
         assert!(count_increments(&count).await > 0);
     }

@@ -79,6 +79,7 @@ impl RandomSource {
             Some(seeded) => locked(seeded).random_range(0.5..1.0),
             None => rand::random_range(0.5..1.0),
         };
+
         pause.mul_f64(factor)
     }
 

@@ -78,6 +78,7 @@ mod tests {
         for preference in ReadFrom::ALL {
             assert_eq!(preference.to_string().parse(), Ok(preference));
         }
+
         assert_eq!("Owner".parse(), Ok(ReadFrom::Owner));
         assert!("leader".parse::<ReadFrom>().is_err());
     }

@@ -243,10 +243,12 @@ mod tests {
             (1..=7).map(|replicas| Factor::new(replicas).unwrap().get()).collect::<Vec<_>>(),
             [1, 2, 3, 4, 5, 6, 7]
         );
+
         for bad in ["0", "8", "255", "256", "-1", "x", ""] {
             let message = bad.parse::<Factor>().unwrap_err().to_string();
             assert!(message.contains(bad) && message.contains("from 1 to 7"), "{message}");
         }
+
         assert!(serde_json::from_str::<Factor>("0").unwrap_err().to_string().contains("from 1 to 7"));
         assert_eq!(serde_json::to_string(&Factor::DEFAULT).unwrap(), "3");
     }
@@ -257,8 +259,10 @@ mod tests {
             assert_eq!(level.as_str().parse(), Ok(level));
             assert_eq!(serde_json::to_string(&level).unwrap(), format!("\"{level}\""));
         }
+
         assert_eq!("QUORUM".parse(), Ok(Consistency::Quorum));
         assert!("Most".parse::<Consistency>().unwrap_err().to_string().contains("'Most'"));
+
         let needed = |level: Consistency| [1, 2, 3, 4, 5].map(|factor| level.replicas_needed(factor));
         assert_eq!(needed(Consistency::Eventual), [1, 1, 1, 1, 1]);
         assert_eq!(needed(Consistency::Quorum), [1, 2, 2, 3, 3]);
@@ -271,6 +275,7 @@ mod tests {
             assert_eq!(policy.as_str().parse(), Ok(policy));
             assert_eq!(serde_json::to_string(&policy).unwrap(), format!("\"{policy}\""));
         }
+
         assert_eq!("Wait".parse(), Ok(OnLoss::Wait));
         let message = "no".parse::<OnLoss>().unwrap_err().to_string();
         assert!(message.contains("'no'") && message.contains("accept or wait"), "{message}");

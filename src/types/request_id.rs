@@ -64,11 +64,13 @@ impl RequestId {
         if name.is_empty() || name.len() > REQUEST_ID_MAX_BYTES || !printable {
             return Err(InvalidRequestId(name.len()));
         }
+
         let mut hash = Xxh3::new();
         for part in [name, operation.as_bytes(), key] {
             hash.update(&(part.len() as u64).to_le_bytes());
             hash.update(part);
         }
+
         Ok(Self(hash.digest128()))
     }
 
@@ -141,6 +143,7 @@ mod tests {
         let id = |name: &str, operation: &str, key: &str| RequestId::named(name.as_bytes(), operation, key.as_bytes());
         let original = id("order-7", "incr", "user:1").unwrap();
         assert_eq!(id("order-7", "incr", "user:1"), Ok(original));
+
         for (name, operation, key) in [
             ("order-8", "incr", "user:1"),
             ("order-7", "set", "user:1"),
@@ -156,6 +159,7 @@ mod tests {
         for bad in ["", &"x".repeat(65), "a\nb", "é"] {
             assert!(RequestId::named(bad.as_bytes(), "set", b"k").is_err(), "{bad:?}");
         }
+
         assert!(RequestId::named(&[b'x'; 64], "set", b"k").is_ok());
     }
 

@@ -19,6 +19,7 @@ pub(crate) async fn run_catching_panic(task: &'static str, work: impl Future<Out
         tracing::error!(task, "background task panicked; restarting it");
         tokio::time::sleep(RESTART_PAUSE).await;
     }
+
     has_panicked
 }
 
@@ -32,9 +33,11 @@ mod tests {
         let mut divisors = [1, 0, 2, 0, 3].into_iter();
         let mut quotients = Vec::new();
         let started_at = tokio::time::Instant::now();
+
         while run_catching_panic("divider", async { divisors.by_ref().for_each(|divisor| quotients.push(6 / divisor)) })
             .await
         {}
+
         assert_eq!((quotients, started_at.elapsed()), (vec![6, 3, 2], 2 * RESTART_PAUSE));
     }
 }

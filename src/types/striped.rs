@@ -49,6 +49,7 @@ mod tests {
                 scope.spawn(|| counter.local().fetch_add(1, Ordering::Relaxed));
             }
         });
+
         assert_eq!(counter.sum(), 100);
         assert!(counter.iter().all(|stripe| stripe.load(Ordering::Relaxed) < 50));
     }

@@ -33,6 +33,7 @@ impl Throttle {
             state.suppressed += 1;
             return None;
         }
+
         state.last_allowed_at = Some(now);
         Some(std::mem::take(&mut state.suppressed))
     }

@@ -122,6 +122,7 @@ impl Clock for BootClock {
         let seconds = u64::try_from(reading.tv_sec).unwrap_or(0);
         let nanos = u64::try_from(reading.tv_nsec).unwrap_or(0);
         let since_boot = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
+
         Time::from_nanos(BEFORE_BOOT_NANOS.saturating_add(since_boot))
     }
 }

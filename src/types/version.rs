@@ -65,6 +65,7 @@ impl FromStr for Version {
                 digits.bytes().all(|b| b.is_ascii_digit()) && (digits.len() == 1 || !digits.starts_with('0'));
             digits.parse().ok().filter(|_| canonical).ok_or(VersionError)
         };
+
         Ok(Self { epoch: Epoch::new(number(epoch)?), sequence: number(sequence)? })
     }
 }
@@ -77,6 +78,7 @@ mod tests {
     fn only_canonical_versions_parse() {
         let version = Version { epoch: Epoch::new(4), sequence: 170 };
         assert_eq!(version.to_string().parse(), Ok(version));
+
         for bad in ["", "4", "4.", ".1", "04.1", "4.01", "+4.1", "4.-1", "4.1.2", " 4.1", "4.99999999999999999999"] {
             assert_eq!(bad.parse::<Version>(), Err(VersionError), "{bad:?}");
         }

@@ -21,6 +21,7 @@ pub fn module_path(file: &Path) -> ModulePath {
     if parts.last().is_some_and(|last| last == "mod") || parts == ["lib"] || parts == ["main"] {
         parts.pop();
     }
+
     parts
 }
 
@@ -56,6 +57,7 @@ impl ImportGraph {
             let source = Source::read(text);
             (module_path(file), Module { file: file.clone(), paths: source.paths(), source })
         });
+
         Self { modules: modules.collect() }
     }
 
@@ -71,6 +73,7 @@ impl ImportGraph {
                 }
             }
         }
+
         found
     }
 
@@ -80,20 +83,24 @@ impl ImportGraph {
         for import in self.imports() {
             direct.entry(import.from).or_default().insert(import.to);
         }
+
         let reachable_from = |start| {
             let mut reached = BTreeSet::new();
             let mut open = vec![start];
             while let Some(file) = open.pop() {
                 open.extend(direct.get(file).into_iter().flatten().copied().filter(|next| reached.insert(*next)));
             }
+
             reached
         };
+
         let reachable: BTreeMap<&Path, BTreeSet<&Path>> =
             direct.keys().map(|file| (*file, reachable_from(*file))).collect();
         let cycles = reachable.iter().map(|(file, reached)| {
             let leads_back = |other: &&Path| reachable.get(other).is_some_and(|reached| reached.contains(file));
             reached.iter().copied().filter(leads_back).collect::<BTreeSet<_>>()
         });
+
         cycles.filter(|cycle| !cycle.is_empty()).collect()
     }
 
@@ -106,9 +113,11 @@ impl ImportGraph {
                     Some(Target::ItemOf(home)) => &self.modules[&home],
                     _ => module,
                 };
+
                 found.entry((home.file.as_path(), type_name)).or_default().insert(&module.file);
             }
         }
+
         found
     }
 
@@ -130,6 +139,7 @@ impl ImportGraph {
                 }
             }
         }
+
         Some(Target::Module(current))
     }
 
@@ -141,6 +151,7 @@ impl ImportGraph {
         if (child.is_some() && !is_last) || re_exports == MAX_RE_EXPORTS {
             return child;
         }
+
         let mut imports = self.modules.get(module)?.paths.iter().filter(|path| path.role != Role::Inline);
         match imports.find(|path| path.name == name) {
             Some(import) => self.resolve(module, &import.segments, re_exports + 1),

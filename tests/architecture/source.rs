@@ -56,9 +56,11 @@ impl Source {
             let ups = path.segments.iter().take_while(|segment| *segment == "super").count();
             let prefix = if path.segments[0] == "crate" { 1 } else { ups };
             let reaches_root = path.segments[0] == "crate" || (ups > 0 && ups >= module_depth);
+
             path.segments.drain(..prefix);
             (reaches_root && !path.segments.is_empty()).then_some(path)
         };
+
         self.paths().into_iter().filter_map(from_root).collect()
     }
 
@@ -68,6 +70,7 @@ impl Source {
         let mut at = 0;
         while at < self.tokens.len() {
             let is_word = self.word(at).starts_with(|c: char| c.is_alphabetic() || c == '_');
+
             if self.word(at) == "use" {
                 let is_public = at > 0 && matches!(self.word(at - 1), "pub" | ")");
                 at = self.expand(at + 1, &[], if is_public { Role::ReExport } else { Role::Import }, &mut found);
@@ -77,6 +80,7 @@ impl Source {
                 at += 1;
             }
         }
+
         found
     }
 
@@ -95,6 +99,7 @@ impl Source {
         let blocks = (0..self.tokens.len()).filter(|at| self.word(*at) == "impl" && starts_item(*at));
         let skip_generics = |at| if self.word(at) == "<" { after_closing(&self.tokens, at, "<", ">") } else { at };
         let names = blocks.map(|at| skip_generics(at + 1));
+
         names.filter(|at| matches!(self.word(skip_generics(at + 1)), "{" | "where")).map(|at| self.word(at)).collect()
     }
 
@@ -109,21 +114,28 @@ impl Source {
             segments.push(self.word(at).to_owned());
             at += 2;
         }
+
         if self.word(at) == "{" {
             at += 1;
+
             while at < self.tokens.len() && self.word(at) != "}" {
                 at = self.expand(at, &segments, role, found);
                 at += usize::from(self.word(at) == ",");
             }
+
             return at + 1;
         }
+
         let Some(last) = self.tokens.get(at) else { return at };
+
         if last.text != "self" || segments.is_empty() {
             segments.push(last.text.clone());
         }
+
         let is_renamed = role != Role::Inline && self.word(at + 1) == "as";
         let name = if is_renamed { self.word(at + 2) } else { &segments[segments.len() - 1] }.to_owned();
         found.push(SourcePath { segments, name, role, line: last.line });
+
         if is_renamed { at + 3 } else { at + 1 }
     }
 }
@@ -140,16 +152,19 @@ fn tokens(text: &str) -> Vec<Token> {
             } else {
                 first.len_utf8()
             };
+
             found.push(Token { text: rest[..length].to_owned(), line: number + 1 });
             rest = rest[length..].trim_start();
         }
     }
+
     found
 }
 
 /// Removes `#[cfg(test)] mod x { … }` blocks. Returns the names of modules declared as `#[cfg(test)] mod x;`.
 fn cut_test_modules(tokens: &mut Vec<Token>) -> Vec<String> {
     const CFG_TEST: [&str; 7] = ["#", "[", "cfg", "(", "test", ")", "]"];
+
     let mut elsewhere = Vec::new();
     let mut at = 0;
     while at + CFG_TEST.len() < tokens.len() {
@@ -157,14 +172,17 @@ fn cut_test_modules(tokens: &mut Vec<Token>) -> Vec<String> {
             at += 1;
             continue;
         }
+
         let mut item = at + CFG_TEST.len();
         while tokens.get(item).is_some_and(|t| t.text == "#") {
             item = after_closing(tokens, item + 1, "[", "]");
         }
+
         let word = |i: usize| tokens.get(i).map_or("", |t| t.text.as_str());
         if word(item) == "pub" {
             item = if word(item + 1) == "(" { after_closing(tokens, item + 1, "(", ")") } else { item + 1 };
         }
+
         let end = match (word(item), word(item + 2)) {
             ("mod", "{") => after_closing(tokens, item + 2, "{", "}"),
             ("mod", ";") => {
@@ -173,8 +191,10 @@ fn cut_test_modules(tokens: &mut Vec<Token>) -> Vec<String> {
             }
             _ => item,
         };
+
         tokens.drain(at..end);
     }
+
     elsewhere
 }
 
@@ -185,11 +205,13 @@ fn after_closing(tokens: &[Token], open_at: usize, open: &str, close: &str) -> u
             depth += 1;
         } else if token.text == close {
             depth -= 1;
+
             if depth == 0 {
                 return at + 1;
             }
         }
     }
+
     tokens.len()
 }
 
@@ -198,6 +220,7 @@ pub fn blank_comments_and_literals(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
     let mut at = 0;
+
     while at < chars.len() {
         let end = literal_or_comment_end(&chars, at);
         if end == at {
@@ -208,6 +231,7 @@ pub fn blank_comments_and_literals(text: &str) -> String {
             at = end;
         }
     }
+
     out
 }
 
@@ -239,6 +263,7 @@ fn block_comment_end(chars: &[char], start: usize) -> usize {
             ('*', '/') => {
                 depth -= 1;
                 at += 2;
+
                 if depth == 0 {
                     return at;
                 }
@@ -246,6 +271,7 @@ fn block_comment_end(chars: &[char], start: usize) -> usize {
             _ => at += 1,
         }
     }
+
     chars.len()
 }
 
@@ -253,6 +279,7 @@ fn quoted_end(chars: &[char], mut at: usize, quote: char) -> usize {
     while at < chars.len() && chars[at] != quote {
         at += if chars[at] == '\\' { 2 } else { 1 };
     }
+
     (at + 1).min(chars.len())
 }
 
@@ -262,12 +289,15 @@ fn raw_string_end(chars: &[char], start: usize) -> usize {
     if chars.get(open) != Some(&'"') {
         return start; // a raw identifier
     }
+
     let mut at = open + 1;
     while at < chars.len() {
         if chars[at] == '"' && chars[at + 1..].iter().take(hashes).filter(|c| **c == '#').count() == hashes {
             return at + 1 + hashes;
         }
+
         at += 1;
     }
+
     chars.len()
 }

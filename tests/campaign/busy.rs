@@ -54,6 +54,7 @@ pub fn burn() -> Vec<String> {
             turns = std::hint::black_box(turns.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
         }
     }
+
     Vec::new()
 }
 
@@ -76,6 +77,7 @@ fn longest_silence(changes: &[Change]) -> Duration {
         What::Lease(node, lease) if lease.state == LeaseState::Live => Some((*at, node.as_str())),
         _ => None,
     });
+
     let silences = renewals.filter_map(|(at, node)| Some(at - last.insert(node, at)?));
     Duration::from_nanos(silences.max().unwrap_or(0))
 }
@@ -93,28 +95,34 @@ async fn under_load() -> Vec<String> {
     let server = NatsServer::start();
     let spawn = |n| NodeProcess::spawn(&format!("node-{n}"), &server.url(), &["--platform", CACHE_RING]);
     let nodes: Vec<NodeProcess> = (1..=NODES).map(spawn).collect();
+
     ready(&nodes).await;
     let doors = Doors::default();
     for node in &nodes {
         let base = node.url("").await;
         doors.write().unwrap().push((node.name.clone(), base));
     }
+
     let observer = Observer::start(&server.url(), CACHE_RING).await;
     let cores = std::thread::available_parallelism().unwrap().get();
     let burners: Vec<Burner> = (0..BURNERS_EACH * cores).map(|_| Burner::start()).collect();
     let clients = Clients::start_light(&[server.url()], &doors, clock, &history).await;
     let began = Instant::now();
+
     while began.elapsed() < length {
         tokio::time::sleep(Duration::from_secs(10).min(length.saturating_sub(began.elapsed()))).await;
         eprintln!("{:4.0} s  {:?}", began.elapsed().as_secs_f64(), history.counts());
     }
+
     let changes = observer.changes();
     clients.stop().await;
     drop(burners);
+
     let counts = history.counts();
     let ownership = Ownership::of(&changes);
     let suspended: usize = nodes.iter().map(|node| node.log().matches("suspended: no heartbeat").count()).sum();
     let renewals = changes.iter().filter(|change| matches!(change.what, What::Lease(..))).count();
+
     eprintln!(
         "busy for {length:?} with {} burners on {cores} cores: {renewals} renewals, longest silence {:?}; evictions {}, suspensions {suspended}, changes of owner {}; {counts:?}, {:.2} % ok",
         BURNERS_EACH * cores,
@@ -123,15 +131,20 @@ async fn under_load() -> Vec<String> {
         ownership.changes(),
         counts.share_ok() * 100.0
     );
+
     let recorded = Recorded { operations: history.operations(), cache: changes, ..Recorded::default() };
     let mut wrong = recorded.judged(PARTITIONS);
+
     // Leases are renewed every half second. Too few renewals mean that the watch could also have missed an eviction.
     if (renewals as u64) <= NODES as u64 * length.as_secs() {
         wrong.push(format!("only {renewals} renewals were seen in {length:?}"));
     }
+
     wrong.extend(ownership.evictions.iter().map(|eviction| format!("{} was evicted for being busy", eviction.node)));
+
     if ownership.changes() > 0 {
         wrong.push(format!("{} changes of owner", ownership.changes()));
     }
+
     wrong
 }

@@ -76,6 +76,7 @@ pub fn keys() -> Vec<String> {
     let count = PartitionCount::DEFAULT;
     let partitions = usize::from(count.get());
     let mut found = vec![Vec::new(); partitions];
+
     for key in (0..).map(|n| format!("register-{n}")) {
         let of = &mut found[KeyHash::Xxh3.partition(key.as_bytes(), count).index()];
         if of.len() < KEYS_EACH {
@@ -84,6 +85,7 @@ pub fn keys() -> Vec<String> {
             break;
         }
     }
+
     (0..KEYS_EACH * partitions).map(|n| found[n % partitions][n / partitions].clone()).collect()
 }
 
@@ -103,9 +105,11 @@ impl Clients {
         let keys = Arc::new(keys());
         let mut tasks = JoinSet::new();
         let mut connections = Vec::new();
+
         for urls in nats {
             connections.push(connect(urls).await);
         }
+
         for number in 0..crew.over_http + crew.over_nats + crew.appending {
             let client = Client {
                 number: number as u64,
@@ -114,20 +118,24 @@ impl Clients {
                 history: history.clone(),
                 stop: Arc::clone(&stop),
             };
+
             let rng = StdRng::seed_from_u64(seed ^ (number as u64) << 40);
             let connection = connections[number % connections.len()].clone();
+
             if number < crew.over_http {
                 tasks.spawn(client.over_http(rng, Arc::clone(doors)));
             } else {
                 tasks.spawn(client.over_nats(rng, connection, number >= crew.over_http + crew.over_nats));
             }
         }
+
         Self { stop, tasks }
     }
 
     /// Stops the clients and waits for their in-flight requests.
     pub async fn stop(mut self) {
         self.stop.store(true, Ordering::SeqCst);
+
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap();
         }
@@ -142,22 +150,28 @@ impl Client {
         let http = Http::with_limit(HTTP_LIMIT);
         let mut at = self.number as usize;
         let mut tick = tokio::time::interval(PACE);
+
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         for round in 0.. {
             tick.tick().await;
+
             if self.stop.load(Ordering::SeqCst) {
                 return;
             }
+
             let (key, action) = self.choose(&mut rng, round, false);
             let (node, base) = {
                 let doors = doors.read().unwrap();
                 doors[at % doors.len()].clone()
             };
+
             let asked = self.clock.now();
             let told = over_http(&http, &base, (&self.keys[key], level_of(key)), action).await;
             if !matches!(told.0, Outcome::Ok { .. }) {
                 at += 1;
             }
+
             self.note(key, action, asked, node, told).await;
         }
     }
@@ -165,14 +179,18 @@ impl Client {
     async fn over_nats(self, mut rng: StdRng, connection: async_nats::Client, appends: bool) {
         let mut tick = tokio::time::interval(PACE);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         for round in 0.. {
             tick.tick().await;
+
             if self.stop.load(Ordering::SeqCst) {
                 return;
             }
+
             let (key, action) = self.choose(&mut rng, round, appends);
             let asked = self.clock.now();
             let told = over_nats(&connection, (&self.keys[key], level_of(key)), action).await;
+
             self.note(key, action, asked, "nats".to_owned(), told).await;
         }
     }
@@ -185,6 +203,7 @@ impl Client {
             (false, true) => Action::Set(value),
             (false, false) => Action::Get,
         };
+
         (rng.random_range(0..keys), action)
     }
 
@@ -192,6 +211,7 @@ impl Client {
         let answered = self.clock.now();
         let ok = matches!(outcome, Outcome::Ok { .. });
         self.history.add(Operation { key, action, asked, answered, outcome, through, by, version });
+
         if !ok {
             tokio::time::sleep(PAUSE).await;
         }
@@ -206,11 +226,14 @@ pub async fn read_all(name: &str, base: &str, clock: Clock, history: &History) -
         let asked = clock.now();
         let (outcome, by, version) = over_http(&http, base, (text, level_of(key)), Action::Get).await;
         unanswered += usize::from(!matches!(outcome, Outcome::Ok { .. }));
+
         let action = Action::Get;
         let answered = clock.now();
         let through = name.to_owned();
+
         history.add(Operation { key, action, asked, answered, outcome, through, by, version });
     }
+
     unanswered
 }
 
@@ -221,6 +244,7 @@ async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: 
             http.post(&format!("{base}/set"), &json!({"key": key, "value": value, "consistency": level})).await
         }
     };
+
     match answer {
         Ok(answer) => match serde_json::from_slice(&answer.body) {
             Ok(body) => told(action, &body),
@@ -238,8 +262,10 @@ async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), acti
         Action::Set(value) => (format!("{CACHE_RING}.set"), json!({"key": key, "value": value, "consistency": level})),
         Action::Append(value) => (format!("{WRITERS_RING}.write"), json!({"key": key, "value": value})),
     };
+
     let mut headers = HeaderMap::new();
     headers.insert("Nats-Ring-Timeout-Ms", NATS_LIMIT_SAID_MS);
+
     let asking = client.request_with_headers(subject, headers, body.to_string().into());
     match tokio::time::timeout(NATS_LIMIT, asking).await {
         Ok(Ok(message)) => match serde_json::from_slice(&message.payload) {
@@ -265,11 +291,14 @@ fn told(action: Action, body: &Json) -> Told {
             "unknown" | "sink_failed" => Outcome::Unknown(said),
             _ => Outcome::Absurd(said),
         };
+
         return (outcome, None, None);
     }
+
     let version = body["version"].as_str().and_then(|text| text.split_once('.'));
     let version = version.and_then(|(epoch, number)| Some((epoch.parse().ok()?, number.parse().ok()?)));
     let by = body["node"].as_str().map(str::to_owned);
+
     let outcome = match action {
         Action::Set(_) if body["success"] == true && version.is_some() => Outcome::Ok { found: None },
         Action::Append(_) if body["written"] == true => Outcome::Ok { found: None },
@@ -277,5 +306,6 @@ fn told(action: Action, body: &Json) -> Told {
         Action::Get if body["value"].is_u64() => Outcome::Ok { found: body["value"].as_u64() },
         _ => Outcome::Absurd(body.to_string()),
     };
+
     (outcome, by, version)
 }

@@ -87,9 +87,11 @@ impl Ground {
         std::fs::create_dir_all(logs).unwrap();
         let mut servers = Servers::start(topology, logs).await;
         let mut clients = Vec::new();
+
         for _ in 0..CLIENT_LINKS {
             clients.push(servers.proxies().await);
         }
+
         let members = BTreeMap::new();
         let leaving = Vec::new();
         let reasons = Vec::new();
@@ -97,6 +99,7 @@ impl Ground {
         let sink = sink.to_owned();
         let logs = logs.to_owned();
         let doors = Doors::default();
+
         let mut ground = Self {
             servers,
             members,
@@ -113,10 +116,12 @@ impl Ground {
             reasons,
             wrong,
         };
+
         let (nodes, writers) = first_nodes();
         for name in nodes.iter().chain(&writers) {
             ground.join(name).await;
         }
+
         ground.whole().await;
         ground
     }
@@ -136,6 +141,7 @@ impl Ground {
         let links = self.servers.proxies().await;
         let lease = format!("{}ms", LEASE.as_millis());
         let common = ["--node", name, "--lease", &lease];
+
         let command = if is_writer(name) {
             let mut command = Command::new(program());
             command.args(common).args(["--nats", &urls(&links), "--ring", WRITERS_RING, "--sink", &self.sink]);
@@ -146,8 +152,10 @@ impl Ground {
             command.args(["--nats", &urls(&links).replace("://", &format!("://{name}:{PASSWORD}@"))]);
             command.args(["--memory", "128MiB", "--snapshot-interval", "10s", "--return-delay", "2s"]);
             command.arg("--data-dir").arg(self.data_dirs.path().join(name));
+
             command
         };
+
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
         self.members.insert(name.to_owned(), Member { process, links });
     }
@@ -159,6 +167,7 @@ impl Ground {
         let doors: Vec<_> = nodes
             .filter_map(|(name, member)| Some((name.clone(), format!("http://{}", member.process.known_address()?))))
             .collect();
+
         if !doors.is_empty() {
             *self.doors.write().unwrap() = doors;
         }
@@ -170,11 +179,13 @@ impl Ground {
         let any = matches!(fault.kind, Kind::RoutesCut | Kind::RoutesStalled);
         let kills =
             matches!(fault.kind, Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes | Kind::SlowThenLost);
+
         // A killed node is evicted only once JetStream responds, which can take a while. A surviving node can renew its
         // lease by then.
         let later = if kills { WHOLE_LIMIT } else { LEASE * 2 };
         let to = now + nanos(lasts + fault.round_trip + later);
         self.reasons.push(Reason { nodes: fault.nodes.clone(), any, from: now, to });
+
         match fault.kind {
             Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes => {
                 fault.nodes.iter().for_each(|name| self.members[name].process.kill9());
@@ -253,6 +264,7 @@ impl Ground {
             }
             Kind::KillNodeForGood => {
                 fault.nodes.iter().for_each(|name| drop(self.members.remove(name)));
+
                 if let Some(instead) = &fault.instead {
                     self.join(instead).await;
                 }
@@ -288,6 +300,7 @@ impl Ground {
         let links = self.servers.proxies().await;
         let command = faulty_node::command(name, &urls(&links), hooks, lasts + LEASE);
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
+
         // Its hooks run only once it has joined, which the fault could otherwise prevent.
         tokio::time::sleep(LEASE / 2).await;
         self.faulty_node = Some(Member { process, links });
@@ -318,9 +331,11 @@ impl Ground {
         if let Some(status) = process.exit_status() {
             return self.wrong.push(format!("{} ended by itself: {status}", process.name));
         }
+
         process.sigterm();
         self.asked_to_leave.push(process.name.clone());
         self.leaving.push(process);
+
         // Keep the node's proxies alive until the round ends.
         self.clients.push(links);
     }
@@ -341,21 +356,27 @@ impl Ground {
         let began = Instant::now();
         let mut last = String::new();
         let mut ready_since = None;
+
         while began.elapsed() < WHOLE_LIMIT {
             self.open_doors();
+
             if let Some(missing) = self.missing().await {
                 (last, ready_since) = (missing, None);
             } else {
                 let ready_since = *ready_since.get_or_insert_with(Instant::now);
                 let Some(failure) = self.failed_write().await else { return began.elapsed() };
+
                 if ready_since.elapsed() > READY_BUT_FAILING_LIMIT {
                     self.wrong.push(format!("all nodes are ready, but cannot serve: {failure}"));
                     return began.elapsed();
                 }
+
                 last = failure;
             }
+
             tokio::time::sleep(LOOK_EVERY).await;
         }
+
         self.wrong.push(format!("not whole {WHOLE_LIMIT:?} after all was healed: {last}"));
         began.elapsed()
     }
@@ -365,9 +386,11 @@ impl Ground {
         let http = Http::with_limit(Duration::from_secs(2));
         let doors = self.doors.read().unwrap().clone();
         let count = self.members.keys().filter(|name| !is_writer(name)).count();
+
         if doors.len() < count {
             return Some(format!("{} of {count} nodes listen", doors.len()));
         }
+
         for (name, base) in doors {
             for path in ["/ready", "/health?scope=ring"] {
                 match http.get(&format!("{base}{path}")).await {
@@ -377,6 +400,7 @@ impl Ground {
                 }
             }
         }
+
         None
     }
 
@@ -392,6 +416,7 @@ impl Ground {
                 Err(error) => Some(format!("{name}: {error}")),
             }
         };
+
         let writes = doors.iter().flat_map(|(name, base)| (0..PROBE_KEYS).map(|number| write(name, base, number)));
         join_all(writes).await.into_iter().flatten().next()
     }
@@ -403,6 +428,7 @@ impl Ground {
             while process.is_running() && began.elapsed() < LEAVE_LIMIT {
                 tokio::time::sleep(LOOK_EVERY).await;
             }
+
             let code = process.exit_status().map(|status| status.code());
             if !code.flatten().is_some_and(|code| LEFT.contains(&code)) {
                 self.wrong.push(format!("{} was asked to leave and ended with {code:?}", process.name));
@@ -415,6 +441,7 @@ impl Ground {
         let explains = |reason: &Reason, eviction: &Eviction| {
             (reason.any || reason.nodes.contains(&eviction.node)) && (reason.from..=reason.to).contains(&eviction.at)
         };
+
         let explained = |eviction: &Eviction| self.reasons.iter().any(|reason| explains(reason, eviction));
         evictions.iter().filter(|eviction| !explained(eviction) && !self.had_left(eviction)).collect()
     }

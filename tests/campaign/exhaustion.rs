@@ -45,6 +45,7 @@ pub async fn idle_connections(address: SocketAddr) -> Vec<TcpStream> {
 /// Opens connections that send part of a large request, and others that request a large value and do not read it.
 pub async fn stalled_clients(address: SocketAddr) -> Vec<TcpStream> {
     let value = "x".repeat(VALUE_BYTES);
+
     // An earlier fault may still make this fail. The readers then get a short response.
     let large_entry = json!({ "key": LARGE_KEY, "value": value, "ttl": 10 });
     let _ = Http::with_limit(CONNECT_LIMIT).post(&format!("http://{address}/set"), &large_entry).await;
@@ -52,6 +53,7 @@ pub async fn stalled_clients(address: SocketAddr) -> Vec<TcpStream> {
         format!("PUT /v1/keys/upload HTTP/1.1\r\nHost: node\r\nContent-Length: {}\r\n\r\n{value}", VALUE_BYTES * 2);
     let download = format!("GET /v1/keys/{LARGE_KEY} HTTP/1.1\r\nHost: node\r\n\r\n").repeat(UNREAD_RESPONSES);
     let mut connections = connect_all(address, STALLED_CLIENTS, upload.as_bytes()).await;
+
     connections.extend(connect_all(address, STALLED_CLIENTS, download.as_bytes()).await);
     connections
 }
@@ -61,10 +63,12 @@ async fn connect_all(address: SocketAddr, count: usize, request: &[u8]) -> Vec<T
     let connect = || async {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(4096).unwrap();
+
         let mut stream = tokio::time::timeout(CONNECT_LIMIT, socket.connect(address)).await.ok()?.ok()?;
         let _ = tokio::time::timeout(CONNECT_LIMIT, stream.write_all(request)).await;
         Some(stream)
     };
+
     join_all((0..count).map(|_| connect())).await.into_iter().flatten().collect()
 }
 
@@ -72,6 +76,7 @@ async fn connect_all(address: SocketAddr, count: usize, request: &[u8]) -> Vec<T
 pub fn set_disk_full(node: &NodeProcess, is_full: bool) {
     let maximum = getrlimit(Resource::Fsize).maximum;
     let pid = Pid::from_raw(node.pid().try_into().unwrap());
+
     // This fails only if the node has exited, which the round reports.
     let _ = prlimit(pid, Resource::Fsize, Rlimit { current: if is_full { Some(0) } else { maximum }, maximum });
 }

@@ -87,6 +87,7 @@ impl FaultyCache {
         if self.hooks == Hooks::Fail && Instant::now() < self.until {
             return Err("injected failure".into());
         }
+
         self.delay().await;
         Ok(())
     }

@@ -112,6 +112,7 @@ impl History {
             Outcome::Fail(_) => counts.fail += 1,
             Outcome::Unknown(_) | Outcome::Absurd(_) => counts.unknown += 1,
         }
+
         operations.push(operation);
     }
 

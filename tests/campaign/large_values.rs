@@ -51,6 +51,7 @@ impl Writer {
                 tokio::time::sleep(PAUSE).await;
             }
         }
+
         writer
     }
 
@@ -84,6 +85,7 @@ impl Writer {
                 _ => tokio::time::sleep(PAUSE).await,
             }
         }
+
         Some(format!("{} cannot be read within {READ_LIMIT:?}", self.path))
     }
 }

@@ -62,7 +62,9 @@ fn main() -> ExitCode {
         Some(faulty_node::FAULTY_NODE) => faulty_node::run(),
         other => vec![format!("faults or busy, not {other:?}")],
     };
+
     wrong.iter().for_each(|why| eprintln!("WRONG: {why}"));
+
     if wrong.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -71,21 +73,27 @@ fn faults() -> Vec<String> {
     let length = minutes(3.0);
     let plant = given::<Plant>("PLANT");
     let seed = given("SEED").unwrap_or_else(rand::random::<u32>);
+
     eprintln!("real faults for {length:.0?}: make faults MINUTES={:.1} SEED={seed}", length.as_secs_f64() / 60.0);
     exhaustion::raise_own_descriptor_limit();
+
     let rounds = (length.as_secs_f64() / ROUND_MAX.as_secs_f64()).ceil().max(2.0);
     let kept = Kept::under(u64::from(seed));
     let mut summary = Summary::default();
+
     for number in 0..rounds as u64 {
         let topology = if number.is_multiple_of(2) { Topology::Single } else { Topology::Cluster };
         let seed = u64::from(seed) << 16 | number;
+
         // Each round has its own runtime, so that no task outlives the round.
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let length = length.div_f64(rounds);
         let kept = kept.round(number, topology);
+
         summary.add(runtime.block_on(round::Round { seed, topology, length, kept, plant }.run()));
         runtime.shutdown_timeout(Duration::from_secs(5));
     }
+
     summary.print();
     let mut wrong = summary.wrong(SHARE_OK);
     if wrong.is_empty() {
@@ -93,5 +101,6 @@ fn faults() -> Vec<String> {
     } else {
         wrong.push(format!("history, records and all logs are in {}", kept.path().display()));
     }
+
     wrong
 }

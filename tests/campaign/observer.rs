@@ -45,6 +45,7 @@ impl Observer {
         let bucket = format!("ring-{ring}");
         let following = tokio::spawn(follow(jetstream, bucket, Arc::clone(&seen)));
         let observer = Self { seen, following };
+
         eventually(CLAIMED_LIMIT, &format!("claims of all partitions of {ring}"), || async {
             match observer.claimed() {
                 PARTITIONS => Ok(()),
@@ -52,6 +53,7 @@ impl Observer {
             }
         })
         .await;
+
         observer
     }
 
@@ -60,11 +62,13 @@ impl Observer {
         let changes = self.changes();
         let mut live = HashSet::new();
         let mut claimed = HashSet::new();
+
         for change in &changes {
             if let What::Lease(_, lease) = &change.what {
                 live.insert(lease.incarnation);
             }
         }
+
         for change in &changes {
             if let What::Claim(partition, claim) = &change.what
                 && live.contains(&claim.owner.incarnation)
@@ -72,6 +76,7 @@ impl Observer {
                 claimed.insert(*partition);
             }
         }
+
         claimed.len()
     }
 
@@ -88,8 +93,10 @@ impl Observer {
             if before.is_fully_replicated() && now.is_fully_replicated() && before.changes() == now.changes() {
                 return true;
             }
+
             before = now;
         }
+
         false
     }
 
@@ -125,6 +132,7 @@ async fn follow(jetstream: async_nats::jetstream::Context, bucket: String, seen:
         if let Ok(Ok(store)) = opened {
             read(&store, &seen).await;
         }
+
         tokio::time::sleep(RETRY).await;
     }
 }
@@ -132,6 +140,7 @@ async fn follow(jetstream: async_nats::jetstream::Context, bucket: String, seen:
 /// Reads one watch, starting with the current state, until it goes silent.
 async fn read(store: &Store, seen: &Mutex<Seen>) {
     let Ok(Ok(mut watch)) = tokio::time::timeout(SILENCE_MAX, store.watch_with_history(">")).await else { return };
+
     // A watch can continue after an error, so only silence counts as failure.
     while let Ok(Some(item)) = tokio::time::timeout(SILENCE_MAX, watch.next()).await {
         if let Ok(entry) = item {
@@ -145,13 +154,16 @@ impl Seen {
         if entry.revision <= self.revision {
             return;
         }
+
         self.revision = entry.revision;
         let Some(key) = Key::parse(&entry.key) else { return };
+
         let what = match (&key, Record::decode(&key, &entry.value)) {
             (Key::Own(partition), Ok(Record::Own(claim))) => What::Claim(partition.index(), claim),
             (Key::Lease(node), Ok(Record::Lease(lease))) => What::Lease(node.to_string(), lease),
             _ => return,
         };
+
         let at = Moment::try_from(entry.created.unix_timestamp_nanos()).unwrap();
         self.changes.push(Change { at, what });
     }

@@ -30,6 +30,7 @@ impl Recorded {
         let writers = Ownership::of(&self.writers);
         let operations = &self.operations;
         let writes = &self.writes;
+
         judge(&Evidence { operations, partitions, cache: &cache, writers: &writers, writes })
     }
 }
@@ -42,6 +43,7 @@ pub fn planted(recorded: &Recorded, partitions: usize) -> (Vec<Plant>, Vec<Strin
     for plant in Plant::ALL {
         // A short round may offer nowhere to inject it, for example if no writer lost its partitions.
         let Some(with) = plant.put_into(recorded, partitions) else { continue };
+
         let said = with.judged(partitions);
         if said.iter().any(|why| why.contains(plant.found_as())) {
             found.push(*plant);
@@ -49,6 +51,7 @@ pub fn planted(recorded: &Recorded, partitions: usize) -> (Vec<Plant>, Vec<Strin
             wrong.push(format!("the judge is blind: it did not find {plant:?}, and said {said:?}"));
         }
     }
+
     (found, wrong)
 }
 
@@ -112,12 +115,14 @@ impl Plant {
                     let value = write.value.as_u64().map(Action::Append);
                     write.accepted && recorded.operations.iter().any(|o| is_ok(o) && Some(o.action) == value)
                 };
+
                 planted.writes.remove(recorded.writes.iter().position(appended)?);
             }
             Self::SecondOwner => {
                 let at = recorded.cache.iter().position(|change| matches!(change.what, What::Claim(..)))?;
                 let mut second = recorded.cache[at].clone();
                 let What::Claim(_, claim) = &mut second.what else { return None };
+
                 claim.owner.incarnation = stranger();
                 planted.cache.insert(at + 1, second);
             }
@@ -134,13 +139,16 @@ impl Plant {
                         && one.partition == other.partition
                         && one.token.epoch < other.token.epoch
                 };
+
                 let refused = recorded.writes.iter().enumerate().find_map(|(number, late)| {
                     let late_to = recorded.writes[..number].iter().find(|first| earlier(first, late))?;
                     Some(Write { value: u64::MAX.into(), ..late_to.clone() })
                 });
+
                 planted.writes.push(refused?);
             }
         }
+
         Some(planted)
     }
 }
@@ -176,6 +184,7 @@ pub fn stale_read(operations: &[Operation]) -> Option<(usize, Value)> {
             let second = answered.max_by_key(|second| second.asked)?;
             let first = sets_of(read.key).find(|first| first.answered < second.asked)?;
             let Action::Set(value) = first.action else { return None };
+
             Some((number, value))
         },
     )
@@ -188,9 +197,11 @@ fn lost_write(recorded: &Recorded, partitions: usize) -> Option<usize> {
         let Operation { action: Action::Get, outcome: Outcome::Ok { found: Some(_) }, key, .. } = read else {
             return false;
         };
+
         let losses = owners.losses(key % partitions);
         let kept = |set: &Operation| losses.iter().all(|loss| loss.to < set.asked || loss.from > read.answered);
         let before = |set: &&Operation| is_set(set) && set.key == *key && set.answered < read.asked;
+
         recorded.operations.iter().filter(before).any(kept)
     })
 }
@@ -201,6 +212,7 @@ fn second_executor(planted: &mut Recorded, partitions: usize) -> Option<()> {
     let owned = |o: &&mut Operation| {
         is_set(o) && o.version.is_some_and(|(epoch, _)| owners.owner(o.key % partitions, epoch).is_some())
     };
+
     let write = planted.operations.iter_mut().find(owned)?;
     write.by = Some("stranger".to_owned());
     Some(())

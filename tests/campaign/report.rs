@@ -74,13 +74,16 @@ impl Figures {
 
     pub fn count(&mut self, step: &Step, whole_after: Option<Duration>) {
         *self.faults.entry(step.fault.kind).or_default() += 1;
+
         if let Some(stress) = &step.stress {
             *self.stresses.entry(stress.kind).or_default() += 1;
         }
+
         if let Some(whole_after) = whole_after {
             let longest = self.whole_after.entry(step.fault.kind).or_default();
             *longest = whole_after.max(*longest);
         }
+
         match step.planned {
             Some(Planned::Join(_)) => self.joins += 1,
             Some(Planned::Drain(_)) => self.drains += 1,
@@ -96,17 +99,21 @@ impl Figures {
             let ok = matches!(operation.outcome, Told::Ok { .. });
             self.lost.0 += if ok { Duration::ZERO } else { took };
             self.lost.1 += took;
+
             if let Some(reason) = reason(&operation.outcome) {
                 *self.reasons.entry(reason).or_default() += 1;
             }
+
             if ok && !matches!(operation.action, Action::Append(_)) {
                 answered[operation.key % evidence.partitions].push(operation.answered);
             }
         }
+
         self.gaps = answered.into_iter().map(|answered| longest_gap(answered, self.ended)).collect();
         self.owners_changed = evidence.cache.changes() + evidence.writers.changes();
         self.losses = (0..evidence.partitions).map(|p| evidence.cache.losses(p).len()).sum();
         self.evictions = evidence.cache.evictions.len() + evidence.writers.evictions.len();
+
         let accepted = evidence.writes.iter().filter(|write| write.accepted).count();
         self.appends = (accepted, evidence.writes.len() - accepted);
     }
@@ -116,9 +123,11 @@ impl Figures {
         let sum = counts.all();
         let length = Duration::from_nanos(self.ended - self.began);
         let mut gaps = self.gaps.clone();
+
         gaps.sort_unstable();
         let median = gaps.get(gaps.len() / 2);
         let longest = gaps.last();
+
         eprintln!("\n{topology:?}, {length:.0?}: {sum} operations, {:.2} % ok ({counts:?})", counts.share_ok() * 100.0);
         eprintln!(
             "  longest time a partition answered nothing: {:.1?}, median of partitions {:.1?}; {:.1} % of clients' waiting was for nothing",
@@ -126,14 +135,17 @@ impl Figures {
             median.unwrap_or(&Duration::ZERO),
             100.0 * self.lost.0.as_secs_f64() / self.lost.1.as_secs_f64().max(f64::MIN_POSITIVE)
         );
+
         eprintln!("  faults: {:?}, joins {}, drains {}", self.faults, self.joins, self.drains);
         eprintln!("  stresses: {:?}", self.stresses);
         eprintln!(
             "  changes of owner {owners_changed}, of them without a handover {losses}; evictions {evictions}; sink: {} taken, {} refused",
             self.appends.0, self.appends.1
         );
+
         eprintln!("  planted into the record, and found: {:?}", self.planted);
         eprintln!("  whole again at the latest after: {:.1?}", self.whole_after);
+
         let mut reasons: Vec<_> = self.reasons.iter().map(|(reason, count)| (count, reason)).collect();
         reasons.sort_unstable();
         reasons.iter().rev().take(REASONS).for_each(|(count, reason)| eprintln!("  {count:5} {reason}"));
@@ -147,17 +159,20 @@ fn reason(outcome: &Told) -> Option<String> {
         Told::Fail(why) => ("fail", why),
         Told::Unknown(why) | Told::Absurd(why) => ("unknown", why),
     };
+
     let plain = |c: char| if c.is_ascii_digit() { '#' } else { c };
     let mut text: String = why.chars().map(plain).take(160).collect();
     while text.contains("##") {
         text = text.replace("##", "#");
     }
+
     Some(format!("{how}: {text}"))
 }
 
 fn longest_gap(mut answered: Vec<Moment>, ended: Moment) -> Duration {
     answered.push(ended);
     answered.sort_unstable();
+
     let longest = answered.windows(2).map(|two| two[1] - two[0]).max();
     Duration::from_nanos(longest.unwrap_or(0))
 }
@@ -182,6 +197,7 @@ impl Summary {
         for (kind, count) in self.0.iter().flat_map(|outcome| &outcome.figures.faults) {
             *faults.entry(*kind).or_default() += count;
         }
+
         let counts = self.counts();
         let longest = self.0.iter().flat_map(|outcome| &outcome.figures.gaps).max();
         eprintln!(
@@ -195,6 +211,7 @@ impl Summary {
     /// The violations of all rounds, plus one if the success rate is below `share_ok`.
     pub fn wrong(&self, share_ok: f64) -> Vec<String> {
         let mut wrong: Vec<String> = self.0.iter().flat_map(|outcome| outcome.wrong.clone()).collect();
+
         if self.counts().share_ok() < share_ok {
             wrong.push(format!(
                 "{:.1} % of operations were ok, not {:.0} %",
@@ -202,6 +219,7 @@ impl Summary {
                 share_ok * 100.0
             ));
         }
+
         wrong
     }
 }
@@ -215,6 +233,7 @@ impl Kept {
         let path = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("faults").join(seed.to_string());
         let _ = fs::remove_dir_all(&path);
         fs::create_dir_all(&path).unwrap();
+
         Self(path)
     }
 

@@ -60,6 +60,7 @@ impl Round {
         let length = self.length;
         let mut single_faults = Vec::new();
         let mut has_recovered = true;
+
         for step in steps(self.seed, self.topology, STEPS_MAX) {
             if began.elapsed() >= length {
                 break;
@@ -84,13 +85,16 @@ impl Round {
             }
             figures.count(&step, whole_after);
         }
+
         *now.lock().unwrap() = ("none, waiting until all is whole".to_owned(), ground.names());
         ground.whole().await;
         ground.left().await;
+
         // All faults are healed. Leave time for any spurious eviction to occur.
         tokio::time::sleep(LEASE * 2).await;
         clients.stop().await;
         figures.ended = clock.now();
+
         let doors = ground.doors.read().unwrap().clone();
         for (name, base) in &doors {
             let unanswered = read_all(name, base, clock, &history).await;
@@ -98,6 +102,7 @@ impl Round {
                 ground.wrong.push(format!("{unanswered} keys cannot be read through {name} with all healed"));
             }
         }
+
         telling.abort();
         self.judged(ground, figures, history, single_faults, &sink, (&observers.0, &observers.1))
     }
@@ -110,14 +115,19 @@ impl Round {
         let nodes = step.fault.nodes.join(" ");
         let stress = step.stress.as_ref().map(|stress| format!(", {:?} {}", stress.kind, stress.node));
         let what = format!("{kind:?} {nodes}{planned}{}", stress.unwrap_or_default());
+
         self.kept.note(&format!("{what}, for {:?}", step.lasts));
+
         if let Some(stress) = &step.stress {
             ground.apply_stress(stress, step.lasts).await;
         }
+
         ground.inject(&step.fault, step.lasts).await;
+
         if let Some(planned) = &step.planned {
             ground.begin(planned).await;
         }
+
         *now.lock().unwrap() = (what, ground.names());
         let writers = if matches!(kind, Kind::LinkThrottled | Kind::Saturation) {
             fill_links(ground, step).await
@@ -125,21 +135,27 @@ impl Round {
             tokio::time::sleep(step.lasts).await;
             Vec::new()
         };
+
         ground.heal(&step.fault).await;
+
         if let Some(stress) = &step.stress {
             ground.end_stress(stress);
         }
+
         self.kept.note("healed");
         *now.lock().unwrap() = ("none".to_owned(), ground.names());
+
         let whole_after = if step.patient { Some(ground.whole().await) } else { None };
         tokio::time::sleep(step.rest).await;
         ground.open_doors();
         ground.look_after().await;
+
         if is_single_fault {
             for writer in writers {
                 ground.wrong.extend(writer.verify(&ground.doors).await);
             }
         }
+
         whole_after
     }
 
@@ -158,33 +174,43 @@ impl Round {
             writers: observers.1.changes(),
             writes: sink.writes(),
         };
+
         if let Some(plant) = self.plant {
             recorded = plant.put_into(&recorded, PARTITIONS).expect("a place for it");
         }
+
         let Recorded { operations, writes, .. } = &recorded;
         let mut cache = Ownership::of(&recorded.cache);
         cache.single_faults = single_faults;
+
         let writers = Ownership::of(&recorded.writers);
         let evidence = Evidence { operations, partitions: PARTITIONS, cache: &cache, writers: &writers, writes };
         let mut wrong = ground.wrong.clone();
         let unaccepted = judge(&evidence);
+
         if unaccepted.is_empty() {
             let (found, blind) = planted(&recorded, PARTITIONS);
             figures.planted = found;
             wrong.extend(blind);
         }
+
         wrong.extend(unaccepted);
+
         for ownership in [&cache, &writers] {
             let unexplained = ground.unexplained(&ownership.evictions);
             wrong.extend(unexplained.iter().map(|e| format!("{} was evicted at {} for nothing", e.node, e.at)));
         }
+
         if self.topology == Topology::Cluster && ground.servers.routed() == 0 {
             wrong.push("no connection between servers went through a proxy: routes were never broken".to_owned());
         }
+
         figures.measure(&evidence);
+
         if !wrong.is_empty() {
             self.kept.keep(&recorded, &wrong);
         }
+
         Outcome { figures, counts: history.counts(), wrong }
     }
 }
@@ -192,6 +218,7 @@ impl Round {
 async fn wait_at_rest(ground: &mut Ground, observer: &Observer) {
     ground.left().await;
     ground.whole().await;
+
     if !observer.comes_to_rest(WHOLE_LIMIT).await {
         ground.wrong.push(format!("replicas are missing or moving {WHOLE_LIMIT:?} after all was healed"));
     }
@@ -234,6 +261,7 @@ fn tell(began: Instant, history: History, now: Now) -> JoinHandle<()> {
             let (fault, nodes) = now.lock().unwrap().clone();
             let counts = history.counts();
             let elapsed = began.elapsed();
+
             eprintln!(
                 "{:4.0} s  ok {} fail {} unknown {}  fault: {fault}  nodes: {nodes}",
                 elapsed.as_secs_f64(),

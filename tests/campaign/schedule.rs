@@ -215,14 +215,17 @@ pub fn steps(seed: u64, topology: Topology, count: usize) -> Vec<Step> {
     let (nodes, writers) = first_nodes();
     let mut maker = Maker { rng, topology, named: nodes.len(), nodes, writers, deck: Vec::new() };
     let mut stresses = StressDeck { rng: StdRng::seed_from_u64(!seed), deck: Vec::new() };
+
     let step = |number: usize| {
         let running = maker.nodes.clone();
         let step = maker.step();
         let spare: Vec<_> =
             running.iter().filter(|node| maker.nodes.contains(node) && !step.fault.nodes.contains(node)).collect();
         let has_stress = number.is_multiple_of(2) && !step.fault.kind.is_isolated();
+
         Step { stress: has_stress.then(|| stresses.deal(number, &spare)).flatten(), ..step }
     };
+
     (0..count).map(step).collect()
 }
 
@@ -235,10 +238,12 @@ struct StressDeck {
 impl StressDeck {
     fn deal(&mut self, step_number: usize, spare_nodes: &[&String]) -> Option<Stress> {
         let target = (*spare_nodes.choose(&mut self.rng)?).clone();
+
         if self.deck.is_empty() {
             self.deck = STRESSES.to_vec();
             self.deck.shuffle(&mut self.rng);
         }
+
         let kind = self.deck.pop()?;
         let is_hooks = matches!(kind, StressKind::FailingHooks | StressKind::SlowHooks);
         Some(Stress { kind, node: if is_hooks { format!("faulty-{step_number}") } else { target } })
@@ -261,6 +266,7 @@ impl Maker {
             self.deck = if self.topology == Topology::Single { SINGLE } else { CLUSTER }.to_vec();
             self.deck.shuffle(&mut self.rng);
         }
+
         let kind = self.deck.pop().unwrap();
         let fault = self.fault(kind);
         let planned = self.planned(&fault);
@@ -269,6 +275,7 @@ impl Maker {
         let rest = self.rng.random_range(3000..5000);
         let lasts = Duration::from_millis(lasts);
         let rest = Duration::from_millis(rest);
+
         Step { fault, lasts, planned, stress: None, patient, rest }
     }
 
@@ -290,6 +297,7 @@ impl Maker {
         let direction = *directions.choose(&mut self.rng).unwrap();
         let mut fault =
             Fault { kind, nodes: Vec::new(), server: None, direction, round_trip: Duration::ZERO, instead: None };
+
         match kind {
             Kind::KillNodeForGood => {
                 let at = self.rng.random_range(0..self.nodes.len());
@@ -319,6 +327,7 @@ impl Maker {
             }
             _ => fault.nodes.push(self.someone()),
         }
+
         fault
     }
 
@@ -338,6 +347,7 @@ impl Maker {
         if fault.kind.is_isolated() || self.rng.random_bool(0.5) {
             return None;
         }
+
         let count = self.nodes.len();
         let drains = count > *NODES.start() && (count >= *NODES.end() || self.rng.random_bool(0.5));
         if !drains {
@@ -345,6 +355,7 @@ impl Maker {
             self.nodes.push(name.clone());
             return Some(Planned::Join(name));
         }
+
         let at = self.rng.random_range(0..count);
         let touched = fault.nodes.contains(&self.nodes[at]) || fault.instead.as_ref() == Some(&self.nodes[at]);
         (!touched).then(|| Planned::Drain(self.nodes.remove(at)))
@@ -365,6 +376,7 @@ fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
         let outages = steps.iter().filter(|step| step.fault.kind == Kind::KillAllServers).count();
         assert!((7..9).contains(&outages), "{outages} outages of everything in 120 faults");
         assert!(kinds.iter().all(|kind| steps.iter().any(|step| step.fault.kind == *kind)), "{topology:?}");
+
         let mut count = *NODES.start() + 1;
         for step in &steps {
             match step.planned {
@@ -372,6 +384,7 @@ fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
                 Some(Planned::Drain(_)) => count -= 1,
                 None => {}
             }
+
             assert!(NODES.contains(&count), "{count} nodes");
         }
     }
@@ -382,6 +395,7 @@ fn schedules_cover_every_stress_and_aim_it_at_a_node_that_the_step_leaves_runnin
     let steps = steps(3, Topology::Single, 30);
     let stressed: Vec<_> = steps.iter().filter_map(|step| Some((step, step.stress.as_ref()?))).collect();
     assert!(STRESSES.iter().all(|kind| stressed.iter().any(|(_, stress)| stress.kind == *kind)));
+
     for (step, Stress { node, .. }) in stressed {
         assert!(!step.fault.nodes.contains(node) && step.planned != Some(Planned::Drain(node.clone())), "{step:?}");
     }

@@ -51,6 +51,7 @@ impl Servers {
                 ServerOptions { extra: config(), log: Some(logs.join("server-0.log")), ..ServerOptions::default() };
             return Self { running: Running::One(NatsServer::start_with(options)), killed: Vec::new() };
         }
+
         let (cluster, routes) = Routes::start_with(logs, &config()).await;
         Self { running: Running::Three(cluster, routes), killed: Vec::new() }
     }
@@ -83,6 +84,7 @@ impl Servers {
         for number in 0..self.count() {
             proxies.push(Proxy::to(self.server(number).port()).await);
         }
+
         proxies
     }
 
@@ -136,8 +138,10 @@ impl Servers {
             let jetstream = async_nats::jetstream::new(connect(&self.urls()).await);
             let stream = jetstream.get_stream(stream).await.ok()?;
             let name = stream.cached_info().cluster.as_ref()?.leader.clone()?;
+
             name.rsplit('-').next()?.parse().ok()
         };
+
         tokio::time::timeout(ASKED, asking).await.ok().flatten()
     }
 }

@@ -53,6 +53,7 @@ impl Bulk {
         let random = scrambled(number);
         let size = VALUE_BYTES_MIN + random % (VALUE_BYTES_MAX - VALUE_BYTES_MIN);
         let from = (random >> 20) % (self.noise.len() - size);
+
         [format!("\"{number} ").as_bytes(), &self.noise[from..from + size], b"\""].concat()
     }
 
@@ -69,12 +70,14 @@ impl Bulk {
             let bulk = Arc::clone(self);
             let next = Arc::clone(&next);
             let client = client.clone();
+
             workers.spawn(async move {
                 while let Some(number) = bulk.take(&next) {
                     bulk.write(&client, number).await;
                 }
             });
         }
+
         while let Some(ended) = workers.join_next().await {
             ended.unwrap();
         }
@@ -86,6 +89,7 @@ impl Bulk {
         let answer = client.request(subject(&key, "set"), body.into()).await.unwrap();
         let answer: serde_json::Value = serde_json::from_slice(&answer.payload).unwrap();
         let version = answer["version"].as_str().unwrap_or_else(|| panic!("{key}: {answer}"));
+
         version.clone_into(&mut self.versions.lock().await[number]);
     }
 
@@ -95,24 +99,29 @@ impl Bulk {
         let next = Arc::new(AtomicUsize::new(0));
         let http = Http::new();
         let mut workers = JoinSet::new();
+
         for _ in 0..CONCURRENCY {
             let bulk = Arc::clone(self);
             let next = Arc::clone(&next);
             let client = client.clone();
             let http = http.clone();
             let addresses = addresses.to_vec();
+
             workers.spawn(async move {
                 let mut wrong = Vec::new();
                 while let Some(number) = bulk.take(&next) {
                     wrong.extend(bulk.read(&client, number).await.err());
+
                     if number % 16 == 0 {
                         let address = &addresses[number / 16 % addresses.len()];
                         wrong.extend(bulk.read_over_http(&http, address, number).await.err());
                     }
                 }
+
                 wrong
             });
         }
+
         let wrong = workers.join_all().await.concat();
         let some = &wrong[..wrong.len().min(10)];
         assert!(wrong.is_empty(), "{} of {} are not as written: {some:#?}", wrong.len(), self.count);
@@ -122,6 +131,7 @@ impl Bulk {
         let key = Self::key(number);
         let body = format!(r#"{{"key":"{key}"}}"#);
         let answer = client.request(subject(&key, "get"), body.into()).await.map_err(|e| format!("{key}: {e}"))?;
+
         self.check(number, &answer.payload).await
     }
 
@@ -137,6 +147,7 @@ impl Bulk {
         if answer.starts_with(&begin) && answer.ends_with(version.as_bytes()) {
             return Ok(());
         }
+
         let end = String::from_utf8_lossy(&answer[answer.len().saturating_sub(120)..]).into_owned();
         Err(format!("{}: …{end}, expected {version}", Self::key(number)))
     }

@@ -25,8 +25,10 @@ fn find(program: &str, variable: &str) -> Option<PathBuf> {
     if let Some(named) = env::var_os(variable) {
         return Some(PathBuf::from(named));
     }
+
     let installed = root().join("nats/.bin").join(program);
     let on_path = env::var_os("PATH").unwrap_or_default();
     let on_path = env::split_paths(&on_path).map(|folder| folder.join(program)).collect::<Vec<_>>();
+
     [installed].into_iter().chain(on_path).find(|candidate| candidate.is_file())
 }

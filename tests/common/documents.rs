@@ -11,6 +11,7 @@ pub fn documents() -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut pages: Vec<String> = OUTSIDE_DOCS.iter().copied().map(str::to_owned).collect();
     let mut folders = vec![root.join("docs")];
+
     while let Some(folder) = folders.pop() {
         for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {
@@ -20,6 +21,7 @@ pub fn documents() -> Vec<String> {
             }
         }
     }
+
     pages.sort();
     pages
 }

@@ -21,6 +21,7 @@ where
             Ok(value) => return value,
             Err(last) => assert!(Instant::now() < end, "not within {limit:?}: {what}; last seen: {last:?}"),
         }
+
         tokio::time::sleep(POLL).await;
     }
 }

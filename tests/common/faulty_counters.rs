@@ -85,6 +85,7 @@ impl FaultyCounters {
             Some(Fault::Hang) => std::future::pending().await,
             None => {}
         }
+
         Ok(())
     }
 
@@ -101,6 +102,7 @@ impl FaultyCounters {
                 *held = count.max(*held);
             }
         });
+
         Ok(())
     }
 }
@@ -111,23 +113,29 @@ impl Service for FaultyCounters {
         let key = String::from_utf8_lossy(&request.key).into_owned();
         let (count, committed) = self.with(grant.partition, |partition| {
             let count = partition.counts.entry(key.clone()).or_default();
+
             if request.operation != "add" {
                 return (*count, None);
             }
+
             *count += 1;
             let committed = grant.log().map(|log| {
                 let last = partition.last_version;
                 let version = if last.epoch == grant.epoch() { last.next() } else { Version::first_of(grant.epoch()) };
                 partition.last_version = version;
+
                 let body = serde_json::to_vec(&Counts::from([(key, *count)])).unwrap().into();
                 log.append(ReplicatedChange { version, made: BootClock.now(), body });
                 log.committed(version)
             });
+
             (*count, committed)
         });
+
         if let Some(committed) = committed {
             committed.await.map_err(ServiceError::internal)?;
         }
+
         Ok(count.to_string().into())
     }
 

@@ -49,6 +49,7 @@ impl Http {
     pub fn with_limit(limit: Duration) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
+
         let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(256).build(connector);
         Self { client, limit }
     }
@@ -83,14 +84,17 @@ impl Http {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
+
         let request = request.body(Full::new(body.unwrap_or_default())).map_err(|e| format!("{url}: {e}"))?;
         let exchange = async {
             let response = self.client.request(request).await.map_err(|e| format!("{url}: {e:?}"))?;
             let status = response.status().as_u16();
             let headers = response.headers().clone();
             let body = response.into_body().collect().await.map_err(|e| format!("{url}: {e:?}"))?.to_bytes();
+
             Ok(Answer { status, headers, body })
         };
+
         match tokio::time::timeout(self.limit, exchange).await {
             Ok(outcome) => outcome,
             Err(_) => Err(format!("{url}: no answer within {:?}", self.limit)),
@@ -108,5 +112,6 @@ pub fn query(text: &str) -> String {
             out.push_str(&format!("%{byte:02X}"));
         }
     }
+
     out
 }

@@ -34,9 +34,11 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+
         let key = rcgen::KeyPair::generate().unwrap();
         let file = folder.path().join("ca.pem");
         std::fs::write(&file, params.self_signed(&key).unwrap().pem()).unwrap();
+
         Self { folder, file, issuer: Issuer::new(params, key) }
     }
 
@@ -44,11 +46,13 @@ impl Authority {
     pub fn issue(&self, host: &str) -> Identity {
         let mut params = CertificateParams::new(vec![host.to_owned()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, host);
+
         let key = rcgen::KeyPair::generate().unwrap();
         let identity = Identity {
             certificate: self.folder.path().join(format!("{host}.pem")),
             key: self.folder.path().join(format!("{host}.key")),
         };
+
         std::fs::write(&identity.certificate, params.signed_by(&key, &self.issuer).unwrap().pem()).unwrap();
         std::fs::write(&identity.key, key.serialize_pem()).unwrap();
         identity
@@ -80,12 +84,14 @@ impl Operator {
         let operator_token = token(&operator, "operator", json!({"type": "operator", "version": 2}));
         let account_token = token(&account, "ring", json!({"type": "account", "version": 2, "limits": limits}));
         let system_token = token(&system, "SYS", json!({"type": "account", "version": 2, "limits": no_jetstream}));
+
         let server_lines = format!(
             "operator: {operator_token}\nsystem_account: {system}\nresolver: MEMORY\nresolver_preload: {{\n\
              {account}: {account_token}\n{system}: {system_token}\n}}\n",
             account = account.public_key(),
             system = system.public_key(),
         );
+
         Self { account, server_lines }
     }
 
@@ -100,10 +106,12 @@ impl Operator {
         let nats = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, "pub": {}, "sub": {}});
         let token = signed(&self.account, &user.public_key(), "node", expiry, nats);
         let seed = user.seed().unwrap();
+
         let text = format!(
             "-----BEGIN NATS USER JWT-----\n{token}\n------END NATS USER JWT------\n\n\
              -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
         );
+
         std::fs::write(file, text).unwrap();
     }
 }
@@ -114,5 +122,6 @@ fn signed(issuer: &KeyPair, subject: &str, name: &str, expiry: u64, nats: Value)
         "nats": nats});
     let text = format!("{}.{}", part(json!({"typ": "JWT", "alg": "ed25519-nkey"})), part(claims));
     let signature = URL_SAFE_NO_PAD.encode(issuer.sign(text.as_bytes()).unwrap());
+
     format!("{text}.{signature}")
 }

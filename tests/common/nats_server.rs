@@ -115,8 +115,10 @@ impl NatsServer {
     pub fn edit_config(&mut self, old: &str, new: &str) {
         assert!(self.options.extra.contains(old), "the configuration lacks {old:?}");
         self.options.extra = self.options.extra.replace(old, new);
+
         let config = self.dir.path().join("server.conf");
         std::fs::write(&config, std::fs::read_to_string(&config).unwrap().replace(old, new)).unwrap();
+
         if self.child.is_some() {
             kill_process(self.pid(), Signal::HUP).unwrap();
         }
@@ -159,8 +161,10 @@ impl NatsServer {
 
     fn end(&mut self, signal: Signal) {
         let Some(mut child) = self.child.take() else { return };
+
         let pid = Pid::from_child(&child);
         let _ = kill_process(pid, signal);
+
         // A frozen process does not handle SIGTERM until it is resumed.
         let _ = kill_process(pid, Signal::CONT);
         let _ = child.wait();
@@ -172,10 +176,12 @@ impl NatsServer {
         let store = self.dir.path().join(STORE);
         let jetstream =
             if self.options.jetstream { format!("jetstream {{ store_dir: {store:?} }}\n") } else { String::new() };
+
         let text = format!(
             "listen: \"127.0.0.1:{port}\"\nserver_name: {}\n{PINGS}{jetstream}{}\n",
             self.name, self.options.extra
         );
+
         std::fs::write(&config, text).unwrap();
         let mut child = Command::new(self.options.program.clone().unwrap_or_else(nats_server))
             .arg("-c")
@@ -185,10 +191,12 @@ impl NatsServer {
             .stderr(Stdio::piped())
             .spawn()
             .expect("nats-server cannot be started");
+
         let (tx, lines) = mpsc::channel();
         let stderr = BufReader::new(child.stderr.take().unwrap());
         let mut file =
             self.options.log.as_ref().map(|file| OpenOptions::new().create(true).append(true).open(file).unwrap());
+
         // Drain stderr, so that the server never blocks on a full pipe.
         std::thread::spawn(move || {
             for line in stderr.lines().map_while(Result::ok) {
@@ -196,9 +204,11 @@ impl NatsServer {
                     // A full disk should not fail the test.
                     let _ = file.write_all(format!("{line}\n").as_bytes());
                 }
+
                 let _ = tx.send(line);
             }
         });
+
         self.child = Some(child);
         Starting { lines }
     }
@@ -223,11 +233,14 @@ impl Starting {
             if let Some((_, address)) = line.split_once("Listening for client connections on ") {
                 *port = address.rsplit(':').next().and_then(|text| text.trim().parse().ok());
             }
+
             if line.contains("Server is ready") {
                 return;
             }
+
             log.push(line);
         }
+
         panic!("nats-server did not become ready:\n{}", log.join("\n"));
     }
 }
@@ -260,10 +273,12 @@ impl NatsCluster {
     pub fn start_routed(ports: &[u16], routes: &[Vec<String>], logs: &Path, extra: &str) -> Self {
         Self::launch((0..3).map(|n| {
             let routes = routes[n].iter().map(|url| format!("\"{url}\"")).collect::<Vec<_>>().join(", ");
+
             // Servers also learn each other's addresses by gossip, so advertise one on which nothing listens.
             let told = "no_advertise: true, advertise: \"127.0.0.1:1\"";
             let listen = format!("listen: \"127.0.0.1:{}\"", ports[n]);
             let extra = format!("cluster {{ name: test, {listen}, {told}, routes: [{routes}] }}\n{extra}");
+
             ServerOptions { extra, log: Some(logs.join(format!("server-{n}.log"))), ..ServerOptions::default() }
         }))
     }
@@ -275,6 +290,7 @@ impl NatsCluster {
         for (server, starting) in servers.iter_mut().zip(starting) {
             starting.wait_ready(&mut server.port);
         }
+
         Self { servers }
     }
 
@@ -301,8 +317,10 @@ impl NatsCluster {
 
 fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
+
     for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
         let target = to.join(entry.file_name());
+
         if entry.file_type().unwrap().is_dir() {
             copy_dir(&entry.path(), &target);
         } else {
@@ -317,6 +335,7 @@ pub fn old_server(version: &str) -> PathBuf {
     if !file.is_file() {
         skip(&format!("nats-server {version}"));
     }
+
     file
 }
 

@@ -39,10 +39,12 @@ impl Log {
             // A full disk should not fail the test.
             let _ = file.write_all(format!("{line}\n").as_bytes());
         }
+
         let mut last = self.last.lock().unwrap();
         if last.len() == LOG_LINES {
             last.pop_front();
         }
+
         last.push_back(line);
     }
 }
@@ -76,16 +78,19 @@ impl NodeProcess {
         if !command.get_envs().any(|(name, _)| name == "NATS_RING_WATCHED") {
             command.env("NATS_RING_WATCHED", "false");
         }
+
         command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap_or_else(|e| panic!("{command:?}: {e}"));
         let file = file.map(|file| OpenOptions::new().create(true).append(true).open(file).unwrap());
         let log = Arc::new(Log { last: Mutex::new(VecDeque::new()), file });
         let (found, listening) = watch::channel(None);
         let found = Arc::new(found);
+
         let readers = [
             follow(child.stdout.take().unwrap(), log.clone(), found.clone()),
             follow(child.stderr.take().unwrap(), log.clone(), found),
         ];
+
         let pid = Pid::from_child(&child);
         Self { name: name.to_owned(), child: Mutex::new(child), pid, log, readers, listening }
     }
@@ -115,6 +120,7 @@ impl NodeProcess {
         let url = self.url("/ready").await;
         let http = Http::with_limit(Duration::from_secs(2));
         let what = format!("{} is ready", self.name);
+
         eventually(limit, &what, || async {
             let answer = http.get(&url).await?;
             if answer.status == 200 { Ok(()) } else { Err(format!("{} {}", answer.status, answer.text())) }
@@ -127,6 +133,7 @@ impl NodeProcess {
     pub async fn wait_exit(&self, limit: Duration) -> Option<i32> {
         let what = format!("{} has ended", self.name);
         let status = eventually(limit, &what, || async { self.exit_status().ok_or("still running") }).await;
+
         // Output may still be buffered in the pipes, so wait for the readers to reach EOF.
         let read = || async { self.readers.iter().all(JoinHandle::is_finished).then_some(()).ok_or("not read yet") };
         eventually(READ_LIMIT, &format!("all that {} said is read", self.name), read).await;
@@ -169,7 +176,9 @@ impl NodeProcess {
     /// Whether any thread has not stopped yet. Always false on systems without Linux's `/proc`.
     fn has_running_thread(&self) -> bool {
         let Ok(threads) = std::fs::read_dir(format!("/proc/{}/task", self.pid())) else { return false };
+
         let stat = |thread: std::fs::DirEntry| std::fs::read_to_string(thread.path().join("stat")).ok();
+
         // The state follows the thread name, which is in parentheses and may contain any character.
         let runs = |stat: String| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('T'));
         threads.flatten().filter_map(stat).any(runs)
@@ -217,6 +226,7 @@ impl Drop for NodeProcess {
             let _ = child.kill();
             let _ = child.wait();
         }
+
         if thread::panicking() {
             eprintln!("---- last log lines of {}\n{}\n----", self.name, self.log());
         }
@@ -234,6 +244,7 @@ fn follow(
             if let Some(address) = listening_address(&line) {
                 found.send_replace(Some(address));
             }
+
             log.add(line);
         }
     })

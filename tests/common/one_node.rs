@@ -66,6 +66,7 @@ impl Fake {
     async fn with(clock: Arc<dyn Clock>, memory_bytes: u64, max_value_bytes: usize) -> Arc<Self> {
         let gate = Gate::closed(clock.clone());
         gate.open_until(Time::from_nanos(u64::MAX));
+
         let config = CacheConfig { memory_bytes, max_value_bytes, node: name("node-2") };
         let count = PartitionCount::new(4).unwrap();
         let fake = Self {
@@ -77,6 +78,7 @@ impl Fake {
             metrics: Metrics::new(&["get", "set", "delete"]),
             asked: watch::Sender::new(0),
         };
+
         let grants: Vec<_> = count.ids().map(|p| fake.grant(p)).collect();
         fake.cache.on_own(&grants).await.unwrap();
         Arc::new(fake)
@@ -89,6 +91,7 @@ impl Fake {
             epoch: Epoch::new(3),
             incarnation: Incarnation { start: 1, id: Uuid::from_u128(2) },
         };
+
         Grant::new(partition, token, Validity::new(self.gate.clone()))
     }
 
@@ -122,6 +125,7 @@ impl Caller for Fake {
             Mood::Panics => panic!("as told by the test"),
             Mood::Waits(permits) => permits.acquire().await.unwrap().forget(),
         }
+
         let partition = self.partition(&key);
         let request = service::Request {
             operation: operation.to_owned(),
@@ -131,6 +135,7 @@ impl Caller for Fake {
             remaining: timeout,
             once: None,
         };
+
         let payload = self.cache.handle(&self.grant(partition), request).await?;
         Ok(Reply { partition, node: name("node-2"), epoch: Epoch::new(3), payload })
     }
@@ -150,6 +155,7 @@ impl NodeView for Fake {
         let known = self.status.lock().unwrap().partitions[partition.index()].clone();
         let waits = known.waits;
         let suspended = self.status.lock().unwrap().suspended;
+
         OwnerView { partition, owner: known.owner, epoch: known.epoch, replicas: known.replicas, waits, suspended }
     }
 
@@ -178,6 +184,7 @@ fn status(count: PartitionCount) -> Status {
         under_replicated: false,
         waits: None,
     };
+
     let member = |node: &str, state, zone: Option<&str>| MemberStatus {
         node: name(node),
         state,
@@ -188,6 +195,7 @@ fn status(count: PartitionCount) -> Status {
         owned: 0,
         coordinator: false,
     };
+
     Status {
         ring: RingName::new("cache-platform").unwrap(),
         node: name("node-1"),

@@ -31,6 +31,7 @@ fn programs() -> Option<PathBuf> {
     let mut found: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
     found.extend(std::env::var_os("PATH").iter().flat_map(std::env::split_paths));
     found.retain(|folder| folder.join("initdb").exists() && folder.join("postgres").exists());
+
     found.into_iter().next()
 }
 
@@ -44,14 +45,18 @@ impl PostgresServer {
         let programs = programs().unwrap_or_else(|| skip("PostgreSQL"));
         let folder = tempfile::tempdir().unwrap();
         std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+
         if is_root() {
             chown(folder.path(), Some(NOBODY), Some(NOBODY)).unwrap();
         }
+
         let mut server = Self { programs, folder, port: free_ports(1)[0], process: None };
         let mut initdb = server.program("initdb");
         initdb.args(["--auth", "trust", "--username", "postgres", "--no-sync", "--encoding", "UTF8"]);
+
         let made = initdb.args(["--locale", "C"]).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+
         server.start_again();
         server
     }
@@ -59,9 +64,11 @@ impl PostgresServer {
     fn program(&self, name: &str) -> Command {
         let mut command = Command::new(self.programs.join(name));
         command.arg("-D").arg(self.data()).current_dir(self.folder.path()).stdin(Stdio::null());
+
         if is_root() {
             command.uid(NOBODY).gid(NOBODY);
         }
+
         command
     }
 
@@ -74,6 +81,7 @@ impl PostgresServer {
         let file = self.data().join(name);
         std::fs::write(&file, contents).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+
         if is_root() {
             chown(&file, Some(NOBODY), Some(NOBODY)).unwrap();
         }
@@ -83,9 +91,11 @@ impl PostgresServer {
         let log = std::fs::File::create(self.folder.path().join("log")).unwrap();
         let port = self.port.to_string();
         let mut command = self.program("postgres");
+
         command.args(["-p", &port, "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories="]);
         command.stdout(Stdio::null()).stderr(log);
         self.process = Some(command.spawn().unwrap());
+
         let began = Instant::now();
         while self.try_query("select 1").is_err() {
             assert!(
@@ -93,6 +103,7 @@ impl PostgresServer {
                 "{}",
                 std::fs::read_to_string(self.folder.path().join("log")).unwrap()
             );
+
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -114,6 +125,7 @@ impl PostgresServer {
     fn try_query(&self, sql: &str) -> Result<String, String> {
         let mut psql = Command::new("psql");
         psql.args(["-X", "-At", "-v", "ON_ERROR_STOP=1", "-c", sql, &self.url()]);
+
         let output = psql.output().map_err(|error| format!("psql: {error}"))?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }

@@ -111,6 +111,7 @@ impl Proxy {
         let links = Links { to_server: Direction::open(), to_client: Direction::open() };
         let accepted = Arc::default();
         let accepting = tokio::spawn(accept(listener, port, links.clone(), Arc::clone(&accepted)));
+
         Self { address, links, accepting, accepted }
     }
 
@@ -174,16 +175,19 @@ async fn accept(listener: TcpListener, port: u16, links: Links, accepted: Arc<At
     loop {
         let place = Arc::clone(&places).acquire_owned().await.unwrap();
         let Ok((client, _)) = listener.accept().await else { return };
+
         accepted.fetch_add(1, Ordering::Relaxed);
         let mut one = links.to_server.link.subscribe();
         let mut other = links.to_client.link.subscribe();
         let links = links.clone();
+
         tokio::spawn(async move {
             tokio::select! {
                 _ = one.wait_for(|link| *link == Link::Cut) => {}
                 _ = other.wait_for(|link| *link == Link::Cut) => {}
                 () = connection(client, port, links) => {}
             }
+
             drop(place);
         });
     }
@@ -191,9 +195,11 @@ async fn accept(listener: TcpListener, port: u16, links: Links, accepted: Arc<At
 
 async fn connection(client: TcpStream, port: u16, links: Links) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
+
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
+
     // When either direction ends, close both.
     tokio::select! {
         () = direction(from_client, to_server, &links.to_server) => {}
@@ -210,6 +216,7 @@ async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<Chunk>, direction:
     let mut link = direction.link.subscribe();
     let window = Arc::new(Semaphore::new(WINDOW_BYTES));
     let mut buffer = vec![0; CHUNK_BYTES];
+
     loop {
         if link.wait_for(|link| *link != Link::Stalled).await.is_err() {
             return;

@@ -52,6 +52,7 @@ impl Recorder {
             let partition = PartitionId::new(number);
             let mut owned: Option<Epoch> = None;
             let mut last = Epoch::ZERO;
+
             for call in &calls {
                 match *call {
                     Call::Own(p, epoch) if p == partition => {
@@ -76,9 +77,11 @@ impl Service for Recorder {
         if hangs {
             std::future::pending::<()>().await;
         }
+
         if grants.iter().any(|grant| self.faults.lock().unwrap().own_fails.contains(&grant.partition)) {
             return Err("fails on purpose".into());
         }
+
         let mut calls = self.calls.lock().unwrap();
         calls.extend(grants.iter().map(|grant| Call::Own(grant.partition, grant.epoch())));
         Ok(())
@@ -88,6 +91,7 @@ impl Service for Recorder {
         if self.faults.lock().unwrap().release_hangs {
             std::future::pending::<()>().await;
         }
+
         let mut calls = self.calls.lock().unwrap();
         calls.extend(grants.iter().map(|grant| Call::Release(grant.partition, grant.epoch(), why)));
         Ok(())
@@ -123,6 +127,7 @@ impl Embedded {
             .partitions(PartitionCount::new(self.partitions).unwrap())
             .timing(self.timing.clone())
             .clock(Arc::clone(&self.clock));
+
         builder.start(service).await.unwrap()
     }
 }
@@ -137,6 +142,7 @@ pub async fn settled(ring: &Ring, owners: usize, limit: Duration) {
         let even = names
             .iter()
             .all(|name| status.partitions.iter().filter(|p| p.owner.as_ref() == Some(name)).count() >= balanced);
+
         if served && names.len() == owners && even && !status.partitions.is_empty() {
             Ok(())
         } else {

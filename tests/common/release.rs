@@ -18,10 +18,12 @@ impl Release {
             Self::V0_2 => "previous/nats-ring-bffc309",
             Self::V0_3 => "previous/nats-ring-cc91e76",
         };
+
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);
         if !program.is_file() {
             super::skip::skip("the previous releases of nats-ring");
         }
+
         program
     }
 }

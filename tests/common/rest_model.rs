@@ -51,6 +51,7 @@ fn conditions() -> impl Strategy<Value = Conditions> {
         1 => Just(Tag::Old),
         1 => Just(Tag::Foreign),
     ];
+
     let tags = prop_oneof![1 => Just(Tags::Any), 3 => prop::collection::vec(tag, 1..4).prop_map(Tags::List)];
     let given = prop_oneof![2 => Just(None), 1 => tags.prop_map(Some)];
     (given.clone(), given).prop_map(|(if_match, if_none_match)| Conditions { if_match, if_none_match })
@@ -61,6 +62,7 @@ pub fn steps() -> impl Strategy<Value = Vec<Step>> {
     let put = (key.clone(), 0..TYPES.len(), any::<u32>(), prop::option::of(1u64..4), conditions()).prop_map(
         |(key, content_type, number, max_age, conditions)| Step::Put { key, content_type, number, max_age, conditions },
     );
+
     let get = (key.clone(), any::<bool>(), conditions());
     let touch = (key.clone(), 1u64..4, conditions());
     let step = prop_oneof![
@@ -71,6 +73,7 @@ pub fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (key, conditions()).prop_map(|(key, conditions)| Step::Persist { key, conditions }),
         2 => (1u64..2500).prop_map(|ms| Step::Advance { ms }),
     ];
+
     prop::collection::vec(step, 1..60)
 }
 
@@ -128,9 +131,11 @@ impl Model {
             }
             Step::Advance { .. } => unreachable!("sends nothing"),
         };
+
         let Conditions { if_match, if_none_match } = conditions;
         headers.extend(if_match.as_ref().map(|tags| format!("if-match: {}", self.text(*key, tags))));
         headers.extend(if_none_match.as_ref().map(|tags| format!("if-none-match: {}", self.text(*key, tags))));
+
         Request { line, headers, body }
     }
 
@@ -170,6 +175,7 @@ impl Model {
         if if_match.as_ref().is_some_and(|tags| !self.matches(key, tags, false)) {
             return Some(412);
         }
+
         let excluded = if_none_match.as_ref().is_some_and(|tags| self.matches(key, tags, true));
         excluded.then_some(if reads { 304 } else { 412 })
     }
@@ -179,6 +185,7 @@ impl Model {
         let headers = &request.headers;
         let expected = self.expected(step);
         assert_eq!(answer.status, expected, "{line} {headers:?}: {:?}", answer.body);
+
         if expected == 200 || expected == 304 {
             self.check_read(step, answer);
         } else if expected < 300 {
@@ -208,17 +215,22 @@ impl Model {
 
     fn check_read(&self, step: &Step, answer: &Answer) {
         let Step::Get { key, head, .. } = step else { panic!("{step:?} is no read") };
+
         let entry = &self.entries[key];
         assert_eq!(answer.header("etag"), Some(&*entry.tag));
+
         let age_ms = self.now_ms - entry.written_ms;
         assert_eq!(answer.header("age"), Some(&*(age_ms / 1000).to_string()));
+
         let max_age =
             entry.deadline_ms.map(|deadline| format!("max-age={}, no-cache", (deadline - entry.written_ms) / 1000));
         assert_eq!(answer.header("cache-control"), Some(max_age.as_deref().unwrap_or("no-cache")));
+
         if answer.status == 200 {
             assert_eq!(answer.header("content-type"), Some(entry.content_type));
             assert_eq!(answer.header("content-length"), Some(&*entry.body.len().to_string()));
         }
+
         let body = if *head || answer.status == 304 { "" } else { &entry.body };
         assert_eq!(answer.body, body);
     }
@@ -231,6 +243,7 @@ impl Model {
                 let deadline_ms = max_age.map(|seconds| now_ms + seconds * 1000);
                 let body = number.to_string();
                 let content_type = TYPES[*content_type];
+
                 self.entries.insert(*key, Entry { body, content_type, tag, written_ms: now_ms, deadline_ms });
             }
             Step::Delete { key, .. } => {
@@ -255,6 +268,7 @@ impl Model {
     fn new_tag(&mut self, key: u8, answer: &Answer) -> String {
         let tag = answer.header("etag").unwrap().to_owned();
         self.first_tags.entry(key).or_insert_with(|| tag.clone());
+
         // Versions are unique within a partition, and a key never changes partition.
         assert!(self.seen.insert(format!("{key} {tag}")), "{tag} was given before");
         tag

@@ -22,9 +22,11 @@ impl Routes {
         for (from, to) in (0..3).flat_map(|from| (0..3).map(move |to| (from, to))).filter(|(from, to)| from != to) {
             routes.push((from, to, Proxy::to(ports[to]).await));
         }
+
         let urls: Vec<Vec<String>> = (0..3)
             .map(|server| routes.iter().filter(|(from, ..)| *from == server).map(|(.., proxy)| proxy.url()).collect())
             .collect();
+
         let cluster = tokio::task::block_in_place(|| NatsCluster::start_routed(&ports, &urls, logs, extra));
         (cluster, Self(routes))
     }

@@ -42,11 +42,13 @@ impl PortMap {
                 digits.push(c);
                 continue;
             }
+
             let replaced = digits.parse().ok().and_then(|port| self.0.get(&port));
             out.push_str(&replaced.map_or_else(|| digits.clone(), u16::to_string));
             digits.clear();
             out.push(c);
         }
+
         out.pop();
         out
     }
@@ -63,6 +65,7 @@ impl ConfFolder {
         let folder = tempfile::tempdir().unwrap();
         let ports = PortMap::new();
         fs::create_dir(folder.path().join("nats")).unwrap();
+
         for entry in fs::read_dir(root().join("nats")).unwrap() {
             let path = entry.unwrap().path();
             if path.extension().is_some_and(|e| e == "conf") {
@@ -70,6 +73,7 @@ impl ConfFolder {
                 fs::write(folder.path().join("nats").join(path.file_name().unwrap()), text).unwrap();
             }
         }
+
         Self { folder, ports }
     }
 
@@ -93,6 +97,7 @@ impl Server {
         let text = fs::read_to_string(folder.path().join("nats").join(name)).unwrap();
         let listen = text.lines().find_map(|line| line.strip_prefix("listen: ")).unwrap().trim_matches('"').to_owned();
         let log = folder.path().join(format!("{name}.log"));
+
         let child = Command::new(nats_server())
             .args(["-c", &format!("nats/{name}")])
             .current_dir(folder.path())
@@ -101,6 +106,7 @@ impl Server {
             .stderr(File::create(&log).unwrap())
             .spawn()
             .unwrap();
+
         Self { child, url: format!("nats://{listen}"), log, folder: folder.path().to_owned() }
     }
 

@@ -47,11 +47,13 @@ impl Sink {
         let address = listener.local_addr().unwrap().to_string();
         let sink = Arc::new(Self { judged: Mutex::default(), asked: Mutex::default(), hold_up });
         let accepting = Arc::clone(&sink);
+
         tokio::spawn(async move {
             while let Ok((connection, _)) = listener.accept().await {
                 tokio::spawn(Arc::clone(&accepting).serve(connection));
             }
         });
+
         (sink, address)
     }
 
@@ -60,10 +62,12 @@ impl Sink {
         while let Ok(Some(line)) = lines.next_line().await {
             // A partial line from a killed writer does not count as a write.
             let Ok(said) = serde_json::from_str::<Value>(&line) else { return };
+
             let answer = match said.get("ask") {
                 Some(value) => self.may_go(value.clone()).await,
                 None => json!({ "accepted": self.judge(&said) }).to_string(),
             };
+
             if lines.get_mut().write_all(format!("{answer}\n").as_bytes()).await.is_err() {
                 return;
             }
@@ -74,6 +78,7 @@ impl Sink {
         let held_up = (self.hold_up)(&value);
         self.asked.lock().unwrap().push(value);
         held_up.await;
+
         "go".to_owned()
     }
 
@@ -82,9 +87,11 @@ impl Sink {
         let token: FencingToken = serde_json::from_value(said["token"].clone()).unwrap();
         let mut judged = self.judged.lock().unwrap();
         let accepted = judged.highest.get(&partition).is_none_or(|highest| highest.admits(&token));
+
         if accepted {
             judged.highest.insert(partition, token.clone());
         }
+
         judged.writes.push(Write { partition, token, value: said["value"].clone(), accepted });
         accepted
     }
@@ -111,5 +118,6 @@ pub fn program() -> PathBuf {
     let own = std::env::current_exe().unwrap();
     let program = own.parent().and_then(|deps| deps.parent()).unwrap().join("examples/fenced_writer");
     assert!(program.is_file(), "{} is missing: cargo build --example fenced_writer", program.display());
+
     program
 }

@@ -56,6 +56,7 @@ impl Traffic {
         for number in 0..WRITERS {
             tasks.spawn(write(number, client.clone(), Arc::clone(&account)));
         }
+
         tasks.spawn(watch_mortals(client.clone(), Arc::clone(&account)));
         Self { client: client.clone(), account, tasks }
     }
@@ -63,9 +64,11 @@ impl Traffic {
     /// Stops the clients and waits for in-flight work to finish.
     pub async fn stop(mut self) -> Arc<Account> {
         self.account.stop.store(true, Ordering::SeqCst);
+
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap();
         }
+
         self.account
     }
 }
@@ -92,11 +95,13 @@ impl Account {
                     *slowest = began.elapsed().max(*slowest);
                     return Some(answer);
                 }
+
                 answer.to_string()
             }
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no answer within {CLIENT_TIMEOUT:?}"),
         };
+
         self.problem(format!("{operation} {body}: {failure}")).await;
         None
     }
@@ -106,18 +111,22 @@ impl Account {
 async fn write(writer: usize, client: async_nats::Client, account: Arc<Account>) {
     let mut tick = tokio::time::interval(WRITER_PACE);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+
     let mut last: Vec<(String, u64)> = (0..WRITER_KEYS).map(|key| (format!("writer-{writer}-{key}"), 0)).collect();
     for round in 1.. {
         let (key, held) = &mut last[(round % WRITER_KEYS) as usize];
         tick.tick().await;
+
         if account.ask(&client, "set", json!({"key": key, "value": round})).await.is_some() {
             *held = round;
         }
+
         tick.tick().await;
         let found = account.ask(&client, "get", json!({"key": key})).await;
         if let Some(found) = found.filter(|found| found["value"] != json!(*held)) {
             account.problem(format!("{key}: {held} was acknowledged, read {found}")).await;
         }
+
         if account.stopped() && round >= WRITER_KEYS {
             account.last_written.lock().await.extend(last);
             return;
@@ -131,11 +140,14 @@ async fn watch_mortals(client: async_nats::Client, account: Arc<Account>) {
     let mut watched = JoinSet::new();
     for number in 0u64.. {
         tick.tick().await;
+
         if account.stopped() {
             break;
         }
+
         watched.spawn(watch_mortal(number, client.clone(), Arc::clone(&account)));
     }
+
     while let Some(ended) = watched.join_next().await {
         ended.unwrap();
     }
@@ -147,34 +159,45 @@ async fn watch_mortal(number: u64, client: async_nats::Client, account: Arc<Acco
     let key = format!("mortal-{number}");
     let sent = Instant::now();
     let body = json!({"key": key, "value": number, "ttl": ttl.as_secs_f64()});
+
     if account.ask(&client, "set", body).await.is_none() {
         return;
     }
+
     let acknowledged = Instant::now();
     tokio::time::sleep_until((sent + ttl - BEFORE_THE_END).into()).await;
+
     let found = account.ask(&client, "get", json!({"key": key})).await;
+
     // A response received after the TTL may have passed proves nothing.
     if let Some(found) = found.filter(|_| Instant::now() < sent + ttl) {
         account.alive.fetch_add(1, Ordering::Relaxed);
+
         if found["value"] != json!(number) {
             account.problem(format!("{key} with ttl {ttl:?}: {:?} after it was set: {found}", sent.elapsed())).await;
         }
     }
+
     let end = acknowledged + ttl;
     tokio::time::sleep_until(end.into()).await;
+
     loop {
         let asked = Instant::now();
         let found = account.ask(&client, "get", json!({"key": key})).await;
         if found.is_none_or(|found| found["found"] == json!(false)) {
             break;
         }
+
         let mut longest = account.longest_overtime.lock().await;
         *longest = asked.saturating_duration_since(end).max(*longest);
     }
+
     // The entry must not reappear as partitions move.
     tokio::time::sleep(AFTER_THE_END).await;
+
     if let Some(found) = account.ask(&client, "get", json!({"key": key})).await {
         account.ended.fetch_add(1, Ordering::Relaxed);
+
         if found["found"] != json!(false) {
             account.problem(format!("{key} was gone and is back: {found}")).await;
         }

@@ -73,6 +73,7 @@ impl Plain {
             }
             Err(error) => return Err(Failure::Unknown(format!("plain {operation}: {error}"))),
         };
+
         match answer["error"]["code"].as_str() {
             None => Ok(answer),
             Some("unknown") => Err(Failure::Unknown(format!("plain {operation}: {answer}"))),
@@ -123,6 +124,7 @@ impl Front {
                 let bases = self.bases.lock().unwrap();
                 bases[turn % bases.len()].clone()
             };
+
             let left = end.saturating_duration_since(Instant::now());
             let tried = tokio::time::timeout(left, self.attempt(&format!("{base}{path}"), body.as_ref())).await;
             match tried.unwrap_or_else(|_| Tried::Failed(Failure::Unknown(format!("{base}{path}: no answer in time"))))
@@ -139,6 +141,7 @@ impl Front {
         let request = Request::builder().uri(url).method(if body.is_some() { "POST" } else { "GET" });
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = request.header("content-type", "application/json").body(Full::new(body.into())).unwrap();
+
         let response = match self.http.request(request).await {
             Ok(response) => response,
             Err(error) if error.is_connect() || closed_before_an_answer(&error) => {
@@ -146,11 +149,13 @@ impl Front {
             }
             Err(error) => return Tried::Failed(Failure::Unknown(format!("{url}: {error:?}"))),
         };
+
         let status = response.status().as_u16();
         let body = match response.into_body().collect().await {
             Ok(body) => body.to_bytes(),
             Err(error) => return Tried::Failed(Failure::Unknown(format!("{url}: {status}, cut off: {error}"))),
         };
+
         let text = String::from_utf8_lossy(&body).into_owned();
         match status {
             200 | 404 => Tried::Answer(status, serde_json::from_slice(&body).unwrap()),
@@ -166,8 +171,10 @@ fn closed_before_an_answer(error: &(dyn Error + 'static)) -> bool {
         if let Some(error) = error.downcast_ref::<hyper::Error>() {
             return error.is_incomplete_message() || error.is_closed() || error.is_canceled() || reset(error);
         }
+
         next = error.source();
     }
+
     false
 }
 

@@ -46,6 +46,7 @@ impl Ground {
         let server = NatsServer::start();
         let nats = async_nats::connect(server.url()).await.unwrap();
         let first = spawn(&server, nodes[0].0, nodes[0].1, lease);
+
         first.wait_ready(READY).await;
         let store = async_nats::jetstream::new(nats.clone()).get_key_value(BUCKET).await.unwrap();
         let zones = nodes.iter().map(|(name, zone)| ((*name).to_owned(), (*zone).to_owned())).collect();
@@ -53,9 +54,11 @@ impl Ground {
         let fronts = Arc::default();
         let lease = lease.to_owned();
         let mut ground = Self { server, nats, store, zones, nodes: vec![first], lease, bases, fronts };
+
         for (name, _) in &nodes[1..] {
             ground.spawn(name);
         }
+
         ground.whole().await;
         ground
     }
@@ -84,6 +87,7 @@ impl Ground {
         let client = RingClient::connect(self.server.connect_options(), ring).await.unwrap();
         let limits = Limits::within_payload(self.nats.server_info().max_payload);
         let library = Library(CacheClient::new(Arc::new(client), limits));
+
         // The plain client does not share the test's own connection.
         let plain = Plain(async_nats::connect(self.server.url()).await.unwrap());
         [
@@ -106,12 +110,14 @@ impl Ground {
             let base = node.url("").await;
             self.bases.lock().unwrap().insert(node.name.clone(), base);
         }
+
         *self.fronts.lock().unwrap() = self.bases.lock().unwrap().values().cloned().collect();
         eventually(WHOLE, &format!("{} nodes are a whole ring", self.nodes.len()), || async {
             let looked = self.look().await;
             if looked.is_err() {
                 tokio::time::sleep(LOOK).await;
             }
+
             looked
         })
         .await;
@@ -119,6 +125,7 @@ impl Ground {
 
     async fn look(&self) -> Result<(), String> {
         let Record::Plan(plan) = self.read(Key::Plan).await? else { return Err("no plan".to_owned()) };
+
         self.members(&plan)?;
         let claims = join_all(PartitionCount::DEFAULT.ids().map(|partition| async move {
             match self.read(Key::Own(partition)).await? {
@@ -127,11 +134,13 @@ impl Ground {
             }
         }))
         .await;
+
         let mut wrong = Vec::new();
         for claim in claims {
             let (partition, claim) = claim?;
             wrong.extend(self.difference(&plan, partition, &claim));
         }
+
         if wrong.is_empty() { Ok(()) } else { Err(format!("{} are not whole: {}", wrong.len(), wrong[0])) }
     }
 
@@ -139,6 +148,7 @@ impl Ground {
         let members: BTreeSet<&str> = plan.members.iter().map(|member| member.id.node.as_str()).collect();
         let running: BTreeSet<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         let draining = plan.members.iter().any(|member| member.draining);
+
         if members == running && !draining { Ok(()) } else { Err(format!("planned for {members:?}")) }
     }
 
@@ -147,10 +157,12 @@ impl Ground {
         let id = |name| plan.members.iter().find(|member| member.id.node == name).map(|member| &member.id);
         let planned: BTreeSet<&NodeId> = row.iter().cloned().filter_map(id).collect();
         let there: BTreeSet<&NodeId> = claim.replicas.iter().collect();
+
         let right = claim.state == ClaimState::Held
             && row.len() == FACTOR.min(self.nodes.len())
             && there == planned
             && row.first().cloned().and_then(id) == Some(&claim.owner);
+
         (!right).then(|| format!("partition {partition} is {claim:?}, planned {row:?}"))
     }
 
@@ -170,5 +182,6 @@ fn spawn(server: &NatsServer, name: &str, zone: &str, lease: &str) -> NodeProces
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--zone", zone, "--lease", lease]);
     command.env("RUST_LOG", "info,nats_ring::node::events=debug");
+
     NodeProcess::spawn_command(name, command)
 }

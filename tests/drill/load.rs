@@ -31,21 +31,25 @@ impl Load {
         let tally = Arc::<Tally>::default();
         let stop = Arc::new(AtomicBool::new(false));
         let mut clients = JoinSet::new();
+
         for (name, door) in doors {
             let mut keys = keys(name).into_values().collect::<Vec<_>>();
             for number in 0..CLIENTS {
                 let share = keys.len() / (CLIENTS - number);
                 let level = LEVELS[number % LEVELS.len()];
                 let keys = keys.split_off(keys.len() - share);
+
                 let client = Client {
                     door: Arc::clone(door),
                     tally: Arc::clone(&tally),
                     stop: Arc::clone(&stop),
                     strict: !loses || level != Consistency::Eventual,
                 };
+
                 clients.spawn(client.work(keys.into_iter().map(|key| KeyAccount::new(key, level)).collect()));
             }
         }
+
         Self { tally, stop, clients }
     }
 
@@ -56,6 +60,7 @@ impl Load {
         while let Some(ended) = self.clients.join_next().await {
             keys.extend(ended.unwrap());
         }
+
         keys
     }
 }
@@ -66,10 +71,12 @@ pub fn keys(of: &str) -> BTreeMap<u32, String> {
     for key in (0..).map(|number| format!("{of}-{number}")) {
         let partition = KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT);
         found.entry(u32::try_from(partition.index()).unwrap()).or_insert(key);
+
         if found.len() == usize::from(PartitionCount::DEFAULT.get()) {
             break;
         }
     }
+
     found
 }
 
@@ -84,21 +91,27 @@ struct Client {
 impl Client {
     async fn work(self, mut keys: Vec<KeyAccount>) -> Vec<KeyAccount> {
         let mut tick = tokio::time::interval(PACE);
+
         // Catch up after a slow response, to maintain the overall rate.
         tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
+
         for round in 1_u64.. {
             if self.stop.load(Ordering::SeqCst) {
                 break;
             }
+
             let at = usize::try_from(round).unwrap() % keys.len();
             let account = &mut keys[at];
             tick.tick().await;
+
             if account.open.is_none() {
                 self.write(account, round).await;
             }
+
             tick.tick().await;
             self.read(account).await;
         }
+
         keys
     }
 
@@ -113,6 +126,7 @@ impl Client {
                 if matches!(failure, Failure::Unknown(_)) {
                     account.open = Some(value);
                 }
+
                 self.tally.failed(format!("set {} at {}: {failure:?}", account.key, account.level));
             }
         }
@@ -123,6 +137,7 @@ impl Client {
         match self.door.get(&account.key, account.level).await {
             Ok(read) => {
                 self.tally.answered(began.elapsed());
+
                 if self.strict && !account.explains(read) {
                     self.tally.lost(format!("read {read:?}: {account:?}"));
                 }

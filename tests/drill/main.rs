@@ -48,13 +48,16 @@ async fn check_all(ground: &Ground, keys: &[KeyAccount]) -> Vec<String> {
         let front = ground.front_of(node).await;
         let front = &front;
         let name = &node.name;
+
         let reads = keys.iter().map(|account| async move {
             let read = front.get(&account.key, account.level).await;
             let right = matches!(&read, Ok(read) if account.explains(*read));
             (!right).then(|| format!("through {name}: read {read:?}: {account:?}"))
         });
+
         lost.extend(futures::future::join_all(reads).await.into_iter().flatten());
     }
+
     lost
 }
 
@@ -80,6 +83,7 @@ async fn restart_each(ground: &mut Ground) {
         let node = ground.take(name);
         node.sigterm();
         assert_eq!(node.wait_exit(LEFT).await, Some(0), "{name}:\n{}", node.log());
+
         let left = began.elapsed();
         tell(&node);
         ground.spawn(name);
@@ -93,23 +97,29 @@ async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
     let _turn = TURN.lock().await;
     let mut ground = Ground::start(&FIVE, "3s").await;
     let load = Load::start(&ground.doors().await, false);
+
     // Exclude the first requests, which include connection setup.
     tokio::time::sleep(Duration::from_millis(500)).await;
     load.tally.take();
     tokio::time::sleep(AT_REST).await;
+
     let rest = load.tally.take();
     let began = Instant::now();
     restart_each(&mut ground).await;
+
     let lasted = began.elapsed();
     let drill = load.tally.take();
     let keys = load.stop().await;
     let lost = check_all(&ground, &keys).await;
+
     ground.nodes.iter().for_each(tell);
     tell_always(&format!("{}\n{}", rest.line("at rest", AT_REST), drill.line("drill", lasted)));
+
     for Figures { failed, lost, .. } in [&rest, &drill] {
         assert!(failed.is_empty(), "{} failed: {:#?}", failed.len(), few(failed));
         assert!(lost.is_empty(), "{} lost: {:#?}", lost.len(), few(lost));
     }
+
     assert!(lost.is_empty(), "{} lost in the end: {:#?}", lost.len(), few(&lost));
     let rate = drill.answered() as f64 / lasted.as_secs_f64();
     assert!(rate >= REQUESTS_A_SECOND, "{rate} requests a second are too few to show anything");
@@ -120,18 +130,22 @@ async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write(
     let _turn = TURN.lock().await;
     let mut ground = Ground::start(&FIVE, "2s").await;
     let load = Load::start(&ground.doors().await, true);
+
     tokio::time::sleep(Duration::from_secs(2)).await;
     let before = load.tally.take();
     let killed = [ground.take("node-1"), ground.take("node-2")];
     let began = Instant::now();
     let burst = burst_and_kill(&Plain(ground.nats.clone()), &killed).await;
+
     ground.whole().await;
     let whole_after = began.elapsed();
+
     // Let the load run on the recovered ring.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let lasted = began.elapsed();
     let after = load.tally.take();
     let mut keys = load.stop().await;
+
     keys.retain(|account| account.level != Consistency::Eventual);
     let acknowledged = keys.iter().filter(|account| account.acknowledged.is_some()).count();
     assert!(
@@ -139,9 +153,11 @@ async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write(
         "{acknowledged} of {} keys were written: too few to show anything",
         keys.len()
     );
+
     keys.extend(burst);
     let lost = check_all(&ground, &keys).await;
     let open = keys.iter().filter(|account| account.open.is_some()).count();
+
     eprintln!("zone a killed, whole after {whole_after:.1?}; {open} writes with unknown outcome");
     eprintln!("{}\n{}", before.line("before", Duration::from_secs(2)), after.line("after", lasted));
     assert!(before.lost.is_empty(), "{} lost before: {:#?}", before.lost.len(), few(&before.lost));
@@ -163,16 +179,20 @@ async fn burst_and_kill(plain: &Plain, victims: &[NodeProcess]) -> Vec<KeyAccoun
                 Err(Failure::Unknown(_)) => account.open = Some(1),
                 Err(Failure::Refused(_)) => {}
             }
+
             account
         })
         .collect();
+
     let mut accounts = Vec::new();
     while let Some(account) = writes.next().await {
         accounts.push(account);
+
         if accounts.len() == ACKNOWLEDGED {
             victims.iter().for_each(NodeProcess::kill9);
         }
     }
+
     accounts
 }
 
@@ -193,27 +213,35 @@ async fn kill_on_acknowledgement(first_partition: usize) {
     let mut written = Vec::new();
     let mut took = Vec::new();
     let mut restarted = BTreeSet::new();
+
     for (round, key) in keys.iter().enumerate() {
         let level = if round % 2 == 0 { Consistency::Quorum } else { Consistency::Strong };
         let killed = write_and_kill(&mut ground, key, round, level).await;
         let began = Instant::now();
+
         written.push(KeyAccount { acknowledged: Some(round as u64), ..KeyAccount::new(key.clone(), level) });
         let front = ground.front_of(&ground.nodes[round % ground.nodes.len()]).await;
         let what = format!("{key} is read: {killed} was killed");
+
         // Retry, because a request routed to the killed node gets no response.
         let read = eventually(READ_AGAIN, &what, || front.get(key, Consistency::Eventual)).await;
         assert_eq!(read, Some(round as u64), "{what}");
+
         took.push(began.elapsed());
+
         // A node that is killed twice in a row would be held back as a crash loop.
         if restarted.insert(killed.clone()) {
             ground.spawn(&killed);
         } else {
             ground.spawn_instead(&killed, &format!("spare-{round}"));
         }
+
         ground.whole().await;
     }
+
     let lost = check_all(&ground, &written).await;
     assert!(lost.is_empty(), "{lost:#?}");
+
     took.sort_unstable();
     eprintln!(
         "{ROUNDS} nodes killed; until its key was read again: p50 {:.1?}, max {:.1?}",
@@ -237,6 +265,7 @@ async fn write_and_kill(ground: &mut Ground, key: &str, round: usize, level: Con
                     0..3 => owner.to_owned(),
                     other => ground.nodes[(round + other) % ground.nodes.len()].name.clone(),
                 };
+
                 ground.take(&name).kill9();
                 return name;
             }

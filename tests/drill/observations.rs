@@ -63,6 +63,7 @@ impl Tally {
     pub fn take(&self) -> Figures {
         let mut took = std::mem::take(&mut *self.took.lock().unwrap());
         took.sort_unstable();
+
         let failed = std::mem::take(&mut *self.failed.lock().unwrap());
         Figures { took, failed, lost: std::mem::take(&mut *self.lost.lock().unwrap()) }
     }
@@ -94,6 +95,7 @@ impl Figures {
         let p50 = self.at(0.5);
         let p99 = self.at(0.99);
         let max = self.at(1.0);
+
         format!(
             "{what:10} {:6} answered in {:4.1} s ({rate:4.0}/s), {} failed, {} lost; p50 {p50:7.1?}  p99 {p99:7.1?}  max {max:7.1?}",
             self.answered(),

@@ -18,10 +18,12 @@ fn without_patience(server: &NatsServer) -> ConnectOptions {
 async fn an_unreachable_server_is_waited_for_and_then_named_in_the_error() {
     let mut server = NatsServer::start();
     server.stop();
+
     let options = ConnectOptions { wait: Duration::from_millis(700), ..server.connect_options() };
     let started = Instant::now();
     let error = Connection::open(&options).await.unwrap_err();
     assert!(started.elapsed() >= options.wait);
+
     let port = server.port().to_string();
     assert!(matches!(&error, ConnectError::Unreachable { servers, .. } if servers.contains(&port)), "{error}");
 }
@@ -30,12 +32,14 @@ async fn an_unreachable_server_is_waited_for_and_then_named_in_the_error() {
 async fn a_server_that_comes_up_within_the_wait_is_used() {
     let mut server = NatsServer::start();
     server.stop();
+
     let options = server.connect_options();
     let connecting = tokio::spawn(async move { Connection::open(&options).await });
     let server = tokio::task::spawn_blocking(move || {
         server.start_again();
         server
     });
+
     let server = server.await.unwrap();
     let connection = connecting.await.unwrap().unwrap();
     assert!(connection.is_connected(), "{}", server.url());
@@ -47,6 +51,7 @@ async fn one_reachable_server_of_several_is_enough() {
     let server = NatsServer::start();
     let mut gone = NatsServer::start();
     gone.stop();
+
     let options =
         ConnectOptions { servers: vec![format!("{}, {}", gone.url(), server.url())], ..server.connect_options() };
     assert!(Connection::open(&options).await.unwrap().is_connected());
@@ -60,12 +65,15 @@ async fn wrong_credentials_are_rejected_immediately_and_correct_ones_accepted() 
         credentials: Credentials::UserPassword { user: "ring".to_owned(), password: password.to_owned() },
         ..server.connect_options()
     };
+
     let started = Instant::now();
+
     for options in [with("wrong"), server.connect_options()] {
         let error = Connection::open(&options).await.unwrap_err();
         assert!(matches!(error, ConnectError::Authorization { .. }), "{error}");
         assert!(!error.to_string().contains("wrong"), "{error}");
     }
+
     assert!(started.elapsed() < Duration::from_secs(5), "was retried");
     assert!(Connection::open(&with("right")).await.unwrap().is_connected());
 }
@@ -92,9 +100,11 @@ async fn disconnect_and_reconnect_are_reported() {
     let connection = server.connect().await;
     let mut connected = connection.connected();
     assert!(*connected.borrow_and_update());
+
     server.kill9();
     tokio::time::timeout(SOON, connected.wait_for(|up| !up)).await.unwrap().unwrap();
     assert!(!connection.is_connected());
+
     server.start_again();
     tokio::time::timeout(SOON, connected.wait_for(|up| *up)).await.unwrap().unwrap();
     assert!(connection.is_connected());
@@ -106,6 +116,7 @@ async fn pings_detect_a_frozen_server() {
     let options = ConnectOptions { ping_interval: Duration::from_millis(300), ..server.connect_options() };
     let connection = Connection::open(&options).await.unwrap();
     let mut connected = connection.connected();
+
     server.pause();
     let told = tokio::time::timeout(SOON, connected.wait_for(|up| !up)).await;
     server.resume();

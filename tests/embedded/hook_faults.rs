@@ -32,19 +32,23 @@ struct Fixture {
 impl Fixture {
     async fn start(service: fn() -> Arc<FaultyCounters>) -> Self {
         let server = NatsServer::start();
+
         // An eviction would lose unreplicated state, so the lease must outlast the stalls of a busy machine.
         let timing = Timing { backoff_max: Duration::from_secs(2), ..Timing::for_lease(Duration::from_secs(15)) };
         let embedded = Embedded { timing, partitions: PARTITIONS, ..Embedded::fast(server.connect_options()) };
         let old = service();
         let new = service();
         let first = embedded.start("first", old.clone()).await;
+
         serves(&first, 8).await;
         let keys = (0..1000).map(|number| format!("key-{number}"));
         let keys: BTreeMap<_, _> = keys.map(|key| (first.partition_for(&key), key)).collect();
         assert_eq!(keys.len(), usize::from(PARTITIONS));
+
         for key in keys.values() {
             first.call(key, "add", "").timeout(LIMIT).await.unwrap();
         }
+
         Self { embedded, first, old, new, keys, _server: server }
     }
 
@@ -93,6 +97,7 @@ async fn alert(observer: &Ring, node: &Ring, is_active: bool) -> String {
                 && alert.node.as_ref() == Some(node.name())
                 && alert.is_active() == is_active
         });
+
         found.map(|alert| alert.detail.clone()).ok_or_else(|| format!("{alerts:?}"))
     })
     .await
@@ -104,6 +109,7 @@ async fn a_slow_hook_delays_the_move_and_loses_nothing() {
         let fixture = Fixture::start(FaultyCounters::new).await;
         let is_old_owners = matches!(hook, Hook::OnRelease | Hook::Snapshot);
         if is_old_owners { &fixture.old } else { &fixture.new }.inject(hook, SLOW);
+
         let second = fixture.join().await;
         fixture.assert_balances_intact(&second).await;
         eventually(LIMIT, "the old owner has discarded the partitions that moved", || async {
@@ -112,6 +118,7 @@ async fn a_slow_hook_delays_the_move_and_loses_nothing() {
         })
         .await;
     });
+
     futures::future::join_all(cases).await;
 }
 
@@ -124,18 +131,23 @@ async fn a_node_that_cannot_start_partitions_loses_no_state_raises_an_alert_and_
         (FaultyCounters::new, Hook::OnOwn, Fault::Panic, "on_own: "),
         (FaultyCounters::replicated, Hook::OnOwn, Fault::Error, "on_own: "),
     ];
+
     let cases = cases.map(async |(service, hook, fault, named)| {
         let fixture = Fixture::start(service).await;
         fixture.new.inject(hook, fault);
+
         let second = fixture.join().await;
         was_called(&fixture.new, hook, 4).await;
         fixture.assert_counts_intact(&fixture.first).await;
+
         let detail = alert(&fixture.first, &second, true).await;
         assert!(detail.contains(named) && detail.contains("injected"), "{detail}");
+
         fixture.new.heal();
         fixture.assert_balances_intact(&second).await;
         alert(&second, &second, false).await;
     });
+
     futures::future::join_all(cases).await;
 }
 
@@ -144,6 +156,7 @@ async fn a_draining_owner_stays_until_a_failing_successor_has_started() {
     let cases = [FaultyCounters::new, FaultyCounters::replicated].map(async |service| {
         let fixture = Fixture::start(service).await;
         fixture.new.inject(Hook::OnOwn, Fault::Error);
+
         let second = fixture.join().await;
         was_called(&fixture.new, Hook::OnOwn, 1).await;
         fixture.first.drain();
@@ -154,6 +167,7 @@ async fn a_draining_owner_stays_until_a_failing_successor_has_started() {
         serves(&second, 8).await;
         fixture.assert_counts_intact(&second).await;
     });
+
     futures::future::join_all(cases).await;
 }
 
@@ -162,8 +176,10 @@ async fn the_old_owner_resumes_with_its_state_after_restore_hangs() {
     let mut fixture = Fixture::start(FaultyCounters::new).await;
     fixture.embedded.timing.hook_limit = Duration::from_secs(1);
     fixture.new.inject(Hook::Restore, Fault::Hang);
+
     let second = fixture.join().await;
     assert_eq!(tokio::time::timeout(LIMIT, second.wait()).await.unwrap(), Err(NodeError::HookHung));
+
     serves(&fixture.first, 8).await;
     fixture.assert_counts_intact(&fixture.first).await;
 }
@@ -174,6 +190,7 @@ async fn an_owner_keeps_its_state_if_on_own_fails_after_an_abandoned_handoff() {
     let calls = fixture.old.calls(Hook::OnOwn);
     fixture.old.inject(Hook::Snapshot, Fault::Error);
     fixture.old.inject(Hook::OnOwn, Fault::Error);
+
     let second = fixture.join().await;
     was_called(&fixture.old, Hook::OnOwn, calls + 1).await;
     fixture.old.heal();
@@ -186,18 +203,22 @@ async fn a_hanging_snapshot_is_cancelled_at_the_hook_limit() {
     let old = FaultyCounters::new();
     let new = FaultyCounters::new();
     let first = ring.add_node("first", old.clone()).await;
+
     ring.settled().await;
     let keys = || (0..20).map(|number| format!("key-{number}"));
     for key in keys() {
         first.call(key, "add", "").await.unwrap();
     }
+
     old.inject(Hook::Snapshot, Fault::Hang);
     ring.add_node("second", new.clone()).await;
     ring.advance(Duration::from_secs(29)).await;
     assert_eq!((old.calls(Hook::Snapshot), first.status().moves.len()), (1, 1));
+
     old.heal();
     ring.advance(Duration::from_secs(5)).await;
     assert_eq!(new.partitions_held(), 1);
+
     for key in keys() {
         assert_eq!(first.call(key, "get", "").await.unwrap().payload, "1");
     }
@@ -209,21 +230,27 @@ async fn a_failing_node_is_retried_one_partition_at_a_time_with_backoff() {
     let ring = TestRing::builder().partitions(64).build();
     let old = FaultyCounters::new();
     let new = FaultyCounters::new();
+
     ring.add_node("first", old.clone()).await;
     ring.settled().await;
     new.inject(Hook::Restore, Fault::Error);
+
     let second = ring.add_node("second", new.clone()).await;
     ring.advance(Duration::from_secs(300)).await;
+
     let counts = || (new.calls(Hook::Restore), old.calls(Hook::OnRelease));
     let before = counts();
+
     for _ in 0..300 {
         let (attempts, _) = counts();
         ring.advance(Duration::from_secs(1)).await;
         assert!(counts().0 <= attempts + 1);
     }
+
     let attempts = counts().0 - before.0;
     let pauses = counts().1 - before.1;
     assert!((2..=20).contains(&attempts) && pauses <= 60, "{attempts} attempts and {pauses} pauses in five minutes");
+
     new.heal();
     ring.advance(Duration::from_secs(180)).await;
     assert_eq!(second.owned_partitions().len(), 32);
@@ -235,10 +262,13 @@ async fn a_node_that_is_replaced_during_restore_does_not_call_on_own() {
     let old = FaultyCounters::new();
     let new = FaultyCounters::new();
     let first = ring.add_node("first", old.clone()).await;
+
     ring.settled().await;
+
     for number in 0..20 {
         first.call(format!("key-{number}"), "add", "").await.unwrap();
     }
+
     new.inject(Hook::Restore, Fault::Slow(Duration::from_secs(15)));
     ring.add_node("second", new.clone()).await;
     ring.advance(Duration::from_secs(3)).await;
@@ -246,6 +276,7 @@ async fn a_node_that_is_replaced_during_restore_does_not_call_on_own() {
     ring.advance(Duration::from_secs(20)).await;
     assert_eq!((new.calls(Hook::Restore), new.calls(Hook::OnOwn)), (1, 0));
     assert_eq!(first.owned_partitions().len(), 2);
+
     ring.heal("second");
     ring.advance(Duration::from_secs(5)).await;
     assert_eq!(new.calls(Hook::OnRelease), 0);

@@ -30,15 +30,19 @@ fn the_installer_takes_a_new_enough_server_from_path_and_a_second_run_changes_no
     let into = folder.path().to_str().unwrap();
     let server = cli::nats_server();
     let path = format!("{}:/usr/bin:/bin", server.parent().unwrap().display());
+
     let run = || {
         let script = cli::root().join("nats/install.sh");
         Command::new(script).args(["--no-cli", "--into", into]).env("PATH", &path).output().unwrap()
     };
+
     let first = run();
     assert!(first.status.success(), "{}", text(&first.stderr));
     assert!(text(&first.stdout).contains("the one on PATH"), "{}", text(&first.stdout));
+
     let second = run();
     assert!(text(&second.stdout).contains("already there"), "{}", text(&second.stdout));
+
     let version = Command::new(folder.path().join("nats-server")).arg("--version").output().unwrap();
     assert!(text(&version.stdout).starts_with("nats-server: v2."), "{}", text(&version.stdout));
 }
@@ -50,8 +54,10 @@ fn the_installer_rejects_invalid_arguments_and_documents_its_options() {
         assert_eq!(refused.status.code(), Some(2), "{wrong:?}");
         assert!(text(&refused.stderr).contains("--help"), "{wrong:?}: {}", text(&refused.stderr));
     }
+
     let help = install(&["--help"]);
     assert!(help.status.success());
+
     for option in ["--server", "--into", "--no-cli", "--old-servers", "NATS_RING_REQUIRE_NATS_CLI"] {
         assert!(text(&help.stdout).contains(option), "--help does not name {option}");
     }
@@ -62,11 +68,13 @@ fn the_installer_fails_with_one_message_when_no_source_is_available() {
     let folder = tempfile::tempdir().unwrap();
     let tools = folder.path().join("tools");
     std::fs::create_dir(&tools).unwrap();
+
     // Provide the basic utilities that the script needs, but no tool that could fetch a server.
     for tool in "bash env dirname mktemp mkdir rm chmod sed tail head find cp mv ln cat".split(' ') {
         let found = ["/usr/bin", "/bin"].map(|d| std::path::Path::new(d).join(tool)).into_iter().find(|p| p.exists());
         std::os::unix::fs::symlink(found.unwrap(), tools.join(tool)).unwrap();
     }
+
     let script = cli::root().join("nats/install.sh");
     let failed = Command::new(script).arg("--into").arg(folder.path().join("bin")).env("PATH", tools).output().unwrap();
     assert_eq!(failed.status.code(), Some(1), "{}", text(&failed.stdout));
@@ -79,10 +87,12 @@ fn every_configuration_is_valid_and_drops_frozen_clients_quickly() {
         let path = cli::root().join("nats").join(name);
         let checked = Command::new(cli::nats_server()).arg("-t").arg("-c").arg(&path).output().unwrap();
         assert!(checked.status.success(), "{name}: {}", text(&checked.stderr));
+
         let conf = std::fs::read_to_string(&path).unwrap();
         for line in ["ping_interval: \"2s\"", "ping_max: 2", "sync_interval: always", "127.0.0.1:"] {
             assert!(conf.contains(line), "{name} does not set {line}");
         }
+
         assert!(conf.contains("store_dir: \"./nats/.data/"), "{name} stores outside the folder that git ignores");
     }
 }
@@ -95,6 +105,7 @@ fn every_configuration_is_valid_with_the_mapping_include_enabled() {
         let conf = std::fs::read_to_string(&path).unwrap();
         let line = "\n# include \"./mapping.conf\"";
         assert!(conf.contains(line), "{name} does not name the mapping");
+
         std::fs::write(&path, conf.replace(line, &line.replace("# ", ""))).unwrap();
         let checked = Command::new(cli::nats_server()).arg("-t").arg("-c").arg(&path).output().unwrap();
         assert!(checked.status.success(), "{name}: {}", text(&checked.stderr));

@@ -36,11 +36,14 @@ async fn pipelined_calls_are_executed_once_and_get_their_own_responses() {
             let calls = (0..CALLS_PER_KEY).map(|_| cache.increment(format!("key-{key}").into(), key, None));
             let (sums, read) = tokio::join!(join_all(calls), cache.get("large".into()));
             assert_eq!(read.unwrap().found.unwrap().value, large);
+
             let mut sums: Vec<_> = sums.into_iter().map(|reply| reply.unwrap().value).collect();
             sums.sort_unstable();
+
             let expected: Vec<_> = (1..=CALLS_PER_KEY).map(|call| (round * CALLS_PER_KEY + call) * key).collect();
             assert_eq!(sums, expected);
         };
+
         join_all((1..=KEYS).map(&count)).await;
     }
     ring.shutdown().await.unwrap();

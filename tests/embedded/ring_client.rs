@@ -35,8 +35,10 @@ async fn answerers(client: &RingClient) -> BTreeSet<String> {
         let reply = client.call(&key, "who", "").await.unwrap();
         assert_eq!(reply.partition, client.partition_for(&key));
         assert_eq!(reply.payload, Bytes::from(format!("{}@{}", reply.node, reply.epoch)));
+
         names.insert(reply.node.to_string());
     }
+
     names
 }
 
@@ -46,17 +48,21 @@ async fn a_client_reaches_every_owner_without_being_a_member() {
     let embedded = Embedded::fast(server.connect_options());
     let one = embedded.start("one", Recorder::new("one")).await;
     let two = embedded.start("two", Recorder::new("two")).await;
+
     settled(&one, 2, SOON).await;
     let client = RingClient::connect(server.connect_options(), ring_name()).await.unwrap();
     assert_eq!(client.partitions(), one.shape().partitions);
     assert_eq!(answerers(&client).await, ["one", "two"].map(str::to_owned).into());
+
     for number in 0..100 {
         let key = format!("key-{number}");
         assert_eq!(client.node_for(&key), one.node_for(&key));
     }
+
     assert_eq!(one.status().members.len(), 2, "the client is no member");
     one.shutdown().await.unwrap();
     assert_eq!(answerers(&client).await, ["two".to_owned()].into(), "the client follows every move");
+
     two.shutdown().await.unwrap();
 }
 
@@ -66,6 +72,7 @@ async fn a_missing_ring_is_named_in_the_error_and_not_created() {
     let error = RingClient::connect(server.connect_options(), RingName::new("nowhere").unwrap()).await.err().unwrap();
     assert!(matches!(&error, ClientError::NoSuchRing { .. }), "{error:?}");
     assert!(error.to_string().contains("'nowhere'") && error.to_string().contains("ring-nowhere"), "{error}");
+
     let jetstream = jetstream::new(async_nats::connect(server.url()).await.unwrap());
     assert!(jetstream.get_key_value("ring-nowhere").await.is_err(), "a client created the bucket");
 }
@@ -82,9 +89,11 @@ async fn the_cache_works_through_a_ring_client() {
     let client = RingClient::connect(nats, ring_name()).await.unwrap();
     let cache = CacheClient::new(Arc::new(client), limits);
     let key = Bytes::from_static(b"user:1");
+
     cache.set(key.clone(), Bytes::from_static(b"\"Alice\""), None).await.unwrap();
     let found = cache.get(key).await.unwrap();
     assert_eq!(found.found.unwrap().value, Bytes::from_static(b"\"Alice\""));
+
     ring.shutdown().await.unwrap();
 }
 
@@ -93,6 +102,7 @@ async fn a_closed_client_rejects_calls_and_a_dropped_one_leaks_no_consumer() {
     let server = NatsServer::start();
     let ring = Embedded::fast(server.connect_options()).start("one", Recorder::new("one")).await;
     settled(&ring, 1, SOON).await;
+
     let jetstream = jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let consumers = async || jetstream.get_stream(BUCKET).await.unwrap().cached_info().state.consumer_count;
     let before = consumers().await;
@@ -100,15 +110,18 @@ async fn a_closed_client_rejects_calls_and_a_dropped_one_leaks_no_consumer() {
     let closed = RingClient::connect(&nats, ring_name()).await.unwrap();
     let dropped = RingClient::connect(&nats, ring_name()).await.unwrap();
     assert!(consumers().await >= before + 2);
+
     closed.close().await;
     let refused = closed.call("key", "who", "").await.unwrap_err();
     assert!(matches!(&refused, CallError::Unavailable { reason, .. } if reason.contains("closed")), "{refused}");
+
     drop(dropped);
     eventually(SOON, "its consumers are gone", || async {
         let count = consumers().await;
         if count <= before { Ok(()) } else { Err(count) }
     })
     .await;
+
     ring.shutdown().await.unwrap();
 }
 
@@ -119,24 +132,31 @@ async fn concurrent_reads_on_multithreaded_nodes_return_correct_values_while_a_n
         let node = NodeName::new(name).unwrap();
         let config = CacheConfig { memory_bytes: 1 << 26, max_value_bytes: 1024, node: node.clone() };
         let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
+
         nats_ring::NodeBuilder::new(server.connect_options(), ring_name(), node).start(cache).await.unwrap()
     };
+
     let one = start("one").await;
     let two = start("two").await;
     settled(&one, 2, SOON).await;
+
     let client = RingClient::connect(server.connect_options(), ring_name()).await.unwrap();
     let cache = CacheClient::new(Arc::new(client), Limits::default());
     let numbers = cache.typed::<u32>();
+
     let write_and_read = async |number: u32| {
         let key = format!("key-{number}");
         numbers.insert(&key, &number).await.unwrap();
+
         for _ in 0..10 {
             assert_eq!(numbers.get(&key).await.unwrap(), Some(number));
         }
     };
+
     futures::future::join_all((0..200).map(write_and_read)).await;
     tokio::join!(futures::future::join_all((200..400).map(write_and_read)), one.shutdown()).1.unwrap();
     assert_eq!(numbers.len().await.unwrap(), 400);
     assert_eq!(cache.get("key-7".into()).await.unwrap().found.unwrap().value, "7", "typed keys have no prefix");
+
     two.shutdown().await.unwrap();
 }

@@ -36,6 +36,7 @@ impl Played {
         let store = MemStore::new(7);
         let played = Self { seen: store.connect(), store };
         played.meta(1, partitions).await;
+
         let parts = ClientParts {
             ring: RingName::new("played").unwrap(),
             store: Arc::new(played.seen.clone()),
@@ -43,6 +44,7 @@ impl Played {
             clock: Arc::new(BootClock),
             chance: RandomSource::seeded(7),
         };
+
         let client = RingClient::start(parts).await.unwrap();
         (played, client)
     }
@@ -59,6 +61,7 @@ impl Played {
             partitions: PartitionCount::new(partitions).unwrap(),
             key_hash: KeyHash::Xxh3,
         };
+
         self.write(&Key::Meta, Record::Meta(meta)).await;
     }
 
@@ -68,6 +71,7 @@ impl Played {
         let generation = Generation::new(1);
         let epoch = Epoch::new(epoch);
         let claim = Claim { generation, epoch, owner: owner.clone(), replicas: vec![owner], state };
+
         self.write(&Key::Own(PartitionId::new(partition)), Record::Own(claim)).await;
     }
 }
@@ -85,11 +89,13 @@ async fn until_owned(client: &RingClient, partition: u16, owner: Option<(&str, u
 async fn routes_stay_correct_across_gaps_duplicates_and_a_lost_connection() {
     let (played, client) = Played::new(4).await;
     played.store.set_faults(Faults { watch_repeat: 0.3, watch_gap: 0.3, ..Faults::default() });
+
     for epoch in 1..40 {
         let owner = if epoch % 2 == 0 { "even" } else { "odd" };
         played.claim(u16::try_from(epoch % 4).unwrap(), epoch, owner, ClaimState::Held).await;
         tokio::task::yield_now().await;
     }
+
     until_owned(&client, 3, Some(("odd", 39))).await;
     until_owned(&client, 0, Some(("even", 36))).await;
     played.seen.set_connected(false);
@@ -133,6 +139,7 @@ async fn a_later_generation_is_followed_when_only_its_meta_is_seen() {
         if partitions == 8 { Ok(()) } else { Err(partitions) }
     })
     .await;
+
     until_owned(&client, 2, Some(("before", 9))).await;
     client.close().await;
 }

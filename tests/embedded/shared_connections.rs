@@ -56,6 +56,7 @@ async fn start(nats: &Connections, ring: &str, node: &str, service: &'static str
     let ring = RingName::new(ring).unwrap();
     let node = NodeName::new(node).unwrap();
     let timing = Timing { join_debounce: Duration::from_millis(200), ..Timing::for_lease(Duration::from_secs(1)) };
+
     NodeBuilder::new(nats, ring, node)
         .partitions(PartitionCount::new(8).unwrap())
         .timing(timing)
@@ -111,23 +112,28 @@ async fn traceparent_propagates_to_local_and_remote_owners() {
     let nats = connections(&server).await;
     let one = start(&nats, "traced", "one", "one").await;
     let two = start(&nats, "traced", "two", "two").await;
+
     settled(&one, 2, SOON).await;
     let keys: Vec<String> = (0..30).map(|number| format!("key-{number}")).collect();
     let here = keys.iter().find(|key| one.owns_key(key)).unwrap();
     let there = keys.iter().find(|key| two.owns_key(key)).unwrap();
+
     for key in [here, there] {
         let reply = traced(Some(PARENT.to_owned()), one.call(key, "trace", "").into_future()).await.unwrap();
         assert_eq!(reply.payload, PARENT, "{}", reply.node);
         assert_eq!(one.call(key, "trace", "").await.unwrap().payload, "", "{}", reply.node);
     }
+
     let plain = async_nats::connect(server.url()).await.unwrap();
     for (key, _) in keys.iter().zip(0..10) {
         let mut headers = async_nats::HeaderMap::new();
         headers.insert("traceparent", PARENT);
+
         let body = format!("{{\"key\":\"{key}\"}}");
         let reply = plain.request_with_headers("traced.trace", headers, body.into()).await.unwrap();
         assert_eq!(reply.payload, PARENT);
     }
+
     one.shutdown().await.unwrap();
     two.shutdown().await.unwrap();
 }
@@ -176,11 +182,14 @@ async fn ready_returns_once_the_node_has_joined_or_reports_why_it_never_will() {
     let server = NatsServer::start();
     let nats = connections(&server).await;
     let one = start(&nats, "waited", "one", "one").await;
+
     one.ready().await.unwrap();
     assert_eq!(one.status().not_ready, None);
+
     let namesake = start(&nats, "waited", "one", "one").await;
     let refused = tokio::time::timeout(SOON, namesake.ready()).await.unwrap().unwrap_err();
     assert!(matches!(refused, NodeError::NameLive { .. }), "{refused}");
+
     one.shutdown().await.unwrap();
     let left = tokio::time::timeout(SOON, one.ready()).await.unwrap();
     assert!(left.is_err(), "a node that has left never takes part");
@@ -211,13 +220,16 @@ async fn a_draining_node_finishes_the_slow_queries_that_it_has_accepted() {
     let node = NodeBuilder::new(&nats, RingName::new("asked").unwrap(), NodeName::new("one").unwrap());
     let ring = node.queries(vec!["slow"]).start(Arc::new(Named("one"))).await.unwrap();
     let slow = Arc::new(Slow(tokio::sync::Notify::new()));
+
     ring.answer_queries(slow.clone());
     settled(&ring, 1, SOON).await;
+
     let plain = async_nats::connect(server.url()).await.unwrap();
     let drain = async {
         tokio::time::timeout(SOON, slow.0.notified()).await.unwrap();
         ring.shutdown().await.unwrap();
     };
+
     let (response, ()) = tokio::join!(plain.request("asked.slow", "".into()), drain);
     assert_eq!(response.unwrap().payload, "done");
 }

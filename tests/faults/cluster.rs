@@ -25,6 +25,7 @@ async fn leader(url: &str, not: Option<usize>) -> usize {
         let stream = jetstream.get_stream(STREAM).await.map_err(|error| error.to_string())?;
         let info = stream.cached_info();
         assert_eq!(info.config.num_replicas, 3);
+
         let name = info.cluster.as_ref().and_then(|cluster| cluster.leader.clone()).ok_or("none")?;
         let number = name.rsplit('-').next().unwrap().parse().unwrap();
         if Some(number) == not { Err(name) } else { Ok(number) }
@@ -37,29 +38,38 @@ async fn killing_the_stream_leader_evicts_no_node_and_preserves_epochs() {
     let mut cluster = NatsCluster::start();
     let nodes = start(&cluster.url(), &["node-1", "node-2", "node-3"], &[]).await;
     let everybody: Vec<&NodeProcess> = nodes.iter().collect();
+
     set(&nodes[0], &all(), "before").await.unwrap();
     let table = settled(&everybody, ELECTION_LIMIT).await;
     let before = Bucket::open(&cluster.url()).await.leases().await;
     let led = leader(&cluster.url(), None).await;
     let killed = Instant::now();
+
     cluster.server(led).kill9();
     let up: Vec<String> = (0..3).filter(|n| *n != led).map(|n| cluster.server(n).url()).collect();
     leader(&up.join(","), Some(led)).await;
+
     let elected = killed.elapsed();
+
     for node in &nodes {
         node.wait_ready(ELECTION_LIMIT).await;
     }
+
     all_read(&everybody, &all(), "before", ELECTION_LIMIT).await;
     let suspended = nodes.iter().filter(|node| node.log().contains("suspended: no heartbeat")).count();
     let served = killed.elapsed();
+
     eprintln!("leader killed: another after {elected:?}, {suspended} of 3 were suspended, all served after {served:?}");
+
     // Wait a little over one lease, long enough for any eviction to happen.
     tokio::time::sleep(DEFAULT_LEASE + DEFAULT_LEASE / 3).await;
     assert_eq!(settled(&everybody, ELECTION_LIMIT).await, table, "same owners, same epochs");
+
     let after = Bucket::open(&up.join(",")).await.leases().await;
     for (node, lease) in &after {
         assert_eq!((lease.incarnation, lease.state), (before[node].incarnation, before[node].state), "{node}");
     }
+
     set(&nodes[1], &all(), "after").await.unwrap();
     all_read(&everybody, &all(), "after", ELECTION_LIMIT).await;
 }
@@ -73,6 +83,7 @@ async fn nodes_leave_an_isolated_server_without_losing_their_leases() {
             return;
         }
     }
+
     panic!("no node was ever on a server that was cut off");
 }
 
@@ -83,17 +94,21 @@ async fn was_left() -> bool {
     let (cluster, routes) = Routes::start(logs.path()).await;
     let nodes = start(&cluster.url(), &["node-1", "node-2", "node-3"], &[]).await;
     let everybody: Vec<&NodeProcess> = nodes.iter().collect();
+
     set(&nodes[0], &all(), "before").await.unwrap();
     let table = settled(&everybody, ELECTION_LIMIT).await;
     let cut_off = (leader(&cluster.url(), None).await + 1) % 3;
+
     routes.set(cut_off, Link::Swallowing);
     tokio::time::sleep(DEFAULT_LEASE * 2).await;
     all_read(&everybody, &all(), "before", DEFAULT_LEASE).await;
     routes.set(cut_off, Link::Open);
     leader(&cluster.url(), None).await;
     assert_eq!(settled(&everybody, ELECTION_LIMIT).await, table, "same owners, same epochs");
+
     let log_of_any = |what: &str| nodes.iter().any(|node| node.log().contains(what));
     assert!(!log_of_any("lease lost"), "a lease was lost");
+
     log_of_any("trying another server")
 }
 
@@ -163,6 +178,7 @@ fn unadvertised(logs: &Path) -> NatsCluster {
     let ports = free_ports(3);
     let others = |n: usize| (0..3).filter(move |other| *other != n);
     let routes = (0..3).map(|n| others(n).map(|other| format!("nats://127.0.0.1:{}", ports[other])).collect());
+
     NatsCluster::start_routed(&ports, &routes.collect::<Vec<_>>(), logs, "")
 }
 
@@ -182,6 +198,7 @@ async fn a_node_that_knows_only_an_isolated_leader_advises_listing_all_servers()
     let logs = tempfile::tempdir().unwrap();
     let mut cluster = tokio::task::block_in_place(|| unadvertised(logs.path()));
     let nodes = start(&cluster.server(0).url(), &["node-1"], &["--lease", "2s"]).await;
+
     lead(&mut cluster, 0).await;
     [1, 2].into_iter().for_each(|other| cluster.server(other).kill9());
     nodes[0].wait_log("list all servers of the cluster", DEFAULT_LEASE * 2).await;
@@ -190,9 +207,11 @@ async fn a_node_that_knows_only_an_isolated_leader_advises_listing_all_servers()
 /// The index of the metadata leader, which creates streams and consumers, according to the latest server log entry.
 fn metadata_leader(logs: &Path) -> Option<usize> {
     const SAID: &str = "new metadata leader: server-";
+
     let text = |n| std::fs::read_to_string(logs.join(format!("server-{n}.log"))).unwrap_or_default();
     let mut said: Vec<String> = (0..3).flat_map(|n| text(n).lines().map(str::to_owned).collect::<Vec<_>>()).collect();
     said.retain(|line| line.contains(SAID));
+
     // Order by time of day, skipping the process ID and the date that precede it.
     let last = said.iter().max_by_key(|line| line.split(' ').nth(2).map(str::to_owned))?;
     last.split(SAID).nth(1)?.split('/').next()?.parse().ok()
@@ -203,6 +222,7 @@ async fn lease_of(jetstream: &async_nats::jetstream::Context, node: &str) -> Res
     let stream = jetstream.get_stream_no_info(STREAM).await.map_err(|error| error.to_string())?;
     let subject = format!("$KV.{BUCKET}.lease.{node}");
     let last = stream.get_last_raw_message_by_subject(&subject).await.map_err(|error| error.to_string())?;
+
     match Record::decode(&Key::Lease(NodeName::new(node).unwrap()), &last.payload) {
         Ok(Record::Lease(lease)) => Ok(lease),
         other => Err(format!("{other:?}")),
@@ -266,20 +286,25 @@ async fn a_one_shot_client_gets_a_response_despite_a_slow_route_to_the_owners_se
     let (mut cluster, routes) = Routes::start(logs.path()).await;
     let urls = [0, 1, 2].map(|n| cluster.server(n).url());
     let nodes = [0, 1].map(|n| NodeProcess::spawn(&format!("node-{n}"), &urls[n], &[]));
+
     for node in &nodes {
         node.wait_ready(ELECTION_LIMIT).await;
     }
+
     settled(&nodes.iter().collect::<Vec<_>>(), ELECTION_LIMIT).await;
     routes.set_between(1, 2, Link::Slow(Duration::from_millis(100)));
+
     let mut unanswered = Vec::new();
     for number in 0..40 {
         let client = async_nats::connect(&urls[2]).await.unwrap();
         let body = format!(r#"{{"key":"count-{number}"}}"#);
         let asked = client.request("cache-platform.incr", body.into());
+
         if !matches!(tokio::time::timeout(Duration::from_secs(2), asked).await, Ok(Ok(_))) {
             unanswered.push(number);
         }
     }
+
     assert_eq!(unanswered, Vec::<i32>::new());
 }
 
@@ -291,6 +316,7 @@ async fn one_address(ports: [u16; 3], first_at_first: usize) -> String {
     tokio::spawn(async move {
         for number in 0.. {
             let Ok((mut client, _)) = listener.accept().await else { return };
+
             let server = if number < first_at_first { 0 } else { number % 3 };
             tokio::spawn(async move {
                 let mut server = tokio::net::TcpStream::connect(("127.0.0.1", ports[server])).await.unwrap();
@@ -298,6 +324,7 @@ async fn one_address(ports: [u16; 3], first_at_first: usize) -> String {
             });
         }
     });
+
     url
 }
 
@@ -307,6 +334,7 @@ async fn a_node_behind_a_load_balancer_leaves_an_isolated_server() {
     let (mut cluster, routes) = Routes::start(logs.path()).await;
     let ports = [0, 1, 2].map(|n| cluster.server(n).port());
     let nodes = start(&one_address(ports, 2).await, &["node-1"], &[]).await;
+
     set(&nodes[0], &all(), "before").await.unwrap();
     lead(&mut cluster, 1).await;
     routes.set(0, Link::Swallowing);

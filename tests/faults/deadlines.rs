@@ -139,6 +139,7 @@ impl Pair {
             let replies = self.clients[HEALTHY].get_many(keys).await;
             counts.push(replies.into_iter().filter_map(|reply| reply.unwrap().found).count());
         }
+
         counts
     }
 

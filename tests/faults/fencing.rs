@@ -40,9 +40,11 @@ async fn owners(client: &async_nats::Client, count: usize) -> Vec<String> {
                 other => return Err(format!("{other:?}")),
             }
         }
+
         let mut names = owners.clone();
         names.sort();
         names.dedup();
+
         let share = 64 / count;
         let even = names.iter().all(|name| owners.iter().filter(|owner| *owner == name).count() >= share);
         if names.len() == count && even { Ok(owners) } else { Err(format!("{names:?}")) }
@@ -56,6 +58,7 @@ async fn write(client: async_nats::Client, key: String, value: &'static str, lim
     let answer = tokio::time::timeout(limit, client.request("fenced-writer.write", body.into())).await;
     let message = answer.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())?;
     let answer: Value = serde_json::from_slice(&message.payload).map_err(|error| error.to_string())?;
+
     if answer["written"] == true { Ok(answer) } else { Err(answer.to_string()) }
 }
 

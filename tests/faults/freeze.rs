@@ -32,9 +32,11 @@ fn hammer(base: String, partitions: &[usize]) -> Vec<JoinHandle<Vec<Read>>> {
             while seen.is_empty() || began.elapsed() < HAMMERING {
                 seen.push(read(&http, &base, p).await);
             }
+
             seen
         })
     };
+
     partitions.iter().map(|p| reader(*p)).collect()
 }
 
@@ -54,9 +56,11 @@ async fn ask_its_subject(nats: &str, subject: &str, partitions: &[usize]) -> Vec
             trace: None,
             once: None,
         };
+
         let client = client.clone();
         let subject = subject.to_owned();
         let message = seal(&head, body.as_bytes()).unwrap();
+
         tokio::spawn(async move {
             match tokio::time::timeout(PATIENCE, client.request(subject, message)).await {
                 Ok(Ok(message)) => String::from_utf8_lossy(&message.payload).into_owned(),
@@ -65,6 +69,7 @@ async fn ask_its_subject(nats: &str, subject: &str, partitions: &[usize]) -> Vec
             }
         })
     };
+
     let asked: Vec<_> = partitions.iter().map(|p| ask(*p)).collect();
     client.flush().await.unwrap();
     asked
@@ -77,6 +82,7 @@ fn assert_new_or_refused(answers: &[Read]) -> usize {
     let other: Vec<_> = answers.iter().filter(|r| **r != Read::Value("new".into())).collect();
     let other: Vec<_> = other.into_iter().filter(|r| !matches!(r, Read::Refused(503 | 504, _))).collect();
     assert!(other.is_empty(), "{} answers of a node that is not the owner, as {:?}", other.len(), other[0]);
+
     eprintln!("the woken node over HTTP: {new} answers with the new value, {refused} refused, none else");
     new
 }
@@ -115,6 +121,7 @@ async fn node_frozen_beyond_its_lease_stops_acting_as_owner_and_rejoins_as_a_new
         let parsed: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
         let is_owner = parsed["found"].is_boolean() && parsed["value"] != "new";
         assert!(!is_owner, "asked by NATS directly, it answered as owner: {answer}");
+
         by_nats += usize::from(parsed.is_object());
     }
     eprintln!("the woken node by NATS directly: {by_nats} of {} answered", former.len());

@@ -39,6 +39,7 @@ fn spawn(server: &NatsServer, name: &str, user: &str, lease: &str) -> NodeProces
 async fn start_pair(server: &NatsServer, leases: [&str; 2]) -> [NodeProcess; 2] {
     let owner = spawn(server, "node-1", "isolated", leases[0]);
     owner.wait_ready(LIMIT).await;
+
     let replica = spawn(server, "node-2", "isolated", leases[1]);
     replica.wait_ready(LIMIT).await;
     [owner, replica]

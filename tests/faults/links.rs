@@ -27,6 +27,7 @@ async fn cut_watches(server: &NatsServer) -> usize {
     let stream = jetstream.get_stream(STREAM).await.unwrap();
     let names: Vec<String> = stream.consumer_names().try_collect().await.unwrap();
     let deleted = join_all(names.iter().map(|name| stream.delete_consumer(name))).await;
+
     deleted.into_iter().filter(Result::is_ok).count()
 }
 
@@ -34,20 +35,25 @@ async fn cut_watches(server: &NatsServer) -> usize {
 async fn node_joins_within_seconds_and_routes_are_correct_after_all_watches_are_cut() {
     let (server, mut nodes) = three(&[]).await;
     set(&nodes[0], &all(), "kept").await.unwrap();
+
     let before = standing(&nodes, &server.url()).await;
     let cut = Instant::now();
     let deleted = cut_watches(&server).await;
     assert!(deleted >= 6, "{deleted} consumers deleted; each node has two watches");
+
     let joining = NodeProcess::spawn("node-4", &server.url(), &[]);
     joining.wait_ready(SOON).await;
     nodes.push(joining);
+
     let everybody: Vec<&NodeProcess> = nodes.iter().collect();
     let table = settled(&everybody, SOON.saturating_sub(cut.elapsed())).await;
     eprintln!("{deleted} watches cut: a fourth node has its share after {:?}", cut.elapsed());
+
     let claims = Bucket::open(&server.url()).await.claims().await;
     for (p, (owner, epoch)) in table.iter().enumerate() {
         assert_eq!((owner.as_deref(), *epoch), (Some(claims[&p].owner.node.as_str()), claims[&p].epoch.get()));
     }
+
     all_read(&everybody, &all(), "kept", SOON).await;
     nodes.pop().unwrap().sigterm();
     settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
@@ -64,17 +70,21 @@ fn keep_reading(base: String, partitions: &[usize], stop: &Arc<AtomicBool>) -> V
         let http = http.clone();
         let base = base.clone();
         let stop = Arc::clone(stop);
+
         tokio::spawn(async move {
             let mut seen = Vec::new();
             while !stop.load(Ordering::SeqCst) {
                 let began = Instant::now();
                 seen.push((began, p, read(&http, &base, p).await));
+
                 // Avoid starving other tasks: the node can serve thousands of reads per second.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
+
             seen
         })
     };
+
     partitions.iter().map(|p| reader(*p)).collect()
 }
 
@@ -123,6 +133,7 @@ fn assert_nothing_stale(seen: &[Seen], written: Instant) {
     let old = Read::Value("old".into());
     let new = Read::Value("new".into());
     let allowed = |read: &Read| *read == new || matches!(read, Read::Refused(503 | 504, _));
+
     // A read that began before the new value was acknowledged may still see the old one.
     let wrong = |(began, _, read): &&Seen| !allowed(read) && (*began >= written || *read != old);
     let wrong: Vec<_> = seen.iter().filter(wrong).collect();
@@ -143,20 +154,25 @@ async fn node_with_a_half_open_link_is_evicted_serves_no_stale_reads_and_rejoins
 async fn slow_link_causes_no_lease_expiry_or_failed_request() {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
+
     // A 200 ms round trip; a heartbeat is allowed 500 ms.
     proxy.set(Link::Slow(Duration::from_millis(100)));
     let mut nodes = start(&server.url(), &["node-1"], &[]).await;
     nodes.push(NodeProcess::spawn("node-2", &proxy.url(), &[]));
+
     let everybody: Vec<&NodeProcess> = nodes.iter().collect();
     settled(&everybody, SETTLE_LIMIT).await;
+
     let before = standing(&nodes, &server.url()).await;
     let began = Instant::now();
     let mut round = 0;
+
     while began.elapsed() < DEFAULT_LEASE * 3 / 2 {
         round += 1;
         let value = format!("round {round}");
         set(&nodes[round % 2], &all(), &value).await.unwrap();
         all_read(&everybody, &all(), &value, SOON).await;
     }
+
     assert_eq!(standing(&nodes, &server.url()).await, before);
 }

@@ -35,9 +35,11 @@ async fn goes_on(nodes: &[&NodeProcess], generation: u64, value: &str) {
         let table = served_table(nodes[0]).await?;
         let later = |(_, epoch): &&Row| *epoch > (generation - 1) << 32;
         let there = table.iter().filter(later).count();
+
         if there == table.len() { Ok(()) } else { Err(format!("{there} of {} partitions", table.len())) }
     })
     .await;
+
     settled(nodes, SETTLE_LIMIT).await;
     all_read(nodes, &all(), value, SETTLE_LIMIT).await;
     set(nodes[0], &all(), "after").await.unwrap();
@@ -72,14 +74,17 @@ async fn joining_node_that_recreates_the_bucket_joins_the_running_ring() {
 async fn entries_survive_nats_restarting_with_an_older_or_empty_disk() {
     let (mut server, nodes) = three(FAST).await;
     server.stop();
+
     let older = server.copy_files();
     server.start_again();
+
     let then = beats(&server).await;
     eventually(SETTLE_LIMIT, "all have renewed their leases since", || async {
         let now = beats(&server).await;
         if now.iter().zip(&then).all(|(now, then)| now > then) { Ok(()) } else { Err(format!("{then:?}, {now:?}")) }
     })
     .await;
+
     set(&nodes[0], &all(), "before").await.unwrap();
     server.stop();
     server.restore_files(older);
@@ -98,11 +103,14 @@ async fn entries_survive_a_graceful_restart_of_all_nodes() {
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap()]].concat();
     let names = ["node-1", "node-2", "node-3"];
     let nodes = start(&server.url(), &names, &flags).await;
+
     set(&nodes[0], &all(), "before").await.unwrap();
     nodes.iter().for_each(NodeProcess::sigterm);
+
     for node in &nodes {
         assert_eq!(node.wait_exit(DRAIN_LIMIT).await, Some(0), "{}", node.log());
     }
+
     // Start in a different order: the first node up must either have all the data or wait for a node that does.
     let nodes = start(&server.url(), &["node-3", "node-1", "node-2"], &flags).await;
     let read = read_all(&nodes[0], &all()).await;
@@ -120,25 +128,32 @@ async fn writes_and_deletes_survive_killing_all_nodes() {
     let mut nodes = start(&server.url(), &names, &flags).await;
     let all = all();
     let (gone, stay) = all.split_at(20);
+
     for round in 0..3 {
         set(&nodes[0], gone, &value).await.unwrap();
         value = format!("round {round}");
         set(&nodes[0], stay, &value).await.unwrap();
         delete(&nodes[1], gone).await;
+
         // At *eventual* an owner responds before its followers have the write, and a follower is restarted first.
         tokio::time::sleep(Duration::from_millis(500)).await;
+
         if round == 1 {
             // Long enough for new snapshots to be written and the old files removed.
             tokio::time::sleep(Duration::from_secs(12)).await;
         }
+
         nodes.iter().for_each(NodeProcess::kill9);
         nodes = start(&server.url(), &["node-3", "node-1", "node-2"], &flags).await;
+
         // In the shorter rounds, a node may be killed while it is still persisting the data it received.
         for node in nodes.iter().filter(|_| round == 1) {
             assert!(!node.log().contains("some replicas or recent writes are missing"), "{round}: {}", node.log());
         }
+
         let read = read_all(&nodes[0], stay).await;
         assert!(read.iter().all(|read| *read == Read::Value(value.clone())), "{round}: {read:?}");
+
         let read = read_all(&nodes[0], gone).await;
         assert!(read.iter().all(|read| *read == Read::Missing), "{round}: {read:?}");
     }
@@ -151,12 +166,14 @@ async fn entries_survive_killing_all_nodes_and_losing_the_nats_disk() {
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "10s"]].concat();
     let nodes = start(&server.url(), &["node-1", "node-2", "node-3"], &flags).await;
     let ring = Bucket::open(&server.url()).await.meta().await.nonce;
+
     set(&nodes[0], &all(), "before").await.unwrap();
     tokio::time::sleep(Duration::from_millis(1500)).await;
     nodes.iter().for_each(NodeProcess::kill9);
     server.stop();
     server.restore_files(tempfile::tempdir().unwrap());
     server.start_again();
+
     let again = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
     goes_on(&refs(&again), 2, "before").await;
     assert_eq!(Bucket::open(&server.url()).await.meta().await.nonce, ring);
@@ -169,12 +186,15 @@ async fn truncated_or_missing_wal_loses_nothing_that_other_nodes_have() {
     let flags = [FAST, &["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"]].concat();
     let names = ["node-1", "node-2", "node-3"];
     let mut nodes = start(&server.url(), &names, &flags).await;
+
     set(&nodes[0], &all(), "before").await.unwrap();
     tokio::time::sleep(Duration::from_millis(1500)).await;
+
     for damage in ["none", "cut", "none", "gone"] {
         let mut logs = (1..9).map(|number| folder.path().join(format!("cache-platform.node-1.{number}.log")));
         let log = logs.find(|log| log.exists()).unwrap();
         nodes.iter().for_each(NodeProcess::kill9);
+
         match damage {
             "cut" => {
                 let file = std::fs::OpenOptions::new().write(true).open(&log).unwrap();
@@ -183,6 +203,7 @@ async fn truncated_or_missing_wal_loses_nothing_that_other_nodes_have() {
             "gone" => std::fs::remove_file(&log).unwrap(),
             _ => {}
         }
+
         nodes = names.map(|name| NodeProcess::spawn(name, &server.url(), &flags)).into();
         all_read(&refs(&nodes), &all(), "before", Duration::from_secs(40)).await;
     }
@@ -193,6 +214,7 @@ async fn status_check_fails_after_all_nodes_die_undetected() {
     let server = NatsServer::start();
     let nodes = start(&server.url(), &["node-1"], &["--watched", "false"]).await;
     nodes[0].kill9();
+
     let mut status = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     let status = status.args(["status", "--check", "--nats", &server.url()]).kill_on_drop(true).output();
     let status = tokio::time::timeout(DRAIN_LIMIT, status).await.unwrap().unwrap();
@@ -205,12 +227,16 @@ async fn node_stopped_right_after_enabling_the_wal_keeps_its_entries() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--keep", folder.path().to_str().unwrap(), "--keep-every", "1h"];
     let mut nodes = start(&server.url(), &["node-1"], &flags[..2]).await;
+
     set(&nodes[0], &all(), "before").await.unwrap();
+
     for _ in 0..2 {
         nodes[0].sigterm();
         assert_eq!(nodes[0].wait_exit(DRAIN_LIMIT).await, Some(0));
+
         nodes[0] = NodeProcess::spawn("node-1", &server.url(), &flags);
         nodes[0].wait_log("lease acquired", SETTLE_LIMIT).await;
     }
+
     all_read(&refs(&nodes), &all(), "before", SETTLE_LIMIT).await;
 }

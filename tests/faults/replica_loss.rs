@@ -15,9 +15,11 @@ const AT_ONCE: Duration = Duration::from_millis(1500);
 async fn requests_for_lost_partitions_are_rejected_immediately_with_reason_and_remaining_time() {
     let (server, mut nodes) = three(&[FAST, &["--replicas", "2"]].concat()).await;
     set(&nodes[0], &all(), "value").await.unwrap();
+
     let client = async_nats::connect(server.url()).await.unwrap();
     let last = nodes.remove(2);
     nodes.iter().for_each(|node| node.kill9());
+
     let http = Http::with_limit(Duration::from_secs(10));
     let began = Instant::now();
     let ask = |key: &'static String| {
@@ -29,6 +31,7 @@ async fn requests_for_lost_partitions_are_rejected_immediately_with_reason_and_r
             (key, answer, asked.elapsed())
         }
     };
+
     // Wait until the failures are detected and the survivor takes over the partitions that it has replicas of.
     let mut refused = Vec::new();
     let mut served = 0;
@@ -38,12 +41,15 @@ async fn requests_for_lost_partitions_are_rejected_immediately_with_reason_and_r
         refused =
             answers.into_iter().filter(|(_, answer, _)| answer.text().contains("all replicas are lost")).collect();
     }
+
     assert!(!refused.is_empty() && served > 0, "{} refused, {served} served", refused.len());
+
     // Time a new request: the previous one may have been sent before the loss was detected.
     let (key, answer, took) = ask(refused[0].0).await;
     assert!(took < AT_ONCE, "{took:?}");
     assert_eq!(answer.status, 503, "{}", answer.text());
     assert!(answer.text().contains("the partition starts empty in "), "{}", answer.text());
+
     let request = client.request(format!("cache-platform.key.get.{key}"), "".into());
     let told = tokio::time::timeout(AT_ONCE, request).await.expect("an answer at once").unwrap();
     let told: Value = serde_json::from_slice(&told.payload).unwrap();

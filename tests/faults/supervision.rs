@@ -40,9 +40,11 @@ async fn three(server: &NatsServer) -> Vec<NodeProcess> {
     for node in &nodes {
         node.wait_ready(SETTLE_LIMIT).await;
     }
+
     settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
     set(&nodes[0], &all(), "kept").await.unwrap();
     copied(&nodes).await;
+
     nodes
 }
 
@@ -54,6 +56,7 @@ async fn copied(nodes: &[NodeProcess]) {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();
         let whole = rows.iter().filter(|row| row["replicas"].as_array().is_some_and(|all| all.len() == 3)).count();
+
         if whole == 64 { Ok(()) } else { Err(format!("{whole} have")) }
     })
     .await;
@@ -63,17 +66,20 @@ async fn copied(nodes: &[NodeProcess]) {
 async fn killed_node_fails_over_and_rejoins_without_waiting_for_its_lease() {
     let server = NatsServer::start();
     let mut nodes = three(&server).await;
+
     // `node-1` is the coordinator; `node-3` is not.
     for (killed, name) in [(0, "node-1"), (2, "node-3")] {
         let process = within(&nodes[killed]);
         let began = Instant::now();
         kill_process(process, Signal::KILL).unwrap();
+
         let others: Vec<&NodeProcess> =
             nodes.iter().enumerate().filter(|(n, _)| *n != killed).map(|(_, n)| n).collect();
         eventually(SOON, "all can be written", || async {
             set(others[0], &all(), "after").await.map_err(|error| format!("{error:?}"))
         })
         .await;
+
         eprintln!("{name} killed: all partitions written after {:?}", began.elapsed());
         assert_eq!(nodes[killed].wait_exit(SOON).await, Some(137), "{}", nodes[killed].log());
         assert!(
@@ -81,6 +87,7 @@ async fn killed_node_fails_over_and_rejoins_without_waiting_for_its_lease() {
             "{}",
             nodes[killed].log()
         );
+
         nodes[killed] = spawn(&server, name);
         nodes[killed].wait_ready(SOON).await;
         copied(&nodes).await;
@@ -93,6 +100,7 @@ async fn node_leaves_the_ring_and_exits_when_its_parent_is_killed() {
     let server = NatsServer::start();
     let nodes = three(&server).await;
     let process = within(&nodes[2]);
+
     nodes[2].kill9();
     eventually(SOON, "the node has ended", || async {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).unwrap_or_default();
@@ -100,6 +108,7 @@ async fn node_leaves_the_ring_and_exits_when_its_parent_is_killed() {
         if stat.is_empty() || stat.contains(") Z ") { Ok(()) } else { Err(stat) }
     })
     .await;
+
     let others: Vec<&NodeProcess> = nodes[..2].iter().collect();
     settled(&others, SOON).await;
     all_read(&others, &all(), "kept", SOON).await;
@@ -109,6 +118,7 @@ async fn node_leaves_the_ring_and_exits_when_its_parent_is_killed() {
 async fn ended(server: &NatsServer, file: &Path) -> (Option<i32>, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["ended", "--nats", &server.url(), "--life-file"]).arg(file);
+
     let told = command.output().await.unwrap();
     let text = [told.stdout, told.stderr].concat();
     (told.status.code(), String::from_utf8_lossy(&text).into_owned())
@@ -119,26 +129,32 @@ async fn ended_command_revokes_only_the_killed_incarnation() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("life");
+
     let start = || {
         let more = ["--lease", LONG_LEASE, "--life-file", file.to_str().unwrap()];
         NodeProcess::spawn("node-1", &server.url(), &more)
     };
+
     let other = spawn(&server, "node-2");
     let node = start();
     settled(&[&node, &other], SETTLE_LIMIT).await;
     assert_eq!(ended(&server, &file).await.0, Some(11), "it lives");
+
     node.kill9();
     let revoked =
         "revoked the lease of node-1 in ring 'cache-platform'; the other nodes will take over its partitions\n";
     assert_eq!(ended(&server, &file).await, (Some(0), revoked.to_owned()));
+
     settled(&[&other], SOON).await;
     assert_eq!(
         ended(&server, &file).await,
         (Some(0), "nothing to do: the lease of node-1 has already ended\n".to_owned())
     );
+
     let again = start();
     again.wait_ready(SOON).await;
     assert_eq!(ended(&server, &file).await.0, Some(11), "another life, which goes on");
+
     again.sigterm();
     assert_eq!(again.wait_exit(SOON).await, Some(0), "{}", again.log());
     assert_eq!(

@@ -35,14 +35,17 @@ pub const STREAM: &str = "KV_ring-cache-platform";
 /// Returns one key per partition, in partition order.
 pub fn keys() -> &'static [String] {
     static KEYS: OnceLock<Vec<String>> = OnceLock::new();
+
     KEYS.get_or_init(|| {
         let mut found = BTreeMap::new();
         for key in (0..).map(|n| format!("key-{n}")) {
             found.entry(KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT)).or_insert(key);
+
             if found.len() == 64 {
                 break;
             }
         }
+
         found.into_values().collect()
     })
 }
@@ -69,6 +72,7 @@ pub async fn start(nats: &str, names: &[&str], more: &[&str]) -> Vec<NodeProcess
         node.wait_ready(SETTLE_LIMIT).await;
         nodes.push(node);
     }
+
     settled(&nodes.iter().collect::<Vec<_>>(), SETTLE_LIMIT).await;
     nodes
 }
@@ -90,10 +94,12 @@ pub async fn served_table(node: &NodeProcess) -> Result<Vec<Row>, String> {
     let ring = json_of(node, "/ring").await.map_err(|error| format!("{}: {error}", node.name))?;
     let partitions = ring["partitions"].as_array().cloned().unwrap_or_default();
     let not_served: Vec<_> = partitions.iter().filter(|row| row["state"] != "serving").collect();
+
     if partitions.len() != 64 || !not_served.is_empty() {
         let shown = not_served.iter().take(3).map(|row| row.to_string()).collect::<Vec<_>>().join(" ");
         return Err(format!("{}: {} rows, {} not served: {shown}", node.name, partitions.len(), not_served.len()));
     }
+
     let row = |row: &Value| (row["owner"].as_str().map(str::to_owned), row["epoch"].as_u64().unwrap());
     Ok(partitions.iter().map(row).collect())
 }
@@ -112,16 +118,20 @@ pub async fn settled(nodes: &[&NodeProcess], limit: Duration) -> Vec<Row> {
         let counts: Vec<_> = nodes.iter().map(|node| owned_by(&tables[0], &node.name).len()).collect();
         let least = 64 / nodes.len();
         let even = counts.iter().sum::<usize>() == 64 && counts.iter().all(|n| (least..=least + 1).contains(n));
+
         if !even {
             return Err(format!("{counts:?}"));
         }
+
         if tables.iter().any(|table| *table != tables[0]) {
             return Err("their tables differ".to_owned());
         }
+
         for node in nodes {
             json_of(node, "/ready").await.map_err(|error| format!("{}: {error}", node.name))?;
             json_of(node, "/health?scope=ring").await.map_err(|error| format!("{}: {error}", node.name))?;
         }
+
         Ok(tables[0].clone())
     })
     .await
@@ -137,6 +147,7 @@ pub async fn coordinator(node: &NodeProcess) -> String {
     let stats = json_of(node, "/stats").await.unwrap();
     let members = stats["ring"]["members"].as_array().unwrap();
     let writes = members.iter().find(|member| member["coordinator"] == json!(true)).expect("nobody coordinates");
+
     writes["node"].as_str().unwrap().to_owned()
 }
 
@@ -152,6 +163,7 @@ pub async fn set(node: &NodeProcess, partitions: &[usize], value: &str) -> Resul
             if answer.status == 200 { Ok(()) } else { Err(format!("{} {}", answer.status, answer.text())) }
         }
     };
+
     join_all(partitions.iter().map(|p| one(*p))).await.into_iter().collect()
 }
 
@@ -199,6 +211,7 @@ pub async fn all_read(nodes: &[&NodeProcess], partitions: &[usize], value: &str,
                 return Err(format!("{}: {} wrong, as {:?}", node.name, wrong.len(), wrong[0]));
             }
         }
+
         Ok(())
     })
     .await;
@@ -213,12 +226,14 @@ pub async fn taken_over(survivors: &[&NodeProcess], limit: Duration) {
             if let Some(other) = table.iter().find(|(owner, _)| !names.contains(owner.as_deref().unwrap_or(""))) {
                 return Err(format!("{}: owned by {:?}", node.name, other.0));
             }
+
             json_of(node, "/health?scope=ring").await?;
             let answers = read_all(node, &all()).await;
             if let Some(bad) = answers.iter().find(|r| !matches!(r, Read::Value(_) | Read::Missing)) {
                 return Err(format!("{}: {bad:?}", node.name));
             }
         }
+
         Ok(())
     })
     .await;
@@ -241,12 +256,14 @@ impl Bucket {
         for _ in 0..3 {
             keys.extend(self.0.keys().await.unwrap().try_collect::<Vec<String>>().await.unwrap());
         }
+
         let wanted = keys.into_iter().filter(|key| key.starts_with(prefix));
         let records = futures::stream::iter(wanted).then(|text| async move {
             let key = Key::parse(&text).unwrap();
             let value = self.0.get(text).await.unwrap().unwrap();
             (key.clone(), Record::decode(&key, &value).unwrap())
         });
+
         records.collect().await
     }
 
@@ -256,6 +273,7 @@ impl Bucket {
             (Key::Lease(node), Record::Lease(lease)) => (node.to_string(), lease),
             other => panic!("{other:?}"),
         };
+
         self.records("lease.").await.into_iter().map(entry).collect()
     }
 
@@ -265,6 +283,7 @@ impl Bucket {
             (Key::Own(partition), Record::Own(claim)) => (partition.index(), claim),
             other => panic!("{other:?}"),
         };
+
         self.records("own.").await.into_iter().map(entry).collect()
     }
 
@@ -288,5 +307,6 @@ pub async fn standing(nodes: &[NodeProcess], nats: &str) -> Standing {
     let tables = join_all(nodes.iter().map(served_table)).await.into_iter().collect::<Result<_, _>>().unwrap();
     let leases = Bucket::open(nats).await.leases().await;
     let shown = |lease: Lease| format!("{} {:?}", lease.incarnation, lease.state);
+
     Standing { tables, leases: leases.into_iter().map(|(node, lease)| (node, shown(lease))).collect() }
 }

@@ -36,17 +36,22 @@ impl World {
             let node = ring.add_node(name, Arc::clone(&service) as _).await;
             let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
             let of = node.clone();
+
             tokio::spawn(Arc::clone(&service).run_repair(cache, move || of.copies_held()));
             nodes.push((node, service));
         }
+
         ring.settled().await;
+
         while !ring.node("node-1").status().partitions.iter().all(|partition| partition.replicas.len() == 3) {
             ring.advance(Duration::from_millis(50)).await;
         }
+
         let cache = CacheClient::new(Arc::new(nodes[0].0.clone()), LIMITS);
         for number in 0..KEYS {
             cache.set(key(number), Bytes::from(number.to_string()), None).await.unwrap();
         }
+
         Self { ring, nodes, cache }
     }
 
@@ -74,12 +79,14 @@ async fn corrupt_value_missing_entry_and_missed_delete_are_repaired_within_a_min
     let deleted = key(3);
     let is_done = world.copy(&flipped).damage(world.ring.partition_for(&flipped), &flipped, Some(b"9"));
     assert!(is_done && world.copy(&dropped).damage(world.ring.partition_for(&dropped), &dropped, None));
+
     // Simulate a missed delete by removing the entry from every other node.
     let partition = world.ring.partition_for(&deleted);
     for (node, service) in &world.nodes {
         let is_here = std::ptr::eq(&**service, world.copy(&deleted));
         assert!(is_here || service.damage(partition, &deleted, None), "{}", node.name());
     }
+
     world.ring.advance(Duration::from_secs(60)).await;
     assert_eq!(world.held(&flipped), vec![Some(Bytes::from("1")); 3]);
     assert_eq!(world.held(&dropped), vec![Some(Bytes::from("2")); 3]);
@@ -99,8 +106,10 @@ async fn replicas_need_no_repair_under_steady_writes() {
                 _ => drop(world.cache.increment(key, 1, None).await.unwrap()),
             }
         }
+
         world.ring.advance(Duration::from_millis(400)).await;
     }
+
     let compared: u64 = world.nodes.iter().map(|(_, service)| service.repair_stats().compared).sum();
     assert!(compared > KEYS as u64, "{compared}");
     assert_eq!(world.repaired(), 0);

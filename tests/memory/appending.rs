@@ -14,11 +14,13 @@ async fn append_mixes_plain_text_and_json_strings_and_keeps_the_content_type() {
         content_type: ContentType::new(content_type).unwrap(),
         ttl: None,
     };
+
     let curl = ("application/x-www-form-urlencoded", "a\n");
     let json = ("application/json", r#""b\t""#);
     for (first, second, both) in [(curl, json, "a\nb\t"), (json, curl, r#""b\ta\n""#)] {
         cache.put(key.clone(), entry(first), Condition::NONE).await.unwrap();
         cache.append(key.clone(), entry(second), Condition::NONE).await.unwrap();
+
         let found = cache.get(key.clone()).await.unwrap().found.unwrap();
         assert_eq!((found.content_type.as_str(), &found.value[..]), (first.0, both.as_bytes()));
     }

@@ -38,12 +38,15 @@ impl Loader for Table {
         self.calls.fetch_add(1, Ordering::SeqCst);
         self.asked.fetch_add(keys.len() as u64, Ordering::SeqCst);
         assert!(!self.panics.load(Ordering::SeqCst), "planted");
+
         // Read the rows before the delay, so that the response can be stale on arrival.
         let found: Vec<_> = keys.iter().map(|key| self.rows.lock().unwrap().get(key).cloned()).collect();
         tokio::time::sleep(Duration::from_millis(self.takes_ms.load(Ordering::SeqCst))).await;
+
         if self.is_away.load(Ordering::SeqCst) {
             return Err("the table is away".into());
         }
+
         let entry = |value| NewEntry { value, content_type: ContentType::JSON, ttl: None };
         Ok(found.into_iter().map(|value| value.map(entry)).collect())
     }
@@ -73,9 +76,11 @@ impl World {
         let ring = TestRing::builder().partitions(8).build();
         let table = Table::default();
         let mut world = Self { ring, nodes: Vec::new(), table };
+
         for name in names {
             world.add(name, &store).await;
         }
+
         world.ring.settled().await;
         world
     }
@@ -89,6 +94,7 @@ impl World {
             CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()).backed_by(vec![store]);
         let service = Arc::new(service);
         let node = ring.add_node(name, Arc::clone(&service) as _).await;
+
         tokio::spawn(service.run_backing_stores(CacheClient::new(Arc::new(node.clone()), LIMITS)));
         self.nodes.push(node);
     }
@@ -111,16 +117,20 @@ async fn concurrent_misses_share_one_load_and_distinct_keys_are_batched() {
     let world = World::new(&["a", "b", "c"], |store| store).await;
     world.table.takes_ms.store(300, Ordering::SeqCst);
     world.table.put("row:1", "17");
+
     let reads = (0..1000).map(|number| {
         let cache = world.cache(number);
         async move { cache.get(Bytes::from("row:1")).await.unwrap().found.unwrap().value }
     });
+
     let read = futures::future::join_all(reads).await;
     assert!(read.iter().all(|value| value == "17") && world.table.asked() == 1, "{} loads", world.table.asked());
+
     let reads = (0..600).map(|number| {
         let cache = world.cache(number);
         async move { cache.get(Bytes::from(format!("row:x{number}"))).await.unwrap().found }
     });
+
     assert!(futures::future::join_all(reads).await.iter().all(Option::is_none));
     let asked = world.table.asked();
     let calls = world.table.calls.load(Ordering::SeqCst);
@@ -135,12 +145,15 @@ async fn commands_that_depend_on_the_entry_load_it_but_set_and_inspect_do_not() 
     for key in ["row:1", "row:2", "row:3", "row:4", "row:5"] {
         world.table.put(key, "40");
     }
+
     let cache = world.cache(0);
     assert_eq!(cache.increment(Bytes::from("row:1"), 2, None).await.unwrap().value, 42);
+
     let one = || NewEntry { value: Bytes::from("1"), content_type: ContentType::JSON, ttl: None };
     let refused = cache.put(Bytes::from("row:2"), one(), Condition::if_absent()).await.unwrap_err();
     assert_eq!(refused.code(), "precondition_failed");
     assert_eq!(cache.get_or_set(Bytes::from("row:3"), one()).await.unwrap().entry.value, "40");
+
     let asked = world.table.asked();
     cache.set(Bytes::from("row:4"), Bytes::from("1"), None).await.unwrap();
     assert!(cache.inspect(Bytes::from("row:5")).await.unwrap().found.is_none());
@@ -151,19 +164,23 @@ async fn commands_that_depend_on_the_entry_load_it_but_set_and_inspect_do_not() 
 async fn load_does_not_undo_a_concurrent_write_or_delete() {
     let world = World::new(&["a", "b"], |store| store).await;
     world.table.takes_ms.store(500, Ordering::SeqCst);
+
     for (key, is_written) in [("row:1", true), ("row:2", false)] {
         world.table.put(key, "1");
         let cache = world.cache(0);
         let other = world.cache(1);
         let reading = tokio::spawn(async move { cache.get(Bytes::from(key)).await.unwrap().found.unwrap().value });
+
         tokio::time::sleep(Duration::from_millis(200)).await;
         world.table.put(key, "2");
+
         if is_written {
             other.set(Bytes::from(key), Bytes::from("2"), None).await.unwrap();
         } else {
             // Invalidate the key, as an application does after changing the table.
             other.delete(Bytes::from(key)).await.unwrap();
         }
+
         assert_eq!(reading.await.unwrap(), "2", "{key}");
     }
 }
@@ -172,6 +189,7 @@ async fn load_does_not_undo_a_concurrent_write_or_delete() {
 async fn store_error_timeout_or_panic_is_reported_and_the_next_read_loads_again() {
     let world = World::new(&["a"], |store| store.timeout(SECOND)).await;
     world.table.put("row:1", "1");
+
     let refused = |says: &'static str| {
         let reading = world.read("row:1");
         async move {
@@ -179,6 +197,7 @@ async fn store_error_timeout_or_panic_is_reported_and_the_next_read_loads_again(
             assert!(error.code() == "load_failed" && error.to_string().contains(says), "{error}");
         }
     };
+
     world.table.is_away.store(true, Ordering::SeqCst);
     refused("the table is away").await;
     world.table.is_away.store(false, Ordering::SeqCst);
@@ -197,12 +216,15 @@ async fn cached_miss_is_reloaded_after_it_expires_or_the_key_is_deleted() {
     for _ in 0..3 {
         assert_eq!(world.read("row:1").await.unwrap(), None);
     }
+
     assert_eq!(world.table.asked(), 1);
     world.table.put("row:1", "1");
     assert_eq!(world.read("row:1").await.unwrap(), None);
+
     world.cache(0).delete(Bytes::from("row:1")).await.unwrap();
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
     assert_eq!(world.read("row:2").await.unwrap(), None);
+
     world.table.put("row:2", "2");
     tokio::time::sleep(10 * SECOND).await;
     assert_eq!(world.read("row:2").await.unwrap(), some("2"));
@@ -215,20 +237,26 @@ async fn stale_entry_is_served_while_revalidating_and_for_longer_on_error() {
     let world = World::new(&["a"], store).await;
     world.table.put("row:1", "1");
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
+
     world.table.put("row:1", "2");
     tokio::time::sleep(8 * SECOND).await;
     assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("1"), 1), "it is fresh");
+
     tokio::time::sleep(3 * SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap(), some("1"), "nobody waits for it");
+
     tokio::time::sleep(SECOND / 10).await;
     assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("2"), 2));
+
     world.table.put("row:1", "3");
     tokio::time::sleep(20 * SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap(), some("3"), "it is too old to be answered once more");
+
     world.table.is_away.store(true, Ordering::SeqCst);
     world.table.put("row:1", "4");
     tokio::time::sleep(50 * SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap(), some("3"), "better than nothing");
+
     tokio::time::sleep(25 * SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap_err().code(), "load_failed");
 }
@@ -243,14 +271,18 @@ async fn all_readers_get_stale_entries_once_the_store_has_timed_out() {
             let cache = cache.clone();
             async move { cache.get(Bytes::from(format!("row:{number}"))).await.unwrap().found.unwrap().value }
         };
+
         futures::future::join_all((0..40).map(read))
     };
+
     for number in 0..40 {
         world.table.put(&format!("row:{number}"), "1");
     }
+
     all().await;
     world.table.takes_ms.store(100_000, Ordering::SeqCst);
     tokio::time::sleep(2 * SECOND).await;
+
     let began = tokio::time::Instant::now();
     assert!(all().await.iter().all(|value| value == "1") && began.elapsed() < 3 * SECOND, "{:?}", began.elapsed());
 }
@@ -268,6 +300,7 @@ async fn an_entry_that_is_set_only_in_the_cache_lasts_for_its_whole_ttl() {
     world.cache(0).set(Bytes::from("row:1"), Bytes::from("1"), Some(70 * SECOND)).await.unwrap();
     tokio::time::sleep(69 * SECOND).await;
     assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("1"), 0));
+
     tokio::time::sleep(2 * SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap(), None);
 }
@@ -277,9 +310,11 @@ async fn deleted_row_disappears_when_its_entry_is_reloaded() {
     let world = World::new(&["a"], |store| store.ttl(SECOND).stale_while_revalidate(60 * SECOND)).await;
     world.table.put("row:1", "1");
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
+
     world.table.rows.lock().unwrap().clear();
     tokio::time::sleep(2 * SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
+
     tokio::time::sleep(SECOND).await;
     assert_eq!(world.read("row:1").await.unwrap(), None);
 }
@@ -289,20 +324,25 @@ async fn partitions_move_during_loads_and_the_new_owner_serves_waiting_readers()
     let store = |store: BackingStore| store.timeout(4 * SECOND);
     let mut world = World::new(&["a"], store).await;
     world.table.takes_ms.store(700, Ordering::SeqCst);
+
     for number in 0..40 {
         world.table.put(&format!("row:{number}"), &number.to_string());
     }
+
     let cache = world.cache(0);
     let reads = (0..40).map(move |number| {
         let cache = cache.clone();
         async move { cache.get(Bytes::from(format!("row:{number}"))).await.unwrap().found.unwrap().value }
     });
+
     let reading = tokio::spawn(futures::future::join_all(reads));
     tokio::time::sleep(SECOND / 10).await;
+
     let began = tokio::time::Instant::now();
     world.add("b", &store).await;
     world.ring.settled().await;
     assert!(began.elapsed() < SECOND, "no move waited for the table: {:?}", began.elapsed());
+
     for (number, value) in reading.await.unwrap().iter().enumerate() {
         assert_eq!(value, &number.to_string());
     }

@@ -49,6 +49,7 @@ fn stale_read_is_rejected_unless_concurrent_with_the_write() {
     let with = |read| [sets.to_vec(), vec![read]].concat();
     assert_rejected(&with(get(Some(1), (40, 50))), &[]);
     assert_rejected(&with(get(None, (40, 50))), &[]);
+
     linearizable(&with(get(Some(2), (40, 50))), &[]).unwrap();
     linearizable(&with(get(Some(1), (25, 50))), &[]).unwrap();
 }
@@ -77,6 +78,7 @@ fn write_with_unknown_outcome_may_take_effect_later_or_never_but_not_revert() {
         let reads = (0..).zip(found).map(|(n, value)| get(Some(*value), (100 + 20 * n, 110 + 20 * n)));
         [unknown.clone(), other.clone()].into_iter().chain(reads).collect::<Vec<_>>()
     };
+
     linearizable(&with(&[2, 2]), &[]).unwrap();
     linearizable(&with(&[2, 1, 1]), &[]).unwrap();
     assert_rejected(&with(&[2, 1, 2]), &[]);
@@ -90,6 +92,7 @@ fn value_may_disappear_only_during_a_loss_and_never_reappears() {
         let reads = (0..).zip(found).map(|(n, value)| get(*value, (200 + 20 * n, 210 + 20 * n)));
         std::iter::once(set.clone()).chain(reads).collect::<Vec<_>>()
     };
+
     linearizable(&with(&[None, None]), &[loss]).unwrap();
     linearizable(&with(&[Some(1), Some(1)]), &[loss]).unwrap();
     assert_rejected(&with(&[Some(1), None]), &[loss]);
@@ -115,6 +118,7 @@ fn execution() -> impl Strategy<Value = Vec<(Happens, u64, u64)>> {
         5 => Just(Happens::Get),
         1 => Just(Happens::Lost),
     ];
+
     proptest::collection::vec((happens, 0..6 * APART, 0..6 * APART), 1..80)
 }
 
@@ -123,6 +127,7 @@ fn seen_of(execution: &[(Happens, u64, u64)]) -> (Vec<Operation>, Vec<Loss>) {
     let mut operations = Vec::new();
     let mut losses = Vec::new();
     let mut held = None;
+
     for (number, (happens, early, late)) in (0..).zip(execution) {
         let point = 1000 + number * APART;
         let times = (point - early, point + late);
@@ -143,6 +148,7 @@ fn seen_of(execution: &[(Happens, u64, u64)]) -> (Vec<Operation>, Vec<Loss>) {
             }
         }
     }
+
     operations.sort_by_key(|operation| operation.asked);
     (operations, losses)
 }
@@ -186,12 +192,14 @@ fn claim(at: u64, epoch: u64, owner: u128) -> Change {
     let generation = Generation::new(1);
     let epoch = Epoch::new(epoch);
     let claim = Claim { generation, epoch, replicas: vec![owner.clone()], owner, state: ClaimState::Held };
+
     Change { at, what: What::Claim(0, claim) }
 }
 
 fn with_replicas(change: Change, replicas: &[u128]) -> Change {
     let id = |n: &u128| NodeId { node: NodeName::new(format!("node-{n}")).unwrap(), incarnation: incarnation(*n) };
     let What::Claim(partition, claim) = change.what else { panic!("no claim") };
+
     let claim = Claim { replicas: replicas.iter().map(id).collect(), ..claim };
     Change { what: What::Claim(partition, claim), ..change }
 }
@@ -208,6 +216,7 @@ fn write(value: Value, epoch: u64, owner: u128, accepted: bool) -> Write {
         epoch: Epoch::new(epoch),
         incarnation: incarnation(owner),
     };
+
     Write { partition: 0, token, value: value.into(), accepted }
 }
 
@@ -226,13 +235,16 @@ fn loss_is_allowed_between_eviction_and_the_next_claim_but_not_in_a_handoff() {
     let live = lease(SECOND, 1, LeaseState::Live);
     let handed_over = [live.clone(), mine.clone(), claim(5 * SECOND, 2, 2), lease(9 * SECOND, 1, LeaseState::Left)];
     assert_eq!(Ownership::of(&handed_over).losses(0), []);
+
     let taken = [live.clone(), mine.clone(), lease(4 * SECOND, 1, LeaseState::Evicted), claim(5 * SECOND, 2, 2)];
     let loss = Loss { from: 4 * SECOND - slack, to: 5 * SECOND + slack };
     assert_eq!(Ownership::of(&taken).losses(0), [loss]);
     assert_eq!(Ownership::of(&taken).evictions.len(), 1);
+
     let with_copy = with_replicas(claim(SECOND, 1, 1), &[1, 2]);
     let by_a_member = [live.clone(), with_copy, lease(4 * SECOND, 1, LeaseState::Evicted), claim(5 * SECOND, 2, 2)];
     assert_eq!(Ownership::of(&by_a_member).losses(0), [], "a member of the recorded set has all that was acknowledged");
+
     let not_seen = [live, mine, claim(5 * SECOND, 3, 2)];
     assert_eq!(Ownership::of(&not_seen).losses(0), [Loss { from: SECOND - slack, to: 5 * SECOND + slack }]);
 }
@@ -281,9 +293,11 @@ fn verdict(changes: &[Change], writes: &[(Version, &str)]) -> Vec<String> {
         by: Some((*by).to_owned()),
         ..set(n, (100 * n, 100 * n + 50))
     });
+
     let operations = told.collect::<Vec<_>>();
     let cache = Ownership::of(changes);
     let writers = Ownership::default();
+
     judge(&Evidence { operations: &operations, partitions: 64, cache: &cache, writers: &writers, writes: &[] })
 }
 
@@ -293,6 +307,7 @@ fn wrong_executors_and_regressing_or_duplicate_versions_are_detected() {
     assert_eq!(verdict(&claims, &[((1, 1), "node-1"), ((1, 2), "node-1"), ((2, 1), "node-2")]), [""; 0]);
     assert!(verdict(&[], &[((1, 1), "node-1"), ((1, 2), "node-2")])[0].contains("two executors at epoch 1"));
     assert!(verdict(&claims, &[((1, 1), "node-3")])[0].contains("which node-1 had claimed"));
+
     // A later owner may replay the response to a retried write that it did not execute. An earlier owner cannot know of
     // the write.
     assert_eq!(verdict(&claims, &[((1, 1), "node-1"), ((1, 2), "node-2"), ((2, 1), "node-2")]), [""; 0]);
@@ -316,6 +331,7 @@ fn recorded() -> Recorded {
     let times = |asked| (asked * SECOND, (asked + 1) * SECOND);
     let append = |value, asked| operation(Action::Append(value), times(asked), OK);
     let records = vec![claim(SECOND, 1, 1), claim(30 * SECOND, 2, 2)];
+
     Recorded {
         operations: vec![
             by(1, "node-1", set(1, times(10))),
@@ -339,6 +355,7 @@ fn every_anomaly_injected_into_a_valid_history_is_detected() {
 #[test]
 fn lost_write_is_not_injected_where_a_miss_is_legal() {
     let mut lost = recorded();
+
     // The first owner's data is lost with it, and the second owner's write was not acknowledged.
     lost.cache.insert(1, lease(20 * SECOND, 1, LeaseState::Evicted));
     lost.operations[2].outcome = Outcome::Unknown(String::new());

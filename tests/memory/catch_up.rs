@@ -48,9 +48,11 @@ impl Bed {
         for node in NODES {
             ring.add_node(node, cache_of(&ring, node)).await;
         }
+
         ring.settled().await;
         let cache = CacheClient::new(ring.caller(), Limits { max_value_bytes: 1 << 20 });
         let bed = Self { ring, cache };
+
         bed.all_in_sync().await;
         bed.write(0..ENTRIES, 0).await;
         bed
@@ -81,8 +83,10 @@ impl Bed {
             if NODES.iter().all(|node| all(self.status_of(node))) {
                 return;
             }
+
             self.ring.advance(Duration::from_millis(10)).await;
         }
+
         panic!("not in sync within two minutes: {:?}", self.status_of("node-1").partitions);
     }
 
@@ -92,6 +96,7 @@ impl Bed {
             let status = self.status_of(node);
             (copied + status.copied_bytes, missed + status.difference_bytes)
         };
+
         nodes.iter().fold((0, 0), sum)
     }
 
@@ -100,6 +105,7 @@ impl Bed {
         for node in &NODES[..2] {
             self.ring.leave(node).await.unwrap();
         }
+
         self.ring.settled().await;
     }
 }
@@ -118,19 +124,23 @@ async fn a_node_evicted_while_frozen_receives_only_the_writes_it_missed() {
     let bed = Bed::start(TestRing::builder()).await;
     let mut events = listeners(&bed);
     let before = bed.sent(&NODES[..2]);
+
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
+
     // 1.2 MB in total, more per partition than the log retains when no node is absent.
     bed.write(0..ENTRIES / 5, 1).await;
     bed.ring.resume("node-3");
     bed.all_in_sync().await;
     assert!(bed.status_of("node-3").start >= 2, "it was evicted");
+
     let after = bed.sent(&NODES[..2]);
     let copied = after.0 - before.0;
     let missed = after.1 - before.1;
     let copies: Vec<Event> = events.iter_mut().flat_map(started).collect();
     assert_eq!((copied, copies), (0, Vec::new()));
     assert!((ALL_BYTES / 5..ALL_BYTES / 5 * 2).contains(&missed), "{missed}");
+
     bed.leave_all_to_the_third().await;
     bed.assert_holds(0..ENTRIES / 5, 1).await;
     bed.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
@@ -145,8 +155,10 @@ async fn an_isolated_node_catches_up_without_a_full_sync() {
     bed.write(0..100, 1).await;
     bed.ring.heal("node-3");
     bed.all_in_sync().await;
+
     let after = bed.sent(&NODES[..2]);
     assert_eq!(after.0, before.0, "copied");
+
     bed.leave_all_to_the_third().await;
     bed.assert_holds(0..100, 1).await;
     bed.assert_holds(100..ENTRIES, 0).await;
@@ -158,6 +170,7 @@ async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
     let returning = RejoinSettings { delay: 20 * SECOND, ..RejoinSettings::default() };
     let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
+
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
     bed.write(0..ENTRIES / 2, 1).await;
@@ -165,8 +178,10 @@ async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
     bed.write(0..ENTRIES / 2, 2).await;
     bed.ring.resume("node-3");
     bed.all_in_sync().await;
+
     let copied = bed.sent(&NODES[..2]).0 - before.0;
     assert!(copied > ALL_BYTES / 10 * 9, "{copied}");
+
     bed.leave_all_to_the_third().await;
     bed.assert_holds(0..ENTRIES / 2, 2).await;
     bed.assert_holds(ENTRIES / 2..ENTRIES, 0).await;
@@ -177,14 +192,18 @@ async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
     let returning = RejoinSettings { delay: 20 * SECOND, max_bytes: 500_000, ..RejoinSettings::default() };
     let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
+
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
+
     // 750 KB for each of four partitions, on two owners, exceeds the retention limit.
     bed.write(0..ENTRIES / 2, 1).await;
     bed.ring.resume("node-3");
     bed.all_in_sync().await;
+
     let copied = bed.sent(&NODES[..2]).0 - before.0;
     assert!(copied > ALL_BYTES / 2, "{copied}");
+
     bed.leave_all_to_the_third().await;
     bed.assert_holds(0..ENTRIES / 2, 1).await;
 }
@@ -194,10 +213,12 @@ async fn zero_return_delay_retains_nothing_and_forces_a_full_sync() {
     let returning = RejoinSettings { delay: Duration::ZERO, ..RejoinSettings::default() };
     let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
+
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
     bed.ring.resume("node-3");
     bed.all_in_sync().await;
+
     let copied = bed.sent(&NODES[..2]).0 - before.0;
     assert!(copied > ALL_BYTES / 10 * 9, "{copied}");
 }
@@ -213,6 +234,7 @@ async fn recreating_the_store_loses_no_entries_of_running_nodes() {
     bed.ring.resume("node-3");
     bed.ring.settled().await;
     bed.all_in_sync().await;
+
     for number in 0..50 {
         assert!(bed.cache.get(key(number)).await.unwrap().found.is_some(), "key-{number}");
     }
@@ -269,10 +291,12 @@ async fn a_rollback_is_announced_before_the_service_discards_its_partitions() {
     for node in &NODES[..2] {
         ring.add_node(*node, Arc::new(SlowToLetGo)).await;
     }
+
     ring.settled().await;
     ring.roll_back(1);
     ring.advance(SECOND).await;
     assert!(second.0.load(Ordering::Relaxed));
+
     ring.settled().await;
     assert_eq!(ring.owners().await.len(), 8);
 }
@@ -288,6 +312,7 @@ async fn a_lost_announcement_of_a_rollback_is_repeated_within_a_lease() {
     ring.roll_back(1);
     ring.advance(SECOND / 10).await;
     assert!(!second.0.load(Ordering::Relaxed));
+
     ring.set_store_faults(StoreFaults::default());
     ring.advance(SECOND).await;
     assert!(second.0.load(Ordering::Relaxed));
@@ -300,11 +325,14 @@ async fn a_node_discards_partitions_concurrently_before_rejoining() {
     for node in &NODES[..2] {
         ring.add_node(*node, Arc::new(SlowToLetGo)).await;
     }
+
     ring.settled().await;
     ring.roll_back(1);
+
     // Allows for detection, two seconds of discarding and a hold-off of one lease. Sequential discards alone would take
     // 16 s.
     ring.advance(12 * SECOND).await;
+
     for node in &NODES[..2] {
         assert!(ring.node(node).status().start > 1, "{node} holds no lease again");
     }
@@ -344,10 +372,12 @@ async fn a_discard_interrupted_by_a_rollback_still_completes() {
         ring.add_node(*node, service.clone()).await;
         ring.settled().await;
     }
+
     ring.roll_back(1);
     ring.advance(SECOND).await;
     ring.settled().await;
     ring.advance(SECOND).await;
+
     for (node, service) in NODES.iter().zip(&services) {
         let owned: BTreeSet<PartitionId> = ring.node(node).owned_partitions().into_iter().collect();
         assert_eq!(*service.0.lock().unwrap(), owned, "{node}");
@@ -380,11 +410,14 @@ async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
     let owned_by = |node: &str| bed.status_of(node).owned();
     assert!(owned_by("node-3") > 0, "what it owned itself is kept too");
+
     let before = bed.sent(&NODES[..2]);
     bed.ring.leave("node-3").await.unwrap();
+
     let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
     let files: Vec<_> = files.filter(|file| file.extension().unwrap() == "copy").collect();
     assert_eq!(files.len(), 4, "{files:?}");
+
     let mut bytes = std::fs::read(&files[0]).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -394,9 +427,11 @@ async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     bed.all_in_sync().await;
     assert!(!files[0].exists());
     assert_eq!(moved_aside(folder.path()), [5], "four replicas and the ring file");
+
     let after = bed.sent(&NODES[..2]);
     let copied = after.0 - before.0;
     assert!((ALL_BYTES / 8..ALL_BYTES / 2).contains(&copied), "one of four: {copied}");
+
     bed.leave_all_to_the_third().await;
     bed.assert_holds(0..ENTRIES / 5, 1).await;
     bed.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
@@ -408,15 +443,19 @@ async fn files_of_another_ring_are_rejected_and_moved_aside() {
     let folder = tempfile::tempdir().unwrap();
     let returning = || RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
     let first = TestRing::builder().partitions(2).rejoin_settings(returning()).build();
+
     for node in &NODES[..2] {
         first.add_node(*node, cache_of(&first, node)).await;
     }
+
     first.settled().await;
     first.advance(SECOND).await;
     first.leave("node-2").await.unwrap();
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 5, "two replicas, the ring file and two locks");
+
     let second = TestRing::builder().partitions(2).seed(2).rejoin_settings(returning()).build();
     second.add_node("node-9", cache_of(&second, "node-9")).await;
+
     // A newly created ring would yield to the ring recorded in the files, so let this one age.
     second.advance(SECOND * 40).await;
     let meta = second.store().value("meta");

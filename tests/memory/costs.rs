@@ -50,6 +50,7 @@ impl Observer for Counter {
                     Err(_) if message.payload.windows(6).any(|part| part == b"$probe") => "probe",
                     Err(_) => last,
                 };
+
                 *messages.entry(name.to_owned()).or_default() += 1;
             }
             Observed::Sent(write) if !write.heartbeat => *writes.entry(write.key.clone()).or_default() += 1,
@@ -67,6 +68,7 @@ async fn join(ring: &TestRing, number: usize) -> Ring {
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node: node.clone() };
     let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
     let node = ring.add_node(node.as_str(), Arc::new(cache)).await;
+
     ring.settled().await;
     node
 }
@@ -75,9 +77,11 @@ async fn ring_of(nodes: usize) -> (TestRing, Arc<Counter>, Ring) {
     let counter = Arc::new(Counter::default());
     let ring = TestRing::builder().partitions(PARTITIONS).observer(counter.clone()).build();
     let first = join(&ring, 1).await;
+
     for number in 2..=nodes {
         join(&ring, number).await;
     }
+
     ring.advance(Duration::from_secs(1)).await;
     let _ = (counter.messages(), counter.writes());
     (ring, counter, first)
@@ -93,6 +97,7 @@ async fn a_read_takes_no_message_at_its_owner_and_two_through_another_node() {
     let (ring, counter, node) = ring_of(3).await;
     let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
     let [own, far] = keys(&node);
+
     for (key, expected) in [(own, counts([])), (far, counts([("call", 1), ("answer", 1)]))] {
         cache.get(key.clone().into()).await.unwrap();
         ring.advance(AFTERWARDS).await;
@@ -108,18 +113,24 @@ async fn near_cache_hit_takes_no_message_and_a_refresh_two_per_remote_owner() {
     let cache = cache.with_near_cache_in(near, ring.clock(), ring.process());
     let far: Vec<Bytes> =
         (0..100).map(|n| format!("key-{n}").into()).filter(|key: &Bytes| !node.owns_key(key)).collect();
+
     for _ in 0..2 {
         for key in &far {
             cache.get(key.clone()).await.unwrap();
         }
+
         ring.advance(Duration::from_millis(300)).await;
     }
+
     let _ = counter.messages();
+
     for key in far.iter().cycle().take(1000) {
         cache.get(key.clone()).await.unwrap();
     }
+
     assert_eq!(counter.messages(), counts([]));
     ring.advance(Duration::from_secs(1)).await;
+
     let asked = counts([("call", 4 * 2), ("answer", 4 * 2)]);
     assert_eq!(counter.messages(), asked, "four times within the longest age, each of two owners");
 }
@@ -132,13 +143,17 @@ async fn batch_takes_two_messages_per_remote_owner_regardless_of_size() {
     let entry = |key: &Bytes| {
         (key.clone(), NewEntry { value: Bytes::from_static(b"1"), content_type: ContentType::JSON, ttl: None })
     };
+
     let stored = cache.set_many(keys.iter().map(entry).collect()).await;
     assert!(stored.iter().all(|stored| stored.as_ref().is_ok_and(|stored| stored.created)), "{stored:?}");
+
     ring.advance(AFTERWARDS).await;
     assert_eq!(counter.messages().get("call"), Some(&2));
+
     let mut asked = keys.clone();
     asked.insert(7, Bytes::from_static(b"nothing"));
     asked.insert(9, Bytes::new());
+
     let got = cache.get_many(asked).await;
     ring.advance(AFTERWARDS).await;
     assert_eq!(counter.messages(), counts([("call", 2), ("answer", 2)]));
@@ -161,6 +176,7 @@ async fn write_takes_two_messages_per_follower_at_every_consistency_level() {
         let cache = CacheClient::new(Arc::new(node.clone()), LIMITS).with_consistency(consistency);
         let here = counts([("copy", 2), ("answer", 2)]);
         let routed = counts([("call", 1), ("copy", 2), ("answer", 3)]);
+
         for (key, expected) in [(&own, here), (&far, routed)] {
             cache.set(key.clone().into(), "1".into(), None).await.unwrap();
             ring.advance(AFTERWARDS).await;
@@ -179,10 +195,12 @@ async fn planned_move_takes_one_compare_and_set_to_a_follower_and_two_to_another
     let admin = Admin::over(RingName::new("test").unwrap(), store, Arc::new(ring.bus())).await.unwrap();
     let copies = node.replicas(partition);
     let without = ring.nodes().into_iter().find(|node| !copies.contains(node)).unwrap();
+
     for (to, expected) in [(&copies[1], 1), (&without, 2)] {
         admin.pin(partition, to).await.unwrap();
         ring.advance(Duration::from_secs(5)).await;
         assert_eq!(node.route(partition).unwrap().owner.node, *to);
+
         let writes = counter.writes();
         assert_eq!(writes.get("own.3"), Some(&expected), "writes of a move from {copies:?} to {to}: {writes:?}");
         assert_eq!(writes.get("plan"), Some(&1), "writes of a move to {to}: {writes:?}");
@@ -193,6 +211,7 @@ async fn planned_move_takes_one_compare_and_set_to_a_follower_and_two_to_another
 async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
     let counter = Arc::new(Counter::default());
     let ring = TestRing::builder().partitions(PARTITIONS).observer(counter.clone()).build();
+
     // The first node claims all 12 partitions. Later joins add a replica to each partition and hand off the joining
     // node's share: 6, 4, 3.
     for (number, claims) in [(1, 12), (2, 12 + 6), (3, 12 + 4), (4, 13)] {
@@ -201,6 +220,7 @@ async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
         let of_claims: usize = writes.iter().filter(|(key, _)| key.starts_with("own.")).map(|(_, count)| count).sum();
         assert_eq!(of_claims, claims, "writes of claims as node {number} joins: {writes:?}");
         assert_eq!(writes.get("plan"), Some(&1), "writes as node {number} joins: {writes:?}");
+
         let of_itself = writes.get(&format!("member.node-{number}"));
         assert_eq!(of_itself, Some(&1), "writes as node {number} joins: {writes:?}");
     }
@@ -220,6 +240,7 @@ async fn a_burst_of_writes_reaches_each_peer_in_one_message_without_a_delay() {
         for key in &own_keys {
             cache.increment(key.clone(), 1, None).await.unwrap();
         }
+
         // The paused clock advances only once every task is idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }

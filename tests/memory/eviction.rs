@@ -35,15 +35,19 @@ impl World {
             let service = Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
             let node = ring.add_node(name, Arc::clone(&service) as _).await;
             let cache = CacheClient::new(Arc::new(node.clone()), LIMITS);
+
             tokio::spawn(Arc::clone(&service).run_sweeper());
             tokio::spawn(Arc::clone(&service).run_repair(cache, move || node.copies_held()));
             services.push(service);
         }
+
         ring.settled().await;
+
         while !ring.node("node-1").status().partitions.iter().all(|partition| partition.replicas.len() == 3) {
             assert!(ring.elapsed() < Duration::from_secs(120), "the replicas are not in sync");
             ring.advance(Duration::from_millis(50)).await;
         }
+
         let cache = CacheClient::new(Arc::new(ring.node("node-2")), LIMITS);
         Self { ring, services, cache }
     }
@@ -61,6 +65,7 @@ impl World {
         for key in keys {
             misses += usize::from(self.cache.get(key.clone()).await.unwrap().found.is_none());
         }
+
         misses
     }
 
@@ -68,11 +73,13 @@ impl World {
     async fn fill_while_reading(&self) -> Vec<Bytes> {
         let hot: Vec<_> = (0..HOT_KEYS).map(|number| key("hot", number)).collect();
         self.write(hot.clone(), None).await;
+
         for round in 0..4 {
             assert_eq!(self.misses(&hot).await, 0);
             self.write((0..300).map(|number| key("cold", round * 300 + number)), None).await;
             self.ring.advance(Duration::from_secs(2)).await;
         }
+
         assert!(self.services.iter().all(|service| service.stats().evicted > HOT_KEYS as u64));
         hot
     }
@@ -132,9 +139,11 @@ async fn keys_that_became_hot_just_before_the_drain_of_a_full_node_survive_it() 
     let world = World::new([MEMORY_BYTES; 3]).await;
     world.write((0..1000).map(|number| key("old", number)), None).await;
     world.ring.advance(Duration::from_secs(3)).await;
+
     let late = world.owned_by_first("late", 40);
     world.write(late.clone(), None).await;
     assert_eq!(world.misses(&late).await, 0);
+
     world.write((0..900).map(|number| key("cold", number)), None).await;
     world.ring.leave("node-1").await.unwrap();
     world.ring.settled().await;
@@ -149,8 +158,10 @@ async fn a_drain_keeps_entries_that_the_replicas_had_evicted_before_their_first_
     world.write((0..1500).map(|number| key("cold", number)), None).await;
     world.ring.advance(Duration::from_secs(3)).await;
     assert_eq!(world.held_by_second(&early), 0);
+
     let version = world.cache.get(early[0].clone()).await.unwrap().found.unwrap().version;
     assert_eq!(world.misses(&early).await, 0);
+
     world.ring.leave("node-1").await.unwrap();
     world.ring.settled().await;
     assert_eq!(world.misses(&early).await, 0);
@@ -166,6 +177,7 @@ async fn a_small_replica_fetches_evicted_entries_once_they_are_read() {
     world.ring.advance(Duration::from_secs(2)).await;
     assert_eq!(world.held_by_second(&early), 0);
     assert_eq!(world.misses(&early).await, 0);
+
     world.ring.advance(Duration::from_secs(2)).await;
     assert_eq!(world.held_by_second(&early), early.len());
 }
@@ -178,6 +190,7 @@ async fn a_drain_keeps_unread_entries_that_the_successor_has_room_for_again() {
     world.write((0..1500).map(|number| key("cold", number)), Some(Duration::from_secs(10))).await;
     world.ring.advance(Duration::from_secs(1)).await;
     assert_eq!(world.held_by_second(&early), 0);
+
     // The cold entries expire well before the replicas have all been compared with their owners.
     world.ring.advance(Duration::from_secs(14)).await;
     world.ring.leave("node-1").await.unwrap();

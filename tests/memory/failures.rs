@@ -21,9 +21,11 @@ async fn slow_ring(nodes: &[&str]) -> (TestRing, Arc<History>) {
     let history = History::new();
     let timing = Timing { parallel_moves: 1, ..Timing::for_lease(LEASE) };
     let ring = TestRing::builder().timing(timing).store_delay(40 * MILLI).build();
+
     for node in nodes {
         ring.add_node(*node, Counter::new(node, &history)).await;
     }
+
     ring.settled().await;
     (ring, history)
 }
@@ -47,8 +49,10 @@ async fn remaining_partitions_fail_over_when_a_draining_node_dies() {
         left = leaving.shutdown() => panic!("it left before it could die: {left:?}"),
         () = until_at_most(&ring, "node-3", 3) => {}
     }
+
     let held = owned(&ring, "node-3").await;
     assert!(held > 0, "it had given everything away");
+
     let died = ring.elapsed();
     ring.crash("node-3").await;
     ring.settled().await;
@@ -60,12 +64,15 @@ async fn remaining_partitions_fail_over_when_a_draining_node_dies() {
 async fn moves_continue_after_the_coordinator_dies_and_the_next_oldest_node_plans() {
     let (ring, history) = slow_ring(&["node-1", "node-2"]).await;
     ring.add_node("node-3", Counter::new("node-3", &history)).await;
+
     // Both nodes hand off partitions to the joining node. Wait for node-2's first move to complete.
     until_at_most(&ring, "node-2", 7).await;
     ring.crash("node-1").await;
+
     let died = ring.elapsed();
     until_at_most(&ring, "node-2", 6).await;
     assert!(ring.elapsed() - died < LEASE / 2, "a switch is between two nodes");
+
     ring.settled().await;
     assert_eq!((owned(&ring, "node-2").await, owned(&ring, "node-3").await), (8, 8));
 }
@@ -75,10 +82,12 @@ async fn frozen_peer_delays_a_leaving_node_by_seconds_only() {
     let (ring, _) = slow_ring(&["node-1", "node-2", "node-3"]).await;
     let began = ring.elapsed();
     let leaving = ring.node("node-3");
+
     until_drained(&ring, &leaving).await;
     ring.pause("node-2");
     leaving.shutdown().await.unwrap();
     assert!(ring.elapsed() - began < 20 * SECOND, "{:?}", ring.elapsed() - began);
+
     ring.resume("node-2");
 }
 
@@ -88,9 +97,11 @@ async fn stays_beside_a_frozen_peer() -> Duration {
     let leaving = ring.node("node-3");
     until_drained(&ring, &leaving).await;
     ring.pause("node-2");
+
     let began = ring.elapsed();
     leaving.shutdown().await.unwrap();
     ring.resume("node-2");
+
     ring.elapsed() - began
 }
 
@@ -98,6 +109,7 @@ async fn stays_beside_a_frozen_peer() -> Duration {
 async fn without_leave_notification_a_node_exits_while_a_peer_may_still_route_to_it() {
     let stays = stays_beside_a_frozen_peer().await;
     assert!(stays > 2 * SECOND, "{stays:?}");
+
     let _off = without(&[Guard::Farewell]);
     let stays = stays_beside_a_frozen_peer().await;
     assert!(stays < 2 * SECOND, "{stays:?}");

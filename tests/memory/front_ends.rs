@@ -50,8 +50,10 @@ impl World {
         let service = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
         let service = Arc::new(service.backed_by(vec![BackingStore::new(Table).for_keys("row:")]));
         let node = Arc::new(ring.add_node("node-1", service.clone()).await);
+
         tokio::spawn(service.clone().run_backing_stores(CacheClient::new(node.clone(), Limits::default())));
         ring.settled().await;
+
         let queries = CacheQueries { cache: service, metrics: Arc::new(Metrics::new(&[])) };
         Self { ring, queries, routes: routes(node).await }
     }
@@ -82,6 +84,7 @@ async fn send(routes: &Router, line: &str, headers: &[(&str, &str)], body: &'sta
     let (method, uri) = line.split_once(' ').unwrap();
     let request = headers.iter().fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
     let request = request.method(method).uri(uri).body(Body::from(body)).unwrap();
+
     Answer::of(routes.clone().oneshot(request).await.unwrap()).await
 }
 
@@ -100,6 +103,7 @@ async fn the_consistency_level_is_honoured_under_each_of_its_names() {
     ] {
         send(&world.routes, line, headers, body).await.refused(503, "not_enough_replicas", "strong");
     }
+
     assert_eq!(world.query("count", &[("Consistency", "strong")], "").await.unwrap_err().code, "not_enough_replicas");
     assert_eq!(world.query("count", &[("Timeout", "5")], "").await.unwrap(), json!({ "count": 0 }));
 }
@@ -112,11 +116,13 @@ async fn the_read_preference_is_honoured_in_the_query() {
     let cache = CacheClient::new(Arc::new(world.ring.node("node-1")), Limits::default());
     let near = cache.clone().with_near_cache_in((1 << 20, SECOND * 60), clock, process);
     let routes = app(AppState::new(near, Fake::new().await, RequestLimits::default()));
+
     for value in ["1", "2"] {
         cache.set("k".into(), value.into(), None).await.unwrap();
         let read = send(&routes, "GET /v1/keys/k?read_from=owner", &[("read-from", "nearest")], "").await;
         read.is(200, &[("stale", None)], value.as_bytes());
     }
+
     send(&routes, "GET /v1/keys/k?read_from=me", &[], "").await.refused(400, "bad_request", "read_from");
 }
 
@@ -138,6 +144,7 @@ async fn a_write_runs_once_under_each_name_of_the_request_id() {
 async fn incr_over_nats_reports_the_time_left() {
     let world = World::new().await;
     assert_eq!(world.command("incr", &[], r#"{"key":"n","new_ttl":60}"#).await["ttl"], 60.0);
+
     world.ring.advance(SECOND * 20).await;
     let ttl = world.command("incr", &[], r#"{"key":"n","new_ttl":60}"#).await["ttl"].as_f64().unwrap();
     assert!((39.0..=40.0).contains(&ttl), "{ttl}");
@@ -156,13 +163,16 @@ async fn a_ttl_of_zero_gets_the_rings_default_and_head_renews_it() {
     let World { ring, routes, .. } = &World::new().await;
     let name = ring.node("node-1").status().ring;
     let admin = Admin::over(name, Arc::new(ring.store().clone()), Arc::new(ring.bus())).await.unwrap();
+
     admin.set_sliding_ttl(SECOND * 4).await.unwrap();
     ring.advance(SECOND * 5).await;
     send(routes, "POST /set", &[], r#"{"key":"k","value":1,"ttl":0}"#).await.status_is(200);
+
     for _ in 0..10 {
         ring.advance(SECOND).await;
         send(routes, "HEAD /v1/keys/k", &[], "").await.status_is(200);
     }
+
     ring.advance(SECOND * 5).await;
     send(routes, "HEAD /v1/keys/k", &[], "").await.status_is(404);
 }
@@ -174,9 +184,11 @@ struct OlderOwner(Arc<Fake>);
 impl Caller for OlderOwner {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
         const LAST_KNOWN_COMMAND: u8 = 27;
+
         if payload[1] > LAST_KNOWN_COMMAND {
             return Err(ServiceError::bad_request("cache message of format 1: unknown operation or malformed").into());
         }
+
         self.0.call(key, operation, payload, timeout).await
     }
 }
@@ -186,6 +198,7 @@ async fn an_older_owner_serves_inspect_without_tags_and_incr_without_the_ttl() {
     let routes = routes(Arc::new(OlderOwner(Fake::new().await))).await;
     send(&routes, "PUT /v1/keys/n?ttl=60", &[("cache-tag", "a")], "5").await.status_is(201);
     send(&routes, "POST /v1/keys/n/incr", &[], "").await.is(200, &[("cache-control", Some("no-cache"))], b"6");
+
     let entry: Value = serde_json::from_slice(&send(&routes, "POST /v1/keys/n/inspect", &[], "").await.body).unwrap();
     assert_eq!((&entry["bytes"], entry.get("tags")), (&json!(1), Some(&Value::Null)));
 }
@@ -220,6 +233,7 @@ impl Service for FailoverToOlderOwner {
 
     async fn handle(&self, grant: &Grant, request: nats_ring::Request) -> Result<Bytes, ServiceError> {
         const WANTS_TTL: u8 = 126;
+
         match (request.once.unwrap().again, request.payload[1]) {
             (false, _) => self.0.handle(grant, request).await.and(Err(ServiceError::new("unknown", "no response"))),
             (true, WANTS_TTL) => Err(ServiceError::new("bad_request", "unknown operation or malformed")),
@@ -238,7 +252,9 @@ async fn an_incr_that_fails_over_to_an_older_owner_succeeds_and_counts_once() {
     let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: "node-1".parse().unwrap() };
     let service = FailoverToOlderOwner(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
     let routes = routes(Arc::new(ring.add_node("node-1", Arc::new(service)).await)).await;
+
     ring.settled().await;
+
     for sum in [b"1", b"2"] {
         send(&routes, "POST /v1/keys/n/incr", &[], "").await.is(200, &[], sum);
     }

@@ -64,8 +64,10 @@ async fn copied(ring: &TestRing, owner: &Ring, bytes: u64) -> LearnerStatus {
         if let Some(learner) = learner(owner).filter(|learner| learner.copied_bytes >= bytes) {
             return learner;
         }
+
         ring.advance(Duration::from_millis(10)).await;
     }
+
     panic!("not {bytes} bytes of a copy within 50 s: {:?}", learner(owner));
 }
 
@@ -75,8 +77,10 @@ async fn two_copies(ring: &TestRing, owner: &Ring) {
         if owner.status().partitions[0].replicas.len() == 2 {
             return;
         }
+
         ring.advance(Duration::from_millis(10)).await;
     }
+
     panic!("no second copy within two minutes: {:?}", learner(owner));
 }
 
@@ -162,17 +166,21 @@ async fn full_sync_stalled_for_half_a_minute_is_aborted_and_restarted() {
     let copying = FullSyncLimits { parallel: 1, bytes_per_second: MEGABYTE };
     let ring = TestRing::builder().partitions(1).lease(Duration::from_secs(60)).full_sync_limits(copying).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
+
     ring.settled().await;
     fill(&ring).await;
+
     let mut events = owner.events();
     add(&ring, "node-2", 64 * MEGABYTE).await;
     copied(&ring, &owner, 2 * MEGABYTE).await;
     ring.cut("node-2");
     ring.advance(Duration::from_secs(20)).await;
     assert_eq!(about_copies(&mut events).len(), 1, "it is not given up yet");
+
     ring.advance(Duration::from_secs(35)).await;
     let told = about_copies(&mut events);
     assert!(matches!(told.first(), Some(Event::CopyFailed { bytes, .. }) if *bytes >= 2 * MEGABYTE), "{told:?}");
+
     ring.heal("node-2");
     two_copies(&ring, &owner).await;
     assert!(matches!(about_copies(&mut events).last(), Some(Event::CopyDone { .. })));
@@ -183,13 +191,17 @@ async fn concurrent_full_syncs_respect_the_configured_limit() {
     let copying = FullSyncLimits { parallel: 2, bytes_per_second: MEGABYTE };
     let ring = TestRing::builder().partitions(8).full_sync_limits(copying).build();
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
+
     ring.settled().await;
     fill(&ring).await;
+
     let mut events = owner.events();
     add(&ring, "node-2", 64 * MEGABYTE).await;
+
     let mut under_way = 0;
     let mut most = 0;
     let mut done = 0;
+
     for _ in 0..6_000 {
         for event in about_copies(&mut events) {
             match event {
@@ -197,13 +209,17 @@ async fn concurrent_full_syncs_respect_the_configured_limit() {
                 Event::CopyDone { .. } => (under_way, done) = (under_way - 1, done + 1),
                 _ => {}
             }
+
             most = most.max(under_way);
         }
+
         if done == 8 {
             break;
         }
+
         ring.advance(Duration::from_millis(10)).await;
     }
+
     assert_eq!((done, most), (8, 2));
 }
 
@@ -243,9 +259,11 @@ async fn full_sync_with_enough_memory_reports_no_shortage() {
     let owner = add(&ring, "node-1", 64 * MEGABYTE).await;
     ring.settled().await;
     fill(&ring).await;
+
     let mut events = owner.events();
     add(&ring, "node-2", 64 * MEGABYTE).await;
     two_copies(&ring, &owner).await;
+
     let told = about_copies(&mut events);
     assert!(matches!(told[..], [Event::CopyStarted { .. }, Event::CopyDone { .. }]), "{told:?}");
     assert_eq!(owner.status().partitions[0].short_of_memory, []);
@@ -302,14 +320,17 @@ async fn full_sync_completes_after_the_service_panics() {
         let first = healthy();
         let second = healthy();
         let owner = ring.add_node("node-1", first.clone()).await;
+
         ring.settled().await;
         let mut events = owner.events();
         *if at_owner { &first } else { &second }.0.lock().unwrap() = Some(over);
         ring.add_node("node-2", second.clone()).await;
         two_copies(&ring, &owner).await;
         assert!(first.0.lock().unwrap().is_none() && second.0.lock().unwrap().is_none(), "{over} was called");
+
         let told = about_copies(&mut events);
         assert!(matches!(told.last(), Some(Event::CopyDone { .. })), "{over}: {told:?}");
+
         let failed = told.iter().filter(|event| matches!(event, Event::CopyFailed { .. })).count();
         assert_eq!(failed, usize::from(over != "held_bytes"), "{over}: {told:?}");
     }
@@ -321,42 +342,54 @@ async fn partition_with_all_replicas_lost_reports_the_lost_nodes_and_remaining_w
     let lease = Duration::from_secs(1);
     let ring = TestRing::builder().partitions(1).lease(lease).build();
     let mut nodes = Vec::new();
+
     for name in ["node-1", "node-2", "node-3", "node-4"] {
         nodes.push(add(&ring, name, 64 * MEGABYTE).await);
     }
+
     ring.settled().await;
     let in_sync = || nodes[0].status().partitions[0].replicas.clone();
     for _ in 0..1_000 {
         if in_sync().len() == 3 {
             break;
         }
+
         ring.advance(Duration::from_millis(100)).await;
     }
+
     let mut had = in_sync();
     had.sort();
     assert_eq!(had.len(), 3, "{had:?}");
+
     let left = nodes.iter().find(|node| !had.contains(node.name())).unwrap().clone();
     drop(nodes);
+
     for node in &had {
         ring.crash(node.as_str()).await;
     }
+
     let waits = || left.status().partitions[0].waits.clone();
     for _ in 0..200 {
         if waits().is_some() {
             break;
         }
+
         ring.advance(Duration::from_millis(50)).await;
     }
+
     let first = waits().unwrap();
     let mut lost = first.lost.clone();
     lost.sort();
     assert_eq!((first.what, lost), (WaitsFor::EmptyStart, had));
+
     let remaining = first.remaining_seconds.unwrap();
     assert!((10.0..=11.0).contains(&remaining), "{first:?}");
     assert_eq!(left.status().answer().waiting_partitions, 1);
+
     ring.advance(Duration::from_secs(4)).await;
     let later = waits().unwrap().remaining_seconds.unwrap();
     assert!((remaining - later - 4.0).abs() <= 0.5, "{remaining} s, and four seconds later {later} s");
+
     ring.advance(Duration::from_secs(8)).await;
     assert_eq!((waits(), left.status().owned()), (None, 1));
 }
@@ -372,19 +405,24 @@ async fn stats_separate_owned_from_replicated_entries() {
         ring.add_node(name, cache.clone()).await;
         caches.push(cache);
     }
+
     ring.settled().await;
     fill(&ring).await;
+
     let entries = ENTRIES as u64;
     let held = || [caches[0].stats(), caches[1].stats()];
     for _ in 0..1_000 {
         if held().iter().all(|stats| stats.entries == entries) {
             break;
         }
+
         ring.advance(Duration::from_millis(100)).await;
     }
+
     let [one, two] = held();
     assert_eq!((one.owned, one.copied), (two.copied, two.owned), "each has the other's as copies");
     assert!(one.owned.entries > 0 && one.copied.entries > 0, "{one:?}");
+
     for stats in [one, two] {
         assert_eq!(stats.entries, stats.owned.entries + stats.copied.entries);
         assert_eq!(stats.bytes, stats.owned.bytes + stats.copied.bytes);

@@ -17,6 +17,7 @@ async fn ring_of(nodes: &[&str]) -> (TestRing, Arc<History>) {
     for node in nodes {
         ring.add_node(*node, Counter::new(node, &history)).await;
     }
+
     ring.settled().await;
     (ring, history)
 }
@@ -31,13 +32,16 @@ async fn records_are_removed_an_hour_after_a_node_leaves_or_crashes() {
     ring.leave("node-2").await.unwrap();
     ring.crash("node-3").await;
     ring.settled().await;
+
     let of = |node: &str| [format!("lease.{node}"), format!("member.{node}")];
     let left = || ["node-2", "node-3"].iter().flat_map(|node| of(node)).filter(|key| has(&ring, key)).count();
     ring.advance(HOUR / 2).await;
     assert_eq!(left(), 4);
+
     ring.advance(HOUR).await;
     assert_eq!(left(), 0);
     assert!(of("node-1").iter().all(|key| has(&ring, key)));
+
     ring.settled().await;
 }
 
@@ -70,11 +74,13 @@ async fn a_reused_name_gets_a_higher_incarnation_after_its_records_are_removed()
     ring.crash("node-2").await;
     ring.add_node("node-2", Counter::new("node-2", &history)).await;
     ring.settled().await;
+
     let former = ring.node("node-2").status().start;
     ring.leave("node-2").await.unwrap();
     ring.settled().await;
     ring.advance(2 * LEASE).await;
     assert_eq!(ring.collect_garbage(LEASE).await.len(), 1);
+
     ring.add_node("node-2", Counter::new("node-2", &history)).await;
     ring.settled().await;
     assert!(ring.node("node-2").status().start > former);
@@ -88,6 +94,7 @@ async fn a_node_that_resumes_after_its_records_were_removed_starts_a_new_incarna
     ring.advance(4 * LEASE).await;
     assert_eq!(ring.collect_garbage(LEASE).await.len(), 1);
     assert!(!has(&ring, "lease.node-2"));
+
     ring.resume("node-2");
     ring.settled().await;
     assert!(ring.node("node-2").status().start > former);
@@ -99,6 +106,7 @@ async fn a_dead_owners_lease_is_retained_while_a_claim_refers_to_it() {
     let (ring, _) = ring_of(&["node-1", "node-2"]).await;
     ring.pause("node-1");
     ring.crash("node-2").await;
+
     // No node is running to take over the crashed node's partitions.
     ring.advance(10 * LEASE).await;
     ring.resume("node-1");

@@ -34,6 +34,7 @@ impl Monitored {
         for number in 1..=nodes {
             all.add(&format!("node-{number}"), "a").await;
         }
+
         all.ring.advance(SECOND * 10).await;
         all
     }
@@ -53,6 +54,7 @@ impl Monitored {
         let usage = Arc::clone(&self.usage);
         let own = name.to_owned();
         let node = self.ring.add_node(TestNode::new(name).zone(zone), service).await;
+
         node.monitor_by(move |_| usage.lock().unwrap().get(&own).copied().unwrap_or(IDLE));
     }
 
@@ -80,8 +82,10 @@ impl Monitored {
             if let Some(alert) = first.filter(|alert| alert.is_active() == is_active) {
                 return alert;
             }
+
             self.ring.advance(SECOND).await;
         }
+
         panic!("{kind:?} is to be active: {is_active}; there are {:?}", self.alerts());
     }
 
@@ -102,6 +106,7 @@ async fn startup_rolling_restart_and_one_crash_raise_no_alert() {
         all.add(name, "a").await;
         all.ring.settled().await;
     }
+
     all.ring.crash("node-4").await;
     all.ring.advance(SECOND * 120).await;
     assert_eq!((all.alerts(), all.ring.node("node-1").health().load.len()), (Vec::new(), 3));
@@ -113,15 +118,19 @@ async fn cluster_unhealthy_is_active_while_most_nodes_are_down_and_emits_events(
     let mut events = all.ring.node("node-1").events();
     all.ring.crash("node-2").await;
     all.ring.crash("node-3").await;
+
     let alert = all.until(AlertKind::ClusterUnhealthy, true).await;
     assert_eq!((alert.node, &*alert.detail), (None, "1 of 3 nodes are active"));
+
     all.add("node-2", "a").await;
     all.until(AlertKind::ClusterUnhealthy, false).await;
+
     let told = std::iter::from_fn(|| events.try_recv().ok()).filter_map(|event| match *event {
         Event::AlertRaised { alert, .. } => Some((alert, true)),
         Event::AlertResolved { alert, .. } => Some((alert, false)),
         _ => None,
     });
+
     assert_eq!(told.collect::<Vec<_>>(), [true, false].map(|is| (AlertKind::ClusterUnhealthy, is)));
 }
 
@@ -131,6 +140,7 @@ async fn split_brain_risk_is_active_until_a_third_node_joins() {
     all.add("node-2", "b").await;
     all.until(AlertKind::SplitBrainRisk, true).await;
     assert_eq!(all.alerts().len(), 1, "both raise it, and it is listed once");
+
     all.add("node-3", "c").await;
     all.until(AlertKind::SplitBrainRisk, false).await;
 }
@@ -171,6 +181,7 @@ async fn failing_handoffs_raise_move_stuck_and_degrade_the_node() {
     all.ring.settled().await;
     all.add_with("node-2", "a", Arc::clone(&service) as _).await;
     assert!(all.until(AlertKind::NodeDegraded, true).await.detail.contains("the disk is broken"));
+
     all.until(AlertKind::MoveStuck, true).await;
     service.0.store(false, Ordering::SeqCst);
     all.until(AlertKind::MoveStuck, false).await;
@@ -191,11 +202,14 @@ async fn memory_short_is_active_near_the_limit_and_under_heavy_eviction() {
     let all = Monitored::of(1).await;
     all.uses("node-1", Usage { memory: 0.95, ..IDLE });
     assert!(all.until(AlertKind::MemoryShort, true).await.detail.contains("95 %"));
+
     all.uses("node-1", IDLE);
     all.until(AlertKind::MemoryShort, false).await;
     all.fill(2000).await;
+
     let again = all.until(AlertKind::MemoryShort, true).await;
     assert!(again.times == 2 && again.detail.contains("live entries were evicted"), "{again:?}");
+
     all.until(AlertKind::MemoryShort, false).await;
 }
 
@@ -206,8 +220,10 @@ async fn hot_key_names_the_key_until_it_is_cold() {
         for _ in 0..1500 {
             all.cache().get("star".into()).await.unwrap();
         }
+
         all.ring.advance(SECOND).await;
     }
+
     assert!(all.until(AlertKind::HotKey, true).await.detail.ends_with("for 'star'"));
     all.until(AlertKind::HotKey, false).await;
 }
@@ -217,10 +233,13 @@ async fn degraded_node_sheds_partitions_and_gains_none_until_it_recovers() {
     let all = Monitored::of(3).await;
     all.uses("node-2", BUSY);
     assert_eq!(all.until(AlertKind::NodeDegraded, true).await.node.unwrap().as_str(), "node-2");
+
     all.add("node-4", "a").await;
     assert_eq!(all.shares([1, 2, 3, 4]).await, [3; 4]);
+
     all.ring.crash("node-3").await;
     assert_eq!(all.shares([2]).await, [3]);
+
     all.uses("node-2", IDLE);
     all.until(AlertKind::NodeDegraded, false).await;
     assert_eq!(all.shares([1, 2, 4]).await, [4; 3]);
@@ -243,10 +262,12 @@ async fn reads_from_any_replica_avoid_a_loaded_node() {
     for (cpu, answering) in [(0.3, &["node-1", "node-2", "node-3"][..]), (0.7, &["node-1", "node-3"])] {
         all.uses("node-2", Usage { cpu, ..IDLE });
         all.ring.advance(SECOND * 5).await;
+
         let mut nodes = BTreeSet::new();
         for key in 0..100 {
             nodes.insert(cache.read(key.to_string().into()).await.unwrap().0.node.to_string());
         }
+
         assert_eq!(Vec::from_iter(nodes), answering);
     }
 }
@@ -261,6 +282,7 @@ async fn degraded_node_still_gets_replicas_needed_to_span_two_zones() {
     all.until(AlertKind::NodeDegraded, true).await;
     all.ring.crash("node-6").await;
     assert_eq!(all.shares([5]).await, [2]);
+
     for partition in all.ring.node("node-1").status().partitions {
         assert!(partition.replicas.iter().any(|node| node.as_str() == "node-5"), "{partition:?}");
     }

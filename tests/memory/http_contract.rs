@@ -42,6 +42,7 @@ impl Answer {
         assert_eq!(self.status.as_u16(), status, "{body}");
         assert_eq!(body["error"]["code"], code, "{body}");
         assert!(body["error"]["message"].as_str().unwrap().contains(says), "{body}");
+
         body
     }
 }
@@ -120,6 +121,7 @@ async fn unicode_and_escaped_keys_match_between_body_and_query() {
     ] {
         let body = json!({"key": key, "value": key}).to_string();
         assert_eq!(set(&fake, body).await.status, StatusCode::OK);
+
         let found = ask(&fake, &format!("GET /get?x=1&key={queried}&y")).await.json();
         assert_eq!(found["value"], key);
         assert_eq!(ask(&fake, &format!("GET /owner?key={queried}")).await.json()["key"], key);
@@ -133,6 +135,7 @@ async fn body_is_accepted_regardless_of_content_type() {
     for content_type in ["application/json", "application/x-www-form-urlencoded", "text/plain"] {
         let mut request = request("POST /set", r#"{"key":"k","value":1}"#);
         request.headers_mut().insert("content-type", content_type.parse().unwrap());
+
         let stored = ask_with(RequestLimits::default(), &fake, request).await;
         assert_eq!(stored.status, StatusCode::OK, "{content_type}");
     }
@@ -143,6 +146,7 @@ async fn invalid_body_is_rejected_with_field_value_and_limit() {
     let fake = Fake::new().await;
     let long_key = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
     let large = format!(r#"{{"key":"k","value":"{}"}}"#, "v".repeat(VALUE_MAX_BYTES));
+
     for (body, status, says) in [
         ("", 400, "JSON object"),
         ("{", 400, "JSON object"),
@@ -160,6 +164,7 @@ async fn invalid_body_is_rejected_with_field_value_and_limit() {
         let code = if status == 413 { "too_large" } else { "bad_request" };
         set(&fake, body.to_owned()).await.refused(status, code, says);
     }
+
     set(&fake, Bytes::from_static(b"{\"key\":\"\xff\",\"value\":1}")).await.refused(400, "bad_request", "");
     assert_eq!(fake.cache.stats().entries, 0);
 }
@@ -201,6 +206,7 @@ async fn stalled_body_times_out_and_releases_its_reservation() {
     let slow = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
     let response = routes.clone().oneshot(request("POST /set", slow)).await.unwrap();
     assert_eq!(response.status(), StatusCode::REQUEST_TIMEOUT);
+
     // The budget fits only one body, so this request would time out if the reservation had not been released.
     let response = routes.oneshot(request("POST /set", r#"{"key":"k","value":1}"#)).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
@@ -228,6 +234,7 @@ async fn every_call_error_maps_to_its_status_and_code() {
     let waited = Duration::from_secs(2);
     let reason = || "why".to_owned();
     let own = |code: &str| CallError::Service(ServiceError::new(code, "why"));
+
     for (error, status, code, retry) in [
         (CallError::Unavailable { partition, waited, reason: reason() }, 503, "unavailable", true),
         (CallError::Overloaded { partition, reason: reason() }, 429, "overloaded", true),
@@ -239,10 +246,12 @@ async fn every_call_error_maps_to_its_status_and_code() {
         (own("of_its_own"), 500, "of_its_own", false),
     ] {
         fake.becomes(Mood::Fails(error));
+
         for line in ["GET /get?key=k", "DELETE /delete?key=k", "POST /set"] {
             let answer = ask_with(RequestLimits::default(), &fake, request(line, r#"{"key":"k","value":1}"#)).await;
             let body = answer.refused(status, code, "");
             assert_eq!(answer.headers.contains_key("retry-after"), retry, "{body}");
+
             let says_unknown = body["error"]["message"].as_str().unwrap().contains("may have been executed");
             assert_eq!(says_unknown, code == "unknown", "{body}");
         }
@@ -254,6 +263,7 @@ async fn call_that_hangs_or_panics_still_gets_a_response() {
     let fake = Fake::new().await;
     let limits = RequestLimits { request_timeout: Duration::from_millis(50), ..RequestLimits::default() };
     fake.becomes(Mood::Hangs);
+
     let hung = ask_with(limits, &fake, request("GET /get?key=k", Body::empty())).await;
     hung.refused(504, "unknown", "may have been executed");
     fake.becomes(Mood::Panics);
@@ -309,11 +319,13 @@ async fn owner_endpoint_returns_the_owner_or_null() {
         "in_sync": ["node-2", "node-1"], "waits": null, "suspended": null, "node": "node-1",
         "this_node": "node-1", "replicas": ["node-2", "node-1"],
     });
+
     assert_eq!(ask(&fake, "GET /owner?key=user:1").await.json(), expected);
     fake.set_status(|s| s.partitions[partition.index()].owner = Some(name("node-1")));
     expected["owner"] = json!("node-1");
     expected["is_local"] = json!(true);
     assert_eq!(ask(&fake, "GET /owner?key=user:1").await.json(), expected);
+
     fake.set_status(|s| s.partitions[partition.index()].owner = None);
     expected["owner"] = Value::Null;
     expected["is_local"] = json!(false);
@@ -331,23 +343,29 @@ async fn stats_cover_cache_ring_and_node() {
         s.partitions[0].state = PartitionState::Orphaned;
         s.partitions[2].owner = Some(name("node-1"));
     });
+
     let stats = ask(&fake, "GET /stats").await.json();
     for field in ["entries", "with_ttl", "bytes", "hits", "misses", "hit_rate", "expired", "evicted", "failures"] {
         assert!(stats["cache"][field].is_number(), "{field}: {stats}");
     }
+
     assert_eq!((&stats["cache"]["hits"], &stats["cache"]["with_ttl"]), (&json!(1), &json!(1)));
     let held = json!({"entries": 1, "with_ttl": 1, "bytes": stats["cache"]["bytes"]});
     assert_eq!(stats["cache"]["owned"], held);
     assert_eq!(stats["cache"]["copied"], json!({"entries": 0, "with_ttl": 0, "bytes": 0}));
+
     let ring = &stats["ring"];
     assert_eq!((&ring["name"], &ring["partitions"], &ring["owned"]), (&json!("cache-platform"), &json!(4), &json!(1)));
     assert_eq!((&ring["not_served"], &ring["zones"]), (&json!(1), &json!(["a", "b"])));
     assert_eq!(ring["nodes"][2]["state"], "unreachable");
+
     for (name, former) in [("nodes", "members"), ("nodes_by_state", "members_by_state")] {
         assert_eq!(ring[name], ring[former], "a client of the release before asks for {former}");
     }
+
     assert_eq!(ring["nodes_by_state"], json!({"joining": 0, "active": 2, "draining": 0, "left": 0, "unreachable": 1}));
     assert_eq!(ring["moves"], json!([{"partition": 1, "to": "node-2", "step": "parking", "elapsed_seconds": 0.25}]));
+
     let node = &stats["node"];
     assert_eq!((&node["name"], &node["zone"], &node["phase"]), (&json!("node-1"), &json!("a"), &json!("active")));
     assert_eq!((&node["uptime_seconds"], &node["lease_margin_seconds"]), (&json!(1.5), &json!(2.25)));
@@ -357,9 +375,11 @@ async fn stats_cover_cache_ring_and_node() {
 async fn node_health_is_independent_of_ring_state() {
     let fake = Fake::new().await;
     fake.set_status(|s| s.partitions.clear());
+
     for line in ["GET /health", "GET /health?scope=node", "HEAD /health"] {
         assert_eq!(ask(&fake, line).await.status, StatusCode::OK, "{line}");
     }
+
     ask(&fake, "GET /health?scope=galaxy").await.refused(400, "bad_request", "'node' or 'ring', got 'galaxy'");
 }
 
@@ -369,19 +389,24 @@ async fn the_ring_check_passes_only_while_every_partition_has_a_serving_owner() 
     let ask_ring = || ask(&fake, "GET /health?scope=ring");
     let mut whole = json!({"status": "ok", "partitions": 4, "not_served": 0, "under_replicated": 0, "suspended": null});
     let reasons = ["node-3 is unreachable", "4 of 4 partitions are missing replicas"];
+
     whole["health"] = json!({"status": "degraded", "reasons": reasons});
     assert_eq!(ask_ring().await.json(), whole);
+
     fake.set_status(|s| s.partitions[3].under_replicated = true);
     whole["under_replicated"] = json!(1);
     assert_eq!(ask_ring().await.json(), whole);
+
     fake.set_status(|s| s.partitions[1].state = PartitionState::Moving);
     assert_eq!(ask_ring().await.status, StatusCode::OK);
+
     for state in [PartitionState::Unowned, PartitionState::Starting, PartitionState::Orphaned] {
         fake.set_status(|s| s.partitions[2].state = state);
         let body = ask_ring().await.refused(503, "unavailable", "1 of 4 partitions");
         assert_eq!((body["missing"].as_array().unwrap().len(), &body["not_served"]), (1, &json!(1)), "{body}");
         assert_eq!(body["missing"][0]["partition"], 2, "{body}");
     }
+
     fake.set_status(|s| s.partitions.clear());
     ask_ring().await.refused(503, "unavailable", "does not know");
 }
@@ -391,6 +416,7 @@ async fn a_node_that_is_not_ready_says_why() {
     let fake = Fake::new().await;
     let ready = json!({"ready": true, "node": "node-1", "suspended": null});
     assert_eq!(ask(&fake, "GET /ready").await.json(), ready);
+
     fake.set_status(|s| s.not_ready = Some("not in the plan yet".to_owned()));
     let body = ask(&fake, "GET /ready").await.refused(503, "not_ready", "not in the plan yet");
     assert_eq!(body["ready"], false);
@@ -402,6 +428,7 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
     fake.set_status(|s| {
         s.partitions[3].owner = None;
         s.partitions[3].state = PartitionState::Unowned;
+
         let learner = LearnerStatus {
             node: name("node-3"),
             caught_up: false,
@@ -410,9 +437,11 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
             bytes_per_second: Some(2500),
             remaining_seconds: Some(2.0),
         };
+
         s.partitions[2].learners = vec![learner];
         s.partitions[2].under_replicated = true;
     });
+
     let ring = ask(&fake, "GET /ring").await.json();
     assert_eq!((&ring["plan_version"], &ring["version"]), (&json!(9), &json!(9)), "the second is its former name");
     assert_eq!((&ring["node"], &ring["phase"], &ring["suspended"]), (&json!("node-1"), &json!("active"), &Value::Null));
@@ -420,6 +449,7 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
         (&ring["replicas"], &ring["consistency"], &ring["on_loss"]),
         (&json!(3), &json!("eventual"), &json!("accept"))
     );
+
     let partition = |number: u16, owner: Option<&str>, state: &str| {
         json!({
             "partition": number, "owner": owner, "epoch": 3, "state": state, "in_sync": ["node-2", "node-1"],
@@ -427,12 +457,15 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
             "waits": null,
         })
     };
+
     assert_eq!(ring["partitions"][0], partition(0, Some("node-2"), "serving"));
     assert_eq!(ring["partitions"][3], partition(3, None, "unowned"));
+
     let learner = json!({
         "node": "node-3", "caught_up": false, "copied_bytes": 5000, "total_bytes": 10_000, "bytes_per_second": 2500,
         "remaining_seconds": 2.0,
     });
+
     assert_eq!(ring["partitions"][2]["learners"], json!([learner]));
     assert_eq!(ring["nodes"][1]["node"], "node-2");
 }
@@ -441,9 +474,11 @@ async fn the_ring_lists_partitions_and_nodes_with_null_for_no_owner() {
 async fn metrics_report_cache_and_ring_in_openmetrics_format() {
     let fake = Fake::new().await;
     set(&fake, r#"{"key":"k","value":1}"#).await;
+
     let answer = ask(&fake, "GET /metrics").await;
     assert_eq!(answer.status, StatusCode::OK);
     assert!(answer.headers["content-type"].to_str().unwrap().starts_with("application/openmetrics-text"));
+
     let text = String::from_utf8(answer.body.to_vec()).unwrap();
     for line in [
         "nats_ring_cache_entries 1.0",

@@ -21,6 +21,7 @@ async fn text(fake: &Arc<Fake>, path: &str) -> (u16, String) {
     let routes = app(AppState::new(client, fake.clone(), RequestLimits::default()));
     let response = routes.oneshot(Request::get(path).body(Body::empty()).unwrap()).await.unwrap();
     let (parts, body) = response.into_parts();
+
     (parts.status.as_u16(), String::from_utf8(to_bytes(body, 1 << 20).await.unwrap().to_vec()).unwrap())
 }
 
@@ -44,12 +45,15 @@ fn suspend(fake: &Arc<Fake>, serves_with_copies: bool, remaining_seconds: f64) -
 async fn suspended_node_reports_its_partitions_unserved_unless_followers_confirm_requests() {
     let fake = Fake::new().await;
     fake.set_status(|s| s.partitions[1].owner = Some(s.node.clone()));
+
     let told = suspend(&fake, false, 0.0);
     let (status, body) = ask(&fake, "/health?scope=ring").await;
     assert_eq!((status, &body["missing"][0]["partition"], &body["suspended"]), (503, &json!(1), &told), "{body}");
+
     let told = suspend(&fake, true, 20.5);
     let (status, body) = ask(&fake, "/health?scope=ring").await;
     assert_eq!((status, &body["status"], &body["suspended"]), (200, &json!("ok"), &told), "{body}");
+
     fake.set_status(|s| s.partitions[1].replicas = vec![s.node.clone()]);
     assert_eq!(ask(&fake, "/health?scope=ring").await.0, 503, "a set of the owner alone confirms nothing");
 }
@@ -62,12 +66,16 @@ async fn status_endpoints_report_suspension_and_its_remaining_time() {
         let (status, body) = ask(&fake, path).await;
         assert_eq!((status, &body["suspended"]), (200, &told), "{path}");
     }
+
     assert_eq!(ask(&fake, "/stats").await.1["node"]["suspended"], told);
+
     for line in ["nats_ring_suspended 1", "nats_ring_suspension_margin_seconds 20.5", "nats_ring_ready 1"] {
         assert_has_figure(&fake, line).await;
     }
+
     let told = suspend(&fake, false, 0.0);
     fake.set_status(|s| s.not_ready = Some("suspended".to_owned()));
+
     let (status, body) = ask(&fake, "/ready").await;
     assert_eq!((status, &body["ready"], &body["suspended"]), (503, &json!(false), &told), "{body}");
 }

@@ -39,6 +39,7 @@ async fn start(value_max_bytes: usize, drain_timeout: Duration) -> Served {
     let (stop, stopped) = oneshot::channel::<()>();
     let limits = ConnectionLimits { drain_timeout, ..ConnectionLimits::default() };
     let serving = tokio::spawn(serve(listener, app, limits, async { drop(stopped.await) }));
+
     Served { address, fake, stop, serving }
 }
 
@@ -61,13 +62,16 @@ async fn answer(stream: &mut TcpStream) -> (String, Vec<u8>) {
         while !head.ends_with(b"\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap());
         }
+
         let head = String::from_utf8(head).unwrap().to_lowercase();
         let length =
             head.lines().find_map(|line| line.strip_prefix("content-length: ")).map_or(0, |n| n.parse().unwrap());
         let mut body = vec![0; length];
+
         stream.read_exact(&mut body).await.unwrap();
         (head, body)
     };
+
     timeout(LIMIT, reading).await.unwrap()
 }
 
@@ -88,14 +92,17 @@ async fn shutdown_closes_idle_connections_and_completes_in_flight_requests() {
     let mut idle = served.connect().await;
     let mut fresh = served.connect().await;
     let mut busy = served.connect().await;
+
     for stream in [&mut idle, &mut busy] {
         send(stream, "PUT /v1/keys/k", b"value").await;
         let (head, _) = answer(stream).await;
         assert!(head.starts_with("http/1.1 20") && !head.contains("connection: close"), "{head}");
     }
+
     let permits = Arc::new(Semaphore::new(0));
     served.fake.becomes(Mood::Waits(permits.clone()));
     send(&mut busy, "GET /v1/keys/k", b"").await;
+
     // Wait until the request has reached the cache.
     timeout(LIMIT, served.fake.wait_until_asked(3)).await.unwrap();
     served.stop.send(()).unwrap();
@@ -103,10 +110,12 @@ async fn shutdown_closes_idle_connections_and_completes_in_flight_requests() {
     closed(&mut fresh).await;
     assert!(TcpStream::connect(served.address).await.is_err(), "a new connection was accepted");
     assert!(!served.serving.is_finished());
+
     permits.add_permits(1);
     let (head, body) = answer(&mut busy).await;
     assert!(head.starts_with("http/1.1 200") && head.contains("connection: close"), "{head}");
     assert_eq!(body, b"value");
+
     closed(&mut busy).await;
     drained(served.serving).await;
 }
@@ -116,9 +125,12 @@ async fn shutdown_sends_the_whole_response_to_a_slow_reader() {
     let served = start(LARGE_BYTES, LIMIT).await;
     let mut stream = served.connect().await;
     let value: Vec<u8> = (0..LARGE_BYTES).map(|n| (n % 251) as u8).collect();
+
     send(&mut stream, "PUT /v1/keys/k", &value).await;
     assert!(answer(&mut stream).await.0.starts_with("http/1.1 201"));
+
     send(&mut stream, "GET /v1/keys/k", b"").await;
+
     // The response has started, but cannot complete until the client reads it.
     let mut first = [0; 1];
     timeout(LIMIT, stream.peek(&mut first)).await.unwrap().unwrap();
@@ -126,6 +138,7 @@ async fn shutdown_sends_the_whole_response_to_a_slow_reader() {
     tokio::task::yield_now().await;
     assert!(!served.serving.is_finished());
     assert!(answer(&mut stream).await.1 == value);
+
     closed(&mut stream).await;
     drained(served.serving).await;
 }
@@ -135,15 +148,19 @@ async fn shutdown_completes_a_request_whose_body_is_still_arriving() {
     let served = start(1000, LIMIT).await;
     let mut stream = served.connect().await;
     let head = "PUT /v1/keys/k HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\nexpect: 100-continue\r\n\r\n";
+
     stream.write_all(head.as_bytes()).await.unwrap();
+
     // `100 Continue` shows that the server is reading the body.
     assert!(answer(&mut stream).await.0.starts_with("http/1.1 100"));
     stream.write_all(b"01234").await.unwrap();
     served.stop.send(()).unwrap();
     tokio::task::yield_now().await;
     stream.write_all(b"56789").await.unwrap();
+
     let (head, _) = answer(&mut stream).await;
     assert!(head.starts_with("http/1.1 201") && head.contains("connection: close"), "{head}");
+
     closed(&mut stream).await;
     drained(served.serving).await;
     assert_eq!(served.fake.cache.stats().entries, 1);

@@ -17,6 +17,7 @@ fn from_hex(text: &str) -> Vec<u8> {
     if text == "-" {
         return Vec::new();
     }
+
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect()
 }
 
@@ -24,6 +25,7 @@ fn from_hex(text: &str) -> Vec<u8> {
 fn keys_hash_as_in_the_reference_implementation() {
     let (tagged, whole): (Vec<_>, Vec<_>) = lines("key").into_iter().partition(|fields| has_tag(fields[1]));
     assert!(whole.len() >= 60 && tagged.len() >= 10, "{} and {} keys", whole.len(), tagged.len());
+
     for fields in whole {
         let expected: u64 = fields[2].parse().unwrap();
         assert_eq!(xxh3_64(&from_hex(fields[1])), expected, "key {}", fields[1]);
@@ -35,6 +37,7 @@ fn has_tag(hex: &str) -> bool {
     let key = from_hex(hex);
     let mut after = key.splitn(2, |byte| *byte == b'{').skip(1);
     let inside = after.next().map(|rest| rest.splitn(2, |byte| *byte == b'}').collect::<Vec<_>>());
+
     inside.is_some_and(|parts| parts.len() == 2 && !parts[0].is_empty())
 }
 
@@ -62,6 +65,7 @@ fn the_vectors_cover_empty_long_binary_and_unicode_keys() {
 fn nats_hash_matches_fnv_1a_modulo_the_partition_count() {
     let keys = lines("nats");
     assert_eq!(keys.len(), lines("key").len());
+
     for fields in keys {
         let key = from_hex(fields[1]);
         for (count, expected) in COUNTS.into_iter().zip(&fields[3..]) {
@@ -80,6 +84,7 @@ fn tagged_keys_map_to_the_partition_of_their_tag_in_both_hashes() {
                 assert_eq!(of(key), of("user:1"), "{hash}: {key} in {count:?}");
             }
         }
+
         let of = |key: &str| hash.partition(key.as_bytes(), PartitionCount::new(4096).unwrap());
         for whole in ["{}user:1", "{}{user:1}", "{user:1", "user:1}"] {
             assert_ne!(of(whole), of("user:1"), "{hash}: {whole} has no tag");
@@ -92,6 +97,7 @@ fn tagged_keys_map_to_the_partition_of_their_tag_in_both_hashes() {
 fn jump_hash_matches_other_implementations() {
     let numbers = lines("hash");
     assert!(numbers.iter().any(|fields| fields[1] == "2313046976756913067"));
+
     for fields in numbers {
         let number: u64 = fields[1].parse().unwrap();
         for (count, expected) in COUNTS.into_iter().zip(&fields[2..]) {

@@ -32,9 +32,11 @@ impl Bed {
                 CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1 << 20, node: NodeName::new(name).unwrap() };
             ring.add_node(name, Arc::new(CacheService::new(config, ring.clock()))).await;
         }
+
         ring.settled().await;
         let client = |name: &&str| CacheClient::new(Arc::new(ring.node(name)), LIMITS);
         let caches = NODES.iter().map(client).collect();
+
         Self { ring, caches }
     }
 
@@ -53,6 +55,7 @@ async fn loads(cache: &CacheClient, key: &'static str, value: &'static str, take
         tokio::time::sleep(takes).await;
         Ok::<_, String>(new(value))
     };
+
     cache.get_or_load(key.into(), load).await.unwrap()
 }
 
@@ -69,9 +72,11 @@ async fn thousand_callers_on_five_nodes_share_one_load() {
                 tokio::time::sleep(Duration::from_millis(700)).await;
                 Ok::<_, String>(new(&number.to_string()))
             };
+
             cache.get_or_load("report".into(), load).await.unwrap().value
         }
     };
+
     let values = futures::future::join_all((0..1000).map(ask)).await;
     assert_eq!(loaded.load(Ordering::SeqCst), 1);
     assert!(values.iter().all(|value| *value == values[0]));
@@ -99,15 +104,20 @@ async fn next_loader_starts_at_once_after_failure_or_cancellation_and_ten_second
         let first = tokio::spawn(async move {
             cache.get_or_load(key.into(), std::future::pending::<Result<NewEntry, String>>).await
         });
+
         bed.ring.advance(SOON).await;
         let began = bed.ring.elapsed();
+
         if !hangs {
             first.abort();
         }
+
         let cache = bed.caches[3].clone().with_timeouts(Duration::from_secs(20), Duration::from_secs(20));
         assert_eq!(loads(&cache, key, "2", Duration::ZERO).await.value, "2");
+
         let took = bed.ring.elapsed() - began;
         assert!(if hangs { took > 190 * SOON && took < 210 * SOON } else { took < 2 * SOON }, "{key}: {took:?}");
+
         first.abort();
     }
 }
@@ -117,12 +127,14 @@ async fn loaded_value_is_not_stored_after_a_concurrent_write_delete_or_invalidat
     let bed = Bed::start().await;
     let change = async |what: &str, key: &'static str| {
         bed.ring.advance(SOON).await;
+
         match what {
             "write" => _ = bed.caches[1].set(key.into(), "\"newer\"".into(), None).await.unwrap(),
             "deletion" => _ = bed.caches[1].delete(key.into()).await.unwrap(),
             _ => bed.caches[1].invalidate(&nats_ring::cache::Selection::Prefix(key.into())).await.unwrap(),
         }
     };
+
     for (what, key, left) in [("write", "a", Some("\"newer\"")), ("deletion", "b", None), ("invalidation", "c", None)] {
         let (loaded, ()) = tokio::join!(loads(&bed.caches[0], key, "1", 4 * SOON), change(what, key));
         assert_eq!(loaded.value, left.unwrap_or("1"), "{what}");
@@ -135,6 +147,7 @@ async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
     let bed = Bed::start().await;
     let short = NewEntry { ttl: Some(Duration::from_secs(10)), ..new("1") };
     bed.caches[0].put("k".into(), short, nats_ring::cache::Condition::NONE).await.unwrap();
+
     let loaded = Arc::new(AtomicUsize::new(0));
     let ask = async |number: usize| {
         let loaded = Arc::clone(&loaded);
@@ -143,16 +156,21 @@ async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
             tokio::time::sleep(SOON).await;
             Ok::<_, String>(new("2"))
         };
+
         let began = bed.ring.elapsed();
         let entry = bed.caches[number % 5].get_or_refresh("k".into(), Duration::from_secs(3), load).await.unwrap();
         assert!(bed.ring.elapsed() - began < SOON);
+
         entry.value
     };
+
     assert_eq!((ask(0).await, loaded.load(Ordering::SeqCst)), ("1".into(), 0), "it has long to live");
     bed.ring.advance(Duration::from_secs(8)).await;
+
     for number in 0..20 {
         assert_eq!(ask(number).await, "1");
     }
+
     bed.ring.advance(3 * SOON).await;
     assert_eq!((ask(1).await, loaded.load(Ordering::SeqCst)), ("2".into(), 1));
 }
@@ -165,6 +183,7 @@ async fn not_found_result_is_cached_for_its_ttl() {
         let entry = bed.caches[node].get_or_load_optional("report".into(), Duration::from_secs(5), load).await;
         entry.unwrap().map(|entry| entry.value)
     };
+
     assert_eq!((load(0, None).await, load(1, Some("1")).await), (None, None));
     bed.ring.advance(Duration::from_secs(6)).await;
     assert_eq!((load(2, Some("2")).await, load(3, None).await), (Some("2".into()), Some("2".into())));
@@ -176,7 +195,9 @@ async fn not_found_result_is_cached_for_its_ttl() {
 async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
     const FRESH: Duration = Duration::from_secs(10);
     const READS: usize = 250_000;
+
     let bed = Bed::start().await;
+
     // Load times per key. A key's value is the number of times it has been loaded.
     let loads: Arc<Vec<Mutex<Vec<Instant>>>> = Arc::new((0..1000).map(|_| Mutex::default()).collect());
     let read = async |node: usize, key: usize| {
@@ -186,33 +207,42 @@ async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
             loads[key].lock().unwrap().push(Instant::now());
             let value = loads[key].lock().unwrap().len().to_string();
             tokio::time::sleep(SOON).await;
+
             Ok::<_, String>(NewEntry { ttl: Some(2 * FRESH), ..new(&value) })
         };
+
         let entry = bed.caches[node % NODES.len()].get_or_refresh(key.to_string().into(), FRESH, load).await.unwrap();
         (key, serde_json::from_slice::<usize>(&entry.value).unwrap(), !began.elapsed().is_zero())
     };
+
     futures::future::join_all((0..1000).map(|key| read(key, key))).await;
     let mut chance = SmallRng::seed_from_u64(1);
     let zipf = Zipf::new(1000.0, 1.0).unwrap();
     let mut newest = [0; 1000];
     let mut waited = 0;
+
     for _ in 0..READS / 100 {
         let reads = (0..100).map(|node| read(node, zipf.sample(&mut chance) as usize - 1));
         let answers = futures::future::join_all(reads).await;
         let before = newest;
+
         for (key, value, has_waited) in answers {
             assert!(value >= before[key], "key {key}: load {value} after load {}", before[key]);
             (newest[key], waited) = (newest[key].max(value), waited + usize::from(has_waited));
         }
+
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     let gaps = |key: usize| loads[key].lock().unwrap().windows(2).map(|two| two[1] - two[0]).collect::<Vec<_>>();
     println!(
         "{waited} of {READS} reads waited; {} loads after the first of each key",
         (0..1000).flat_map(gaps).count()
     );
+
     assert!(waited * 1000 <= READS, "{waited}");
     assert!((0..1000).flat_map(gaps).all(|gap| gap >= FRESH * 9 / 10), "a key was loaded twice for one end");
+
     let hottest = || (0..20).map(|key| gaps(key)[0]);
     assert!(hottest().max().unwrap() - hottest().min().unwrap() > FRESH / 20, "all are loaded anew at once");
 }

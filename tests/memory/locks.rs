@@ -20,13 +20,16 @@ async fn start() -> (TestRing, NodeName, CacheClient) {
         ring.add_node(name, Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng())))
             .await;
     }
+
     ring.settled().await;
     ring.advance(Duration::from_secs(10)).await;
+
     let owner = ring.node("node-1").node_for("lock").unwrap().node;
     let survivor = ring.node(NODES.into_iter().find(|name| *name != owner.as_str()).unwrap());
     let cache = CacheClient::new(Arc::new(survivor), Limits::default())
         .with_consistency(Consistency::Quorum)
         .with_timeouts(TIMEOUT, TIMEOUT);
+
     (ring, owner, cache)
 }
 
@@ -60,13 +63,16 @@ async fn a_take_whose_response_is_lost_with_its_owner_fails_as_soon_as_the_next_
         let (ring, owner, cache) = start().await;
         cache.set("lock".into(), "1".into(), None).await.unwrap();
         ring.set_bus_faults(BusFaults { delay: Duration::from_millis(10), ..BusFaults::default() });
+
         let started_at = ring.elapsed();
         let (taken, ()) = tokio::join!(cache.take("lock".into(), Condition::NONE), async {
             ring.advance(Duration::from_millis(pause_after_ms)).await;
             ring.pause(owner.as_str());
         });
+
         assert!(ring.elapsed() - started_at < TIMEOUT / 3, "the request waited for the former owner");
         codes.extend(taken.err().map(|error| error.code().to_owned()));
     }
+
     assert!(!codes.is_empty() && codes.iter().all(|code| code == "answer_gone"), "{codes:?}");
 }

@@ -24,9 +24,12 @@ struct StoreQueue {
 impl Observer for StoreQueue {
     fn saw(&self, now: Duration, what: &Observed<'_>) {
         let (Observed::Sent(write), Some(ring)) = (what, self.ring.get().and_then(Weak::upgrade)) else { return };
+
         let mut idle_at = self.idle_at.lock().unwrap();
         *idle_at = now.max(*idle_at) + if write.key.starts_with("own.") { WRITE_TIME } else { Duration::ZERO };
+
         let one_way = (*idle_at - now) / 2;
+
         if ring.nodes().contains(&write.by.node) {
             ring.set_store_delay(write.by.node.as_str(), one_way, one_way);
         }
@@ -38,22 +41,29 @@ async fn a_ring_that_overloads_its_store_converges_without_losing_a_node() {
     let queue = Arc::new(StoreQueue::default());
     let ring = Arc::new(TestRing::builder().partitions(PARTITIONS).observer(queue.clone()).build());
     queue.ring.set(Arc::downgrade(&ring)).unwrap();
+
     let start = |number| {
         let name = format!("node-{number}");
         let config = CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1 << 16, node: name.parse().unwrap() };
         let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
+
         ring.add_node(TestNode::new(&name), Arc::new(cache))
     };
+
     let nodes = futures::future::join_all((1..=NODES).map(start)).await;
     let mut suspended = Duration::ZERO;
     let is_replicated = |partition| nodes[0].replicas(nats_ring::PartitionId::new(partition)).len() == 3;
+
     while !(0..PARTITIONS).all(is_replicated) {
         assert!(ring.elapsed() < Duration::from_secs(60), "the ring has not converged");
+
         if nodes.iter().any(|node| node.suspended().is_some()) {
             suspended += TICK;
         }
+
         ring.advance(TICK).await;
     }
+
     println!("converged after {:?}, with a node suspended for {suspended:?}", ring.elapsed());
     assert!(nodes.iter().all(|node| node.status().start == 1), "a node was evicted");
     assert!(suspended < Duration::from_secs(1), "nodes were suspended for {suspended:?}");

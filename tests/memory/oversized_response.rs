@@ -34,6 +34,7 @@ async fn a_response_above_max_payload_becomes_an_error_that_names_the_limit() {
     let ring = TestRing::builder().partitions(1).build();
     ring.add_node("node-1", Arc::new(Oversized)).await;
     ring.settled().await;
+
     for (operation, code) in [("get", "too_large"), ("take", "unknown")] {
         let body: Value = serde_json::from_slice(&ring.plain(operation, "key").await.unwrap()).unwrap();
         assert_eq!(body["error"]["code"], code, "{body}");

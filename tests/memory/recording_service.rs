@@ -109,13 +109,16 @@ impl Service for Counter {
         if self.hanging.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
+
         if grants.iter().any(|grant| self.failing.lock().unwrap().contains(&grant.partition)) {
             return Err("fails as told".into());
         }
+
         for grant in grants {
             assert!(grant.is_current());
             self.history.add(&self.node, Call::Own(grant.partition, grant.epoch()));
         }
+
         Ok(())
     }
 
@@ -123,6 +126,7 @@ impl Service for Counter {
         grants
             .iter()
             .for_each(|grant| self.history.add(&self.node, Call::Release(grant.partition, grant.epoch(), why)));
+
         Ok(())
     }
 
@@ -130,6 +134,7 @@ impl Service for Counter {
         let key = String::from_utf8_lossy(&request.key).into_owned();
         let mut counts = self.counts.lock().unwrap();
         let count = counts.entry(grant.partition).or_default().entry(key).or_default();
+
         *count += 1;
         Ok(count.to_string().into())
     }

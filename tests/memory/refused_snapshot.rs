@@ -31,6 +31,7 @@ impl Service for FailsOnce {
         if self.has_failed.swap(true, Ordering::SeqCst) {
             return Ok(Box::pin(futures::stream::empty()));
         }
+
         Err(ServiceError::new(self.code, "no snapshot").into())
     }
 }
@@ -41,13 +42,16 @@ async fn a_full_sync_that_the_service_refuses_as_unavailable_is_retried_without_
         let ring = TestRing::builder().partitions(1).build();
         let service = || Arc::new(FailsOnce { code, has_failed: AtomicBool::new(false) });
         let mut events = ring.add_node("a", service()).await.events();
+
         ring.settled().await;
         let learner = ring.add_node("b", service()).await;
+
         // `settled` does not wait for replicas, and the full sync is retried only after a backoff.
         while learner.replicas(PartitionId::new(0)).len() < 2 {
             assert!(ring.elapsed() < Duration::from_secs(60), "the full sync was not retried");
             ring.advance(Duration::from_millis(100)).await;
         }
+
         let events: Vec<_> = std::iter::from_fn(|| events.try_recv().ok()).collect();
         let count = |is_counted: fn(&Event) -> bool| events.iter().filter(|event| is_counted(event)).count();
         assert_eq!(count(|event| matches!(event, Event::CopyFailed { .. })), 1);

@@ -50,6 +50,7 @@ async fn giving_up_with_the_entrys_cache_control_does_not_cache_not_found() {
         let permit = format!("if-match: {}", load().await.unwrap());
         ask(&fake, "POST /v1/keys/k/give-up", &[&permit, control], "").await.status_is(204);
     }
+
     assert_eq!(load().await, None, "max-age alone caches \"not found\"");
 }
 
@@ -65,6 +66,7 @@ async fn the_response_of_get_can_be_sent_to_set_to_copy_any_value() {
         ask(&fake, "POST /set", &[], entry.to_string()).await.status_is(200);
         ask(&fake, "GET /v1/keys/to", &[], "").await.is(200, &[("content-type", Some(content_type))], value);
     }
+
     for (fields, says) in [
         (r#""value":"?","encoding":"base64""#, "base64"),
         (r#""value":"a","encoding":"hex""#, "encoding"),
@@ -81,12 +83,14 @@ async fn a_parameter_that_an_operation_does_not_describe_is_rejected() {
     let (fake, _) = fake().await;
     let document = json_of(&ask(&fake, "GET /openapi.json", &[], "").await);
     let paths = document["paths"].as_object().unwrap().iter().filter(|(path, _)| path.starts_with("/v1/keys/"));
+
     for (path, methods) in paths {
         for (method, operation) in methods.as_object().unwrap() {
             let described = operation["parameters"].as_array().unwrap();
             let line = format!("{} {}", method.to_uppercase(), path.replace("{key}", "k"));
             for name in ["ttl", "new_ttl", "refresh", "by", "cacheable", "value", "if_version", "tags", "prefix"] {
                 let is_described = described.iter().any(|parameter| parameter["name"] == name);
+
                 // A parameter that is read has its value checked.
                 let answer =
                     ask(&fake, &format!("{line}?{name}={}", if is_described { "x" } else { "7" }), &[], "").await;
@@ -101,6 +105,7 @@ async fn a_parameter_that_an_operation_does_not_describe_is_rejected() {
 async fn options_that_a_route_would_ignore_are_rejected() {
     let (fake, _) = fake().await;
     ask(&fake, "PUT /v1/keys/k?unknown=1", &["limit: 1", "cache-control: max-age=0"], "v").await.status_is(201);
+
     for (line, header, body, says) in [
         ("DELETE /v1/keys/k", "cache-tag: a", "", "cache-tag"),
         ("DELETE /v1/keys/k", "x: y", r#"{"ttl":5}"#, "ttl"),
@@ -115,8 +120,10 @@ async fn options_that_a_route_would_ignore_are_rejected() {
     ] {
         ask(&fake, line, &[header], body).await.refused(400, "bad_request", says);
     }
+
     let encoded = ask(&fake, "PUT /v1/keys/k", &["content-encoding: identity", "content-encoding: gzip"], "x").await;
     assert_eq!((encoded.status, encoded.header("accept-encoding")), (415, Some("identity")));
+
     ask(&fake, "GET /v1/keys/k", &[], "").await.is(200, &[("cache-control", Some("no-cache"))], b"v");
 }
 
@@ -127,6 +134,7 @@ async fn options_that_a_client_sends_with_every_command_are_accepted() {
     ask(&fake, "PUT /v1/keys/k", &headers, "1").await.status_is(201);
     ask(&fake, "POST /v1/keys/k/persist", &headers, "").await.status_is(204);
     assert_eq!(json_of(&ask(&fake, "POST /v1/keys/k/inspect", &headers, "").await)["ttl"], Value::Null);
+
     ask(&fake, "GET /v1/keys/k?read_from=nearest", &[], "").await.status_is(200);
     ask(&fake, "DELETE /v1/keys/k", &headers, r#"{"content_type":"application/json"}"#).await.status_is(204);
 }
@@ -135,16 +143,20 @@ async fn options_that_a_client_sends_with_every_command_are_accepted() {
 async fn conditions_and_ttls_are_honoured_in_the_body_and_the_query() {
     let (fake, _) = fake().await;
     ask(&fake, "PUT /v1/keys/k", &[], "1").await.status_is(201);
+
     for line in ["DELETE /v1/keys/k", "DELETE /delete?key=k", "POST /v1/keys/k/take"] {
         ask(&fake, line, &[], r#"{"if_version":"9.9"}"#).await.status_is(412);
     }
+
     for line in ["GET /v1/keys/k?", "HEAD /v1/keys/k?", "GET /get?key=k&"] {
         for (query, status) in [("if_version=3.1", 200), ("if_version=9.9", 412), ("ttl=0&tag=&acks=1", 200)] {
             ask(&fake, &format!("{line}{query}"), &[], "").await.status_is(status);
         }
     }
+
     ask(&fake, "POST /v1/keys/k/touch", &[], r#"{"ttl":60,"if_version":"","request_id":""}"#).await.status_is(204);
     assert_eq!(json_of(&ask(&fake, "POST /v1/keys/k/inspect", &[], "").await)["ttl"], 60.0);
+
     ask(&fake, "DELETE /v1/keys/k", &[], r#"{"value":1,"if_version":"3.2"}"#).await.status_is(204);
 }
 
@@ -154,6 +166,7 @@ async fn the_type_and_encoding_of_a_value_are_honoured_in_the_query() {
     let query = "content_type=image/png&encoding=base64";
     ask(&fake, &format!("PUT /v1/keys/a?{query}"), &["content-type: text/plain"], "AP8=").await.status_is(201);
     ask(&fake, &format!("POST /set?{query}"), &[], r#"{"key":"b","value":"AP8="}"#).await.status_is(200);
+
     for line in ["GET /v1/keys/a", "GET /v1/keys/b"] {
         ask(&fake, line, &[], "").await.is(200, &[("content-type", Some("image/png"))], b"\0\xff");
     }
@@ -185,9 +198,11 @@ async fn append_and_merge_add_their_tags_and_inspect_shows_them() {
     ask(&fake, "POST /set", &[], r#"{"key":"object","value":{},"tags":[" a"]}"#).await.status_is(200);
     ask(&fake, "PATCH /v1/keys/object", &["cache-tag: b"], "{}").await.status_is(204);
     assert_eq!(tags("object").await, json!([" a", "a", "b"]));
+
     for header in ["cache-tag: a", "cache-tag: a, b"] {
         ask(&fake, "POST /v1/keys/log/append", &[header], "x").await;
     }
+
     let too_many = format!("cache-tag: {}", (0..15).map(|n| n.to_string()).collect::<Vec<_>>().join(","));
     ask(&fake, "POST /v1/keys/log/append", &[&too_many], "x").await.refused(413, "too_large", "17 tags");
     assert_eq!(tags("log").await, json!(["a", "b"]));
@@ -198,6 +213,7 @@ async fn a_cacheable_response_counts_from_now_and_varies_with_the_token() {
     let (fake, clock) = fake().await;
     ask(&fake, "PUT /v1/keys/k?ttl=30", &[], "v").await;
     clock.advance(Duration::from_secs(20));
+
     for (seconds, control, for_nginx) in [(1, "max-age=1", "0"), (60, "max-age=10", "9")] {
         let expected = [
             ("cache-control", Some(control)),
@@ -205,6 +221,7 @@ async fn a_cacheable_response_counts_from_now_and_varies_with_the_token() {
             ("age", None),
             ("vary", Some("Authorization, Consistency, Nats-Ring-Consistency, Read-From")),
         ];
+
         ask(&fake, &format!("GET /v1/keys/k?cacheable={seconds}"), &[], "").await.is(200, &expected, b"v");
         let json = ask(&fake, &format!("GET /get?key=k&cacheable={seconds}"), &[], "").await;
         assert_eq!(json.header("cache-control"), Some(control));
@@ -217,6 +234,7 @@ async fn validators_and_locations_describe_the_stored_entry() {
     let marked = ask(&fake, "PUT /v1/keys/k", &["content-type: application/json"], "\u{feff}123").await;
     marked.is(201, &[("etag", None)], b"");
     ask(&fake, "HEAD /v1/keys/k", &["if-none-match: *"], "").await.is(304, &[("content-length", Some("3"))], b"");
+
     let length = ask(&fake, "GET /get?key=k", &[], "").await.body.len().to_string();
     ask(&fake, "HEAD /get?key=k", &["if-none-match: *"], "").await.is(304, &[("content-length", Some(&length))], b"");
     ask(&fake, "GET /get?key=k", &["if-match: \"3.1\""], "").await.status_is(200);

@@ -42,9 +42,11 @@ impl Answer {
     #[track_caller]
     pub(crate) fn is(&self, status: u16, headers: &[(&str, Option<&str>)], body: &[u8]) {
         assert_eq!(self.status, status, "{:?}", self.body);
+
         for (name, value) in headers {
             assert_eq!(self.header(name), *value, "{name}");
         }
+
         assert_eq!(self.body, body);
     }
 
@@ -69,6 +71,7 @@ pub(crate) async fn ask(fake: &Arc<Fake>, line: &str, headers: &[&str], body: im
         let (name, value) = header.split_once(": ").unwrap();
         request = request.header(name, value);
     }
+
     let client = CacheClient::new(fake.clone(), Limits { max_value_bytes: VALUE_MAX_BYTES });
     let app = app(AppState::new(client, fake.clone(), RequestLimits::default()));
     Answer::of(app.oneshot(request.body(body.into()).unwrap()).await.unwrap()).await
@@ -84,8 +87,10 @@ async fn get_returns_the_bytes_with_content_type_etag_age_and_ttl() {
     let (fake, clock) = fake().await;
     let png = ["content-type: image/png", "cache-control: max-age=60"];
     let created = ask(&fake, "PUT /v1/keys/logo", &png, &b"\xff\0png"[..]).await;
+
     created.is(201, &[("etag", Some("\"3.1\"")), ("content-length", Some("0"))], b"");
     clock.advance(Duration::from_millis(10_700));
+
     let expected = [
         ("content-type", Some("image/png")),
         ("etag", Some("\"3.1\"")),
@@ -94,21 +99,27 @@ async fn get_returns_the_bytes_with_content_type_etag_age_and_ttl() {
         ("content-length", Some("5")),
         ("last-modified", None),
     ];
+
     ask(&fake, "GET /v1/keys/logo", &[], "").await.is(200, &expected, b"\xff\0png");
     ask(&fake, "HEAD /v1/keys/logo", &[], "").await.is(200, &expected, b"");
+
     let replaced = ask(&fake, "PUT /v1/keys/logo", &[], "plain").await;
     replaced.is(204, &[("etag", Some("\"3.2\""))], b"");
+
     let expected = [
         ("content-type", Some("application/octet-stream")),
         ("age", Some("0")),
         ("cache-control", Some("no-cache")),
         ("etag", Some("\"3.2\"")),
     ];
+
     ask(&fake, "GET /v1/keys/logo", &[], "").await.is(200, &expected, b"plain");
     ask(&fake, "DELETE /v1/keys/logo", &[], "").await.is(204, &[], b"");
+
     for line in ["GET /v1/keys/logo", "DELETE /v1/keys/logo", "POST /v1/keys/logo/persist"] {
         ask(&fake, line, &[], "").await.refused(404, "not_found", "key not found");
     }
+
     ask(&fake, "HEAD /v1/keys/logo", &[], "").await.is(404, &[], b"");
 }
 
@@ -117,9 +128,11 @@ async fn ttl_can_be_set_changed_and_removed() {
     let (fake, clock) = fake().await;
     ask(&fake, "PUT /v1/keys/k", &["cache-control: max-age=10"], "v").await;
     clock.advance(Duration::from_secs(4));
+
     let touched = ask(&fake, "POST /v1/keys/k/touch", &["cache-control: max-age=20"], "").await;
     touched.is(204, &[("etag", Some("\"3.2\""))], b"");
     clock.advance(Duration::from_secs(7));
+
     // The entry was written 11 s ago, and 13 s of its 20 s TTL remain.
     let expected = [("age", Some("11")), ("cache-control", Some("max-age=24, no-cache")), ("etag", Some("\"3.2\""))];
     ask(&fake, "GET /v1/keys/k", &[], "").await.is(200, &expected, b"v");
@@ -130,6 +143,7 @@ async fn ttl_can_be_set_changed_and_removed() {
         &[("cache-control", Some("no-cache")), ("age", Some("1011"))],
         b"v",
     );
+
     ask(&fake, "POST /v1/keys/k/touch", &["cache-control: max-age=1"], "").await;
     clock.advance(Duration::from_secs(1));
     ask(&fake, "GET /v1/keys/k", &[], "").await.refused(404, "not_found", "");
@@ -141,19 +155,23 @@ async fn increment_returns_the_sum_and_rejects_invalid_operands() {
     let (fake, clock) = fake().await;
     let json = ("content-type", Some("application/json"));
     ask(&fake, "POST /v1/keys/n/incr", &[], "").await.is(200, &[json, ("etag", Some("\"3.1\""))], b"1");
+
     let with_end = ["cache-control: max-age=9"];
     ask(&fake, "POST /v1/keys/n/incr?by=-6", &with_end, "").await.is(200, &[("etag", Some("\"3.2\""))], b"-5");
     ask(&fake, "GET /v1/keys/n", &[], "").await.is(200, &[json, ("cache-control", Some("max-age=9, no-cache"))], b"-5");
     clock.advance(Duration::from_secs(9));
     ask(&fake, "POST /v1/keys/n/incr?by=7", &[], "").await.is(200, &[], b"7");
+
     for by in ["1e3", "one", "", "9223372036854775808"] {
         let line = format!("POST /v1/keys/n/incr?by={by}");
         ask(&fake, &line, &[], "").await.refused(400, "bad_request", "parameter \"by\"");
     }
+
     ask(&fake, "POST /v1/keys/n/incr", &["if-match: *"], "").await.refused(400, "bad_request", "if-match");
     let most = format!("POST /v1/keys/n/incr?by={}", i64::MAX);
     ask(&fake, &most, &[], "").await.refused(400, "bad_request", "out of range");
     ask(&fake, "PUT /v1/keys/n", &["content-type: text/plain"], "7").await.status_is(204);
+
     let text = ("content-type", Some("text/plain"));
     ask(&fake, "POST /v1/keys/n/incr", &[], "").await.is(200, &[json], b"8");
     ask(&fake, "GET /v1/keys/n", &[], "").await.is(200, &[text], b"8");
@@ -182,12 +200,14 @@ async fn append_merge_get_and_set_get_and_touch_and_take_update_the_entry() {
     ] {
         ask(&fake, line, headers, body).await.is(status, &[], expected.as_bytes());
     }
+
     clock.advance(Duration::from_secs(19));
     ask(&fake, "POST /v1/keys/log/take", &["if-match: \"9.9\""], "").await.refused(
         412,
         "precondition_failed",
         "version",
     );
+
     ask(&fake, "POST /v1/keys/log/take", &[], "").await.is(200, &[], br#"{"b":2}"#);
     ask(&fake, "POST /v1/keys/log/take", &[], "").await.refused(404, "not_found", "key not found");
 }
@@ -196,6 +216,7 @@ async fn append_merge_get_and_set_get_and_touch_and_take_update_the_entry() {
 async fn ttl_is_accepted_or_rejected_with_a_hint_at_the_right_syntax() {
     let (fake, clock) = fake().await;
     ask(&fake, "PUT /v1/keys/k?ttl=60", &[], "v").await.status_is(201);
+
     for (line, header, says) in [
         ("PUT /v1/keys/k?ex=60", "", "?ttl=<seconds>"),
         ("PUT /v1/keys/k?ttl=soon", "", "'soon'"),
@@ -206,6 +227,7 @@ async fn ttl_is_accepted_or_rejected_with_a_hint_at_the_right_syntax() {
         let headers: &[&str] = if header.is_empty() { &[] } else { &[header] };
         ask(&fake, line, headers, "w").await.refused(400, "bad_request", says);
     }
+
     clock.advance(Duration::from_secs(60));
     ask(&fake, "GET /v1/keys/k", &[], "").await.refused(404, "not_found", "key not found");
 }
@@ -215,11 +237,13 @@ async fn get_or_set_returns_201_with_the_new_value_or_200_with_the_existing_one(
     let (fake, clock) = fake().await;
     let line = "POST /v1/keys/a/b/get-or-set";
     let sent = ["content-type: text/html", "cache-control: max-age=9"];
+
     let expected = [
         ("content-type", Some("text/html")),
         ("etag", Some("\"3.1\"")),
         ("cache-control", Some("max-age=9, no-cache")),
     ];
+
     ask(&fake, line, &sent, "<b>").await.is(201, &expected, b"<b>");
     clock.advance(Duration::from_secs(3));
     ask(&fake, line, &[], "other").await.is(200, &[expected[0], expected[1], ("age", Some("3"))], b"<b>");
@@ -239,10 +263,12 @@ async fn json_and_rest_endpoints_share_entries_of_any_content_type() {
     let shown = async |content_type: &str, value: &'static [u8]| {
         let put = ask(&fake, "PUT /v1/keys/k", &[&format!("content-type: {content_type}")], value).await;
         assert!(put.status < 300, "{:?}", put.body);
+
         let mut shown: Value = serde_json::from_slice(&ask(&fake, "GET /get?key=k", &[], "").await.body).unwrap();
         for field in ["found", "node", "version"] {
             assert!(!shown.as_object_mut().unwrap().remove(field).unwrap().is_null());
         }
+
         shown
     };
     assert_eq!(shown("application/json", b" [1, 2]\n").await, json!({"value": [1, 2]}));
@@ -270,9 +296,11 @@ async fn keys_in_the_path_are_percent_decoded_and_may_have_slashes() {
     ] {
         let put = ask(&fake, &format!("PUT /v1/keys/{path}"), &[], path).await;
         assert!(put.status < 300, "{path}: {:?}", put.body);
+
         let query: String = key.bytes().map(|b| format!("%{b:02x}")).collect();
         let shown = ask(&fake, &format!("GET /get?key={query}"), &[], "").await;
         assert_eq!(shown.status, 200, "{path}");
+
         ask(&fake, &format!("GET /v1/keys/{path}?ignored=1"), &[], "").await.is(200, &[], path.as_bytes());
         let touch = format!("POST /v1/keys/{path}/touch");
         ask(&fake, &touch, &["cache-control: max-age=5"], "").await.is(204, &[], b"");
@@ -287,6 +315,7 @@ async fn bad_input_is_rejected_with_a_reason_and_stores_nothing() {
     let long_type = format!("content-type: text/{}", "x".repeat(251));
     let many = format!("if-match: {}", vec!["\"4.1\""; 65].join(","));
     let put = "PUT /v1/keys/k";
+
     for (line, header, status, code, says) in [
         ("PUT /v1/keys/", "", 400, "bad_request", "\"key\" is empty"),
         ("PUT /v1/keys/a%zz", "", 400, "bad_request", "'%zz'"),
@@ -316,12 +345,15 @@ async fn bad_input_is_rejected_with_a_reason_and_stores_nothing() {
         let headers: &[&str] = if header.is_empty() { &[] } else { &[header] };
         ask(&fake, line, headers, "{").await.refused(status, code, says);
     }
+
     let large = ask(&fake, put, &[], vec![7; VALUE_MAX_BYTES + 1]).await;
     large.refused(413, "too_large", "2001 bytes is over the limit of 2000 bytes");
+
     let larger = ask(&fake, put, &[], vec![7; VALUE_MAX_BYTES + 20_000]).await;
     larger.refused(413, "too_large", "over the limit of");
     assert_eq!(fake.cache.stats().entries, 0);
     assert_eq!(ask(&fake, put, &[], vec![7; VALUE_MAX_BYTES]).await.status, 201);
+
     let allowed = ask(&fake, "POST /v1/keys/k", &[], "").await;
     assert_eq!(allowed.header("allow"), Some("GET,HEAD,PUT,PATCH,DELETE"));
 }
@@ -331,6 +363,7 @@ async fn ring_errors_map_to_the_usual_statuses() {
     let (fake, _) = fake().await;
     let partition = PartitionId::new(3);
     let reason = "why".to_owned();
+
     for (error, status, code) in [
         (
             CallError::Unavailable { partition, waited: Duration::from_secs(2), reason: reason.clone() },
@@ -341,9 +374,11 @@ async fn ring_errors_map_to_the_usual_statuses() {
         (CallError::Unknown { partition, reason }, 504, "unknown"),
     ] {
         fake.becomes(Mood::Fails(error));
+
         for line in ["GET /v1/keys/k", "PUT /v1/keys/k", "DELETE /v1/keys/k", "POST /v1/keys/k/persist"] {
             ask(&fake, line, &[], "").await.refused(status, code, "");
         }
+
         assert_eq!(ask(&fake, "HEAD /v1/keys/k", &[], "").await.status, status);
     }
 }
@@ -356,19 +391,24 @@ async fn stalled_bodies_and_hung_calls_time_out() {
         request_timeout: Duration::from_millis(500),
         all_bodies_bytes: 0,
     };
+
     let client = CacheClient::new(fake.clone(), Limits { max_value_bytes: VALUE_MAX_BYTES });
     let app = app(AppState::new(client, fake.clone(), limits));
     let put = |body: Body| Request::put("/v1/keys/k").body(body).unwrap();
     let never = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
     let slow = Answer::of(app.clone().oneshot(put(never)).await.unwrap()).await;
+
     slow.refused(408, "timeout", "not executed: ");
     let pieces = (0..30).map(|_| Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 1000])));
     let pieces = Body::from_stream(futures::stream::iter(pieces));
+
     Answer::of(app.clone().oneshot(put(pieces)).await.unwrap()).await.refused(413, "too_large", "in chunks");
     fake.becomes(Mood::Hangs);
+
     let hung = Answer::of(app.clone().oneshot(put("v".into())).await.unwrap()).await;
     hung.refused(504, "unknown", "may have been executed");
     fake.becomes(Mood::Serves);
+
     // The budget fits one body, so this request would block if an earlier one had leaked its reservation.
     Answer::of(app.oneshot(put("v".into())).await.unwrap()).await.status_is(201);
 }
@@ -377,6 +417,7 @@ async fn stalled_bodies_and_hung_calls_time_out() {
 async fn preconditions_give_304_for_unchanged_reads_and_412_on_mismatch() {
     let (fake, _) = fake().await;
     ask(&fake, "PUT /v1/keys/k", &["cache-control: max-age=60"], "v").await;
+
     let unchanged =
         [("etag", Some("\"3.1\"")), ("cache-control", Some("max-age=60, no-cache")), ("content-type", None)];
     for line in ["GET /v1/keys/k", "HEAD /v1/keys/k"] {
@@ -384,6 +425,7 @@ async fn preconditions_give_304_for_unchanged_reads_and_412_on_mismatch() {
         ask(&fake, line, &["if-match: \"3.1\"", "if-none-match: \"3.0\""], "").await.status_is(200);
         ask(&fake, line, &["if-match: \"3.0\"", "if-none-match: \"3.1\""], "").await.status_is(412);
     }
+
     for (line, header) in [
         ("PUT /v1/keys/k", "if-none-match: *"),
         ("PUT /v1/keys/k", "if-match: \"3.0\""),
@@ -395,11 +437,13 @@ async fn preconditions_give_304_for_unchanged_reads_and_412_on_mismatch() {
     ] {
         ask(&fake, line, &[header], "v").await.refused(412, "precondition_failed", "not executed: ");
     }
+
     // A missing key gives 404, not 412: there is no entry for the precondition to protect.
     ask(&fake, "DELETE /v1/keys/new", &["if-match: \"3.0\""], "").await.refused(404, "not_found", "");
     let version = |text: &str| format!("DELETE /delete?key=k&if_version={text}");
     ask(&fake, &version("3.0"), &[], "").await.refused(412, "precondition_failed", "version 3.1");
     ask(&fake, &version("x"), &[], "").await.refused(400, "bad_request", "if_version");
+
     let set = r#"{"key":"k","value":1,"if_absent":true}"#;
     ask(&fake, "POST /set", &[], set).await.refused(412, "precondition_failed", "version 3.1");
     ask(&fake, &version("3.1"), &[], "").await.status_is(200);
@@ -415,11 +459,13 @@ async fn exactly_one_concurrent_if_match_writer_wins() {
             let tag = format!("if-match: {tag}");
             tokio::spawn(async move { ask(&fake, "PUT /v1/keys/k", &[&tag], format!("{round}:{writer}")).await })
         });
+
         let answers = futures::future::join_all(racing).await;
         let answers: Vec<_> = answers.into_iter().map(Result::unwrap).collect();
         let won: Vec<_> = answers.iter().filter(|a| a.status == 204).collect();
         assert_eq!(won.len(), 1);
         assert_eq!(answers.iter().filter(|a| a.status == 412).count(), 15);
+
         tag = won[0].header("etag").unwrap().to_owned();
         let got = ask(&fake, "GET /v1/keys/k", &[], "").await;
         assert_eq!(got.header("etag"), Some(&*tag));
@@ -435,9 +481,11 @@ async fn run(steps: Vec<Step>) {
             model.advance(ms);
             continue;
         }
+
         let request = model.request(&step);
         let headers: Vec<&str> = request.headers.iter().map(String::as_str).collect();
         let answer = ask(&fake, &request.line, &headers, request.body.clone()).await;
+
         model.check(&step, &request, &answer);
     }
 }

@@ -19,9 +19,11 @@ async fn ring_with_sliding_ttl(ttl: Duration) -> TestRing {
         ring.add_node(name, Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng())))
             .await;
     }
+
     ring.settled().await;
     let name = ring.node("node-1").status().ring;
     let admin = Admin::over(name, Arc::new(ring.store().clone()), Arc::new(ring.bus())).await.unwrap();
+
     admin.set_sliding_ttl(ttl).await.unwrap();
     ring.advance(SECOND * 5).await;
     ring
@@ -44,10 +46,13 @@ async fn every_use_renews_a_sliding_entry() {
     let cache = CacheClient::new(ring.caller(), Limits::default());
     let replica = remote_client(&ring, "replica").with_reads_from(ReadFrom::Nearest);
     let near = remote_client(&ring, "near").with_near_cache_in((1 << 20, SECOND), ring.clock(), ring.process());
+
     for key in ["exists", "get-or-set", "replica", "near", "inspect"] {
         cache.set(key.into(), "1".into(), None).await.unwrap();
     }
+
     cache.merge("created".into(), "{}".into(), Condition::NONE).await.unwrap();
+
     for round in 1..=30 {
         assert_eq!(cache.increment("incr".into(), 1, None).await.unwrap().value, round);
         assert_eq!(cache.merge("merge".into(), "{}".into(), Condition::NONE).await.unwrap().created, round == 1);
@@ -56,11 +61,14 @@ async fn every_use_renews_a_sliding_entry() {
         assert!(cache.exists("exists".into()).await.unwrap());
         assert!(!cache.get_or_set("get-or-set".into(), json("2")).await.unwrap().stored);
         assert!(near.get("near".into()).await.unwrap().found.is_some());
+
         cache.inspect("inspect".into()).await.unwrap();
         ring.advance(SECOND / 3).await;
+
         let (reply, staleness) = replica.read("replica".into()).await.unwrap();
         assert!(reply.found.is_some() && staleness.is_some(), "round {round}");
     }
+
     assert!(!cache.exists("inspect".into()).await.unwrap());
 }
 
@@ -69,8 +77,10 @@ async fn a_renewal_keeps_the_version_also_after_a_failover() {
     let ring = ring_with_sliding_ttl(SECOND * 60).await;
     let cache = remote_client(&ring, "session");
     let version = cache.set("session".into(), "1".into(), None).await.unwrap().version;
+
     ring.advance(SECOND * 40).await;
     assert_eq!(cache.get("session".into()).await.unwrap().found.unwrap().version, version);
+
     ring.advance(SECOND).await;
     ring.crash(ring.node("node-1").node_for("session").unwrap().node.as_str()).await;
     ring.advance(SECOND * 40).await;

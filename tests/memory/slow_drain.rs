@@ -35,13 +35,16 @@ async fn filled_ring_at_rate(partitions: u16, nodes: &[&str], bytes_per_second: 
     for node in nodes {
         add(&ring, node).await;
     }
+
     ring.settled().await;
     ring.advance(Duration::from_secs(5)).await;
+
     let cache = CacheClient::new(ring.caller(), LIMITS);
     let value = Bytes::from(format!("{:>10000}", 1));
     for number in 0..ENTRIES {
         cache.set(format!("key-{number}").into(), value.clone(), None).await.unwrap();
     }
+
     ring.advance(Duration::from_secs(1)).await;
     ring
 }
@@ -57,6 +60,7 @@ async fn first_ready(ring: &TestRing, nodes: &[Ring]) -> Status {
         if let Some(status) = nodes.iter().map(Ring::status).find(|status| status.not_ready.is_none()) {
             return status;
         }
+
         assert!(ring.elapsed() < deadline, "{:?}", nodes[0].status().not_ready);
         ring.advance(Duration::from_millis(100)).await;
     }
@@ -66,6 +70,7 @@ async fn first_ready(ring: &TestRing, nodes: &[Ring]) -> Status {
 async fn a_drain_outlasts_its_timeout_while_it_sends_the_only_replica() {
     let ring = filled_ring(1, &["node-1"]).await;
     add(&ring, "node-2").await.ready().await.unwrap();
+
     let began = ring.elapsed();
     tokio::time::timeout(LONG, ring.node("node-1").shutdown()).await.unwrap().unwrap();
     assert!(ring.elapsed() - began > Duration::from_secs(120));
@@ -77,6 +82,7 @@ async fn ring_with_spare_node(bytes_per_second: u64) -> (TestRing, &'static str,
     let ring = filled_ring_at_rate(1, &["node-1", "node-2", "node-3"], bytes_per_second).await;
     let spare = add(&ring, "node-4").await;
     ring.advance(Duration::from_secs(5)).await;
+
     let (owner, _) = ring.owners().await.into_values().next().unwrap();
     (ring, if owner.as_str() == "node-1" { "node-2" } else { "node-1" }, spare)
 }
@@ -107,6 +113,7 @@ async fn leave_panics_if_the_node_is_frozen() {
     add(&ring, "node-1").await;
     ring.settled().await;
     ring.pause("node-1");
+
     let _ = ring.leave("node-1").await;
 }
 
@@ -144,18 +151,22 @@ impl Service for SlowToMove {
     async fn snapshot(&self, _: &Grant, _: usize) -> Result<Chunks, BoxError> {
         let chunk_time = self.chunk_time;
         tokio::time::sleep(chunk_time).await;
+
         let chunks = futures::stream::unfold(self.chunks.fetch_add(1, Ordering::SeqCst), move |remaining| async move {
             tokio::time::sleep(chunk_time).await;
             Some((Ok(Bytes::from_static(b"state")), remaining.checked_sub(1)?))
         });
+
         Ok(chunks.boxed())
     }
 
     async fn restore(&self, _: &Grant, chunks: Vec<Bytes>, _: Duration) -> Result<(), BoxError> {
         tokio::time::sleep(self.restore_time).await;
+
         if self.restores.fetch_add(1, Ordering::SeqCst) < self.failing_restores {
             return Err("cannot restore".into());
         }
+
         self.restored_chunks.store(chunks.len(), Ordering::SeqCst);
         Ok(())
     }
@@ -169,6 +180,7 @@ async fn drain_owner(service: &Arc<SlowToMove>) -> Result<(), NodeError> {
     ring.add_node("node-2", service.clone()).await;
     ring.settled().await;
     assert_eq!((owner.status().owned(), service.restores.load(Ordering::SeqCst)), (1, 0));
+
     tokio::time::timeout(LONG, owner.shutdown()).await.expect("the drain has not ended")
 }
 
@@ -182,6 +194,7 @@ async fn a_drain_outlasts_its_timeout_while_it_transfers_unreplicated_state() {
             restore_time: Duration::from_secs(hook_seconds),
             ..SlowToMove::default()
         });
+
         drain_owner(&service).await.unwrap();
         assert_eq!(service.restored_chunks.load(Ordering::SeqCst), chunks);
     }
@@ -228,6 +241,7 @@ async fn a_joining_node_waits_for_syncs_to_other_nodes_while_a_partition_has_one
     let store = Arc::new(ring.store().clone());
     let bus = Arc::new(ring.bus());
     let admin = Admin::over(ring.node("node-1").status().ring, store, bus).await.unwrap();
+
     admin.set_replicas(Factor::new(2).unwrap()).await.unwrap();
     let joining = [add(&ring, "node-2").await, add(&ring, "node-3").await];
     assert_eq!(first_ready(&ring, &joining).await.under_replicated(), 0);
@@ -238,6 +252,7 @@ async fn nodes_stay_ready_while_they_replace_the_replicas_of_a_failed_peer() {
     let ring = filled_ring(8, &["node-1", "node-2", "node-3", "node-4"]).await;
     ring.crash("node-4").await;
     ring.advance(Duration::from_secs(8)).await;
+
     for node in ["node-1", "node-2", "node-3"] {
         let status = ring.node(node).status();
         assert!(status.under_replicated() > 0);

@@ -39,6 +39,7 @@ async fn ring_of(builder: TestRingBuilder, history: &Arc<History>) -> TestRing {
     for node in NODES {
         ring.add_node(node, Counter::new(node, history)).await;
     }
+
     ring.settled().await;
     ring
 }
@@ -55,9 +56,11 @@ async fn a_node_with_a_stalled_main_loop_is_replaced_and_rejoins_when_it_resumes
     ring.wedge("node-2");
     ring.settled().await;
     assert_eq!(owned_by(&ring, "node-2").await, 0);
+
     ring.unwedge("node-2");
     ring.settled().await;
     assert!(owned_by(&ring, "node-2").await >= 5);
+
     history.assert_alternate_with_growing_epochs();
 }
 
@@ -71,11 +74,13 @@ async fn a_node_that_cannot_send_or_cannot_receive_is_replaced_and_comes_back() 
         ring.set_link("node-3", link);
         ring.settled().await;
         assert_eq!(owned_by(&ring, "node-3").await, 0, "{link:?}");
+
         ring.set_link("node-3", Link::Up);
         ring.settled().await;
         assert!(owned_by(&ring, "node-3").await >= 5, "{link:?}");
         assert_eq!(ring.fault_counts()[&kind], 1);
     }
+
     history.assert_alternate_with_growing_epochs();
 }
 
@@ -89,15 +94,18 @@ async fn a_node_that_loses_one_of_its_connections_is_replaced_and_comes_back() {
         (TestRing::set_data_link as fn(&TestRing, &str, Link), FaultKind::DataLinkAlone),
         (TestRing::set_heartbeat_link, FaultKind::HeartbeatLinkAlone),
     ];
+
     for (set, kind) in wires {
         set(&ring, "node-3", Link::Down);
         ring.settled().await;
         assert_eq!(owned_by(&ring, "node-3").await, 0, "{kind:?}");
+
         set(&ring, "node-3", Link::Up);
         ring.settled().await;
         assert!(owned_by(&ring, "node-3").await >= 5, "{kind:?}");
         assert_eq!(ring.fault_counts()[&kind], 1);
     }
+
     history.assert_alternate_with_growing_epochs();
 }
 
@@ -106,16 +114,19 @@ async fn an_in_flight_write_of_a_killed_node_is_applied_without_a_response() {
     let seen = Arc::new(Seen::default());
     let history = History::new();
     let ring = ring_of(TestRing::builder().observer(seen.clone()), &history).await;
+
     ring.set_store_delay("node-2", 100 * MS, 100 * MS);
     let before = seen.sent.lock().unwrap().len();
     let newest =
         || seen.sent.lock().unwrap()[before..].iter().find(|(_, by)| by == "node-2/1").map(|(number, _)| *number);
+
     let write = loop {
         match newest() {
             Some(write) => break write,
             None => ring.advance(MS).await,
         }
     };
+
     assert!(!seen.decided.lock().unwrap().contains(&write), "it takes a tenth of a second");
     ring.crash("node-2").await;
     ring.advance(200 * MS).await;
@@ -129,6 +140,7 @@ async fn unresponsive_jetstream_evicts_no_node_and_the_ring_resumes() {
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
     let calls = history.all();
+
     ring.set_jetstream_silent(true);
     ring.advance(20 * SECOND).await;
     ring.set_jetstream_silent(false);
@@ -142,6 +154,7 @@ async fn a_total_nats_outage_evicts_no_node_whether_detected_or_not() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
+
     for link in [Link::Down, Link::Silent] {
         ring.set_nats_outage(link);
         ring.advance(30 * SECOND).await;
@@ -157,6 +170,7 @@ async fn a_nats_outage_also_affects_a_node_that_is_starting() {
     let history = History::new();
     let ring = ring_of(TestRing::builder(), &history).await;
     let owners = ring.owners().await;
+
     // The node reads the ring's settings from a watch, so watch lag prolongs its start.
     ring.set_store_faults(StoreFaults { watch_lag: 2 * SECOND, ..StoreFaults::default() });
     let goes_away = async {
@@ -164,10 +178,12 @@ async fn a_nats_outage_also_affects_a_node_that_is_starting() {
         assert_eq!(ring.nodes().len(), NODES.len(), "it still starts");
         ring.set_nats_outage(Link::Silent);
     };
+
     tokio::join!(ring.add_node("node-4", Counter::new("node-4", &history)), goes_away);
     ring.set_store_faults(StoreFaults::default());
     ring.advance(30 * SECOND).await;
     assert_eq!(ring.owners().await, owners);
+
     ring.set_nats_outage(Link::Up);
     ring.settled().await;
     assert!(owned_by(&ring, "node-4").await > 0);
@@ -209,18 +225,22 @@ async fn slow_watches_and_late_or_lost_writes_are_survived_and_counted() {
         watch_repeat: 0.05,
         watch_gap: 0.02,
     });
+
     ring.set_bus_faults(BusFaults { delay: 10 * MS, loss: 0.02, duplicate: 0.02, ..BusFaults::default() });
+
     for second in 0..60 {
         // Generates messages for the bus to delay. The result of each call is irrelevant.
         let _ = ring.caller().call(format!("{second}").into(), "add", Bytes::new(), SECOND).await;
         ring.advance(SECOND).await;
     }
+
     ring.crash("node-1").await;
     ring.advance(20 * SECOND).await;
     ring.set_store_faults(StoreFaults::default());
     ring.set_bus_faults(BusFaults::default());
     ring.settled().await;
     history.assert_alternate_with_growing_epochs();
+
     let fired = ring.fault_counts();
     for kind in [
         FaultKind::WriteLost,

@@ -48,6 +48,7 @@ impl Site {
         let every = (ending == Ending::Killed).then_some(SECOND * 20);
         let ring = TestRing::builder().partitions(8).seed(seed).rejoin_settings(returning).keep_every(every).build();
         let mut site = Self { ring, folder, ending, values: BTreeMap::new(), versions: BTreeMap::new(), rounds: 0 };
+
         site.start(names).await;
         site.change().await;
         site
@@ -67,6 +68,7 @@ impl Site {
             Ending::Drained => self.ring.leave(name).await.unwrap(),
             Ending::Killed => self.ring.crash(name).await,
         };
+
         join_all(names.iter().map(end)).await;
     }
 
@@ -78,6 +80,7 @@ impl Site {
     async fn change(&mut self) {
         self.ring.settled().await;
         self.rounds += 1;
+
         for number in 0..KEYS {
             let key = Bytes::from(format!("key-{number}"));
             let value = (number + self.rounds).is_multiple_of(2).then(|| Bytes::from(self.rounds.to_string()));
@@ -85,14 +88,17 @@ impl Site {
                 Some(value) => self.cache().set(key.clone(), value, None).await.unwrap().version,
                 None => self.cache().delete(key.clone()).await.unwrap().version,
             };
+
             assert!(self.versions.insert(key.clone(), version) < Some(version), "{key:?} is at {version} again");
             self.values.insert(key, value);
         }
+
         self.ring.advance(SECOND * 2).await;
     }
 
     async fn assert_holds_all(&self) {
         self.ring.settled().await;
+
         for (key, value) in &self.values {
             assert_eq!(&self.cache().get(key.clone()).await.unwrap().found.map(|found| found.value), value, "{key:?}");
         }
@@ -106,6 +112,7 @@ impl Site {
     async fn configure(&self, after: Revision, change: impl FnOnce(&mut RingConfig)) -> Revision {
         let mut config = RingConfig::default();
         change(&mut config);
+
         let written =
             self.ring.store().cas(&Key::Config.text(), after, Record::Config(Ok(config)).encode(), SECOND).await;
         self.ring.advance(SECOND).await;
@@ -122,6 +129,7 @@ impl Site {
         for path in self.files(".a.") {
             std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path)).unwrap();
         }
+
         files.into_iter().for_each(|(path, bytes)| std::fs::write(path, bytes).unwrap());
     }
 
@@ -131,6 +139,7 @@ impl Site {
         let backup = self.read_files();
         self.start(&["a"]).await;
         self.ring.settled().await;
+
         backup
     }
 
@@ -161,28 +170,35 @@ async fn restart_as_drawn(seed: u64, age: Duration) {
     let ending = if seed.is_multiple_of(2) { Ending::Drained } else { Ending::Killed };
     let mut names = ["a", "b", "c", "d", "e"][..3 + seed as usize % 3].to_vec();
     let mut site = Site::new(seed, ending, &names).await;
+
     site.ring.advance(age).await;
     let chance = site.ring.fork_rng();
     let draw = |below: usize| chance.number() as usize % below;
+
     for newcomers in [["v", "w"], ["x", "y"]] {
         let early = draw(2);
         let store = draw(3);
         let newcomers = &newcomers[..draw(3)];
+
         println!("seed {seed}: {names:?} {ending:?}, {early} early, store {store}, newcomers {newcomers:?}");
         site.end(&names[..early]).await;
         site.change().await;
         site.end(&names[early..]).await;
+
         match store {
             0 => site.ring.recreate_store(),
             1 => site.ring.roll_back(1 + draw(150)),
             _ => {}
         }
+
         names.sort_by_cached_key(|_| chance.number());
         names.splice(..0, newcomers.iter().copied());
+
         for name in &names {
             site.start(&[name]).await;
             site.ring.advance(Duration::from_millis(draw(2500) as u64)).await;
         }
+
         site.assert_holds_all().await;
         site.change().await;
     }
@@ -195,6 +211,7 @@ fn failing_seeds(age: Duration, default_count: u64, regression: u64) -> Vec<u64>
         let run = || runtime.block_on(restart_as_drawn(*seed, age));
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_err()
     };
+
     let number = |name| std::env::var(name).ok().map(|number| number.parse::<u64>().unwrap());
     let first = number("WARM_FIRST_SEED").unwrap_or(0);
     (first..first + number("WARM_SEEDS").unwrap_or(default_count)).chain([regression]).filter(fails).collect()
@@ -225,6 +242,7 @@ async fn with_one_ended_early(mut site: Site) -> Site {
     site.end(&["a"]).await;
     site.change().await;
     site.end(&["b", "c"]).await;
+
     site
 }
 
@@ -245,6 +263,7 @@ async fn after_metadata_loss_a_node_that_stopped_early_moves_its_files_aside() {
         (Ending::Killed, &["a", "b"], &["a"]),
         (Ending::Drained, &["a", "b"], &["a"]),
     ];
+
     for (ending, before, after) in cases {
         println!("{ending:?}: {before:?}, then {after:?}");
         let mut site = Site::new(1, ending, before).await;
@@ -256,6 +275,7 @@ async fn after_metadata_loss_a_node_that_stopped_early_moves_its_files_aside() {
         site.ring.settled().await;
         site.ring.advance(SECOND).await;
         assert_eq!(site.files(".a.unused-").len(), 1);
+
         site.assert_holds_nothing().await;
     }
 }
@@ -278,14 +298,18 @@ async fn after_metadata_loss_the_node_that_stopped_last_recovers_alone() {
 async fn without_the_last_files(on_loss: OnLoss, has_old_copy: bool) -> Site {
     let mut site = Site::new(1, Ending::Drained, &THREE).await;
     site.configure(Revision::NONE, |config| config.on_loss = on_loss).await;
+
     let backup = if has_old_copy { site.restart_with_backup().await } else { Vec::new() };
+
     for name in ["c", "b"] {
         site.end(&[name]).await;
         site.change().await;
     }
+
     site.end(&["a"]).await;
     site.replace_files(backup);
     site.ring.recreate_store();
+
     site
 }
 
@@ -296,10 +320,12 @@ async fn assert_nothing_is_restored_without_the_last_files(has_old_copy: bool) {
         site.start_in_order(order, SECOND * gap).await;
         site.ring.settled().await;
         site.ring.advance(SECOND).await;
+
         let moved_aside = THREE.map(|name| site.files(&format!(".{name}.unused-")).len());
         site.assert_holds_nothing().await;
         assert_eq!(moved_aside, [usize::from(has_old_copy), 1, 1]);
     }
+
     let site = without_the_last_files(OnLoss::Wait, has_old_copy).await;
     site.start_in_order("cba", SECOND * 5).await;
     site.ring.advance(SECOND * 100).await;
@@ -322,6 +348,7 @@ async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members
         println!("{order}");
         let mut site = Site::new(1, Ending::Killed, &THREE).await;
         let backup = site.restart_with_backup().await;
+
         site.change().await;
         site.end(&THREE).await;
         site.replace_files(backup);
@@ -339,13 +366,16 @@ async fn after_metadata_loss_an_old_copy_from_the_last_node_to_stop_waits_for_th
             site.end(&[name]).await;
             site.ring.settled().await;
         }
+
         site.ring.leave("a").await.unwrap();
         let backup = site.read_files();
         site.start(&THREE).await;
         site.change().await;
+
         for name in THREE {
             site.end(&[name]).await;
         }
+
         site.replace_files(backup);
         site.ring.recreate_store();
         site.start_in_order("abc", SECOND * 10).await;
@@ -359,10 +389,12 @@ async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
     site.end(&["a"]).await;
     site.ring.settled().await;
     site.ring.advance(SECOND * 5).await;
+
     let store = site.ring.store();
     let key = Key::Member(NodeName::new("a").unwrap());
     let entry = store.get(&key.text()).await.unwrap().unwrap();
     let Ok(Record::Member(mut member)) = Record::decode(&key, &entry.value.unwrap()) else { panic!("not a member") };
+
     (member.state, member.return_ms) = (MemberState::Left, 0);
     store.cas(&key.text(), entry.revision, Record::Member(member).encode(), SECOND).await.unwrap();
     site.ring.advance(SECOND * 2).await;
@@ -377,11 +409,14 @@ async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
 async fn after_metadata_loss_an_old_copy_is_detected_although_its_node_restarts_during_the_recovery() {
     let mut site = Site::new(1, Ending::Killed, &THREE).await;
     site.ending = Ending::Drained;
+
     let backup = site.restart_with_backup().await;
     site.change().await;
+
     for name in ["c", "b", "a"] {
         site.end(&[name]).await;
     }
+
     site.replace_files(backup);
     site.ring.recreate_store();
     site.start(&["a"]).await;
@@ -408,6 +443,7 @@ async fn restored_claims_of_absent_nodes_do_not_count_as_served() {
     let site = drained_under_writes().await;
     site.ring.recreate_store();
     site.start(&["a"]).await;
+
     for _ in 0..20 {
         site.ring.advance(SECOND).await;
         assert_eq!(site.served_according_to("a"), 0);
@@ -418,6 +454,7 @@ async fn restored_claims_of_absent_nodes_do_not_count_as_served() {
 async fn on_loss_wait_survives_metadata_loss_and_makes_a_lone_node_wait() {
     let site = Site::new(1, Ending::Killed, &THREE).await;
     site.configure(Revision::NONE, |config| config.on_loss = OnLoss::Wait).await;
+
     let site = with_one_ended_early(site).await;
     site.ring.recreate_store();
     site.start(&["a"]).await;
@@ -438,10 +475,12 @@ async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing
         site.files(restored).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
         backup.into_iter().for_each(|(bytes, file)| std::fs::write(file, bytes).unwrap());
         site.start(&["a"]).await;
+
         if is_alone {
             site.assert_holds_nothing().await;
             continue;
         }
+
         site.ring.advance(SECOND * 20).await;
         site.start(&["b", "c"]).await;
         site.assert_holds_all().await;
@@ -463,6 +502,7 @@ async fn a_backup_is_not_taken_for_current_while_the_lease_is_unreadable() {
     site.ring.heal("a");
     site.ring.settled().await;
     assert_eq!(site.files(".unused-").len(), 1);
+
     site.assert_holds_nothing().await;
 }
 
@@ -475,6 +515,7 @@ async fn complete_files_are_used_without_the_node_that_stopped_last_and_others_a
     site.end(&["c"]).await;
     site.start(&["a"]).await;
     assert!(site.ring.settles_within(SECOND * 10).await.is_err(), "a lacks writes");
+
     site.start(&["b"]).await;
     site.ring.settles_within(SECOND * 10).await.unwrap();
     site.assert_holds_all().await;
@@ -492,6 +533,7 @@ async fn the_node_that_stopped_last_waits_for_the_others_if_it_has_lost_files() 
         for name in THREE {
             site.end(&[name]).await;
         }
+
         assert!(!site.files(lost).is_empty());
         site.files(lost).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
         site.start(&["c"]).await;
@@ -507,9 +549,11 @@ async fn a_damaged_snapshot_on_every_node_costs_neither_entries_nor_a_wait() {
         let site = Site::new(1, Ending::Killed, &THREE).await;
         site.ring.advance(SECOND * 45).await;
         site.end(&THREE).await;
+
         for (name, partition) in THREE.into_iter().zip(damaged..) {
             std::fs::write(site.files(&format!(".{name}.{}.base", partition % 8)).remove(0), "").unwrap();
         }
+
         site.start(&["a"]).await;
         site.ring.advance(SECOND * head_start).await;
         site.start(&["b", "c"]).await;
@@ -524,10 +568,12 @@ async fn two_nodes_with_damaged_snapshots_wait_for_the_third() {
         let site = Site::new(1, ending, &THREE).await;
         site.ring.advance(SECOND * 45).await;
         site.end(&THREE).await;
+
         let of_c = site.files(".c.");
         for file in site.files(extension).into_iter().filter(|file| !of_c.contains(file)) {
             std::fs::write(file, "").unwrap();
         }
+
         site.start(&["a", "b"]).await;
         site.ring.advance(SECOND * 20).await;
         site.start(&["c"]).await;
@@ -566,6 +612,7 @@ async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves()
     site.start(&["a"]).await;
     site.assert_holds_all().await;
     site.ring.advance(SECOND).await;
+
     // Hide the earlier files, which a complete drain removes, and undo all but the first of its snapshots.
     let loaded = site.files(".loaded").remove(0);
     let hidden = site.folder.path().join("hidden");
@@ -575,6 +622,7 @@ async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves()
     (1..8).flat_map(|id| site.files(&format!(".{id}.copy"))).for_each(|file| std::fs::remove_file(file).unwrap());
     site.start(&["a"]).await;
     site.ring.advance(SECOND).await;
+
     let manifest = std::fs::read(site.files(".unused-1").remove(0).join("manifest.json")).unwrap();
     let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
     let unused = manifest["partitions"].as_object().unwrap();
@@ -588,6 +636,7 @@ async fn drained_under_writes() -> Site {
         site.end(&[name]).await;
         site.change().await;
     }
+
     site.end(&["c"]).await;
     site
 }
@@ -598,11 +647,13 @@ async fn a_late_node_moves_its_files_aside_if_a_former_peer_has_started_empty() 
         let site = drained_under_writes().await;
         site.start(&["b"]).await;
         site.ring.settled().await;
+
         if peer_restarts {
             site.end(&["b"]).await;
             site.start(&["b"]).await;
             site.ring.settled().await;
         }
+
         site.start(&["a"]).await;
         site.ring.settled().await;
         site.ring.advance(SECOND).await;
@@ -627,22 +678,28 @@ async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_it
     let mut site = Site::new(1, Ending::Killed, &["a"]).await;
     let mut files = site.read_files();
     let values = site.values.clone();
+
     site.change().await;
     site.ring.advance(SECOND * 20).await;
     site.end(&["a"]).await;
+
     // The disk has the new log's header, but neither the end of the old log nor anything else that came later.
     files.extend(site.read_files().into_iter().filter(|(path, _)| path.to_str().unwrap().ends_with(".2.log")));
     site.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+
     for (path, mut bytes) in files {
         if path.extension().unwrap() == "log" {
             let is_new = path.to_str().unwrap().ends_with(".2.log");
             bytes = from_another_boot(&bytes, if is_new { 1 } else { usize::MAX });
         }
+
         std::fs::write(path, bytes).unwrap();
     }
+
     // Without the lease, which would show that the node ran on.
     site.ring.recreate_store();
     site.values = values;
+
     for _ in 0..2 {
         site.start(&["a"]).await;
         site.assert_holds_all().await;
@@ -656,15 +713,20 @@ fn from_another_boot(log: &[u8], count: usize) -> Vec<u8> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let mut changed = log[..5].to_vec();
     let mut rest = &log[5..];
+
     for _ in 0..count {
         let Some(length) = rest.first_chunk().map(|length| u32::from_le_bytes(*length)) else { break };
+
         let mut body = rest[12..][..length as usize].to_vec();
         rest = &rest[12 + body.len()..];
+
         if let Some(offset) = body.windows(36).position(|window| window == boot.trim().as_bytes()) {
             body[offset] = b'x';
         }
+
         changed.extend([&length.to_le_bytes()[..], &xxhash_rust::xxh3::xxh3_64(&body).to_le_bytes(), &body].concat());
     }
+
     changed
 }
 
@@ -674,13 +736,16 @@ async fn a_failing_checkpoint_raises_an_alert_and_retains_its_logs() {
     site.ring.node("a").monitor_by(|_| Default::default());
     site.ring.advance(SECOND * 25).await;
     site.change().await;
+
     // Simulate a disk with space for the write-ahead log but not for a checkpoint.
     let base = site.files(".base").remove(0);
     let aside = site.folder.path().join("aside");
     std::fs::rename(&base, &aside).and_then(|()| std::fs::create_dir(&base)).unwrap();
     site.ring.advance(SECOND * 25).await;
+
     let alert = site.ring.node("a").health().alerts.remove(0);
     assert!(alert.name == "keep-failing" && alert.is_active(), "{alert:?}");
+
     site.end(&["a"]).await;
     std::fs::remove_dir(&base).and_then(|()| std::fs::rename(&aside, &base)).unwrap();
     site.start(&["a"]).await;
@@ -703,9 +768,11 @@ async fn the_latest_config_survives_a_store_rollback() {
     let first = site.configure(Revision::NONE, |config| config.paused = true).await;
     site.ring.advance(SECOND * 20).await;
     site.configure(first, |config| config.consistency = Consistency::Quorum).await;
+
     let wanted = site.ring.store().value("config");
     site.ring.roll_back(40);
     assert_ne!(site.ring.store().value("config"), wanted);
+
     site.assert_holds_all().await;
     assert_eq!(site.ring.store().value("config"), wanted);
 }
@@ -724,11 +791,13 @@ async fn a_joining_node_creates_no_ring_while_existing_nodes_are_frozen() {
     let site = Site::new(1, Ending::Drained, &THREE).await;
     THREE.iter().for_each(|name| site.ring.pause(name));
     site.ring.recreate_store();
+
     let wake = async {
         site.ring.advance(SECOND * 30).await;
         assert_eq!(site.ring.store().value("meta"), None);
         THREE.iter().for_each(|name| site.ring.resume(name));
     };
+
     tokio::join!(site.start(&["new"]), wake);
     site.assert_holds_all().await;
 }
@@ -738,9 +807,11 @@ async fn a_wildcard_subscriber_is_not_mistaken_for_a_frozen_node() {
     let site = Site::new(1, Ending::Drained, &["a"]).await;
     site.end(&["a"]).await;
     site.ring.recreate_store();
+
     let bus = site.ring.bus();
     let began = site.ring.elapsed();
     let _listener = bus.subscribe(">", None, 64).await.unwrap();
+
     site.start(&["new"]).await;
     assert!(site.ring.elapsed() - began < SECOND * 2);
 }
@@ -751,6 +822,7 @@ async fn an_aborted_start_after_metadata_loss_loses_no_entries() {
     for name in THREE {
         site.end(&[name]).await;
     }
+
     site.ring.recreate_store();
     site.start(&["c"]).await;
     site.ring.advance(SECOND).await;

@@ -37,10 +37,12 @@ impl Service for Holder {
                     .filter(|other| other.is_current() || other.epoch() >= grant.epoch())
                     .map(|other| format!("{other:?}")),
             );
+
             conflicts.extend(grant.has_started().then(|| format!("started before on_own: {grant:?}")));
             issued.push(grant.clone());
             self.held.lock().unwrap().insert(grant.partition);
         }
+
         tokio::time::sleep(Duration::from_millis(100)).await;
         Ok(())
     }
@@ -66,9 +68,11 @@ async fn withdrawals_at_any_moment_leave_no_state_and_never_two_owners() {
         let grants = Arc::<Mutex<Grants>>::default();
         let random = ring.fork_rng();
         let services = NAMES.map(|_| Arc::new(Holder { grants: grants.clone(), held: Mutex::default() }));
+
         for (name, service) in NAMES.into_iter().zip(&services) {
             ring.add_node(name, service.clone()).await;
         }
+
         for _ in 0..30 {
             let index = random.number() as usize % NAMES.len();
             let name = NAMES[index];
@@ -81,12 +85,15 @@ async fn withdrawals_at_any_moment_leave_no_state_and_never_two_owners() {
                 }
                 _ => ring.node(name).rejoin(),
             }
+
             ring.advance(Duration::from_millis(random.number() % 900)).await;
         }
+
         for name in NAMES {
             ring.heal(name);
             ring.node(name).rejoin();
         }
+
         ring.settled().await;
         assert_eq!(grants.lock().unwrap().conflicts, [""; 0], "seed {seed}");
     }
@@ -101,19 +108,24 @@ async fn a_withdrawn_cache_node_drops_its_replicas_and_others_take_over_within_a
         caches.push(Arc::new(CacheService::new(config, ring.clock())));
         ring.add_node(name, caches[caches.len() - 1].clone()).await;
     }
+
     let map = ReplicatedMap::<u32>::new(CacheClient::new(Arc::new(ring.node("a")), Limits::default()), "n");
     for number in 0..50 {
         map.insert(&number.to_string(), &number).await.unwrap();
     }
+
     for (name, cache) in NAMES.into_iter().zip(&caches) {
         ring.advance(Duration::from_secs(60)).await;
         assert_eq!(cache.stats().entries, 50);
+
         ring.node(name).withdraw("test").await;
         ring.advance(Duration::from_secs(1)).await;
         assert!(cache.stats().entries == 0 && ring.owners().await.values().all(|(owner, _)| owner.as_str() != name));
+
         for number in 0..50 {
             assert_eq!(map.get(&number.to_string()).await.unwrap(), Some(number));
         }
+
         ring.node(name).rejoin();
     }
 }
@@ -128,15 +140,19 @@ async fn a_drain_waits_for_a_withdrawn_successor_while_that_runs() {
             let service = || Arc::new(Holder { grants: Arc::default(), held: Mutex::default() });
             let leaving = ring.add_node("a", service()).await;
             let successor = ring.add_node("b", service()).await;
+
             [&leaving, &successor].iter().for_each(|node| node.monitor_by(|_| Usage::default()));
             ring.settled().await;
+
             let drain = async {
                 ring.advance(Duration::from_secs(withdrawn_seconds)).await;
                 leaving.drain();
             };
+
             tokio::join!(drain, successor.withdraw("test"));
             ring.advance(Duration::from_secs(30)).await;
             assert!(leaving.status().phase == Phase::Draining && leaving.status().owned() > 0);
+
             next_step(&successor);
             assert_eq!(leaving.wait().await, expected);
         }
@@ -148,11 +164,14 @@ async fn a_call_that_reaches_no_owner_until_its_deadline_is_reported_as_not_exec
     let ring = TestRing::new();
     let service = || Arc::new(Holder { grants: Arc::default(), held: Mutex::default() });
     let nodes = [ring.add_node("a", service()).await, ring.add_node("b", service()).await];
+
     for node in &nodes {
         ring.advance(Duration::from_secs(10)).await;
         node.withdraw("test").await;
     }
+
     ring.set_bus_delay("a", Duration::from_millis(1));
+
     for key in 0..50 {
         assert_eq!(nodes[0].call(key.to_string(), "get", Bytes::new()).await.unwrap_err().code(), "unavailable");
     }

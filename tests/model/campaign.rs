@@ -27,6 +27,7 @@ impl Tally {
         let example = format!("seed {seed}: {detail}");
         let (seeds, shortest) = self.violations.entry(kind).or_insert_with(|| (BTreeSet::new(), example.clone()));
         seeds.insert(seed);
+
         if example.len() < shortest.len() {
             *shortest = example;
         }
@@ -44,9 +45,11 @@ impl fmt::Display for Tally {
         for (kind, (_, example)) in &self.violations {
             writeln!(f, "{kind}, {example}\n")?;
         }
+
         for (kind, (seeds, _)) in &self.violations {
             writeln!(f, "{:>6} {kind}, seeds {:?}", seeds.len(), seeds.iter().take(8).collect::<Vec<_>>())?;
         }
+
         let failed: BTreeSet<_> = self.violations.values().flat_map(|(seeds, _)| seeds).collect();
         write!(f, "{} of {} seeds failed; {} operations", failed.len(), self.seeds, self.operations)
     }
@@ -58,19 +61,24 @@ pub(crate) fn campaign(seeds: Range<u64>, without: &[Feature], engine: Engine<'_
     for seed in seeds.clone() {
         let scenario = Scenario::draw(seed, without);
         tally.seeds += 1;
+
         let Ok(history) = catch_unwind(AssertUnwindSafe(|| run(&scenario, engine))) else {
             tally.add(seed, Violation::new("panic", "see the message above"));
             continue;
         };
+
         if seeds.end - seeds.start == 1 {
             println!("{scenario:?}\n{history}");
         }
+
         tally.operations += history.operations.len();
         let succeeded = history.operations.iter().filter(|operation| operation.outcome.is_ok());
         tally.covered.extend(succeeded.filter_map(|operation| Some((operation.request()?.command, operation.front))));
+
         for violation in check(&scenario, &history) {
             tally.add(seed, violation);
         }
     }
+
     tally
 }

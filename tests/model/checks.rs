@@ -30,15 +30,19 @@ pub(crate) fn check(scenario: &Scenario, history: &History) -> Vec<Violation> {
     let mut violations: Vec<_> = history.operations.iter().filter_map(|done| check_failure(history, done)).collect();
     let keys: BTreeSet<_> = history.operations.iter().filter_map(Operation::key).collect();
     violations.extend(keys.into_iter().filter_map(|key| check_key(scenario, history, key)));
+
     for key in history.rejected_keys.iter().filter(|key| !requests(history, key).any(Request::may_be_forbidden)) {
         violations.push(Violation::new("valid-write-rejected", format!("{key} is listed as rejected")));
     }
+
     if history.has_unflushed_writes {
         violations.push(Violation::new("writes-never-flushed", "writes are still pending"));
     }
+
     for events in &history.watchers {
         violations.extend(events::check(scenario, history, events));
     }
+
     violations
 }
 
@@ -51,10 +55,12 @@ fn check_failure(history: &History, operation: &Operation) -> Option<Violation> 
     let failure = operation.outcome.as_ref().err().filter(|failure| !failure.is_verdict())?;
     let Some(crash) = history.crash_during(operation.start.ms, operation.end.ms) else {
         let kind = if operation.front.is_batch() { "batch-failed-without-fault" } else { "failed-without-fault" };
+
         // The holder of a permit may have lost its response in an earlier crash.
         let awaits_lost_permit = failure.code == "loading" && !history.crashes.is_empty();
         return (!awaits_lost_permit).then(|| Violation::new(kind, operation));
     };
+
     // Nothing retries for a plain NATS client whose request went to the dead node.
     let is_retried = !matches!(operation.front, Front::NatsJson | Front::NatsKey);
     let is_late = operation.end.ms > operation.start.ms.max(crash.replaced_ms) + FAILOVER_GRACE_MS;
@@ -72,6 +78,7 @@ fn check_key(scenario: &Scenario, history: &History, key: &str) -> Option<Violat
         may_lose_permits: scenario.moves_partitions() || scenario.has(Feature::Tags),
         has_rejections: mode.writes() && requests(history, key).any(Request::may_be_forbidden),
     };
+
     let initial = State::with_row(initial_row(key).filter(|_| mode != Mode::None));
     match linearize(history, key, &model, initial).err()? {
         Refutation::Undecided => Some(Violation::new("undecided", format!("{key} has too many possible orders"))),
@@ -79,6 +86,7 @@ fn check_key(scenario: &Scenario, history: &History, key: &str) -> Option<Violat
             let earlier: Vec<_> = operations().filter(|other| other.start <= operation.end).collect();
             let lines: Vec<_> = earlier.iter().rev().take(12).rev().map(ToString::to_string).collect();
             let detail = format!("{key} ({mode:?}): no order explains\n{operation}\nin {state:?}, after\n");
+
             Some(Violation::new(name(key, &model, &operation, &earlier), detail + &lines.join("\n")))
         }
     }
@@ -91,6 +99,7 @@ fn name(key: &str, model: &Model, stuck: &Operation, earlier: &[&Operation]) -> 
     let condition = request.and_then(|request| request.condition);
     let mut recent = std::iter::once(&stuck).chain(earlier.iter().rev().take(8)).filter(|other| other.outcome.is_ok());
     let shares_batch = earlier.windows(2).any(|pair| pair[0].start == pair[1].start && pair[0].end >= stuck.start);
+
     if key.starts_with("session:") {
         "session-expired"
     } else if matches!(stuck.action, Action::ReadRow(_)) {

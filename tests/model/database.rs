@@ -65,6 +65,7 @@ impl Tables {
                 let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
                 let file = folder.path().join("model.db");
                 rusqlite::Connection::open(&file).unwrap().execute_batch(&format!("begin; {SCHEMA} commit;")).unwrap();
+
                 (format!("sqlite:{}", file.display()), Some(folder))
             }
             Engine::Postgres(server) => {
@@ -72,6 +73,7 @@ impl Tables {
                 (server.url(), None)
             }
         };
+
         let dice = Dice::new(scenario.seed, 1);
         Self {
             database: block_on(Database::open(&url, 2)).unwrap(),
@@ -94,12 +96,14 @@ impl Tables {
             let loader = Simulated { real: self.database.load(&rows).unwrap(), latency: self.latency.clone() };
             let writer = Simulated { real: self.database.write(&rows).unwrap(), latency: self.latency.clone() };
             let store = BackingStore::new(loader).for_keys(format!("{table}:"));
+
             match self.mode {
                 Mode::WriteThrough => store.write_through(writer),
                 Mode::WriteBehind => store.write_behind(writer, self.write_delay),
                 Mode::None | Mode::Read => store,
             }
         };
+
         self.names.iter().map(store).collect()
     }
 
@@ -124,6 +128,7 @@ impl Latency {
     async fn around<T>(&self, work: impl Future<Output = T>) -> T {
         let delay = || tokio::time::sleep(Duration::from_millis(self.dice.below(self.max_ms + 1)));
         delay().await;
+
         let result = block_on(work);
         delay().await;
         result

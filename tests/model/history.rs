@@ -68,11 +68,13 @@ impl Operation {
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:>6}..{:<6} caller {} ", self.start.ms, self.end.ms, self.caller)?;
+
         match &self.action {
             Action::Send(request) => write!(f, "{:?} {request}", self.front)?,
             Action::Invalidate(invalidation) => write!(f, "{:?} invalidate {invalidation:?}", self.front)?,
             Action::ReadRow(key) => write!(f, "row of {key}")?,
         }
+
         match &self.outcome {
             Ok(response) => write!(f, " -> {response}"),
             Err(failure) => write!(f, " -> {}: {}", failure.code, failure.message),
@@ -120,15 +122,18 @@ impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lines: Vec<_> = self.operations.iter().map(|done| (done.start.ms, done.to_string())).collect();
         lines.extend(self.notes.iter().map(|(ms, note)| (*ms, format!("{ms:>6} {note}"))));
+
         for (watcher, events) in self.watchers.iter().enumerate() {
             lines.extend(events.iter().map(|(ms, event)| {
                 let text = match event {
                     Event::Changed { kind, key, version, tags } => format!("{kind} {key} {version} {tags:?}"),
                     other => format!("{other:?}"),
                 };
+
                 (*ms, format!("{ms:>6} watcher {watcher}: {text}"))
             }));
         }
+
         lines.sort_by_key(|(ms, _)| *ms);
         lines.iter().try_for_each(|(_, line)| writeln!(f, "{line}"))
     }

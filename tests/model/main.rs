@@ -66,7 +66,9 @@ fn cache_on_sqlite_agrees_with_the_model() {
     let seeds = chosen_seeds();
     let without = excluded_features();
     let tally = campaign(seeds.clone().unwrap_or(1..121), &without, Engine::Sqlite);
+
     tally.assert_clean();
+
     if seeds.is_none() && without.is_empty() {
         for (command, _) in COMMANDS {
             let fronts = Front::SINGLE.into_iter().chain([Front::HttpBatch, Front::NatsBatch]);

@@ -13,6 +13,7 @@ fn last(history: &mut History, command: Command) -> &mut Operation {
         operation.request().is_some_and(|request| request.command == command)
             && operation.outcome.as_ref().is_ok_and(|response| response.version.is_some())
     };
+
     history.operations.iter_mut().rfind(is_match).unwrap()
 }
 

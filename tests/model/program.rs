@@ -46,7 +46,9 @@ impl<'a> Caller<'a> {
             if self.dice.chance(25) {
                 self.pause(period_ms - self.world.now().ms % period_ms).await;
             }
+
             let key = self.dice.pick(&KEYS);
+
             // A crash would leave too many unknown outcomes to search through.
             if self.uses(Feature::LargeBatches, 2) && !self.world.scenario.has(Feature::Crashes) {
                 self.send_batch(&["mem:0"], 100 + self.dice.below(200)).await;
@@ -54,11 +56,13 @@ impl<'a> Caller<'a> {
                 self.send_batch(&[key, self.dice.pick(&KEYS)], 2 + self.dice.below(5)).await;
             } else if self.uses(Feature::Tags, 6) {
                 let tag = Invalidation::Tag(self.dice.pick(&TAGS));
+
                 // Only expiry may end a session.
                 let all =
                     if self.uses(Feature::Sliding, 100) { Invalidation::Prefix("mem:") } else { Invalidation::All };
                 let invalidation = self.dice.pick(&[tag.clone(), tag, Invalidation::Prefix("item:"), all]);
                 let front = self.dice.pick(&[Front::Library, Front::Rest]);
+
                 self.world.invalidate(self.id, self.dice.below(60), front, invalidation).await;
             } else if self.uses(Feature::ReplicaReads, 8) {
                 self.send_through(Front::Replica, vec![Request::new(Command::Get, key)]).await;
@@ -79,6 +83,7 @@ impl<'a> Caller<'a> {
         let stale_front = fronts.into_iter().find(|(feature, _)| self.uses(*feature, 60)).map(|(_, front)| front);
         let node = self.dice.below(60);
         let modifies = self.dice.chance(50);
+
         for visit in 0..SLIDING_TTL_MS * 3 / 2 / 333 {
             self.pause(333).await;
             let read = Request::new(Command::Get, &key);
@@ -99,6 +104,7 @@ impl<'a> Caller<'a> {
             let key = format!("mem:lock{}", self.dice.below(3));
             let request = Request::storing(Command::Set, &key, json!(self.unique_number()));
             let _ = self.send(Request { condition: Some(Precondition::Absent), ttl_ms: Some(60_000), ..request }).await;
+
             self.pause(1).await;
         }
     }
@@ -107,6 +113,7 @@ impl<'a> Caller<'a> {
     pub(crate) async fn run_families(mut self) {
         for id in 0..6 {
             self.pause(self.dice.below(100)).await;
+
             if self.send(Request::storing(Command::Set, &format!("parent:{id}"), json!(1))).await.is_ok() {
                 let _ = self.send(Request::storing(Command::Set, &format!("child:{id}"), json!(id))).await;
             }
@@ -118,8 +125,10 @@ impl<'a> Caller<'a> {
         let is_allowed = |command| command != Command::GiveUp && (has_permits || command != Command::GetOrLoad);
         let request = self.draw_request(self.draw_command(key, is_allowed), key);
         let Some(permit) = self.send(request).await.ok().and_then(|response| response.permit) else { return };
+
         self.pause(self.dice.below(20)).await;
         let request = self.draw_request(self.dice.pick(&[Command::Set, Command::GiveUp]), key);
+
         // A rejected request would leave the permit with nobody.
         let value = request.value.as_ref().map(|_| Value::number(self.unique_number()));
         let _ = self.send(Request { condition: Some(Precondition::Permit(permit)), value, ..request }).await;
@@ -129,14 +138,17 @@ impl<'a> Caller<'a> {
         let front = self.dice.pick(&[Front::LibraryBatch, Front::HttpBatch, Front::NatsBatch]);
         let library_command = self.dice.pick(&[Command::Set, Command::Set, Command::Get, Command::Delete]);
         let mut requests = Vec::new();
+
         while (requests.len() as u64) < count {
             let key = self.dice.pick(keys);
             let command = match front {
                 Front::LibraryBatch => library_command,
                 _ => self.draw_command(key, Command::is_batchable),
             };
+
             requests.extend(Some(self.draw_request(command, key)).filter(|request| self.can_send(front, request)));
         }
+
         self.send_through(front, requests).await;
     }
 
@@ -145,6 +157,7 @@ impl<'a> Caller<'a> {
         let scenario = &self.world.scenario;
         let is_head_of_row =
             (front, request.command) == (Front::Rest, Command::Exists) && scenario.mode_of(&request.key) != Mode::None;
+
         front.supports(request)
             && (!needs_encoding || scenario.has(Feature::Fields))
             && (!is_head_of_row || scenario.has(Feature::HeadOfRows))
@@ -163,15 +176,19 @@ impl<'a> Caller<'a> {
             if !needs_quorum && self.uses(Feature::Eventual, 85) {
                 request.consistency = Consistency::Eventual;
             }
+
             request.may_be_rejected |= front.is_json() && matches!(request.value, Some(Value::Binary(_)));
         }
+
         let keys: Vec<_> = requests.iter().map(|request| request.key.clone()).collect();
+
         // A near cache serves a key only if the same node has read it before.
         let node = if front == Front::NearCache { 0 } else { self.dice.below(60) };
         let outcomes = self.world.send(self.id, node, front, requests).await;
         for (key, outcome) in keys.into_iter().zip(&outcomes).filter(|_| !front.is_eventual()) {
             self.versions.extend(outcome.as_ref().ok().and_then(|response| Some((key, response.version?))));
         }
+
         outcomes
     }
 
@@ -181,6 +198,7 @@ impl<'a> Caller<'a> {
             let command = if self.dice.chance(40) { self.dice.pick(&common) } else { self.dice.pick(&COMMANDS).0 };
             let needs_ttl = matches!(command, Command::Touch | Command::GetAndTouch);
             let fits = !(key.ends_with('0') && matches!(command, Command::Append | Command::Merge));
+
             if is_allowed(command) && fits && (!needs_ttl || self.world.scenario.has(Feature::Ttl)) {
                 return command;
             }
@@ -198,6 +216,7 @@ impl<'a> Caller<'a> {
         let mode = self.world.scenario.mode_of(key);
         let text = json!(format!("\"{number}\u{e9}"));
         let list = json!([number]);
+
         Value::Json(match command {
             Command::Append => self.dice.pick(&[text, list]),
             Command::Merge => json!({ self.dice.pick(&["a", "b"]): number, self.dice.pick(&["c", "a"]): null }),
@@ -212,15 +231,18 @@ impl<'a> Caller<'a> {
 
     fn draw_request(&mut self, command: Command, key: &str) -> Request {
         use Command::{Append, Evict, GetAndTouch, GetOrLoad, GetOrSet, Incr, Merge, Persist, Touch};
+
         let mut request = Request::new(command, key);
         let mode = self.world.scenario.mode_of(key);
         let ttl_ms = Some(self.dice.pick(&[250, 1000, 2500, 60_000]));
         let stores = command.takes_value() || command == Incr;
+
         if matches!(command, Touch | GetAndTouch) || (stores && self.uses(Feature::Ttl, 30)) {
             request.ttl_ms = ttl_ms;
         } else if command == Incr && self.uses(Feature::Ttl, 30) {
             request.new_ttl_ms = ttl_ms;
         }
+
         if command.takes_value() {
             request.value = Some(self.draw_value(command, key));
             let modifies = matches!(command, Append | Merge);
@@ -230,6 +252,7 @@ impl<'a> Caller<'a> {
                 request.may_be_rejected = modifies;
             }
         }
+
         match command {
             Incr if self.uses(Feature::Fields, 10) => {
                 (request.value, request.may_be_rejected) = (Some(Value::number(7)), true);
@@ -240,15 +263,18 @@ impl<'a> Caller<'a> {
             GetOrLoad => request.ttl_ms = Some(1000),
             _ => {}
         }
+
         let takes_condition = (command.takes_value() && command != GetOrSet)
             || matches!(command, Touch | Persist)
             || (command.removes() && (command != Evict || mode == Mode::None));
+
         if takes_condition && self.dice.chance(35) {
             request.condition = match self.versions.get(key) {
                 _ if command.takes_value() && self.dice.chance(40) => Some(Precondition::Absent),
                 version => version.copied().map(Precondition::Version),
             };
         }
+
         request
     }
 }

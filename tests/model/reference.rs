@@ -102,6 +102,7 @@ impl Model {
                 }
             }
         }
+
         next
     }
 
@@ -111,16 +112,20 @@ impl Model {
         let to_ms = operation.end.ms;
         let mut states = Vec::new();
         let deadline = state.entry.as_ref().and_then(|entry| entry.deadline);
+
         if deadline.is_none_or(|deadline| from_ms <= deadline.latest_ms) {
             states.push(state.clone());
         }
+
         let may_be_dropped = state.entry.as_ref().is_some_and(|entry| entry.is_loaded || self.has_rejections);
         if may_be_dropped || deadline.is_some_and(|deadline| deadline.earliest_ms <= to_ms) {
             states.push(State { entry: None, ..state.clone() });
         }
+
         if state.doomed.is_some() {
             states.push(State { entry: None, doomed: None, ..state.clone() });
         }
+
         for mut state in states.clone() {
             if let (None, Some(value)) = (&state.entry, state.doomed.clone().or(state.row.clone())) {
                 let tags = Vec::new();
@@ -129,9 +134,11 @@ impl Model {
                 states.push(state);
             }
         }
+
         if state.permit.is_some_and(|(_, until_ms)| self.may_lose_permits || until_ms <= to_ms) {
             states.extend(states.clone().into_iter().map(|state| State { permit: None, ..state }));
         }
+
         states
     }
 
@@ -140,15 +147,18 @@ impl Model {
         if request.may_be_rejected && failure.is_some_and(|failure| failure.code == "bad_request") {
             return vec![state];
         }
+
         let sees_only_cache = request.condition.is_none()
             && matches!(request.command, Command::Set | Command::Delete | Command::Evict | Command::Inspect);
         if !sees_only_cache && state.entry.is_none() && (state.row.is_some() || state.doomed.is_some()) {
             // The command loads the row first, which is another of the unobserved changes.
             return Vec::new();
         }
+
         let old_tags = state.entry.as_ref().map(|entry| entry.tags.clone());
         let verdict = self.execute(&mut state, request, operation);
         let succeeded = verdict.is_ok();
+
         self.renew(&mut state, request.command, operation, succeeded);
         let agrees = match (&operation.outcome, verdict) {
             (Err(failure), _) if !failure.is_verdict() => true,
@@ -163,10 +173,13 @@ impl Model {
                     && observe_entry(&mut state, response)
             }
         };
+
         if !agrees {
             return Vec::new();
         }
+
         let mut states = vec![state.clone()];
+
         // Tags on a modification are honoured whether they replace the entry's tags or are added to them.
         if let (Command::Append | Command::Merge, Some(old_tags), Some(entry)) =
             (request.command, old_tags.filter(|_| succeeded && !request.tags.is_empty()), &mut state.entry)
@@ -176,6 +189,7 @@ impl Model {
             entry.tags.dedup();
             states.push(state);
         }
+
         states
     }
 
@@ -184,6 +198,7 @@ impl Model {
         let found = Expected { existed: old.is_some(), value: old.clone(), grants_permit: false };
         let holds = condition_holds(state, request.condition);
         let operand = || request.value.clone().unwrap();
+
         match request.command {
             Command::Get | Command::Exists | Command::Inspect => Ok(found),
             Command::GetOrSet | Command::GetOrLoad if old.is_some() => Ok(found),
@@ -194,14 +209,17 @@ impl Model {
             _ if !holds && (old.is_some() || !request.command.removes()) => Err("precondition_failed"),
             Command::Delete | Command::Evict | Command::Take => {
                 (state.entry, state.permit) = (None, None);
+
                 if self.mode.writes() && request.command != Command::Evict {
                     (state.row, state.doomed) = (None, None);
                 }
+
                 Ok(found)
             }
             Command::Touch | Command::Persist | Command::GetAndTouch => {
                 let entry = state.entry.as_mut().unwrap();
                 let deadline = request.ttl_ms.map(|ttl_ms| Deadline::after(operation, ttl_ms));
+
                 // An entry that came from the table has a TTL that the model does not track, and may get a new version.
                 let keeps_version = operation.outcome.as_ref().is_ok_and(|response| response.version == entry.version);
                 let is_no_op =
@@ -209,6 +227,7 @@ impl Model {
                 if !is_no_op {
                     *entry = Entry { version: None, deadline, slides: false, is_loaded: false, ..entry.clone() };
                 }
+
                 Ok(found)
             }
             Command::Set | Command::GetAndSet => self.store(state, None, operand(), request, operation).map(|()| found),
@@ -239,6 +258,7 @@ impl Model {
             Mode::WriteThrough | Mode::WriteBehind => (state.row, state.doomed) = (Some(value.clone()), None),
             Mode::None | Mode::Read => {}
         }
+
         let (deadline, slides) = match (request.ttl_ms.or(request.new_ttl_ms.filter(|_| kept.is_none())), &kept) {
             (Some(ttl_ms), _) => (Some(Deadline::after(operation, ttl_ms)), false),
             (None, Some(kept)) => (kept.deadline, kept.slides),
@@ -246,18 +266,22 @@ impl Model {
                 (self.has_sliding_ttl.then(|| Deadline::after(operation, SLIDING_TTL_MS)), self.has_sliding_ttl)
             }
         };
+
         let tags = kept.filter(|_| request.tags.is_empty()).map_or(request.tags.clone(), |kept| kept.tags);
         state.entry = Some(Entry { value, version: None, tags, deadline, slides, is_loaded: false });
         state.permit = None;
+
         Ok(())
     }
 
     /// Any request may renew a sliding entry. One that reads or modifies the value must do so.
     fn renew(&self, state: &mut State, command: Command, operation: &Operation, succeeded: bool) {
         let Some(Entry { slides: true, deadline: Some(deadline), .. }) = &mut state.entry else { return };
+
         let renewed = Deadline::after(operation, SLIDING_TTL_MS);
         deadline.latest_ms =
             if self.has_hidden_renewals { u64::MAX } else { deadline.latest_ms.max(renewed.latest_ms) };
+
         let is_use = succeeded && !matches!(command, Command::Exists | Command::Inspect | Command::GiveUp);
         if is_use && !self.may_lose_renewals {
             // Renewals are rationed, and those of replicas and near caches reach the owner later. A stale read
@@ -291,19 +315,23 @@ impl Entry {
 fn observe_entry(state: &mut State, response: &Response) -> bool {
     let Some(version) = response.version else { return true };
     let Some(entry) = &mut state.entry else { return false };
+
     if entry.version.is_none() && version > state.newest_version {
         (entry.version, state.newest_version) = (Some(version), version);
     }
+
     // Tags have no order.
     let sorted = |mut tags: Vec<String>| {
         tags.sort();
         tags
     };
+
     entry.has_version(version) && response.tags.clone().is_none_or(|tags| sorted(tags) == sorted(entry.tags.clone()))
 }
 
 fn observe_permit(state: &mut State, request: &Request, response: &Response, operation: &Operation, due: bool) -> bool {
     let Some(permit) = response.permit else { return !due };
+
     let lasts_ms = request.ttl_ms.unwrap_or(DEFAULT_PERMIT_MS);
     state.permit = Some((permit, operation.start.ms + lasts_ms));
     due && response.permit_ms == Some(lasts_ms)
@@ -316,16 +344,19 @@ fn modified(old: Option<Value>, request: &Request) -> Option<Value> {
         Some(Value::Json(json)) => Some(json),
         None => None,
     };
+
     let operand = match (&request.value, request.by) {
         (Some(Value::Json(json)), _) => json.clone(),
         (_, by) => by.unwrap_or(1).into(),
     };
+
     Some(Value::Json(match (request.command, old, operand) {
         (Command::Incr, old, by) => (old.map_or(Some(0), |old| old.as_i64())? + by.as_i64()?).into(),
         (Command::Merge, old, Json::Object(patch)) => {
             let mut fields = old.and_then(|old| old.as_object().cloned()).unwrap_or_default();
             fields.extend(patch);
             fields.retain(|_, field| !field.is_null());
+
             fields.into()
         }
         (Command::Append, None, operand) => operand,

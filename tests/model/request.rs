@@ -181,6 +181,7 @@ impl fmt::Display for Request {
         write_field(f, "max-age", self.max_age_seconds)?;
         write_field(f, "tags", Some(&self.tags).filter(|tags| !tags.is_empty()))?;
         write_field(f, "consistency", Some(self.consistency).filter(|level| *level != Consistency::Quorum))?;
+
         match self.condition {
             None => Ok(()),
             Some(Precondition::Absent) => write!(f, " if_absent"),
@@ -219,6 +220,7 @@ impl fmt::Display for Response {
         write_field(f, "tags", self.tags.as_ref())?;
         write_field(f, "permit", self.permit.map(|permit| permit.to_string()))?;
         write_field(f, "permit_ms", self.permit_ms)?;
+
         write_field(f, "stale_ms", self.stale_ms)
     }
 }

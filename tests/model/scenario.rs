@@ -110,6 +110,7 @@ impl Scenario {
             (Feature::WriteThrough, Mode::WriteThrough),
             (Feature::WriteBehind, Mode::WriteBehind),
         ];
+
         modes.into_iter().find(|(feature, _)| self.has(*feature)).map_or(Mode::None, |(_, mode)| mode)
     }
 

@@ -22,11 +22,13 @@ async fn watch_http(world: &World) -> Events {
     let request = axum::http::Request::get("/v1/watch").body(Body::empty()).unwrap();
     let body = world.node(0).app.clone().oneshot(request).await.unwrap().into_body();
     let mut unparsed = String::new();
+
     let events = body.into_data_stream().flat_map(move |chunk| {
         unparsed += std::str::from_utf8(&chunk.unwrap()).unwrap();
         let complete: String = unparsed.drain(..unparsed.rfind("\n\n").map_or(0, |end| end + 2)).collect();
         stream::iter(complete.split("\n\n").filter_map(parse_event).collect::<Vec<_>>())
     });
+
     events.boxed_local()
 }
 
@@ -45,6 +47,7 @@ pub(crate) async fn open(world: &World) -> Vec<Events> {
         assert_eq!(events.next().await, Some(EntryEvent::Watching));
         events
     };
+
     world.history().watchers = vec![Vec::new(); 2];
     futures::future::join_all([watch_library(world).await, watch_http(world).await].map(established)).await
 }
@@ -62,7 +65,9 @@ pub(crate) async fn record(world: &World, watches: Vec<Events>) {
             EntryEvent::Missed => Event::Missed,
             _ => continue,
         };
+
         world.history().watchers[watcher].push((world.now().ms, event));
     }
+
     std::future::pending().await
 }

@@ -57,18 +57,23 @@ impl World {
         let ring = TestRing::builder().name(RING_NAME).partitions(6).seed(scenario.seed).build();
         let (nodes, nodes_started, history, ticks) = Default::default();
         let world = Self { scenario, ring, tables, nodes, nodes_started, history, ticks };
+
         for _ in 0..3 {
             world.join().await;
         }
+
         if world.scenario.has(Feature::Sliding) {
             let store = Arc::new(world.ring.store().clone());
             let bus = Arc::new(world.ring.bus());
             let admin = Admin::over(RING_NAME.parse().unwrap(), store, bus).await.unwrap();
+
             admin.set_sliding_ttl(Duration::from_millis(SLIDING_TTL_MS)).await.unwrap();
             world.ring.advance(SETTING_DELAY).await;
         }
+
         world.ring.settled().await;
         let delay = Duration::from_millis(Dice::new(world.scenario.seed, 2).below(3));
+
         // A crash loses only the requests that have passed the switch.
         let delay_in = if world.scenario.has(Feature::Crashes) { delay } else { Duration::ZERO };
         world.ring.set_bus_faults(BusFaults { delay, delay_in, ..BusFaults::default() });
@@ -104,29 +109,36 @@ impl World {
     pub(crate) async fn join(&self) {
         let name = format!("node-{}", self.nodes_started.replace(self.nodes_started.get() + 1));
         self.note("joins", &name);
+
         let config = CacheConfig {
             memory_bytes: 16 << 20,
             max_value_bytes: LIMITS.max_value_bytes,
             node: name.parse().unwrap(),
         };
+
         let service = CacheService::new_in(config, self.ring.clock(), self.ring.process(), self.ring.fork_rng());
         let service = Arc::new(service.backed_by(self.tables.iter().flat_map(Tables::stores).collect()));
         let ring = self.ring.add_node(&*name, service.clone()).await;
         let cache = CacheClient::new(Arc::new(ring.clone()), LIMITS);
+
         let tasks = [
             tokio::spawn(service.clone().run_sweeper()),
             tokio::spawn(service.clone().run_change_feed(ring.bus(), ring.status().ring)),
             tokio::spawn(service.clone().run_backing_stores(cache.clone())),
         ];
+
         let tasks = tasks.into_iter().map(AbortOnDropHandle::new).collect();
         ring.ready().await.unwrap();
+
         let metrics = Arc::new(Metrics::new(&[]));
         let view = CacheNodeView { ring: ring.clone(), cache: service.clone(), metrics: metrics.clone() };
         let state = AppState::new(cache.clone(), Arc::new(view), RequestLimits::default());
+
         let near_cache = match self.scenario.has(Feature::NearCache) {
             true => cache.clone().with_near_cache_in(NEAR_CACHE, self.ring.clock(), self.ring.process()),
             false => cache.clone(),
         };
+
         self.nodes.borrow_mut().push(Rc::new(Node {
             app: app(state.with_watch_hub(WatchHub::new(ring.bus(), ring.status().ring))),
             ring,
@@ -149,6 +161,7 @@ impl World {
         while Rc::strong_count(&node) > 1 {
             self.ring.advance(Duration::from_millis(5)).await;
         }
+
         self.note("drains", node.ring.name().as_str());
         self.ring.leave(node.ring.name().as_str()).await.unwrap();
     }
@@ -158,20 +171,25 @@ impl World {
         let node = self.withdraw_node(dice);
         let name = node.ring.name();
         let at_ms = self.now().ms;
+
         self.note("crashes", name.as_str());
         node.killed.cancel();
         node.tasks.iter().for_each(AbortOnDropHandle::abort);
+
         match dice.chance(50) {
             true => self.ring.crash(name.as_str()).await,
             false => self.ring.crash_supervised(name.as_str()).await,
         }
+
         let replaced = async {
             let owners = || self.node(0).ring.status().partitions.into_iter().map(|partition| partition.owner);
             while owners().any(|owner| owner.is_none_or(|owner| owner == *name)) {
                 self.ring.advance(POLL_INTERVAL).await;
             }
+
             self.now().ms
         };
+
         let (replaced_ms, ()) = futures::join!(replaced, self.ring.settled());
         self.note("is replaced", name.as_str());
         self.history().crashes.push(Crash { at_ms, replaced_ms, settled_ms: self.now().ms });
@@ -183,10 +201,12 @@ impl World {
         let outcomes = node.killed.run_until_cancelled(front.send(&self.ring, &node, &requests)).await;
         let outcomes = outcomes.unwrap_or_else(|| vec![connection_lost(); requests.len()]);
         let end = self.now();
+
         for (request, outcome) in requests.into_iter().zip(outcomes.clone()) {
             let action = Action::Send(request);
             self.history().operations.push(Operation { caller, front, action, start, end, outcome });
         }
+
         outcomes
     }
 
@@ -196,6 +216,7 @@ impl World {
         let outcome = node.killed.run_until_cancelled(front.invalidate(&node, &invalidation)).await;
         let action = Action::Invalidate(invalidation);
         let outcome = outcome.unwrap_or_else(connection_lost);
+
         self.history().operations.push(Operation { caller, front, action, start, end: self.now(), outcome });
     }
 }

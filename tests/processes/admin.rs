@@ -45,6 +45,7 @@ impl World {
     async fn of(names: &[&str]) -> Self {
         let server = NatsServer::start();
         let mut embedded = Embedded::fast(server.connect_options());
+
         // A long lease, so that a busy machine does not suspend a node.
         embedded.timing =
             Timing { join_debounce: Duration::from_millis(200), ..Timing::for_lease(Duration::from_secs(6)) };
@@ -52,10 +53,13 @@ impl World {
         let admin = Admin::open(&server.connect().await, &ring_name("embedded")).await.unwrap();
         let nodes = BTreeMap::from([(names[0].to_owned(), first)]);
         let mut world = Self { server, embedded, nodes, admin };
+
         world.active(names[0]).await;
+
         for node in &names[1..] {
             world.join(node).await;
         }
+
         world.at_rest().await;
         world
     }
@@ -89,11 +93,13 @@ impl World {
         let seen = self.at_rest().await;
         let claimed = owned_by(&seen, node);
         let ring = &self.nodes[node];
+
         eventually(LIMIT, &format!("{node} knows what it owns"), || async {
             let own = ring.owned_partitions();
             if own == claimed { Ok(()) } else { Err(own) }
         })
         .await;
+
         claimed
     }
 
@@ -123,12 +129,14 @@ async fn opening_a_missing_ring_fails_and_creates_nothing() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let ring = ring_name("nowhere");
+
     for _ in 0..2 {
         let error = Admin::open(&connection, &ring).await.err().unwrap();
         assert_eq!(error.code(), "no_ring", "{error}");
         assert!(error.to_string().contains("'nowhere'") && error.to_string().contains("'ring-nowhere'"), "{error}");
         assert!(NatsStore::find(&connection, &ring).await.unwrap().is_none());
     }
+
     NatsStore::open(&connection, &ring, None).await.unwrap();
     let error = Admin::open(&connection, &ring).await.err().unwrap();
     assert!(error.to_string().contains("is empty"), "{error}");
@@ -141,17 +149,21 @@ async fn a_node_that_joins_a_paused_ring_gets_nothing_until_it_is_resumed() {
     let paused = world.admin.pause().await.unwrap();
     assert!(paused.changed && paused.config.paused);
     assert!(!world.admin.pause().await.unwrap().changed, "asked twice");
+
     world.join("three").await;
     let joined = world.at_rest().await;
     assert_eq!(owners(&joined), owners(&before));
     assert!(joined.plan_current && joined.config.paused && joined.moves.is_empty());
+
     // A paused ring still reassigns the partitions of a node that leaves.
     world.nodes.remove("two").unwrap().shutdown().await.unwrap();
     let left = world.at_rest().await;
     assert_eq!(changed(&before, &left), owned_by(&before, "two"));
     assert!(world.admin.resume().await.unwrap().changed);
+
     let resumed = world.at_rest().await;
     assert_eq!((owned_by(&resumed, "one").len(), world.owned("three").await.len()), (8, 8));
+
     world.close().await;
 }
 
@@ -164,15 +176,18 @@ async fn a_cordoned_node_keeps_its_partitions_and_gets_no_more_until_uncordoned(
     assert_eq!(unknown, AdminError::UnknownNode { node: name("seven"), known });
     assert!(world.admin.cordon(&name("two")).await.unwrap().changed);
     assert!(!world.admin.cordon(&name("two")).await.unwrap().changed);
+
     world.join("three").await;
     let joined = world.at_rest().await;
     assert_eq!(owned_by(&joined, "two"), owned_by(&before, "two"));
     assert_eq!(world.owned("three").await.len(), 4, "half of what the other one had");
     assert!(joined.nodes.iter().any(|node| node.node == name("two") && node.cordoned && node.owned == 8));
+
     world.admin.uncordon(&name("two")).await.unwrap();
     let after = world.at_rest().await;
     let shares: Vec<usize> = ["one", "two", "three"].map(|node| owned_by(&after, node).len()).to_vec();
     assert!(shares.iter().all(|share| (5..=6).contains(share)), "{shares:?}");
+
     world.close().await;
 }
 
@@ -183,19 +198,24 @@ async fn a_pinned_partition_moves_and_stays_through_pause_resume_and_a_join() {
     let pinned = owned_by(&before, "one")[3];
     let nowhere = world.admin.pin(PartitionId::new(PARTITIONS), &name("two")).await.unwrap_err();
     assert_eq!(nowhere.code(), "unknown_partition", "{nowhere}");
+
     world.admin.pause().await.unwrap();
     let change = world.admin.pin(pinned, &name("two")).await.unwrap();
     assert!(change.changed && change.notes.is_empty(), "{change:?}");
+
     let moved = world.at_rest().await;
     assert_eq!(changed(&before, &moved), [pinned], "exactly that one, although the ring is paused");
     assert!(world.owned("two").await.contains(&pinned));
+
     world.admin.resume().await.unwrap();
     let balanced = world.at_rest().await;
     assert_eq!(changed(&moved, &balanced).len(), 1, "another one goes back for it");
+
     world.join("three").await;
     let joined = world.at_rest().await;
     assert_eq!(joined.partitions[pinned.index()].owner, Some(name("two")));
     assert_eq!(joined.partitions[pinned.index()].pinned, Some(name("two")));
+
     // The pin has no effect while its node is offline.
     world.nodes.remove("two").unwrap().shutdown().await.unwrap();
     let away = world.at_rest().await;
@@ -203,6 +223,7 @@ async fn a_pinned_partition_moves_and_stays_through_pause_resume_and_a_join() {
     assert!(away.warnings.iter().any(|warning| warning.contains("has no effect")), "{:?}", away.warnings);
     assert!(world.admin.unpin(pinned).await.unwrap().changed);
     assert!(world.overview().await.warnings.is_empty());
+
     world.close().await;
 }
 
@@ -212,8 +233,10 @@ async fn plan_previews_match_the_actual_moves() {
     let before = world.overview().await;
     let preview = world.admin.plan_with(&name("three"), Some("z"), 1).await.unwrap();
     assert_eq!(world.admin.plan_with(&name("two"), None, 1).await.unwrap_err().code(), "already_member");
+
     let share = |node: &str| preview.nodes.iter().find(|n| n.node == name(node)).map(|n| (n.before, n.after)).unwrap();
     assert_eq!((share("three"), preview.moves.len()), ((0, 5), 5));
+
     world.join("three").await;
     let joined = world.at_rest().await;
     let happened = |before: &Overview, after: &Overview| -> Vec<PartitionMove> {
@@ -221,15 +244,20 @@ async fn plan_previews_match_the_actual_moves() {
         let moved = |(b, a): (&nats_ring::admin::PartitionOverview, &nats_ring::admin::PartitionOverview)| {
             PartitionMove { partition: b.partition, from: b.owner.clone(), to: a.owner.clone() }
         };
+
         both.map(moved).collect()
     };
+
     assert_eq!(happened(&before, &joined), preview.moves);
     let without = world.admin.plan_without(&name("one")).await.unwrap();
     assert_eq!(without.moves.len(), owned_by(&joined, "one").len());
+
     world.nodes.remove("one").unwrap().shutdown().await.unwrap();
     assert_eq!(happened(&joined, &world.at_rest().await), without.moves);
+
     let gone = world.admin.plan_without(&name("one")).await.unwrap_err();
     assert_eq!(gone, AdminError::NotLive { node: name("one"), state: "left" });
+
     world.close().await;
 }
 
@@ -237,21 +265,27 @@ async fn plan_previews_match_the_actual_moves() {
 async fn an_unreadable_config_is_ignored_and_not_overwritten() {
     let mut world = World::of(&["one", "two"]).await;
     world.admin.pause().await.unwrap();
+
     let store = NatsStore::find(&world.server.connect().await, world.admin.ring()).await.unwrap().unwrap();
     let now = store.get("config").await.unwrap().unwrap().revision;
     let bad = store.cas("config", now, "{\"format\":1,\"paused\":".into(), LIMIT).await.unwrap();
+
     world.join("three").await;
     let seen = world.overview().await;
     assert!(seen.config.paused && owned_by(&seen, "three").is_empty(), "the last good one holds");
     assert!(seen.warnings.iter().any(|warning| warning.contains("'config'")), "{:?}", seen.warnings);
+
     let refused = world.admin.resume().await.unwrap_err();
     assert!(matches!(&refused, AdminError::Unreadable { key, .. } if key == "config"), "{refused}");
+
     let mended = r#"{"format":1,"paused":false,"of_another_release":{"x":1}}"#;
     store.cas("config", bad, mended.into(), LIMIT).await.unwrap();
     assert_eq!(owned_by(&world.at_rest().await, "three").len(), 5);
+
     world.admin.cordon(&name("one")).await.unwrap();
     let kept: Value = serde_json::from_slice(&store.get("config").await.unwrap().unwrap().value.unwrap()).unwrap();
     assert_eq!((&kept["of_another_release"], &kept["cordoned"]), (&json!({"x": 1}), &json!(["one"])));
+
     world.close().await;
 }
 
@@ -263,27 +297,32 @@ async fn watch_streams_ring_changes_as_typed_events() {
     world.at_rest().await;
     world.admin.cordon(&name("two")).await.unwrap();
     world.nodes.remove("two").unwrap().shutdown().await.unwrap();
+
     let two = name("two");
     let to = |told: &[RingEvent], node: &str| {
         let owned = told.iter().filter(|e| matches!(e, RingEvent::PartitionOwned { to, .. } if *to == name(node)));
         owned.count()
     };
+
     let left = |event: &RingEvent| matches!(event, RingEvent::MemberLeft { node, .. } if *node == two);
     let mut told: Vec<RingEvent> = Vec::new();
     while !told.iter().any(left) || to(&told, "one") < 8 {
         let event = tokio::time::timeout(LIMIT, events.next()).await;
         told.push(event.unwrap_or_else(|_| panic!("told so far: {told:?}")).unwrap());
     }
+
     let position = |wanted: &dyn Fn(&RingEvent) -> bool| told.iter().position(wanted);
     let joined = position(&|e| matches!(e, RingEvent::MemberJoined { node, .. } if *node == two));
     let drains = position(&|e| matches!(e, RingEvent::MemberDraining { node, .. } if *node == two));
     assert!(position(&|e| matches!(e, RingEvent::Watching { .. })) == Some(0) && joined.is_some(), "{told:?}");
     assert!(drains > joined, "{told:?}");
     assert_eq!((to(&told, "two"), to(&told, "one")), (8, 8), "eight there, eight back");
+
     let types: Vec<Value> = told.iter().map(|event| serde_json::to_value(event).unwrap()["type"].clone()).collect();
     for wanted in ["watching", "member_started", "plan_written", "config_changed", "partition_owned", "member_left"] {
         assert!(types.contains(&json!(wanted)), "{wanted}: {types:?}");
     }
+
     world.close().await;
 }
 
@@ -295,6 +334,7 @@ async fn processes(server: &NatsServer, names: &[&str]) -> (Vec<NodeProcess>, Ad
         process.wait_ready(LIMIT).await;
         nodes.push(process);
     }
+
     let admin = Admin::open(&server.connect().await, &ring_name("cache-platform")).await.unwrap();
     admin.wait_for_convergence(LIMIT).await.unwrap();
     (nodes, admin)
@@ -304,9 +344,11 @@ async fn steps(admin: &Admin, node: &str, force: bool) -> Result<Vec<DrainStep>,
     let options = DrainOptions { force, ..DrainOptions::default() };
     let mut drain = admin.drain(&name(node), options).await?;
     let mut steps = Vec::new();
+
     while let Some(step) = drain.next().await {
         steps.push(step?);
     }
+
     Ok(steps)
 }
 
@@ -360,25 +402,31 @@ async fn stopping_a_node_is_safe_only_while_other_nodes_are_healthy() {
         assert_eq!(answer.safe, answer.reasons.is_empty());
         answer.reasons.iter().map(|reason| reason.code).collect()
     };
+
     assert_eq!(codes("node-1").await, ["nobody_else"]);
     assert_eq!(admin.safe_to_stop(&name("node-7")).await.unwrap_err().code(), "unknown_node");
+
     let second = NodeProcess::spawn("node-2", &server.url(), &["--lease", "6s"]);
     second.wait_ready(LIMIT).await;
     nodes.push(second);
     admin.wait_for_convergence(LIMIT).await.unwrap();
     assert_eq!(codes("node-1").await, Vec::<&str>::new());
+
     admin.pause().await.unwrap();
     admin.wait_for_convergence(LIMIT).await.unwrap();
     assert_eq!(codes("node-1").await, Vec::<&str>::new(), "a paused ring still takes over what a drain gives away");
+
     // The check observes the ring for one lease, so a frozen node is detected as suspect or as already evicted.
     nodes[1].sigstop();
     let frozen = codes("node-1").await;
     assert!(frozen.contains(&"suspect") || frozen.contains(&"orphaned"), "{frozen:?}");
+
     eventually(LIMIT, "node-1 has taken all over", || async {
         let seen = admin.overview(Duration::ZERO).await.unwrap();
         if owned_by(&seen, "node-1").len() == 64 { Ok(()) } else { Err(seen.orphaned.len()) }
     })
     .await;
+
     assert_eq!(codes("node-1").await, ["nobody_else"]);
     nodes[1].sigcont();
 }

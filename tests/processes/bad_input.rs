@@ -37,14 +37,17 @@ impl Node {
         let server = NatsServer::start_with(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() });
         let process = NodeProcess::spawn("node-1", &server.url(), &[]);
         process.wait_ready(READY).await;
+
         let options = async_nats::ConnectOptions::new().request_timeout(Some(Duration::from_secs(10)));
         let client = options.connect(server.url()).await.unwrap();
         let node = Self { process, client, http: Http::new(), _server: server };
+
         common::eventually::eventually(READY, "all partitions are served", || async {
             let answer = node.http.get(&node.process.url("/health?scope=ring").await).await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
         })
         .await;
+
         node
     }
 
@@ -69,10 +72,12 @@ impl Node {
     async fn is_well(&self) {
         let set = self.over_http(Method::POST, "/set", Some(r#"{"key":"good","value":1}"#.into())).await;
         assert_eq!(set.status, 200, "{}", set.text());
+
         let got = self.over_nats("cache-platform.get", r#"{"key":"good"}"#).await;
         let got: Value = serde_json::from_slice(&got.payload).unwrap();
         assert_eq!((&got["found"], &got["value"]), (&json!(true), &json!(1)));
         assert_eq!(self.stats().await["cache"]["entries"], 1);
+
         let log = self.process.log();
         assert!(self.process.is_running() && !log.contains("panicked"), "{log}");
     }
@@ -95,6 +100,7 @@ fn refused_over_http(answer: &Answer, status: u16, code: &str, says: &[&str]) {
 fn refused_over_nats(answer: &Message, status: u16, code: &str, says: &[&str]) {
     let body: Value = serde_json::from_slice(&answer.payload).unwrap();
     check_error(&body, code, says);
+
     let headers = answer.headers.as_ref().unwrap_or_else(|| panic!("no headers: {body}"));
     assert_eq!(headers.get("Nats-Service-Error-Code").unwrap().as_str(), status.to_string(), "{body}");
     assert_eq!(headers.get("Nats-Service-Error").unwrap().as_str(), body["error"]["message"], "{body}");
@@ -113,6 +119,7 @@ fn bad_sets() -> Vec<(String, u16, &'static str, Vec<&'static str>)> {
     let large = format!(r#"{{"key":"k","value":"{}"}}"#, "v".repeat(VALUE_MAX_BYTES - 1));
     let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
     let bad = |body: &str, says: &[&'static str]| (body.to_owned(), 400, "bad_request", says.to_vec());
+
     vec![
         bad(r#"{"key":"","value":1}"#, &["\"key\"", "empty", "1 to 1024 bytes"]),
         (long, 413, "too_large", vec!["\"key\"", "1025 bytes", "1024 bytes"]),
@@ -140,11 +147,13 @@ async fn invalid_set_errors_name_field_value_and_limit_over_http_and_nats() {
     for (body, status, code, says) in bad_sets() {
         let over_http = node.over_http(Method::POST, "/set", Some(body.clone().into())).await;
         refused_over_http(&over_http, status, code, &says);
+
         for subject in ["cache-platform.set", "cache-platform.p.7.set"] {
             let over_nats = node.over_nats(subject, body.clone()).await;
             refused_over_nats(&over_nats, status, code, &says);
         }
     }
+
     node.is_well().await;
 }
 
@@ -157,14 +166,17 @@ async fn every_operation_rejects_an_invalid_key_over_http_and_nats() {
         (format!("?key={long}"), json!({"key": long}), 413, "too_large", vec!["\"key\"", "1025", "1024"]),
         (String::new(), json!({}), 400, "bad_request", vec!["\"key\"", "missing"]),
     ];
+
     for (method, operation) in [(Method::GET, "get"), (Method::DELETE, "delete"), (Method::GET, "owner")] {
         for (query, body, status, code, says) in &keys {
             let over_http = node.over_http(method.clone(), &format!("/{operation}{query}"), None).await;
             refused_over_http(&over_http, *status, code, says);
+
             let over_nats = node.over_nats(&format!("cache-platform.{operation}"), body.to_string()).await;
             refused_over_nats(&over_nats, *status, code, says);
         }
     }
+
     node.is_well().await;
 }
 
@@ -172,11 +184,13 @@ async fn every_operation_rejects_an_invalid_key_over_http_and_nats() {
 async fn bodies_over_the_limit_wrong_methods_and_unknown_paths_are_refused_over_http() {
     let node = Node::start("").await;
     let body = Bytes::from(vec![b' '; 8 * 1024 * 1024]);
+
     // The response must reach a client that is still uploading.
     for _ in 0..8 {
         let refused = node.over_http(Method::POST, "/set", Some(body.clone())).await;
         refused_over_http(&refused, 413, "too_large", &["8388608 bytes", &HTTP_BODY_MAX_BYTES.to_string()]);
     }
+
     for (method, path, allow) in
         [(Method::GET, "/set", "POST"), (Method::POST, "/get?key=k", "GET,HEAD"), (Method::PUT, "/stats", "GET,HEAD")]
     {
@@ -185,6 +199,7 @@ async fn bodies_over_the_limit_wrong_methods_and_unknown_paths_are_refused_over_
             .args(["-s", "-i", "--noproxy", "*", "-X", method.as_str(), &url])
             .output()
             .unwrap();
+
         let text = String::from_utf8(output.stdout).unwrap().to_lowercase();
         assert!(
             text.starts_with("http/1.1 405") && text.contains(&format!("allow: {}", allow.to_lowercase())),
@@ -192,6 +207,7 @@ async fn bodies_over_the_limit_wrong_methods_and_unknown_paths_are_refused_over_
         );
         assert!(text.contains("\"code\":\"method_not_allowed\""), "{text}");
     }
+
     let unknown = node.over_http(Method::GET, "/sett", None).await;
     refused_over_http(&unknown, 404, "not_found", &["/sett", "POST /set"]);
     node.is_well().await;
@@ -205,14 +221,18 @@ async fn the_limit_of_values_follows_a_small_max_payload_of_the_server() {
     let says = ["\"value\"".to_owned(), format!("{} bytes", limit + 1), format!("{limit} bytes")];
     let says: Vec<&str> = says.iter().map(String::as_str).collect();
     let over_http = node.over_http(Method::POST, "/set", Some(body(limit + 1).into())).await;
+
     refused_over_http(&over_http, 413, "too_large", &says);
     refused_over_nats(&node.over_nats("cache-platform.set", body(limit + 1)).await, 413, "too_large", &says);
+
     // A value exactly at the limit is accepted over HTTP and can be read over NATS.
     assert_eq!(node.over_http(Method::POST, "/set", Some(body(limit).into())).await.status, 200);
     let got = node.over_nats("cache-platform.get", r#"{"key":"k"}"#).await;
     assert!(got.payload.len() > limit && got.headers.is_none());
+
     let deleted = node.over_http(Method::DELETE, "/delete?key=k", None).await;
     assert_eq!(deleted.json()["deleted"], true);
+
     node.is_well().await;
 }
 
@@ -223,18 +243,22 @@ fn garbage() -> Vec<Bytes> {
             .into_iter()
             .map(Bytes::from_static)
             .collect();
+
     let mut state = 7u32;
     for size in (0..64).map(|n| n * 9) {
         let mut random = || {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             (state >> 24) as u8
         };
+
         let mut bytes: Vec<u8> = (0..size).map(|_| random()).collect();
         if let [format, ..] = &mut bytes[..] {
             *format = 1;
         }
+
         all.push(bytes.into());
     }
+
     all.extend(absurd());
     all
 }
@@ -251,6 +275,7 @@ fn absurd() -> Vec<Bytes> {
         trace: Some("\r\n".to_owned()),
         once: None,
     };
+
     let chunk = |partition, checksum| ChunkHead {
         partition: PartitionId::new(partition),
         epoch: Epoch::new(u64::MAX),
@@ -258,10 +283,12 @@ fn absurd() -> Vec<Bytes> {
         sequence: u32::MAX,
         checksum,
     };
+
     let nobody = NodeId {
         node: NodeName::new("nobody").unwrap(),
         incarnation: Incarnation { start: u64::MAX, id: Uuid::from_u128(u128::MAX) },
     };
+
     let offer = |partition, chunks| OfferHead {
         partition: PartitionId::new(partition),
         epoch: Epoch::new(u64::MAX),
@@ -271,6 +298,7 @@ fn absurd() -> Vec<Bytes> {
         chunks,
         age_ms: 0,
     };
+
     let payload = br#"{"key":"k","value":1}"#;
     let mut all = Vec::new();
     for partition in [0, 63, 64, u16::MAX] {
@@ -280,6 +308,7 @@ fn absurd() -> Vec<Bytes> {
         all.push(seal(&offer(partition, 0), b"").unwrap());
         all.push(seal(&offer(partition, 9), b"").unwrap());
     }
+
     all
 }
 
@@ -289,6 +318,7 @@ async fn own_subject(node: &Node) -> String {
     let lease = store.get("lease.node-1").await.unwrap().unwrap();
     let lease: Value = serde_json::from_slice(&lease).unwrap();
     let incarnation: Incarnation = serde_json::from_value(lease["incarnation"].clone()).unwrap();
+
     format!("cache-platform.node.node-1.{incarnation}")
 }
 
@@ -298,9 +328,11 @@ async fn garbage_on_every_subject_of_the_node_is_survived_and_stores_nothing() {
     let own = own_subject(&node).await;
     let mut subjects: Vec<String> = ["call", "chunk", "offer", "nothing"].map(|token| format!("{own}.{token}")).into();
     let plain = ["get", "set", "delete", "owner", "stats", "ring", "p.0.get", "p.63.set", "p.5.nothing", "p.5.get"];
+
     subjects.extend(plain.map(|operation| format!("cache-platform.{operation}")));
     let before = node.ring().await;
     let replies = node.client.new_inbox();
+
     for subject in subjects {
         for message in garbage() {
             // With and without a reply subject.
@@ -308,11 +340,14 @@ async fn garbage_on_every_subject_of_the_node_is_survived_and_stores_nothing() {
             node.client.publish_with_reply(subject.clone(), replies.clone(), message).await.unwrap();
         }
     }
+
     // Each subject is processed in order, so a response to a later request proves that the garbage was read.
     node.over_nats(&format!("{own}.chunk"), "last").await;
+
     for operation in plain {
         node.over_nats(&format!("cache-platform.{operation}"), "last").await;
     }
+
     node.is_well().await;
     assert_eq!(node.over_http(Method::GET, "/ready", None).await.status, 200);
     assert_eq!(node.ring().await, before, "forged offers changed who owns what");
@@ -327,12 +362,14 @@ async fn requests_without_a_reply_subject_are_executed_or_silently_dropped() {
     {
         node.client.publish(format!("cache-platform.{operation}"), body.into()).await.unwrap();
     }
+
     node.client.publish("cache-platform.set", r#"{"key":"quiet","value":1}"#.into()).await.unwrap();
     common::eventually::eventually(READY, "it is stored", || async {
         let got = node.over_http(Method::GET, "/get?key=quiet", None).await;
         if got.status == 200 { Ok(()) } else { Err(got.text()) }
     })
     .await;
+
     assert_eq!(node.over_http(Method::DELETE, "/delete?key=quiet", None).await.json()["deleted"], true);
     node.is_well().await;
 }
@@ -340,6 +377,7 @@ async fn requests_without_a_reply_subject_are_executed_or_silently_dropped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_bad_requests_leave_no_entry_and_no_memory_behind() {
     const EACH: usize = 5_000;
+
     let node = Node::start("").await;
     let bodies = [r#"{"key":"","value":1}"#, "{", "[]", r#"{"key":"k","value":1,"ttl":-1}"#, r#"{"key":"k"}"#];
     let burst = async |count: usize| {
@@ -349,19 +387,24 @@ async fn ten_thousand_bad_requests_leave_no_entry_and_no_memory_behind() {
             let answer = node.over_http(Method::POST, "/set", Some(bodies[at % bodies.len()].into())).await;
             assert_eq!(answer.status, 400, "{}", answer.text());
         });
+
         let over_nats = stream::iter(0..count).for_each_concurrent(32, |at| async move {
             let answer = node.over_nats("cache-platform.set", bodies[at % bodies.len()]).await;
             assert_eq!(answer.headers.unwrap().get("Nats-Service-Error-Code").unwrap().as_str(), "400");
         });
+
         tokio::join!(over_http, over_nats);
     };
+
     // Warm up connections and pools before measuring.
     burst(500).await;
     let before = node.resident_kib();
     burst(EACH).await;
+
     let after = node.resident_kib();
     eprintln!("{} bad requests: resident memory {before} KiB before, {after} KiB after", 2 * EACH);
     assert!(after < before + 8 * 1024, "{before} KiB before, {after} KiB after");
     assert_eq!(node.stats().await["cache"]["entries"], 0);
+
     node.is_well().await;
 }

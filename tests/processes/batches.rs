@@ -57,18 +57,22 @@ async fn oversized_batch_responses_fail_over_nats_but_succeed_over_http() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
+
     let http = Http::new();
     let nats = async_nats::connect(server.url()).await.unwrap();
     let value = "v".repeat(300_000);
+
     for n in 0..8 {
         let set =
             http.post(&nodes[n % 2].url("/set").await, &json!({"key": format!("large-{n}"), "value": value})).await;
         assert_eq!(set.unwrap().status, 200);
     }
+
     let get: Vec<Value> = (0..8).map(|n| json!({"command": "get", "key": format!("large-{n}")})).collect();
     let answer = http.post(&nodes[0].url("/v1/batch").await, &json!(get)).await.unwrap().json();
     let whole = answer["answers"].as_array().unwrap().iter().filter(|answer| answer["value"] == value.as_str());
     assert_eq!(whole.count(), 8);
+
     let answer = nats.request("cache-platform.batch", json!(get).to_string().into()).await.unwrap();
     let answer: Value = serde_json::from_slice(&answer.payload).unwrap();
     let answers = answer["answers"].as_array().unwrap();
@@ -85,6 +89,7 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(READY).await;
+
     let http = Http::new();
     let set = json!({"command": "set", "key": "k", "value": 1});
     for (path, body, says) in [
@@ -97,6 +102,7 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
         let answer = http.post(&node.url(path).await, &body).await.unwrap().text();
         assert!(answer.contains("error") && answer.contains(says), "{path}: {answer}");
     }
+
     let url = node.url("/set").await;
     let other = r#"{"key":"other","value":1}"#;
     for (control, status) in
@@ -106,15 +112,18 @@ async fn options_outside_the_json_command_are_never_silently_ignored() {
         let answer = http.request_with(hyper::Method::POST, &url, &headers, Some(other.into())).await.unwrap();
         assert_eq!(answer.status, status, "{control}: {}", answer.text());
     }
+
     let nats = async_nats::connect(server.url()).await.unwrap();
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("Nats-Ring-Ttl", "60");
+
     let twice = json!({"key": "other", "value": 1, "ttl": 60});
     for (to, body, is_refused) in [("batch", json!([set]), true), ("set", set, true), ("set", twice, false)] {
         let answer =
             nats.request_with_headers(format!("cache-platform.{to}"), headers.clone(), body.to_string().into());
         assert_eq!(answer.await.unwrap().payload.starts_with(b"{\"error"), is_refused, "{body}");
     }
+
     assert_eq!(http.get(&node.url("/v1/keys/k").await).await.unwrap().status, 404);
 }
 

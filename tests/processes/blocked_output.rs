@@ -24,6 +24,7 @@ fn command(nats_url: &str) -> Command {
     let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
     let mut command = Command::new(program);
     command.args(["--node", "node-1", "--http", ":0", "--lease", "10s", "--nats", nats_url]);
+
     command
 }
 
@@ -45,36 +46,44 @@ impl UnreadNode {
     async fn with_full_log(server: &NatsServer) -> Self {
         let mut command = command(&server.url());
         command.env("NATS_RING_WATCHED", "false").env("RUST_LOG", "info,nats_ring::node::ingress=debug");
+
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut node = Self { stderr: BufReader::new(child.stderr.take().unwrap()), child };
         let mut address = None;
         let mut incarnation = None;
+
         while address.is_none() || incarnation.is_none() {
             let mut line = String::new();
             assert!(node.stderr.read_line(&mut line).unwrap() > 0, "the node has exited");
+
             let field = |name: &str| Some(line.split_once(name)?.1.split_whitespace().next()?.to_owned());
             address = address.or(field("http listening address="));
             incarnation = incarnation.or(field("incarnation=").filter(|_| line.contains("lease acquired")));
         }
+
         // Each message on an unknown subject is logged with that subject.
         let subject = format!("cache-platform.node.node-1.{}.{}", incarnation.unwrap(), "x".repeat(2000));
         let client = async_nats::connect(server.url()).await.unwrap();
         let url = format!("http://{}", address.unwrap());
+
         eventually(LIMIT, "the node drops log lines", || async {
             for _ in 0..200 {
                 client.publish(subject.clone(), "".into()).await.unwrap();
             }
+
             let text = Http::new().get(&format!("{url}/metrics")).await?.text();
             let dropped = text.lines().find_map(|line| line.strip_prefix("nats_ring_dropped_log_lines_total "));
             dropped.filter(|count| *count != "0").map(drop).ok_or("none dropped".to_owned())
         })
         .await;
+
         eventually(LIMIT, "the node serves requests", || async {
             let answer =
                 Http::new().post(&format!("{url}/set"), &serde_json::json!({ "key": "k", "value": 1 })).await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
         })
         .await;
+
         node
     }
 
@@ -88,6 +97,7 @@ async fn a_node_serves_and_exits_while_nobody_reads_its_log() {
     let server = NatsServer::start();
     let mut node = UnreadNode::with_full_log(&server).await;
     node.terminate();
+
     let exited = || std::future::ready(node.child.try_wait().unwrap().ok_or("still running"));
     assert!(eventually(LIMIT, "the node exits", exited).await.success());
 }
@@ -97,6 +107,7 @@ async fn dropped_log_lines_are_reported_and_the_last_lines_are_written_at_exit()
     let server = NatsServer::start();
     let mut node = UnreadNode::with_full_log(&server).await;
     assert!(node.stderr.by_ref().lines().any(|line| line.unwrap().contains("dropped log lines")));
+
     node.terminate();
     assert!(node.stderr.by_ref().lines().any(|line| line.unwrap().contains("drained and left")));
 }
@@ -115,17 +126,23 @@ async fn a_certificate_file_that_blocks_does_not_stop_https() {
     let certificate = folder.path().join("cert.pem");
     let key = folder.path().join("key.pem");
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+
     std::fs::write(&certificate, made.cert.pem()).unwrap();
     std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+
     let mut command = command(&server.url());
     command.arg("--http-cert").arg(&certificate).arg("--http-key").arg(&key);
+
     let node = NodeProcess::spawn_command("node-1", command);
     let address = node.address().await;
+
     // Opening a named pipe blocks like a hung network file system.
     std::fs::remove_file(&certificate).unwrap();
     assert!(Command::new("mkfifo").arg(&certificate).status().unwrap().success());
+
     // The files are checked at most every 10 s.
     tokio::time::sleep(Duration::from_secs(10)).await;
+
     for _ in 0..3 {
         assert!(responds_to_handshake(address).await);
     }
@@ -146,14 +163,19 @@ async fn a_node_stops_while_the_nats_client_is_blocked_on_the_systems_certificat
     let folder = tempfile::tempdir().unwrap();
     let certificates = folder.path().join("system.pem");
     let fifo = folder.path().join("fifo");
+
     std::fs::write(&certificates, "").unwrap();
     assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+
     let mut command = command(&format!("tls://{}", listener.local_addr().unwrap()));
     command.args(["--supervise", "false"]).env("SSL_CERT_FILE", &certificates);
+
     let node = NodeProcess::spawn_command("node-1", command);
+
     // The node reads the file before it connects, and the client library reads it again after the greeting.
     let (mut socket, _) = timeout(LIMIT, listener.accept()).await.unwrap().unwrap();
     std::fs::rename(&fifo, &certificates).unwrap();
+
     let _server = AbortOnDropHandle::new(tokio::spawn(async move {
         let mut greeted = Vec::new();
         loop {
@@ -162,6 +184,7 @@ async fn a_node_stops_while_the_nats_client_is_blocked_on_the_systems_certificat
             (socket, _) = listener.accept().await.unwrap();
         }
     }));
+
     assert_stops_while_reading(&node, &certificates).await;
 }
 
@@ -173,8 +196,10 @@ async fn a_node_stops_while_the_ca_file_of_its_database_blocks() {
     let ca_file = folder.path().join("ca.pem");
     let settings = folder.path().join("node.toml");
     assert!(Command::new("mkfifo").arg(&ca_file).status().unwrap().success());
+
     let url = format!("postgres://127.0.0.1/shop?sslrootcert={}", ca_file.display());
     std::fs::write(&settings, format!("[store]\nurl = '{url}'\ntable = 'carts'\nkey = 'id'\n")).unwrap();
+
     let mut command = command(&server.url());
     command.args(["--supervise", "false", "--config"]).arg(&settings);
     assert_stops_while_reading(&NodeProcess::spawn_command("node-1", command), &ca_file).await;

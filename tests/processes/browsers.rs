@@ -20,6 +20,7 @@ async fn send(node: &NodeProcess, line: &str, headers: &[(&str, &str)]) -> Answe
     let (method, path) = line.split_once(' ').unwrap();
     let method: Method = method.parse().unwrap();
     let body = [Method::PUT, Method::POST].contains(&method).then(|| r#"{"key":"k","value":2}"#.into());
+
     Http::new().request_with(method, &node.url(path).await, headers, body).await.unwrap()
 }
 
@@ -61,16 +62,20 @@ async fn an_allowed_page_gets_preflights_without_a_token_and_can_read_every_resp
     let server = NatsServer::start();
     let flags = ["--partitions", "4", "--http-token", "secret", "--cors-origin", SHOP.1, "--allowed-host", "localhost"];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
+
     node.wait_ready(LIMIT).await;
     let method = ("access-control-request-method", "PUT");
     let names = ("access-control-request-headers", "authorization");
     let preflight = send(&node, "OPTIONS /v1/keys/k", &[SHOP, method, names]).await;
     assert_eq!(preflight.status, 204);
+
     for (name, value) in [("origin", SHOP.1), ("methods", "PUT"), ("headers", "authorization"), ("credentials", "true")]
     {
         assert_eq!(preflight.headers[format!("access-control-allow-{name}")], value);
     }
+
     assert_eq!(send(&node, "OPTIONS /v1/keys/k", &[OTHER, method, names]).await.status, 403);
+
     for (line, headers, status, exposed) in [
         ("PUT /v1/keys/k", &[SHOP][..], 401, "www-authenticate"),
         ("PUT /v1/keys/k", &[SHOP, TOKEN], 201, "etag"),
@@ -80,9 +85,11 @@ async fn an_allowed_page_gets_preflights_without_a_token_and_can_read_every_resp
         let response = send(&node, line, headers).await;
         assert_eq!(response.status, status, "{line}");
         assert_eq!(response.headers["access-control-allow-origin"], SHOP.1, "{line}");
+
         let names = response.headers["access-control-expose-headers"].to_str().unwrap();
         assert!(names.split(", ").any(|name| name == exposed), "{line}: {names}");
     }
+
     for line in ["GET /v1/keys/k", "GET /stats"] {
         let accepted = send(&node, line, &[TOKEN, ("host", "localhost:1")]).await;
         assert!(accepted.status == 200 && accepted.headers["vary"].to_str().unwrap().ends_with("Origin"), "{line}");
@@ -94,14 +101,17 @@ async fn an_allowed_page_gets_preflights_without_a_token_and_can_read_every_resp
 fn origins_and_hosts_come_from_flags_variables_and_files() {
     let home = Home::new();
     home.write("ring.toml", "cors-origin = ['http://a', 'http://b']\nallowed-host = 'a'");
+
     let values = |arguments: &[&str], variables: &[(&str, &str)]| {
         let run = home.run(&[&["config", "--json", "--config", "ring.toml"], arguments].concat(), variables);
         let settings = serde_json::from_str::<Value>(&run.out).unwrap()["settings"].take();
         ["cors-origin", "allowed-host"].map(|name| settings[name]["value"].clone())
     };
+
     assert_eq!(values(&["--default-allowed-host", "localhost"], &[]), ["http://a,http://b", "a"]);
     let flags = ["--cors-origin", "http://c", "--cors-origin", "http://d"];
     assert_eq!(values(&flags, &[("NATS_RING_ALLOWED_HOST", "b,c")]), ["http://c,http://d", "b,c"]);
+
     for (name, value) in [("cors-origin", "shop.example"), ("allowed-host", "a:80"), ("allowed-host", "")] {
         let run = home.run(&["config", &format!("--{name}"), value], &[]);
         assert!(run.code == Some(2) && run.err.contains(name), "{run:?}");

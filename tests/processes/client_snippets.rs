@@ -50,6 +50,7 @@ fn clients(language: &Language) -> PathBuf {
     if !folder.join(".client").is_file() {
         crate::common::skip::skip(&format!("the NATS client for {}", language.folder));
     }
+
     folder
 }
 
@@ -57,11 +58,14 @@ fn clients(language: &Language) -> PathBuf {
 async fn output(language: &Language, clients: &Path, program: &str, url: &str) -> String {
     let folder = tempfile::Builder::new().prefix("run-").tempdir_in(clients).unwrap();
     std::fs::write(folder.path().join(language.file), program).unwrap();
+
     let mut command = Command::new(language.run[0]);
     command.args(&language.run[1..]).current_dir(folder.path()).env("NATS_URL", url);
     command.env("PYTHONPATH", clients).env("PYTHONDONTWRITEBYTECODE", "1").env("GOTOOLCHAIN", "local");
+
     let [out, err] = ["out", "err"].map(|name| folder.path().join(name));
     command.stdin(Stdio::null()).stdout(File::create(&out).unwrap()).stderr(File::create(&err).unwrap());
+
     let mut running = Running(command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}")));
     let mut ended = None;
     eventually(PROGRAM_LIMIT, language.folder, || {
@@ -69,8 +73,10 @@ async fn output(language: &Language, clients: &Path, program: &str, url: &str) -
         std::future::ready(ended.ok_or("still running"))
     })
     .await;
+
     let [out, err] = [out, err].map(|file| std::fs::read_to_string(file).unwrap());
     assert!(ended.unwrap().success(), "{}: {ended:?}\n{out}\n{err}", language.folder);
+
     out
 }
 
@@ -88,9 +94,11 @@ async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
     let clients = clients(language);
     let server = NatsServer::start_with(ServerOptions { extra: conf.to_owned(), ..ServerOptions::default() });
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &["--key-hash", "nats"]));
+
     for node in &nodes {
         node.wait_ready(READY).await;
     }
+
     let http = Http::new();
     let url = nodes[0].url("/health?scope=ring").await;
     eventually(READY, "all partitions are served", || async {
@@ -98,6 +106,7 @@ async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
+
     let page = page();
     let expected = page.split_once("```text\n").unwrap().1.split_once("```").unwrap().0;
     assert_eq!(expected.lines().count(), 6);
@@ -137,6 +146,7 @@ async fn the_python_loader_returns_its_permit_on_failure_and_accepts_a_cached_ab
     let python = &LANGUAGES[0];
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
+
     node.wait_ready(READY).await;
     let program = program(python).split_once("if __name__").unwrap().0.to_owned() + FAILING_LOADER;
     assert_eq!(output(python, &clients(python), &program, &server.url()).await, "None\n");

@@ -27,6 +27,7 @@ impl Node {
         let server = NatsServer::start();
         let process = NodeProcess::spawn("node-1", &server.url(), &[]);
         process.wait_ready(READY).await;
+
         let nats = async_nats::connect(server.url()).await.unwrap();
         Self { http: Http::new(), nats, process, _server: server }
     }
@@ -35,6 +36,7 @@ impl Node {
         let (method, path) = line.split_once(' ').unwrap();
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let body = body.to_owned().into();
+
         self.http.request_with(method, &self.process.url(path).await, headers, Some(body)).await.unwrap()
     }
 
@@ -48,6 +50,7 @@ impl Node {
 async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
     let node = Node::start().await;
     assert_eq!(node.ask("PUT /v1/keys/kept", &[], "one").await.status, 201);
+
     for (line, headers, body, names) in [
         ("DELETE /v1/keys?prefix=", &[][..], "", "empty"),
         ("DELETE /v1/keys?all=no", &[], "", "expected true or false"),
@@ -76,6 +79,7 @@ async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
         let answer = node.ask(line, headers, body).await;
         assert!(answer.status == 400 && answer.text().contains(names), "{line}: {} {}", answer.status, answer.text());
     }
+
     for (subject, body) in [
         ("invalidate", r#"{"prefix":""}"#),
         ("p.0.invalidate", r#"{"all":true}"#),
@@ -88,6 +92,7 @@ async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
     ] {
         assert_eq!(node.over_nats(subject, body).await["error"]["code"], "bad_request", "{subject} {body}");
     }
+
     let patch = [("content-type", "application/json-patch+json")];
     let refused = node.ask("PATCH /v1/keys/kept", &patch, r#"[{"op":"remove","path":"/a"}]"#).await;
     assert_eq!(
@@ -128,9 +133,11 @@ async fn json_with_curls_default_content_type_is_json_and_tag_headers_are_merged
 async fn responses_require_revalidation_and_carry_the_current_version() {
     let node = Node::start().await;
     node.ask("PUT /v1/keys/page", &[], "one").await;
+
     for line in ["GET /v1/keys/page", "GET /v1/keys/none", "HEAD /v1/keys/page", "GET /get?key=page", "GET /stats"] {
         assert_eq!(node.ask(line, &[], "").await.headers["cache-control"], "no-cache", "{line}");
     }
+
     let replaced = node.ask("POST /v1/keys/page/get-and-set", &[], "two").await;
     let now = node.ask("HEAD /v1/keys/page", &[], "").await;
     assert_eq!((replaced.text().as_str(), &replaced.headers["etag"]), ("one", &now.headers["etag"]));
@@ -190,7 +197,9 @@ async fn requests_to_a_frozen_owner_are_served_after_takeover() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
+
     let http = Http::new();
+
     // A served ring is not enough: a partition that has just moved to node-2 has no replica on node-1 yet.
     for node in &nodes {
         eventually(READY, "the ring is balanced and replicated", || async {
@@ -199,24 +208,29 @@ async fn requests_to_a_frozen_owner_are_served_after_takeover() {
         })
         .await;
     }
+
     let keys: Vec<String> = (0..20).map(|n| format!("key-{n}")).collect();
     for key in &keys {
         let entry = json!({"key": key, "value": 1, "consistency": "quorum"});
         assert_eq!(http.post(&nodes[0].url("/set").await, &entry).await.unwrap().status, 200);
     }
+
     let mut owned = Vec::new();
     for key in &keys {
         let owner = http.get(&nodes[0].url(&format!("/owner?key={key}")).await).await.unwrap().json();
         owned.extend((owner["owner"] == "node-2").then_some(key));
     }
+
     nodes[1].sigstop();
     let read = nodes[0].url(&format!("/v1/keys/{}", owned[0])).await;
     let take = nodes[0].url(&format!("/v1/keys/{}/take", owned[1])).await;
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     let command = command.args(["get", owned[2], "--timeout", "9s", "--nats", &server.url()]).output();
     let (read, take, command) = tokio::join!(http.get(&read), http.request(Method::POST, &take, None), command);
+
     nodes[1].sigcont();
     assert_eq!((read.unwrap().status, take.unwrap().status), (200, 200));
+
     let command = command.unwrap();
     assert!(command.status.success(), "{command:?}");
 }

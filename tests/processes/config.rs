@@ -15,6 +15,7 @@ fn written(name: &str, text: &str) -> (TempDir, PathBuf) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join(name);
     std::fs::write(&file, text).unwrap();
+
     (folder, file)
 }
 
@@ -37,6 +38,7 @@ fn refused(arguments: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, Stri
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     let output = command.args(arguments).envs(variables.iter().copied()).output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
+
     (output.status.code(), stderr.lines().last().unwrap_or_default().to_owned())
 }
 
@@ -69,6 +71,7 @@ fn precedence_is_flag_then_variable_then_file_then_default() {
     let (_folder, file) = written("ring.toml", "partitions = 5001");
     let file = file.to_str().unwrap();
     let variables = [("NATS_RING_PARTITIONS", "5002"), ("NATS_RING_CONFIG", file)];
+
     for (arguments, variables, wins) in [
         (&["--partitions", "5003"][..], &variables[..], "5003"),
         (&[][..], &variables[..], "5002"),
@@ -88,6 +91,7 @@ fn toml_yaml_and_json_are_equivalent_and_accept_quoted_numbers() {
         ("ring.yaml", "node: n-2\nkv-replicas: 3\nweight: 4\nmemory: 512MB\n"),
         ("ring.json", r#"{"node": "n-2", "kv-replicas": 3, "weight": 4, "memory": 512000000}"#),
     ];
+
     for (name, text) in files {
         let (_folder, file) = written(name, text);
         let config = Settings::from_file(&file).and_then(Config::new).unwrap();
@@ -101,9 +105,11 @@ fn the_data_directory_is_read_under_its_new_and_its_old_key() {
     for text in ["data-dir = 'a'", "keep = 'a'", "keep = 'a'\ndata-dir = 'a'"] {
         assert_eq!(from_toml(text).unwrap().keep, Some(PathBuf::from("a")), "{text}");
     }
+
     for json in [r#"{"data-dir": "a"}"#, r#"{"keep": "a"}"#] {
         assert_eq!(serde_json::from_str::<Settings>(json).unwrap().keep, some("a"), "{json}");
     }
+
     let (_folder, file) = written("ring.yaml", "data-dir: ~\nkeep: a\n");
     assert_eq!(Settings::from_file(&file).unwrap().keep, some("a"), "null is no value");
 }
@@ -157,6 +163,7 @@ fn a_file_that_is_absent_broken_or_of_another_kind_is_refused() {
     for (file, why) in [(PathBuf::from("absent.toml"), "check the path"), (broken, "ring.toml"), (other, ".yaml")] {
         let error = Settings::from_file(&file).err().unwrap();
         assert!(matches!(error, ConfigError::File { .. }));
+
         let error = error.to_string();
         assert!(error.contains(why) && error.lines().count() == 1, "{error}");
     }
@@ -257,6 +264,7 @@ fn durations_and_sizes_have_units() {
     for (text, millis) in [("3s", 3000), ("1500ms", 1500), ("1s 250ms", 1250), ("1m", 60_000)] {
         assert_eq!(with("lease", text).unwrap().lease, Duration::from_millis(millis), "{text}");
     }
+
     let sizes = [("1GiB", 1 << 30), ("512MB", 512_000_000), ("1.5GiB", 3 << 29), ("20000000", 20_000_000)];
     for (text, bytes) in sizes {
         assert_eq!(with("memory", text).unwrap().memory_bytes, bytes, "{text}");
@@ -294,6 +302,7 @@ fn each_login_method_works_alone_but_mixed_or_partial_logins_are_rejected() {
     ] {
         assert_eq!(from_toml(text).unwrap().nats.login, login);
     }
+
     for text in ["nats-user = \"u\"", "nats-password = \"p\"", "nats-token = \"t\"\nnats-creds = \"a.creds\""] {
         assert!(matches!(from_toml(text), Err(ConfigError::Credentials(_))), "{text}");
     }
@@ -323,6 +332,7 @@ fn an_unknown_flag_is_reported_on_one_line_with_a_hint() {
     let (code, line) = refused(&["--nod", "x"], &[]);
     assert_eq!(code, Some(2));
     assert!(line.starts_with("nats-ring: ") && line.contains("--nod") && line.contains("--help"), "{line}");
+
     let (code, line) = refused(&["fly"], &[]);
     assert_eq!(code, Some(2));
     assert!(line.contains("fly") && line.contains("--help"), "{line}");
@@ -332,11 +342,13 @@ fn an_unknown_flag_is_reported_on_one_line_with_a_hint() {
 fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
     let output = Command::new(env!("CARGO_BIN_EXE_nats-ring")).arg("--help").output().unwrap();
     assert_eq!(output.status.code(), Some(0));
+
     let help = String::from_utf8(output.stdout).unwrap();
     let settings = include_str!("../../docs/reference/settings.md");
     let commands = include_str!("../../docs/reference/cli.md");
     let documented: Vec<&str> = settings.lines().filter_map(|line| line.strip_prefix("| `--")).collect();
     assert_eq!(documented.len(), help.matches("[env: ").count(), "settings.md and --help list different settings");
+
     for line in documented {
         let mut cells = line.split('`');
         let flag = cells.next().unwrap();
@@ -344,6 +356,7 @@ fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
         let is_listed = [" ", "[="].iter().any(|next| help.contains(&format!("--{flag}{next}")));
         assert!(is_listed && help.contains(variable), "--{flag} is not in --help:\n{help}");
     }
+
     let (_, codes) = commands.split_once("| exit code |").unwrap();
     for line in codes.lines().skip(2).take_while(|line| line.starts_with('|')) {
         let code = line.split('|').nth(1).unwrap().trim();

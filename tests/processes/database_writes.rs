@@ -54,6 +54,7 @@ impl Shop {
         let folder = tempfile::tempdir().unwrap();
         let server = NatsServer::start();
         let http = Http::new();
+
         let (url, database) = match postgres {
             Some(postgres) => {
                 postgres.query(TABLES);
@@ -63,22 +64,27 @@ impl Shop {
                 let file = folder.path().join("shop.db");
                 let sqlite = rusqlite::Connection::open(&file).unwrap();
                 sqlite.execute_batch(&format!("pragma journal_mode = wal; {TABLES}")).unwrap();
+
                 (format!("sqlite:{}", file.display()), Database::Sqlite(sqlite))
             }
         };
+
         let stores = MODES.map(|(table, mode)| {
             format!(
                 "[[store]]\nurl = '{url}'\nprefix = '{table}:'\ntable = '{table}'\n\
                  key = 'id'\nvalue = 'v'\nmode = '{mode}'\n"
             )
         });
+
         let settings = folder.path().join("ring.toml");
         std::fs::write(&settings, stores.concat()).unwrap();
+
         let flags = ["--config", settings.to_str().unwrap(), "--partitions", "4"];
         let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
         for node in &nodes {
             node.wait_ready(LIMIT).await;
         }
+
         let url = nodes[0].url("").await;
         Self { _nodes: nodes, _server: server, database, _folder: folder, url, http }
     }
@@ -113,6 +119,7 @@ impl Shop {
                 }
                 Database::Postgres(postgres) => postgres.query(query).parse::<i64>().unwrap(),
             };
+
             if found == expected { Ok(()) } else { Err(format!("{found}, expected {expected}")) }
         })
         .await;
@@ -133,19 +140,23 @@ impl Shop {
         for number in 0..11 {
             assert_eq!(self.send(Method::POST, "stock:1/incr", &number.to_string(), -1).await, 200);
         }
+
         self.expect("select count(*) from nats_ring_refused where key = 'stock:1'", 1).await;
         self.expect("select v from stock", 0).await;
     }
 
     async fn children_arrive_despite_an_orphan(&self) {
         self.put("late:999", 999).await;
+
         for id in 0..200 {
             self.put(&format!("parent:{id}"), 0).await;
             self.put(&format!("child:{id}"), id).await;
+
             if id % 10 == 0 {
                 self.put(&format!("late:{id}"), id).await;
             }
         }
+
         self.expect("select count(*) from child", 200).await;
         self.expect("select count(*) from late where id < 999", 20).await;
         self.expect("select count(*) from late where id = 999", 0).await;
@@ -153,12 +164,14 @@ impl Shop {
 
     async fn a_unique_value_passes_to_a_row_that_is_flushed_first(&self) {
         self.put("seat:2", 7).await;
+
         // A later write of the same partition reaches the table only after the database has seen this one.
         let partition = self.partition_of("seat:2").await;
         let mut id = 100;
         while self.partition_of(&format!("seat:{id}")).await != partition {
             id += 1;
         }
+
         self.put(&format!("seat:{id}"), id).await;
         self.expect(&format!("select count(*) from seat where id in (2, {id})"), 1).await;
         self.put("seat:1", 8).await;
@@ -187,13 +200,17 @@ async fn postgres_constraints_affect_only_the_write_that_violates_them() {
 async fn a_locked_postgres_row_delays_no_other_row_and_is_written_later() {
     let postgres = PostgresServer::start();
     postgres.query("alter role postgres set statement_timeout = '1s'");
+
     let mut psql = Command::new("psql");
     psql.args(["-X", &postgres.url()]).stdin(Stdio::piped()).stdout(Stdio::null());
+
     let shop = Shop::start(Some(postgres)).await;
     let mut locker = psql.spawn().unwrap();
     let mut input = locker.stdin.take().unwrap();
+
     writeln!(input, "begin; select * from price for update; select pg_advisory_xact_lock(7, 7);").unwrap();
     shop.expect("select count(*) from pg_locks where locktype = 'advisory' and classid = 7 and objid = 7", 1).await;
+
     let url = format!("{}/v1/keys/price:1", shop.url);
     eventually(LIMIT, "the write of the locked row times out", || async {
         let headers = [("content-type", "application/json")];
@@ -201,10 +218,13 @@ async fn a_locked_postgres_row_delays_no_other_row_and_is_written_later() {
         if answer.status == 504 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
+
     for id in 2..52 {
         shop.put(&format!("price:{id}"), 1).await;
     }
+
     shop.expect("select sum(v) from price", 50).await;
+
     // The end of its input makes psql exit, which releases the lock.
     drop(input);
     locker.wait().unwrap();

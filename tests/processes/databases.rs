@@ -66,17 +66,21 @@ impl Ring {
     async fn start() -> Self {
         let database = PostgresServer::start();
         database.query(TABLES);
+
         let folder = tempfile::tempdir().unwrap();
         let settings = database.settings(folder.path(), STORES);
         let server = NatsServer::start();
         let mut ring = Self { database, server, folder, settings, nodes: Vec::new(), http: Http::new() };
+
         for name in ["node-1", "node-2"] {
             ring.nodes.push(ring.node(name));
         }
+
         for node in &ring.nodes {
             node.wait_ready(READY).await;
             node.wait_log("cache misses are loaded from this database", READY).await;
         }
+
         ring
     }
 
@@ -103,6 +107,7 @@ impl Ring {
         let Output { status, stdout, stderr } = self.cli(arguments);
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
         assert!(status.success(), "{arguments:?}: {}{}", text(&stdout), text(&stderr));
+
         text(&stdout).trim_end().to_owned()
     }
 
@@ -127,12 +132,14 @@ async fn rows_are_loaded_and_invalidated_on_notify_and_invalid_keys_miss() {
         assert_eq!(ring.get(node, "user:seven").await.0, 404);
         assert_eq!(ring.get(node, "user:99999999999999999999").await.0, 404);
     }
+
     ring.database.query("update users set name = 'Ada' where id = 7");
     eventually(READY, "the change is seen", || async {
         let (_, row) = ring.get(1, "user:7").await;
         if row.contains("Ada") { Ok(()) } else { Err(row) }
     })
     .await;
+
     let warmed = ring.says(&["store", "warm", "--prefix", "user:", "--query", "select id from users where id > 100"]);
     assert!(warmed.contains("400 of 400 keys are in the cache"), "{warmed}");
 }
@@ -220,17 +227,22 @@ async fn nodes_stopping_simultaneously_flush_pending_writes() {
     ring.nodes.clear();
     ring.server = NatsServer::start();
     ring.nodes = ["node-1", "node-2", "node-3"].map(|name| ring.node(name)).into();
+
     for node in &ring.nodes {
         node.wait_ready(READY).await;
     }
+
     for number in 10..30 {
         ring.says(&["set", &format!("cart:6f1c2d7e-0000-4000-8000-0000000000{number}"), "[]"]);
     }
+
     assert_eq!(ring.database.query("select count(*) from carts"), "0");
     ring.nodes.iter().for_each(NodeProcess::sigterm);
+
     for node in &ring.nodes {
         assert_eq!(node.wait_exit(READY).await, Some(0), "{}", node.log());
     }
+
     assert_eq!(ring.database.query("select count(*) from carts"), "20");
 }
 
@@ -240,8 +252,10 @@ async fn mismatched_database_settings_are_logged_on_both_nodes() {
     let mut ring = Ring::start().await;
     let third = NodeProcess::spawn("node-3", &ring.server.url(), &[]);
     third.wait_log("different database settings", READY).await;
+
     let line = ring.nodes[0].wait_log("different database settings", READY).await;
     assert!(line.contains("other=node-3"), "{line}");
+
     let log = ring.nodes.remove(0).log();
     assert!(!log.contains("other=node-2"), "{log}");
 }
@@ -261,6 +275,7 @@ async fn invalid_store_settings_are_rejected_by_name() {
         std::fs::write(&file, format!("[store]\n{store}\n")).unwrap();
         let server = NatsServer::start();
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+
         command.args(["--http", ":0", "--nats", &server.url(), "--config", file.to_str().unwrap()]);
         let output = command.env("NATS_RING_WATCHED", "false").output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
@@ -284,16 +299,20 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
     let server = NatsServer::start();
     let http = Http::new();
     let database = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
+
     database.execute_batch(STOCK).unwrap();
     let store = "[store]\nurl = 'sqlite:shop.db'\nprefix = 'stock:'\ntable = 'stock'\nkey = 'id'\nvalue = 'n'\n\
                  mode = 'write-through'";
     std::fs::write(folder.path().join("ring.toml"), store).unwrap();
+
     let start = |name: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
         command.current_dir(folder.path()).args(["--node", name, "--nats", &server.url(), "--http", ":0"]);
         command.args(["--config", "ring.toml", "--partitions", "6", "--data-dir", name, "--snapshot-interval", "1m"]);
+
         NodeProcess::spawn_command(name, command)
     };
+
     let names = ["node-1", "node-2", "node-3"];
     let mut nodes = names.map(start);
     for killed in [2..3, 0..3] {
@@ -302,10 +321,13 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
             let ring = http.get(&format!("{url}/ring")).await?.json();
             let is_whole = |one: &serde_json::Value| one["replicas"].as_array().is_some_and(|all| all.len() == 3);
             let whole = ring["partitions"].as_array().map_or(0, |all| all.iter().filter(|one| is_whole(one)).count());
+
             if whole == 6 { Ok(()) } else { Err(ring.to_string()) }
         })
         .await;
+
         database.execute_batch("insert into closed values (1)").unwrap();
+
         for id in 10..22 {
             eventually(READY, "the write is rejected", || async {
                 let key = format!("{url}/v1/keys/stock:{id}");
@@ -314,9 +336,11 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
             })
             .await;
         }
+
         database.execute_batch("delete from closed").unwrap();
         nodes[killed.clone()].iter().for_each(NodeProcess::kill9);
         killed.for_each(|number| nodes[number] = start(names[number]));
+
         let url = nodes[0].url("").await;
         for id in 10..22 {
             // A read waits for a pending write of its key.
@@ -324,8 +348,10 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
                 let answer = http.get(&format!("{url}/v1/keys/stock:{id}")).await?;
                 if answer.status == 200 { Ok(answer.text()) } else { Err(answer.text()) }
             });
+
             assert_eq!(read.await, "10", "stock:{id}");
         }
+
         let count = |query| database.query_row(query, [], |row| row.get::<_, i64>(0)).unwrap();
         assert_eq!(count("select count(*) from stock where n = 10"), 12);
         assert_eq!(count("select count(*) from nats_ring_refused"), 12);
@@ -428,6 +454,7 @@ async fn a_retry_on_sqlite_is_exact_and_keeps_later_writes() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("shop.db");
     let database = rusqlite::Connection::open(&path).unwrap();
+
     let tables = "
         create table files(id integer primary key, body blob);
         create table Übung(id integer primary key, body text);
@@ -437,11 +464,13 @@ async fn a_retry_on_sqlite_is_exact_and_keeps_later_writes() {
         create trigger a before insert on files when exists(select 1 from closed) begin select raise(abort, 'no'); end;
         create trigger b before insert on Übung when exists(select 1 from closed)
             begin select raise(abort, 'no'); end;";
+
     database.execute_batch(tables).unwrap();
     let sql = |sql: &str| {
         let mut statement = database.prepare(sql).unwrap();
         statement.query_map([], |row| row.get(0)).unwrap().collect::<Result<Vec<String>, _>>().unwrap().join("\n")
     };
+
     check_retry(&format!("sqlite:{}", path.display()), sql, "delete from closed").await;
 }
 
@@ -453,6 +482,7 @@ async fn a_retry_on_postgres_is_exact_and_keeps_later_writes() {
          create table Übung(id int primary key, body text, constraint closed check (false));
          create table slow(id int primary key, body text)",
     );
+
     let allow_all = "alter table files drop constraint closed; alter table Übung drop constraint closed";
     check_retry(&database.url(), |sql| database.query(sql), allow_all).await;
 }
@@ -461,15 +491,20 @@ async fn a_retry_on_postgres_is_exact_and_keeps_later_writes() {
 async fn a_second_ring_is_refused_by_postgres_however_it_spells_the_table() {
     let server = PostgresServer::start();
     server.query("create schema other; create table n(k text primary key, v text); create table other.n(like n)");
+
     let database = Database::open(&server.url(), 1).await.unwrap();
     let writer = |table: &str| database.write(&Rows::of_table(table, "k").value("v")).unwrap();
     let fence = |ring| WriteFence { ring: Uuid::from_u128(ring), partition: PartitionId::new(0), epoch: Epoch::new(1) };
+
     writer("n").begin(fence(1)).await.unwrap();
+
     for table in ["n", "N", "public.n", "\"public\".\"n\""] {
         assert!(matches!(writer(table).begin(fence(2)).await, Err(WriteError::Foreign(_))), "{table}");
     }
+
     writer("other.n").begin(fence(2)).await.unwrap();
     assert_eq!(writer("public.n").adopt(fence(2).ring).await.unwrap(), 1);
+
     writer("public.n").begin(fence(2)).await.unwrap();
     assert!(matches!(writer("n").begin(fence(1)).await, Err(WriteError::Foreign(_))));
 }

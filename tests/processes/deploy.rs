@@ -43,6 +43,7 @@ fn python() -> Command {
     if !packages.join(".client").is_file() {
         skip("kubernetes-validate");
     }
+
     let mut command = Command::new("python3");
     command.env("PYTHONPATH", packages).env("PYTHONDONTWRITEBYTECODE", "1");
     command
@@ -61,9 +62,11 @@ fn compose_config() -> Command {
     if !Command::new(program).args(plugin).arg("version").output().is_ok_and(|run| run.status.success()) {
         skip("Docker Compose");
     }
+
     let mut command = Command::new(program);
     command.args(plugin).arg("-f").arg(deploy("compose.yaml"));
     command.args(["--profile", "monitoring", "config", "--format", "json"]).env("NATS_RING_HTTP_TOKEN", TOKEN);
+
     command
 }
 
@@ -88,6 +91,7 @@ fn assert_node_settings(environment: &Environment, limit_mib: u64, grace_period:
     let memory_mib = mebibytes(&environment["NATS_RING_MEMORY"]);
     let needed_mib = memory_mib + memory_mib.div_ceil(5).max(64);
     assert!((needed_mib..needed_mib * 5 / 4).contains(&limit_mib), "{memory_mib} MiB in {limit_mib} MiB");
+
     let delay = environment.get("NATS_RING_DRAIN_DELAY").map(|delay| humantime::parse_duration(delay).unwrap());
     assert!(grace_period >= Duration::from_secs(95) + delay.unwrap_or_default());
     assert!(["NATS_RING_DATA_DIR", "NATS_RING_LIFE_FILE"].iter().all(|name| environment[*name].starts_with("/data/")));
@@ -121,6 +125,7 @@ impl Container {
         let hosts = servers.iter().flat_map(|server| {
             [format!("{}.nats-headless", server.name), server.name.clone()].map(|host| (host, server))
         });
+
         let mut text = text.replace("/data", self.folder.path().to_str().unwrap());
         for (host, container) in own.into_iter().chain(hosts) {
             for (port, local) in &container.ports {
@@ -128,6 +133,7 @@ impl Container {
                 text = text.replace(&format!("{host}:{port}"), &format!("<loopback>:{local}"));
             }
         }
+
         assert!(!text.contains("0.0.0.0") && !text.contains("//nats"), "not on loopback: {text}");
         text.replace("<loopback>", "127.0.0.1")
     }
@@ -135,9 +141,11 @@ impl Container {
     fn start_nats(&self, args: &Value, environment: &Environment, conf: &str, servers: &[Container]) -> NodeProcess {
         assert_nats_settings(conf);
         std::fs::write(self.folder.path().join("ring.conf"), self.localise(conf, servers)).unwrap();
+
         let mut command = Command::new(cli::nats_server());
         command.args(words(args).iter().map(|arg| arg.replace("/etc/nats", self.folder.path().to_str().unwrap())));
         command.envs(environment);
+
         NodeProcess::spawn_command(&self.name, command)
     }
 
@@ -147,6 +155,7 @@ impl Container {
         let of_image = of_image.filter_map(|line| line.strip_prefix("ENV ")?.split_once('='));
         let variables = of_image.chain(environment.iter().map(|(name, value)| (&**name, &**value)));
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+
         command.env_clear().envs(variables.map(|(name, value)| (name, self.localise(value, servers))));
         command
     }
@@ -156,6 +165,7 @@ impl Container {
         let url = format!("http://127.0.0.1:{}{path}", self.ports[&8080]);
         let authorization = format!("Bearer {TOKEN}");
         let headers = [("authorization", &*authorization), ("consistency", "quorum")];
+
         eventually(LIMIT, &format!("{} {path}", self.name), || async {
             let answer = Http::new().request_with(method.clone(), &url, &headers, body.map(Into::into)).await?;
             if answer.status < 300 { Ok(answer) } else { Err(answer.text()) }
@@ -169,6 +179,7 @@ impl Container {
         let port =
             find(items(&spec["ports"]), "name", get["port"].as_str().unwrap())["containerPort"].as_u64().unwrap();
         let url = format!("http://127.0.0.1:{}{}", self.ports[&port], get["path"].as_str().unwrap());
+
         eventually(LIMIT, &format!("{probe} of {}", self.name), || async {
             let answer = Http::new().get(&url).await?;
             (answer.status == status).then_some(()).ok_or(answer.text())
@@ -187,8 +198,10 @@ fn pod_environment(spec: &Value, pod: &str, zone: &str) -> Environment {
             _ if source["secretKeyRef"].is_object() => TOKEN,
             _ => variable["value"].as_str().unwrap(),
         };
+
         (variable["name"].as_str().unwrap().to_owned(), value.to_owned())
     };
+
     items(&spec["env"]).map(variable).collect()
 }
 
@@ -207,6 +220,7 @@ fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting
         include_str!("../../deploy/kubernetes.yaml"),
         include_str!("../../docs/guides/containers.md"),
     ];
+
     for file in files {
         let named = variables(file);
         let unknown: Vec<_> = named.difference(&known).collect();
@@ -239,10 +253,13 @@ fn both_statefulsets_are_spread_have_volumes_and_lose_one_pod_at_a_time() {
         let selector = &set["spec"]["selector"];
         let pod = &set["spec"]["template"]["spec"];
         assert_eq!(budget["spec"], json!({ "maxUnavailable": 1, "selector": selector }), "{file}");
+
         let apart = &pod["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
         assert_eq!(&find(items(apart), "topologyKey", "kubernetes.io/hostname")["labelSelector"], selector);
+
         let spread = items(&pod["topologySpreadConstraints"]);
         assert_eq!(&find(spread, "topologyKey", "topology.kubernetes.io/zone")["labelSelector"], selector);
+
         let volume = find(items(&pod["containers"][0]["volumeMounts"]), "mountPath", "/data");
         assert_eq!(volume["name"], set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]);
         assert_eq!(pod["securityContext"]["fsGroup"], 65532);
@@ -269,6 +286,7 @@ async fn the_kubernetes_pods_form_a_ring_and_are_not_restarted_while_unready() {
         let mut command = pod.program(&pod_environment(node, &pod.name, zone), &servers);
         command.args(words(&node["args"]));
         processes.push(NodeProcess::spawn_command(&pod.name, command));
+
         for (probe, status) in [("startupProbe", 200), ("livenessProbe", 200), ("readinessProbe", 503)] {
             pod.probe(node, probe, status).await;
         }
@@ -276,6 +294,7 @@ async fn the_kubernetes_pods_form_a_ring_and_are_not_restarted_while_unready() {
     let conf = find(&of_nats, "kind", "ConfigMap")["data"]["ring.conf"].as_str().unwrap();
     for server in &servers {
         processes.push(server.start_nats(&nats["args"], &pod_environment(nats, &server.name, ""), conf, &servers));
+
         // These must pass before the other servers have started.
         server.probe(nats, "startupProbe", 200).await;
         server.probe(nats, "livenessProbe", 200).await;
@@ -304,21 +323,26 @@ async fn the_kubernetes_pods_form_a_ring_and_are_not_restarted_while_unready() {
 fn compose_needs_a_token_and_its_prometheus_scrapes_every_node() {
     let without_token = compose_config().env_remove("NATS_RING_HTTP_TOKEN").output().unwrap();
     assert!(!without_token.status.success() && String::from_utf8_lossy(&without_token.stderr).contains("_HTTP_TOKEN"));
+
     let config: Value = serde_json::from_str(&stdout(&mut compose_config())).unwrap();
     let services = config["services"].as_object().unwrap();
     let job = &documents("prometheus.yaml")[0]["scrape_configs"][0];
+
     for mount in
         services.values().flat_map(|service| items(&service["volumes"])).filter(|mount| mount["type"] == "bind")
     {
         assert!(Path::new(mount["source"].as_str().unwrap()).is_file(), "{mount}");
     }
+
     let nodes = services.iter().filter(|(_, service)| service["image"] == "nats-ring");
     assert_eq!(
         job["static_configs"][0]["targets"],
         json!(Vec::from_iter(nodes.map(|(name, _)| format!("{name}:8080"))))
     );
+
     let secret = services["prometheus"]["secrets"][0]["source"].as_str().unwrap();
     assert_eq!(job["authorization"]["credentials_file"], format!("/run/secrets/{secret}"));
+
     stdout(crate::monitoring::promtool().args(["check", "config", "--syntax-only"]).arg(deploy("prometheus.yaml")));
 }
 
@@ -335,6 +359,7 @@ async fn the_compose_services_pass_their_health_checks_and_keep_entries_across_a
     let health_check = async |node: &Container, code: i32| {
         let test = words(&services[&node.name]["healthcheck"]["test"]);
         assert_eq!(test[..2], ["CMD", "/nats-ring"], "the image has no shell");
+
         eventually(LIMIT, &format!("the health check of {} exits with {code}", node.name), || async {
             let run = node.program(&environment(node), &servers).args(&test[2..]).output().unwrap();
             (run.status.code() == Some(code)).then_some(()).ok_or(run)
@@ -361,10 +386,13 @@ async fn the_compose_services_pass_their_health_checks_and_keep_entries_across_a
             (Http::new().get(&nats_health).await?.status == 200).then_some(()).ok_or(String::new())
         })
         .await;
+
         let running = nodes.each_ref().map(start);
+
         for node in &nodes {
             health_check(node, 0).await;
         }
+
         (nats, running)
     };
     let (nats, running) = up().await;

@@ -10,6 +10,7 @@ pub(crate) fn program(arguments: &[&str], variables: &[(&str, &str)]) -> Command
     let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
     let mut command = Command::new(program);
     command.args(arguments).env_clear().envs(variables.iter().copied());
+
     command
 }
 
@@ -33,6 +34,7 @@ impl Home {
         let file = self.0.path().join(name);
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, text).unwrap();
+
         file.display().to_string()
     }
 
@@ -67,9 +69,11 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
         "prod",
         &json!({"url": "nats://s3cret@a:1,b:2?domain=hub", "user": "ann", "password": "s3cret"}),
     );
+
     home.write("token", "s3cret\n");
     let store = "[store]\nurl = 'postgres://app:${PASSWORD}@db/shop'\ntable = 't'\nkey = 'k'\n";
     home.write("ring.toml", &format!("zone = 'file'\nweight = 2\nlease = '4s'\ncontext = 'prod'\n{store}"));
+
     let arguments = ["--config", "ring.toml", "--zone", "flag", "--keep", "data"];
     let variables = [
         ("NATS_RING_ZONE", "variable"),
@@ -79,6 +83,7 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
         ("NATS_RING_HTTP_TOKEN_FILE", "token"),
         ("PASSWORD", "s3cret"),
     ];
+
     let settings = home.settings(&arguments, &variables);
     let text = home.run(&[&["config"], &arguments[..]].concat(), &variables).out;
     for (name, value, source, origin) in [
@@ -99,6 +104,7 @@ fn each_setting_is_shown_with_its_source_and_secrets_are_masked() {
         let row = [Some(name), Some(source), origin, value.or(Some("-"))].into_iter().flatten();
         assert!(text.lines().any(|line| line.split_whitespace().eq(row.clone())), "{name}:\n{text}");
     }
+
     assert!(!format!("{settings}{text}").contains("s3cret"), "{settings}\n{text}");
 }
 
@@ -128,6 +134,7 @@ fn the_defaults_shown_are_the_real_ones_and_every_setting_is_a_key_of_the_file()
 fn config_rejects_the_settings_and_files_that_a_node_would_reject() {
     let home = Home::new();
     home.write("store.toml", "[store]\nurl = 'sqlite:a.db'\ntable = 't; drop'\nkey = 'k'");
+
     for (arguments, says) in [
         (&["--weight", "0"][..], "invalid weight"),
         (&["--nats", "http://a"], "invalid NATS server URL"),
@@ -149,6 +156,7 @@ fn config_accepts_a_usable_data_directory_and_creates_nothing() {
     for folder in [".", "absent/data", home.0.path().join("absent/data").to_str().unwrap()] {
         assert_eq!(home.settings(&["--data-dir", folder], &[])["data-dir"]["value"], folder);
     }
+
     assert_eq!(std::fs::read_dir(home.0.path()).unwrap().count(), 0);
 }
 
@@ -161,6 +169,7 @@ fn credentials_in_a_flag_replace_another_method_in_a_variable() {
         ("NATS_RING_HTTP_TOKEN_FILE", "absent"),
         ("NATS_RING_HTTP_PASSWORD", "p"),
     ];
+
     let settings = home.settings(&["-nats-token=t", "--http-user", "bob"], &variables);
     let sources = ["nats-token", "nats-user", "http-token", "http-password"].map(|name| &settings[name]["source"]);
     assert_eq!(sources, ["flag", "default", "default", "variable"]);

@@ -21,6 +21,7 @@ fn program(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let built = test.ancestors().nth(2).unwrap().join("examples").join(name);
     assert!(built.is_file(), "{} is not there: cargo build --example {name}", built.display());
+
     built
 }
 
@@ -34,6 +35,7 @@ fn spawn(name: &str, server: &NatsServer, more: &[&str]) -> NodeProcess {
 async fn run(name: &str, server: &NatsServer, last: &str) -> String {
     let example = spawn(name, server, &[]);
     assert_eq!(example.wait_exit(LIMIT).await, Some(0), "{name}:\n{}", example.log());
+
     example.wait_log(last, LIMIT).await;
     example.log()
 }
@@ -50,6 +52,7 @@ async fn counter_counts_every_increment_through_a_join_and_a_leave() {
     let counted = "3300 increments acknowledged, 3300 counted";
     let output = run("counter", &server, counted).await;
     assert_shows(&output, &["300 increments from node-1", "node-3 joined, node-1 left; "]);
+
     // State left by the first run must not break a second run.
     run("counter", &server, counted).await;
 }
@@ -137,6 +140,7 @@ async fn cache_http_serves_its_own_routes_and_the_caches_and_drains_on_ctrl_c() 
 fn every_example_says_its_command_and_is_listed_on_its_page() {
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let files = std::fs::read_dir(root.join("examples")).unwrap().map(|entry| entry.unwrap().path());
+
     // `tests/workers` and `client_snippets` run the examples in these folders.
     let files = files.filter(|path| !path.ends_with("workers") && !path.ends_with("clients"));
     let names: BTreeSet<String> = files.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned()).collect();
@@ -151,9 +155,11 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
         "three_nodes_embedded",
         "write_behind",
     ];
+
     // `fenced_writer` is run only by `tests/faults`.
     let expected: BTreeSet<String> = here.iter().chain(&["fenced_writer"]).map(|name| (*name).to_owned()).collect();
     assert_eq!(names, expected, "an example that no test here runs");
+
     let page = std::fs::read_to_string(root.join("docs/guides/own-service.md")).unwrap();
     for name in names {
         let text = std::fs::read_to_string(root.join(format!("examples/{name}.rs"))).unwrap();
@@ -171,10 +177,12 @@ async fn session_store_knows_its_sessions_at_every_process_and_after_the_first_w
     let server = NatsServer::start();
     let nodes = [spawn("session_store", &server, &["127.0.0.1:0"]), spawn("session_store", &server, &["127.0.0.1:0"])];
     let mut bases = Vec::new();
+
     for node in &nodes {
         let line = node.wait_log("listening on ", LIMIT).await;
         bases.push(line.strip_prefix("listening on ").unwrap().to_owned());
     }
+
     let http = Http::new();
     let mut ids = Vec::new();
     for _ in 0..20 {
@@ -182,17 +190,21 @@ async fn session_store_knows_its_sessions_at_every_process_and_after_the_first_w
         assert_eq!(login.status, 200, "{}", login.text());
         ids.push(login.text());
     }
+
     let visit = |id: &str| {
         let http = http.clone();
         let url = format!("{}/visit/{id}", bases[1]);
         async move { http.get(&url).await }
     };
+
     for id in &ids {
         assert_eq!(visit(id).await.unwrap().text(), "ann, visit 1\n");
     }
+
     // Allow time for the second process to get in sync. From then on, writes are replicated to it immediately.
     tokio::time::sleep(Duration::from_secs(3)).await;
     nodes[0].kill9();
+
     for id in &ids {
         eventually(LIMIT, "the other process has taken over", || async {
             let answer = visit(id).await?;
@@ -200,6 +212,7 @@ async fn session_store_knows_its_sessions_at_every_process_and_after_the_first_w
         })
         .await;
     }
+
     assert_eq!(visit("nobody").await.unwrap().status, 401);
     nodes[1].sigint();
     assert_eq!(nodes[1].wait_exit(LIMIT).await, Some(0), "{}", nodes[1].log());
@@ -212,13 +225,16 @@ async fn rate_limiter_refuses_the_sixth_request_of_one_caller_and_no_other() {
     let line = example.wait_log("listening on ", LIMIT).await;
     let url = format!("{}/hello", line.strip_prefix("listening on ").unwrap());
     let http = Http::new();
+
     let ask = |caller: &'static str| {
         let http = http.clone();
         let url = url.clone();
         async move { http.request_with(hyper::Method::GET, &url, &[("x-api-key", caller)], None).await.unwrap().status }
     };
+
     for _ in 0..5 {
         assert_eq!(ask("ann").await, 200);
     }
+
     assert_eq!((ask("ann").await, ask("bob").await), (429, 200));
 }

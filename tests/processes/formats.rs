@@ -41,6 +41,7 @@ fn lines<'a>(file: &'a str, kind: &str) -> Vec<(&'a str, &'a str)> {
     let words = file.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
     let found: Vec<_> = words.collect();
     assert!(!found.is_empty(), "no line of kind {kind}");
+
     found
 }
 
@@ -73,11 +74,13 @@ fn records() -> Vec<(Key, Record)> {
         replicates: false,
         return_ms: 0,
     };
+
     let Ok(Record::Config(config)) =
         Record::decode(&Key::Config, br#"{"format":1,"paused":true,"cordoned":["node-2"],"pins":{"0":"node-1"}}"#)
     else {
         panic!("config")
     };
+
     let plan = PlanRecord {
         version: 5,
         author: one.clone(),
@@ -88,6 +91,7 @@ fn records() -> Vec<(Key, Record)> {
         config: config.clone().unwrap(),
         kept: Vec::new(),
     };
+
     let claim = Claim {
         generation: Generation::new(1),
         epoch: Epoch::new(4),
@@ -95,12 +99,14 @@ fn records() -> Vec<(Key, Record)> {
         replicas: vec![one.clone()],
         state: ClaimState::Held,
     };
+
     let meta = Meta {
         nonce: Uuid::from_u128(9),
         generation: Generation::new(1),
         partitions: PartitionCount::DEFAULT,
         key_hash: KeyHash::Xxh3,
     };
+
     let lease =
         Lease { incarnation: one.incarnation, state: LeaseState::Live, beat: 12, lease_ms: 3000, resumed: None };
     vec![
@@ -146,12 +152,14 @@ fn heads() -> Vec<Head> {
         trace: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".to_owned()),
         once: None,
     };
+
     let stream = u64::MAX;
     let revision = Revision(1000);
     let chunks = 3;
     let verdict: Verdict = Err("full".to_owned());
     let once = DedupHead { id: serde_json::from_str(&(u128::MAX - 6).to_string()).unwrap(), age_ms: 1500 };
     let named = CallHead { once: Some(once), ..call.clone() };
+
     vec![
         head("call", &call),
         head("call.once", &named),
@@ -173,6 +181,7 @@ fn current_records_match_the_golden_lines() {
         .iter()
         .map(|(key, record)| format!("{} {}", key.text(), String::from_utf8(record.encode().to_vec()).unwrap()))
         .collect();
+
     let golden: Vec<_> = lines(RECORDS, "today").iter().map(|(key, json)| format!("{key} {json}")).collect();
     assert_eq!(
         written,
@@ -180,6 +189,7 @@ fn current_records_match_the_golden_lines() {
         "what is written changed: see the rules in docs/internals/formats.md\n{}",
         written.join("\n")
     );
+
     for ((key, record), (_, json)) in records().into_iter().zip(lines(RECORDS, "today")) {
         assert_eq!(Record::decode(&key, json.as_bytes()).unwrap(), record);
     }
@@ -192,12 +202,14 @@ fn record_fields_added_by_a_later_release_are_ignored() {
         let key = Key::parse(key).unwrap();
         let read = Record::decode(&key, json.as_bytes()).unwrap();
         let (_, expected) = today.iter().find(|(known, _)| *known == key).unwrap();
+
         match (&read, expected) {
             // The config retains unknown fields so that updating another field preserves them.
             (Record::Config(Ok(read)), Record::Config(Ok(expected))) => assert_eq!(read.known(), expected.known()),
             _ => assert_eq!(read, *expected),
         }
     }
+
     assert_eq!(lines(RECORDS, "next").len(), today.len());
     let plan = lines(RECORDS, "before").into_iter().find(|(key, _)| *key == "plan").unwrap().1;
     assert!(Record::decode(&Key::Plan, plan.as_bytes()).is_ok(), "a plan of before there was config");
@@ -209,6 +221,7 @@ fn replication_fields_are_written_only_when_set() {
     for (key, json) in &lines {
         let record = Record::decode(&Key::parse(key).unwrap(), json.as_bytes()).unwrap();
         assert_eq!(record.encode(), json.as_bytes(), "{key}");
+
         match record {
             Record::Member(member) => assert!(member.replicates),
             Record::Plan(plan) => assert!(plan.members[0].replicates && plan.config.factor().get() == 5),
@@ -217,6 +230,7 @@ fn replication_fields_are_written_only_when_set() {
             other => panic!("{other:?}"),
         }
     }
+
     assert_eq!(lines.len(), 4);
 }
 
@@ -226,6 +240,7 @@ fn return_delay_fields_are_written_only_when_set() {
     for (key, json) in &lines {
         let record = Record::decode(&Key::parse(key).unwrap(), json.as_bytes()).unwrap();
         assert_eq!(record.encode(), json.as_bytes(), "{key}");
+
         match record {
             Record::Member(member) => assert_eq!(member.return_ms, 30_000),
             Record::Plan(plan) => {
@@ -235,9 +250,11 @@ fn return_delay_fields_are_written_only_when_set() {
             other => panic!("{other:?}"),
         }
     }
+
     assert_eq!(lines.len(), 2);
     assert_eq!(DrainRequest::default().encode(), "", "as releases before it asked");
     assert_eq!(DrainRequest { for_good: true }.encode(), r#"{"for_good":true}"#);
+
     let read = ["", "{}", "no JSON", r#"{"for_good":true,"later":1}"#]
         .map(|text| DrainRequest::decode(text.as_bytes()).for_good);
     assert_eq!(read, [false, false, false, true]);
@@ -251,7 +268,9 @@ fn an_incompatible_record_is_rejected_naming_the_key_and_both_formats() {
             Err(error) => error.to_string(),
             Ok(read) => panic!("{key} was read as {read:?}"),
         };
+
         assert!(refused.contains(&format!("'{key}'")), "{refused}");
+
         if json.contains("\"format\":2") {
             assert!(refused.contains("has format 2, this release reads format 1: upgrade this node"), "{refused}");
         }
@@ -268,6 +287,7 @@ fn current_messages_match_the_golden_lines() {
         "what is written changed: see the rules in docs/internals/formats.md\n{}",
         written.join("\n")
     );
+
     for (head, (_, bytes)) in heads().iter().zip(lines(MESSAGES, "today")) {
         assert_eq!((head.read)(&unhex(bytes)).unwrap(), head.shown);
     }
@@ -329,13 +349,16 @@ async fn following_stops_when_the_ring_moves_to_a_newer_format() {
     let (_, meta) = records().remove(0);
     let revision = store.cas("meta", Revision::NONE, meta.encode(), CAS_LIMIT).await.unwrap();
     let identity = store.identity().await.unwrap();
+
     for scope in [WatchScope::Ring, WatchScope::Routes] {
         let mut follower = RecordWatcher::new(store.clone(), scope, identity.clone());
         assert!(matches!(follower.next().await, Some(RecordEvent::Snapshot(seen)) if seen.len() == 1));
     }
+
     let mut follower = RecordWatcher::new(store.clone(), WatchScope::Ring, identity.clone());
     follower.next().await.unwrap();
     store.cas("meta", revision, raised_meta(), CAS_LIMIT).await.unwrap();
+
     // The new format is detected both as an update and in an initial snapshot.
     let late = RecordWatcher::new(store.clone(), WatchScope::Routes, identity);
     for mut follower in [follower, late] {
@@ -351,9 +374,11 @@ async fn a_node_refuses_a_ring_of_a_newer_format_when_it_starts_and_while_it_run
     let server = NatsServer::start();
     let spawn = |name: &str| NodeProcess::spawn(name, &server.url(), &["--lease", "1s"]);
     let running = spawn("node-1");
+
     running.wait_ready(LIMIT).await;
     let client = async_nats::connect(server.url()).await.unwrap();
     let bucket = async_nats::jetstream::new(client).get_key_value("ring-cache-platform").await.unwrap();
+
     bucket.put("meta", raised_meta()).await.unwrap();
     let started = spawn("node-2");
     for node in [running, started] {
@@ -369,16 +394,19 @@ async fn a_request_in_another_format_is_answered_as_not_executed_and_names_both(
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(LIMIT).await;
+
     let client = async_nats::connect(server.url()).await.unwrap();
     let bucket = async_nats::jetstream::new(client.clone()).get_key_value("ring-cache-platform").await.unwrap();
     let key = Key::Lease(NodeName::new("node-1").unwrap());
     let value = bucket.get(key.text()).await.unwrap().unwrap();
     let Record::Lease(Lease { incarnation, .. }) = Record::decode(&key, &value).unwrap() else { panic!("no lease") };
+
     let subject = format!("cache-platform.node.node-1.{}", incarnation.token());
     for (intent, name) in [("call", "call"), ("chunk", "chunk"), ("offer", "offer")] {
         let (_, bytes) = lines(MESSAGES, "refused").into_iter().find(|(line, _)| *line == name).unwrap();
         let asked = client.request(format!("{subject}.{intent}"), unhex(bytes));
         let answer = tokio::time::timeout(LIMIT, asked).await.unwrap().unwrap();
+
         let reason = match intent {
             "call" => match open::<ReplyHead>(&answer.payload).unwrap().0 {
                 ReplyHead::NotExecuted(reason) => reason,
@@ -386,8 +414,10 @@ async fn a_request_in_another_format_is_answered_as_not_executed_and_names_both(
             },
             _ => open::<Verdict>(&answer.payload).unwrap().0.unwrap_err(),
         };
+
         assert!(reason.contains("message has format 2, but this release reads format 1"), "{intent}: {reason}");
     }
+
     // A retry without a request ID may already have been executed, so it must not be executed again.
     let head = CallHead {
         partition: PartitionId::new(0),
@@ -400,6 +430,7 @@ async fn a_request_in_another_format_is_answered_as_not_executed_and_names_both(
         trace: None,
         once: None,
     };
+
     let asked = client.request(format!("{subject}.again"), seal(&head, b"").unwrap());
     let answer = tokio::time::timeout(LIMIT, asked).await.unwrap().unwrap();
     assert!(matches!(open::<ReplyHead>(&answer.payload).unwrap().0, ReplyHead::Unknown(_)), "{answer:?}");

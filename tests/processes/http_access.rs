@@ -28,11 +28,14 @@ const LARGE_VALUE_BYTES: usize = 700_000;
 /// Writes a certificate and key for `localhost`, and returns a connector that trusts the certificate.
 fn certificate(folder: &Path) -> TlsConnector {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+
     // Some editors add a byte order mark.
     std::fs::write(folder.join("cert.pem"), format!("\u{feff}{}", made.cert.pem())).unwrap();
     std::fs::write(folder.join("key.pem"), made.signing_key.serialize_pem()).unwrap();
+
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
+
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
     let config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     TlsConnector::from(Arc::new(config.with_no_client_auth()))
@@ -42,9 +45,11 @@ async fn get(node: &NodeProcess, tls: &TlsConnector, path: &str, authorization: 
     let stream = TcpStream::connect(node.address().await).await.unwrap();
     let mut stream = tls.connect(ServerName::try_from("localhost").unwrap(), stream).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{authorization}\r\n");
+
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.unwrap();
+
     String::from_utf8(answer).unwrap()
 }
 
@@ -57,17 +62,21 @@ async fn requests_over_tls_need_the_token_but_probes_do_not() {
     let flags = ["--http-token", "secret", "--http-cert", &file("cert.pem"), "--http-key", &file("key.pem")];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
     assert!(get(&node, &tls, "/health", "").await.starts_with("HTTP/1.1 200"));
+
     let refused = get(&node, &tls, "/stats", "").await;
     assert!(refused.starts_with("HTTP/1.1 401") && refused.contains("www-authenticate: Bearer"), "{refused}");
     assert!(refused.contains("\"unauthorized\""), "{refused}");
+
     let answered = get(&node, &tls, "/stats", "authorization: Bearer secret\r\n").await;
     assert!(answered.starts_with("HTTP/1.1 200"), "{answered}");
+
     for (shown, status) in
         [("", 401), ("authorization: Bearer other\r\n", 401), ("authorization: Bearer secret\r\n", 400)]
     {
         let entry = get(&node, &tls, "/v1/keys/%zz", shown).await;
         assert!(entry.starts_with(&format!("HTTP/1.1 {status}")), "{shown}: {entry}");
     }
+
     assert!(Http::with_limit(LIMIT).get(&node.url("/health").await).await.is_err(), "not encrypted");
 }
 
@@ -163,6 +172,7 @@ async fn incomplete_or_invalid_auth_and_tls_settings_are_rejected_by_name() {
     let folder = tempfile::tempdir().unwrap();
     let other = folder.path().join("other.pem");
     std::fs::write(&other, "nothing").unwrap();
+
     let other = other.to_str().unwrap();
     for (flags, says) in [
         (vec!["--http-user", "a"], "http-password"),
@@ -181,13 +191,16 @@ async fn oversized_paths_and_headers_get_json_errors_and_lookalike_values_are_un
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(LIMIT).await;
+
     let exchange = async |request: String| {
         let mut stream = TcpStream::connect(node.address().await).await.unwrap();
         let mut answer = String::new();
         stream.write_all(request.as_bytes()).await.unwrap();
         tokio::time::timeout(LIMIT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
+
         answer
     };
+
     for (status, path, headers) in
         [(414, "k".repeat(70_000), String::new()), (431, String::new(), "a: b\r\n".repeat(101))]
     {
@@ -199,6 +212,7 @@ async fn oversized_paths_and_headers_get_json_errors_and_lookalike_values_are_un
         );
         assert_eq!(serde_json::from_str::<serde_json::Value>(body).unwrap()["error"]["code"], "too_large");
     }
+
     let value = "HTTP/1.1 414 URI Too Long\r\ncontent-length: 0\r\n\r\n";
     let put = format!("PUT /v1/keys/k HTTP/1.1\r\ncontent-length: {}\r\n\r\n{value}", value.len());
     assert!(exchange(put + "GET /v1/keys/k HTTP/1.1\r\nconnection: close\r\n\r\n").await.ends_with(value));

@@ -20,6 +20,7 @@ fn journal(nats: &str, more: &[&str]) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     let run = command.args(["journal", "--nats", nats]).args(more).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
+
     (run.status.code(), text(run.stdout), text(run.stderr))
 }
 
@@ -91,8 +92,10 @@ async fn the_last_entries_are_written_even_if_an_acknowledgement_is_lost() {
     let server = NatsServer::start();
     let nats = server.url();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
+
     node.wait_ready(LIMIT).await;
     written(&nats, "node.started", "node-1").await;
+
     // The server drops the entries that are in flight when it deletes a stream, and responds to none of them. While
     // this subscriber exists, later entries get no response either.
     let client = async_nats::connect(&nats).await.unwrap();
@@ -146,11 +149,14 @@ async fn a_full_journal_does_not_block_requests_and_catches_up_later() {
     let name = "journal-cache-platform".to_owned();
     let subjects = vec!["cache-platform.journal.>".to_owned()];
     let roomy = stream::Config { name, subjects, discard: stream::DiscardPolicy::New, ..Default::default() };
+
     jetstream.create_stream(stream::Config { max_messages: 1, ..roomy.clone() }).await.unwrap();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h"]);
     node.wait_log("cannot write the journal", LIMIT).await;
+
     let stored = Http::new().post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap();
     assert_eq!(stored.status, 200);
+
     jetstream.update_stream(roomy).await.unwrap();
     eventually(LIMIT, "each partition has its entry", || async {
         let owned = entries(&nats, &["--type", "partition.owned"]).len();
@@ -174,6 +180,7 @@ fn account_with(limits: &str) -> String {
 async fn created_stream(nats: &str) -> stream::Config {
     let _node = NodeProcess::spawn("node-1", nats, &["--journal", "1h", "--partitions", "4"]);
     written(nats, "node.started", "node-1").await;
+
     let jetstream = async_nats::jetstream::new(async_nats::connect(nats.split(',').next().unwrap()).await.unwrap());
     eventually(LIMIT, "the stream's settings", || async {
         jetstream.get_stream("journal-cache-platform").await.map(|stream| stream.cached_info().config.clone())
@@ -200,6 +207,7 @@ async fn the_stream_fits_the_account_and_the_server_and_leaves_room_for_the_buck
 async fn three_stream_replicas_share_the_accounts_quota() {
     let cluster = NatsCluster::start_with(&account_with("max_file: 150MB"));
     cluster.connect().await;
+
     let config = created_stream(&cluster.url()).await;
     assert!(config.num_replicas == 3 && (24..=25).contains(&(config.max_bytes >> 20)), "{config:?}");
 }
@@ -211,11 +219,14 @@ async fn read_repeatedly(jetstream: &str, more: &str) {
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let name = "journal-cache-platform".to_owned();
     let subjects = vec!["cache-platform.journal.>".to_owned()];
+
     jetstream.create_stream(stream::Config { name, subjects, ..Default::default() }).await.unwrap();
+
     for number in 0..30 {
         let entry = json!({ "type": "node.started", "node": "node-1", "start": number }).to_string();
         jetstream.publish("cache-platform.journal.node.started", entry.into()).await.unwrap().await.unwrap();
     }
+
     let journal = Journal::of(&server.connect().await, &"cache-platform".parse().unwrap());
     for _ in 0..20 {
         let page = journal.read(&JournalQuery::default()).await.unwrap();
@@ -244,9 +255,11 @@ async fn an_alert_names_the_archive_that_blocks_the_journal_until_it_is_removed(
     let jetstream = async_nats::jetstream::new(async_nats::connect(&nats).await.unwrap());
     let name = "ARCHIVE".to_owned();
     let subjects = vec!["cache-platform.>".to_owned()];
+
     jetstream.create_stream(stream::Config { name, subjects, no_ack: true, ..Default::default() }).await.unwrap();
     let node = NodeProcess::spawn("node-1", &nats, &["--journal", "1h", "--partitions", "4"]);
     node.wait_ready(LIMIT).await;
+
     let url = node.url("/alerts").await;
     let wait_for_alert = async |what, holds: fn(&Value) -> bool| {
         eventually(2 * LIMIT, what, || async {
@@ -259,6 +272,7 @@ async fn an_alert_names_the_archive_that_blocks_the_journal_until_it_is_removed(
         })
         .await;
     };
+
     wait_for_alert("raised", |alert| alert["detail"].as_str().unwrap().contains("stream 'ARCHIVE' already")).await;
     jetstream.delete_stream("ARCHIVE").await.unwrap();
     wait_for_alert("resolved", |alert| alert["resolved_seconds_ago"].is_u64()).await;

@@ -38,6 +38,7 @@ impl Ring {
         let client = options.connect(server.url()).await.unwrap();
         let ring = Self { client, nodes, _server: server };
         let http = Http::new();
+
         // Either node may answer an owner query, so both must have the final routing table.
         for node in &ring.nodes {
             let url = node.url("/ring").await;
@@ -47,10 +48,12 @@ impl Ring {
                     let rows = seen["partitions"].as_array().cloned().unwrap_or_default();
                     rows.iter().filter(|row| row["owner"] == name && row["state"] == "serving").count()
                 };
+
                 if (of("node-1"), of("node-2")) == (32, 32) { Ok(()) } else { Err(seen.to_string()) }
             })
             .await;
         }
+
         ring
     }
 
@@ -78,6 +81,7 @@ impl Ring {
 
     async fn overheard(&self, subject: &'static str) -> Subscriber {
         let subscriber = self.client.subscribe(subject).await.unwrap();
+
         // A round trip on the same connection proves that the server has registered the subscription.
         self.ask("cache-platform.ring", "").await;
         subscriber
@@ -90,6 +94,7 @@ impl Ring {
         self.client.publish(end, "".into()).await.unwrap();
         tokio::time::timeout(REQUEST_LIMIT, until.next()).await.unwrap().unwrap();
         overheard.unsubscribe().await.unwrap();
+
         overheard.collect().await
     }
 }
@@ -103,6 +108,7 @@ fn refused(answer: &Message, status: &str, says: &str) {
     let body: Value = serde_json::from_slice(&answer.payload).unwrap();
     let message = body["error"]["message"].as_str().unwrap_or_else(|| panic!("no error: {body}"));
     assert!(message.contains(says), "'{says}' is not in: {message}");
+
     let headers = answer.headers.as_ref().unwrap();
     assert_eq!(headers.get("Nats-Service-Error-Code").unwrap().as_str(), status, "{body}");
 }
@@ -115,11 +121,15 @@ async fn without_a_mapping_any_node_takes_the_request_and_the_owner_answers() {
         let key = format!("user:{number}");
         let set = ring.ask(&format!("cache-platform.key.set.{key}"), "Alice").await;
         assert_eq!((&set["success"], &set["node"]), (&json!(true), &ring.owner(&key).await), "{key}");
+
         let got = ring.ask("cache-platform.get", &json!({ "key": key }).to_string()).await;
         assert_eq!(got["value"], "Alice");
+
         answered.insert(set["node"].to_string());
     }
+
     assert_eq!(answered.len(), 2, "keys of both nodes were asked for");
+
     // Everything after the operation is the key, so keys may contain dots.
     ring.ask("cache-platform.key.set.a.dotted.key", "[1, 2.50]").await;
     let got = ring.ask("cache-platform.key.get.a.dotted.key", "").await;
@@ -127,6 +137,7 @@ async fn without_a_mapping_any_node_takes_the_request_and_the_owner_answers() {
     assert_eq!(ring.ask("cache-platform.get", r#"{"key":"a.dotted.key"}"#).await["found"], true);
     assert_eq!(ring.ask("cache-platform.key.delete.a.dotted.key", "").await["deleted"], true);
     assert_eq!(ring.ask("cache-platform.key.get.a.dotted.key", "").await["found"], false);
+
     let owner = ring.ask("cache-platform.key.owner.user:1", "").await;
     assert_eq!((&owner["key"], &owner["owner"]), (&json!("user:1"), &ring.owner("user:1").await));
 }
@@ -136,23 +147,29 @@ async fn set_uses_payload_and_headers_and_rejects_invalid_ones() {
     let ring = Ring::start("", &[]).await;
     let set = "cache-platform.key.set.k";
     let value = || async { ring.ask("cache-platform.key.get.k", "").await["value"].clone() };
+
     ring.message(set, &[], r#"{"name":"Bob"}"#).await;
     assert_eq!(value().await, json!({"name": "Bob"}));
+
     ring.message(set, &[("Content-Type", "text/plain")], "12").await;
     assert_eq!(value().await, json!("12"));
+
     ring.message(set, &[("Nats-Ring-Ttl", "1.5")], "short").await;
     assert_eq!(value().await, json!("short"));
+
     eventually(READY, "its time to live is over", || async {
         let answer = ring.ask("cache-platform.key.get.k", "").await;
         if answer["found"] == false { Ok(()) } else { Err(answer) }
     })
     .await;
+
     refused(&ring.message(set, &[("Nats-Ring-Ttl", "soon")], "x").await, "400", "Nats-Ring-Ttl");
     refused(&ring.message(set, &[("Nats-Ring-Timeout-Ms", "abc")], "x").await, "400", "Nats-Ring-Timeout-Ms");
     refused(&ring.message(set, &[("Content-Type", "application/json")], "Alice").await, "400", "not JSON");
     refused(&ring.message("cache-platform.key.frobnicate.k", &[], "").await, "400", "one of: get, set, delete");
     refused(&ring.message("cache-platform.p.3.frobnicate.k", &[], "").await, "400", "one of: get, set, delete");
     refused(&ring.message("cache-platform.key.get", &[], "").await, "400", "missing key");
+
     let long = format!("cache-platform.key.get.{}", "k".repeat(1025));
     refused(&ring.message(&long, &[], "").await, "413", "1025 bytes");
     assert_eq!(ring.ask("cache-platform.key.get.k", "").await["found"], false);
@@ -165,17 +182,23 @@ async fn with_the_mapping_the_owner_gets_the_request_at_the_first_hop() {
     let partitions = ring.overheard("cache-platform.p.>").await;
     let keys: Vec<String> = (0..320).map(|n| format!("{}:{n}", ["user", "ключ", "a-b_c", "{"][n % 4])).collect();
     let mut answered = BTreeSet::new();
+
     for key in &keys {
         let set = ring.ask(&format!("cache-platform.key.set.{key}"), key).await;
         assert_eq!(set["success"], true, "{key}: {set}");
+
         let got = ring.ask(&format!("cache-platform.key.get.{key}"), "").await;
         assert_eq!((&got["value"], &got["node"]), (&json!(key), &set["node"]), "{key}");
+
         answered.insert(set["node"].to_string());
     }
+
     assert_eq!(answered.len(), 2, "keys of both nodes were asked for");
+
     for message in ring.heard(between).await {
         assert!(!keys.iter().any(|key| speaks_of(&message, key)), "a request was forwarded: {message:?}");
     }
+
     let partition = |key: &str| KeyHash::Nats.partition(key.as_bytes(), PartitionCount::DEFAULT);
     let both = |key: &String| ["set", "get"].map(|op| format!("cache-platform.p.{}.{op}.{key}", partition(key)));
     let heard = ring.heard(partitions).await;
@@ -188,9 +211,11 @@ fn mapping_of_orders() -> String {
     let folder = tempfile::tempdir().unwrap();
     std::fs::create_dir(folder.path().join("nats")).unwrap();
     std::fs::write(folder.path().join("nats/mapping.conf"), MAPPING).unwrap();
+
     let command = MAPPING.lines().find_map(|line| line.strip_prefix("#   sed ")).unwrap();
     let run = Command::new("sh").args(["-c", &format!("sed {command}")]).current_dir(folder.path()).status().unwrap();
     assert!(run.success(), "sed {command}");
+
     std::fs::read_to_string(folder.path().join("nats/mapping-orders.conf")).unwrap()
 }
 
@@ -201,17 +226,20 @@ async fn the_header_command_generates_a_mapping_for_another_ring() {
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
     let http = Http::new();
     let url = node.url("/health?scope=ring").await;
+
     eventually(READY, "all partitions are served", || async {
         let answer = http.get(&url).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
+
     let client = async_nats::connect(server.url()).await.unwrap();
     let mut overheard = client.subscribe("orders.p.>").await.unwrap();
     for number in 0..50 {
         let key = format!("order:{number}");
         let answer = client.request(format!("orders.key.set.{key}"), "1".into()).await.unwrap();
         assert!(answer.payload.starts_with(br#"{"success":true"#), "{answer:?}");
+
         let heard = tokio::time::timeout(REQUEST_LIMIT, overheard.next()).await.unwrap().unwrap();
         let partition = KeyHash::Nats.partition(key.as_bytes(), PartitionCount::new(256).unwrap());
         assert_eq!(heard.subject.as_str(), format!("orders.p.{partition}.set.{key}"));
@@ -228,6 +256,7 @@ async fn a_misrouted_tagged_key_is_forwarded_to_the_owner_of_its_tag() {
         let there = &status["partitions"][fnv_modulo(&key)]["owner"];
         let mut between = ring.between_nodes().await;
         let set = ring.ask(&format!("cache-platform.key.set.{key}"), "1").await;
+
         if *there == set["node"] {
             let heard = ring.heard(between).await;
             assert!(
@@ -239,12 +268,15 @@ async fn a_misrouted_tagged_key_is_forwarded_to_the_owner_of_its_tag() {
             let passed_on = async { while !speaks_of(&between.next().await.unwrap(), &key) {} };
             let passed_on = tokio::time::timeout(REQUEST_LIMIT, passed_on).await;
             assert!(passed_on.is_ok(), "{key} came to {there}, and nobody forwarded it to {}", set["node"]);
+
             forwarded += 1;
         }
+
         assert_eq!(set["node"], ring.owner("user:1").await, "{key} is where its tag is");
         let got = ring.ask("cache-platform.get", &json!({ "key": key }).to_string()).await;
         assert_eq!(got["value"], 1, "{key} is found by others too");
     }
+
     assert!(forwarded > 0, "no key was taken elsewhere: the test does not test");
 }
 
@@ -264,13 +296,16 @@ async fn a_request_at_another_partitions_subject_is_executed_by_the_keys_owner()
         let set = ring.ask(&format!("cache-platform.key.set.{key}"), "1").await;
         let owner = ring.owner(&key).await;
         assert_eq!(set["node"], owner, "{key}");
+
         for partition in [0, 63] {
             let got = ring.ask(&format!("cache-platform.p.{partition}.get.{key}"), "").await;
             assert_eq!((&got["value"], &got["node"]), (&json!(1), &owner), "{key} at {partition}");
         }
+
         let status = ring.ask("cache-platform.ring", "").await;
         elsewhere += usize::from(status["partitions"][fnv_modulo(&key)]["owner"] != owner);
     }
+
     assert!(elsewhere > 0, "no key was taken elsewhere: the test does not test");
 }
 
@@ -280,14 +315,17 @@ async fn keys_of_a_crashed_owner_have_no_responders_until_takeover() {
     let mut key = String::new();
     for number in 0..64 {
         key = format!("user:{number}");
+
         if ring.owner(&key).await == "node-2" {
             break;
         }
     }
+
     // Time out quickly, because the server may still route a request to the dead node.
     let request = || ring.client.request(format!("cache-platform.key.get.{key}"), "".into());
     let mapped = || async { tokio::time::timeout(ATTEMPT_LIMIT, request()).await.map_err(|_| "no answer") };
     ring.nodes[1].kill9();
+
     // This happens as soon as the server notices the disconnect, long before the lease expires.
     eventually(READY, "nobody is on the subject", || async {
         match mapped().await {
@@ -296,6 +334,7 @@ async fn keys_of_a_crashed_owner_have_no_responders_until_takeover() {
         }
     })
     .await;
+
     let answer = eventually(READY, "it is taken over", || async { mapped().await?.map_err(|_| "no responders") }).await;
     let answer: Value = serde_json::from_slice(&answer.payload).unwrap();
     assert_eq!((&answer["found"], &answer["node"]), (&json!(false), &json!("node-1")), "{answer}");

@@ -21,6 +21,7 @@ async fn lease(server: &NatsServer) -> Vec<serde_json::Value> {
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let stored = jetstream.get_key_value("ring-cache-platform").await.unwrap().get("lease.node-1").await.unwrap();
     let lease: serde_json::Value = serde_json::from_slice(&stored.unwrap()).unwrap();
+
     ["incarnation", "state"].map(|field| lease.get(field).unwrap_or_else(|| panic!("{lease}")).clone()).into()
 }
 

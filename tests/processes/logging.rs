@@ -31,6 +31,7 @@ async fn lines_while_cut(rust_log: &str) -> String {
     let server = NatsServer::start();
     let proxy = Proxy::to(server.port()).await;
     let node = node(&proxy.url(), rust_log);
+
     node.wait_ready(LIMIT).await;
     let before = node.log().lines().count();
     proxy.set(Link::Cut);
@@ -39,6 +40,7 @@ async fn lines_while_cut(rust_log: &str) -> String {
     proxy.set(Link::Open);
     node.wait_log("connection to NATS restored", LIMIT).await;
     node.wait_ready(LIMIT).await;
+
     // The other connection may be back a moment later.
     let back = |log: &str| lines_with(log, "connection to NATS restored").len();
     eventually(LIMIT, "both connections are back", || async {
@@ -46,6 +48,7 @@ async fn lines_while_cut(rust_log: &str) -> String {
         if back(&log) == 2 { Ok(()) } else { Err(log) }
     })
     .await;
+
     node.log().lines().skip(before).collect::<Vec<_>>().join("\n")
 }
 
@@ -70,16 +73,20 @@ async fn logging_of_undecodable_messages_is_rate_limited() {
     let server = NatsServer::start();
     let node = node(&server.url(), "info");
     node.wait_ready(LIMIT).await;
+
     let acquired = node.wait_log("lease acquired", LIMIT).await;
     let (_, incarnation) = acquired.split_once("incarnation=").unwrap();
     let own = format!("cache-platform.node.node-1.{}", incarnation.trim());
     let client = async_nats::connect(server.url()).await.unwrap();
     let started = Instant::now();
+
     for _ in 0..300 {
         client.publish(format!("{own}.call"), "garbage".into()).await.unwrap();
     }
+
     // Messages are processed in order, so this response proves that all the garbage has been read.
     client.request(format!("{own}.chunk"), "last".into()).await.unwrap();
+
     // Log output reaches this process with a short delay.
     node.wait_log("cannot decode a message", LIMIT).await;
     let log = node.log();

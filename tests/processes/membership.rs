@@ -28,6 +28,7 @@ impl Cluster {
         let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
         let mut command = Command::new(program);
         command.args(arguments).args(["--nats", &self.server.url()]);
+
         command
     }
 
@@ -60,6 +61,7 @@ async fn await_overview(admin: &Admin, limit: Duration, what: &str, holds: impl 
         if holds(&overview) {
             return Ok(overview);
         }
+
         // Each overview opens several consumers.
         tokio::time::sleep(Duration::from_millis(100)).await;
         Err(format!("{:?}", overview.nodes))
@@ -81,10 +83,12 @@ async fn await_alert(node: &NodeProcess, name: &str, text: Option<&str>) {
         let health = get(node, "/alerts").await?;
         let mut alerts = health["alerts"].as_array().unwrap().iter();
         let active = alerts.find(|alert| alert["name"] == name && alert["resolved_seconds_ago"].is_null());
+
         let is_expected = match (active, text) {
             (Some(alert), Some(text)) => alert["detail"].as_str().unwrap().contains(text),
             (active, text) => active.is_none() && text.is_none(),
         };
+
         if is_expected { Ok(()) } else { Err(health.to_string()) }
     })
     .await;
@@ -115,6 +119,7 @@ async fn a_node_that_keeps_crashing_is_held_back_and_named_until_it_is_forgotten
         std::fs::write(file, "").unwrap();
         let faulty = cluster.spawn("faulty", &flags);
         await_alert(&healthy, "crash-loop", Some(&format!("faulty failed {failures} times"))).await;
+
         let is_recorded =
             || async { std::fs::read_to_string(file).unwrap().contains("faulty").then_some(()).ok_or("empty") };
         eventually(LIMIT, "the incarnation is recorded", is_recorded).await;
@@ -207,17 +212,20 @@ async fn a_node_in_its_drain_delay_does_not_count_as_a_survivor() {
     let cluster = Cluster::new();
     let leaving = cluster.start("leaving", &["--drain-delay", "60s"]).await;
     let _last = cluster.start("last", &[]).await;
+
     eventually(LIMIT, "either node can be stopped", || async {
         let (code, output) = cluster.run(&["safe-to-stop", "last"]).await;
         if code == Some(0) { Ok(()) } else { Err(output) }
     })
     .await;
+
     leaving.sigterm();
     eventually(LIMIT, "the node is shutting down", || async {
         let ready = get(&leaving, "/ready").await?.to_string();
         if ready.contains("shutting down") { Ok(()) } else { Err(ready) }
     })
     .await;
+
     for command in ["safe-to-stop", "drain"] {
         let (code, output) = cluster.run(&[command, "last"]).await;
         assert_eq!(code, Some(11), "{output}");
@@ -229,8 +237,10 @@ async fn a_restarted_cordoned_node_gets_the_replicas_that_no_other_node_can_take
     let cluster = Cluster::new();
     let nodes = [cluster.start("a", &[]).await, cluster.start("b", &[]).await, cluster.start("c", &[]).await];
     assert_eq!(cluster.run(&["cordon", "a"]).await.0, Some(0));
+
     nodes[0].sigterm();
     assert_eq!(nodes[0].wait_exit(LIMIT).await, Some(0));
+
     let restarted = cluster.start("a", &[]).await;
     let ring = get(&restarted, "/ring").await.unwrap();
     for partition in ring["partitions"].as_array().unwrap() {

@@ -17,6 +17,7 @@ async fn endpoints(client: &async_nats::Client, verb: &str, instances: usize) ->
     let inbox = client.new_inbox();
     let responses = client.subscribe(inbox.clone()).await.unwrap().take(instances).collect::<Vec<_>>();
     client.publish_with_reply(format!("$SRV.{verb}.cache-platform"), inbox, "".into()).await.unwrap();
+
     let responses = tokio::time::timeout(LIMIT, responses).await.unwrap();
     let responses = responses.iter().map(|response| serde_json::from_slice::<Value>(&response.payload).unwrap());
     responses.flat_map(|response| response["endpoints"].as_array().unwrap().clone()).collect()
@@ -34,9 +35,11 @@ async fn every_error_response_is_counted_once() {
     let server = NatsServer::start();
     let flags = ["--partitions", "8", "--lease", "20s"];
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
+
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     let client = async_nats::connect(server.url()).await.unwrap();
     let mut returned = BTreeMap::new();
     for number in 0..10 {
@@ -53,12 +56,14 @@ async fn every_error_response_is_counted_once() {
             *returned.entry(endpoint).or_insert(0) += u64::from(error.is_some());
         }
     }
+
     assert!(returned.iter().all(|(endpoint, errors)| *endpoint == "set" || *errors > 0), "{returned:?}");
     eventually(LIMIT, "the errors are counted", || async {
         let stats = endpoints(&client, "STATS", nodes.len()).await;
         let errors = |name: &str| -> u64 {
             stats.iter().filter(|stats| stats["name"] == name).map(|stats| stats["num_errors"].as_u64().unwrap()).sum()
         };
+
         let counted: BTreeMap<_, _> = returned.keys().map(|name| (*name, errors(name))).collect();
         (counted == returned).then_some(()).ok_or(format!("{counted:?} of {returned:?}"))
     })
@@ -70,6 +75,7 @@ async fn an_endpoint_names_a_key_subject_only_if_that_subject_works() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "8"]);
     node.wait_ready(LIMIT).await;
+
     let client = async_nats::connect(server.url()).await.unwrap();
     let mut without = Vec::new();
     for endpoint in endpoints(&client, "INFO", 1).await {
@@ -78,8 +84,10 @@ async fn an_endpoint_names_a_key_subject_only_if_that_subject_works() {
         let works = !error.contains("without a key in the subject");
         let expected = works.then(|| format!("cache-platform.key.{name}.*"));
         assert_eq!(endpoint["metadata"]["key_subject"], json!(expected), "{name}: {error}");
+
         without.extend((!works).then_some(name));
     }
+
     without.sort();
     assert_eq!(without, ["batch", "count", "hot", "invalidate", "journal", "keys"]);
 }

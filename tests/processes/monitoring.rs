@@ -25,13 +25,16 @@ fn rows<const N: usize>(title: &str) -> Vec<(String, [String; N])> {
     let page = std::fs::read_to_string(cli::root().join("docs/reference/metrics.md")).unwrap();
     let mut heading = "";
     let mut rows = Vec::new();
+
     for block in page.split("\n\n") {
         heading = block.strip_prefix("## ").unwrap_or(heading);
+
         for row in block.lines().skip(2).filter(|_| block.starts_with(&format!("| {title} |"))) {
             let cells = row.trim_matches('|').split(" | ").map(|cell| cell.trim().replace('`', "").replace("\\|", "|"));
             rows.push((heading.to_owned(), cells.collect::<Vec<_>>().try_into().unwrap()));
         }
     }
+
     rows
 }
 
@@ -48,8 +51,10 @@ fn metrics() -> Vec<Metric> {
         let mut words = named.split(['{', ',', '}']).filter(|word| !word.is_empty()).map(str::to_owned);
         let name = words.next().unwrap();
         let name = if name.starts_with("process_") { name } else { format!("nats_ring_{name}") };
+
         Metric { section, name, labels: words.collect(), kind, says }
     };
+
     rows("metric").into_iter().map(metric).collect()
 }
 
@@ -62,6 +67,7 @@ impl Metric {
         let units = [("_bytes_total", "Bps"), ("_bytes", "bytes"), ("_seconds", "s"), ("_ratio", "percentunit")];
         let unit = units.iter().find(|(end, _)| name.ends_with(end)).map_or("short", |(_, unit)| unit);
         let rate = |samples: &str| format!("rate({name}{samples}{selector}[$__rate_interval])");
+
         // Hide the many label combinations that stay at zero.
         let seen = if self.labels.is_empty() { "" } else { " > 0" };
         match &*self.kind {
@@ -82,6 +88,7 @@ impl Metric {
         let by: Vec<&str> = ["instance"].into_iter().chain(self.labels.iter().map(String::as_str)).collect();
         let (title, expr, unit) = self.plotted(&by.join(", "));
         let legend: Vec<String> = by.iter().map(|label| format!("{{{{{label}}}}}")).collect();
+
         json!({
             "type": "timeseries", "title": title, "description": self.says, "datasource": datasource(),
             "gridPos": { "x": x, "y": y, "w": 8, "h": 7 },
@@ -104,11 +111,13 @@ fn board() -> Value {
         panels.extend(section.iter().enumerate().map(|(n, metric)| metric.panel((n % 3 * 8, top + 1 + n / 3 * 7))));
         top += 1 + section.len().div_ceil(3) * 7;
     }
+
     panels.iter_mut().zip(1..).for_each(|(panel, id)| panel["id"] = json!(id));
     let choice = |name: &str, among: &str, several: bool| {
         let query = format!("label_values(nats_ring_partitions{among}, {name})");
         json!({ "name": name, "type": "query", "datasource": datasource(), "query": query, "refresh": 2, "multi": several, "includeAll": several })
     };
+
     let source = json!({ "name": "datasource", "type": "datasource", "query": "prometheus" });
     json!({
         "uid": "nats-ring", "title": "nats-ring", "schemaVersion": 39, "refresh": "30s", "time": { "from": "now-1h", "to": "now" },
@@ -121,12 +130,14 @@ fn rules() -> String {
     let mut text =
         "# Generated from docs/reference/metrics.md by `make monitoring`.\ngroups:\n  - name: nats-ring\n    rules:\n"
             .to_owned();
+
     for (_, [name, expr, lasting, severity, because, advice]) in rows("rule") {
         let [expr, because, advice] = [expr, because, advice].map(Value::from);
         text += &format!("      - alert: NatsRing{name}\n        expr: {expr}\n        for: {lasting}\n");
         text += &format!("        labels:\n          severity: {severity}\n");
         text += &format!("        annotations:\n          summary: {because}\n          description: {advice}\n");
     }
+
     text
 }
 
@@ -134,16 +145,20 @@ fn rules() -> String {
 fn rules_and_board_are_those_of_the_page() {
     for (file, made) in [(RULES, rules()), ("deploy/grafana.json", format!("{:#}\n", board()))] {
         let file = cli::root().join(file);
+
         if std::env::var_os("NATS_RING_WRITE_MONITORING").is_some() {
             std::fs::write(&file, &made).unwrap();
         }
+
         assert!(std::fs::read_to_string(&file).unwrap() == made, "{file:?} is outdated: make monitoring");
     }
+
     let rules = rules();
     let known = metrics();
     for name in rules.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| word.starts_with("nats_ring_")) {
         assert!(known.iter().any(|metric| metric.name == name), "a rule asks for {name}");
     }
+
     for alert in AlertKind::ALL {
         assert!(rules.contains(&format!("alert=\\\"{}\\\"", alert.name())), "{alert:?} has no rule");
     }
@@ -154,6 +169,7 @@ pub fn promtool() -> Command {
     let fetched = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/bin/promtool");
     let runs = |program: &&Path| Command::new(program).arg("--version").output().is_ok();
     let promtool = [&fetched, Path::new("promtool")].into_iter().find(runs);
+
     Command::new(promtool.unwrap_or_else(|| crate::common::skip::skip("promtool")))
 }
 
@@ -165,8 +181,10 @@ fn promtool_loads_the_rules_and_the_queries_of_the_board() {
         let expr = panel["targets"][0]["expr"].as_str()?.replace("$__rate_interval", "1m");
         Some(json!({ "record": format!("panel_{}", panel["id"]), "expr": expr }))
     };
+
     let queries: Vec<Value> = board["panels"].as_array().unwrap().iter().filter_map(as_rule).collect();
     std::fs::write(&file, json!({ "groups": [{ "name": "board", "rules": queries }] }).to_string()).unwrap();
+
     for (file, count) in [(&*cli::root().join(RULES), rows::<6>("rule").len()), (file.path(), metrics().len())] {
         let checked = promtool().args(["check", "rules"]).arg(file).output().unwrap();
         assert!(String::from_utf8_lossy(&checked.stdout).contains(&format!("SUCCESS: {count} rules")), "{checked:?}");
@@ -180,6 +198,7 @@ fn rule_case(series: &[(&str, &str)], firing: &[(&str, &str)]) -> Value {
         let job = if job.is_empty() { String::new() } else { format!(r#", job="{job}""#) };
         json!({ "labels": format!(r#"{{alertname="NatsRing{alert}"{job}}}"#), "value": 1 })
     };
+
     let expr = r#"group by (alertname, job) (ALERTS{alertstate="firing"})"#;
     let query = json!({ "expr": expr, "eval_time": "10m", "exp_samples": Vec::from_iter(firing.iter().map(sample)) });
     json!({ "interval": "1m", "input_series": series, "promql_expr_test": [query] })
@@ -195,6 +214,7 @@ fn rules_fire_when_nodes_leave_the_scrape_targets() {
             (r#"nats_ring_required_replicas{job="a"}"#, required),
         ]
     };
+
     let gone = (r#"nats_ring_ready{job="b"}"#, "1 1 stale");
     let cases = [
         rule_case(&ring("3x10", "2x10"), &[]),
@@ -206,8 +226,10 @@ fn rules_fire_when_nodes_leave_the_scrape_targets() {
         rule_case(&[&ring("3x10", "2x10")[..], &[gone]].concat(), &[("NoNodes", "b")]),
         rule_case(&[(r#"up{job="other"}"#, "1x10")], &[("NoNodes", "")]),
     ];
+
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, json!({ "rule_files": [cli::root().join(RULES)], "tests": cases }).to_string()).unwrap();
+
     let tested = promtool().args(["test", "rules"]).arg(file.path()).output().unwrap();
     assert!(tested.status.success(), "{tested:?}");
 }
@@ -219,6 +241,7 @@ async fn promtool_accepts_the_prometheus_text_format_with_the_same_series() {
     let http = Http::new();
     let flags = ["--near-cache", "8MiB", "--config", &crate::traces::notes_table(folder.path())];
     let node = NodeProcess::spawn("node-1", &server.url(), &[&flags[..], &["--consistency", "quorum"]].concat());
+
     node.wait_ready(LIMIT).await;
     let url = node.url("/metrics").await;
     let scrape = async |accept, content_type| {
@@ -226,19 +249,25 @@ async fn promtool_accepts_the_prometheus_text_format_with_the_same_series() {
         assert!(response.headers["content-type"].to_str().unwrap().starts_with(content_type), "{response:?}");
         response.text()
     };
+
     let of_prometheus = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1";
     let open_metrics = scrape(of_prometheus, "application/openmetrics-text").await;
     let text = scrape("text/plain", "text/plain; version=0.0.4").await;
+
     let series = |text: &str| -> BTreeSet<String> {
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         samples.map(|line| line.rsplit_once(' ').unwrap().0.to_owned()).collect()
     };
+
     assert_eq!(series(&text), series(&open_metrics));
+
     for sample in ["\nnats_ring_configured_replicas 3", "\nnats_ring_required_replicas 2", "\nnats_ring_build_info{"] {
         assert!(text.contains(sample), "{sample}");
     }
+
     let file = folder.path().join("scrape");
     std::fs::write(&file, text).unwrap();
+
     let checked = promtool().args(["check", "metrics"]).stdin(std::fs::File::open(file).unwrap()).output().unwrap();
     assert!(checked.status.success(), "{checked:?}");
 }
@@ -249,12 +278,14 @@ async fn consumer_scrape(server: &NatsServer, folder: &Path) -> String {
     let config = json!({ "name": "S", "subjects": ["s.*"], "subject_transform": { "src": "s.*", "dest": "{{partition(1,1)}}.$1" } });
     let client = async_nats::connect(server.url()).await.unwrap();
     client.request("$JS.API.STREAM.CREATE.S", config.to_string().into()).await.unwrap();
+
     let worker = format!("http://127.0.0.1:{}", crate::common::ports::free_ports(1)[0]);
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args("sidecar --platform p --http :0 --partitions 1 --consume S".split(' ')).current_dir(folder);
     command
         .args(["--nats", &server.url(), "--worker", &worker, "--", "python3"])
         .arg(cli::root().join("examples/workers/consumer.py"));
+
     let sidecar = NodeProcess::spawn_command("sidecar", command);
     eventually(LIMIT, "the sidecar owns its partition", || async {
         let text = Http::new().get(&sidecar.url("/metrics").await).await?.text();
@@ -270,16 +301,20 @@ async fn a_node_exports_exactly_the_documented_metrics() {
     let folder = tempfile::tempdir().unwrap();
     let flags = ["--near-cache", "8MiB", "--config", &crate::traces::notes_table(folder.path())];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
+
     node.wait_ready(LIMIT).await;
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
     let text = text + &consumer_scrape(&server, folder.path()).await;
+
     // Summarise each metric family by its type and its first sample's name and labels.
     let family = |part: &str| {
         let kind = part.split_whitespace().nth(1).unwrap();
         let sample = part.lines().skip(1).find(|line| !line.starts_with('#')).unwrap().split(' ').next().unwrap();
         let words: Vec<&str> = sample.split(['{', ',']).map(|word| word.split('=').next().unwrap()).collect();
+
         format!("{kind} {} {:?}", words[0].trim_end_matches("_sum"), &words[1..])
     };
+
     let scraped: BTreeSet<String> = text.split("# TYPE ").skip(1).map(family).collect();
     let documented =
         metrics().iter().map(|Metric { kind, name, labels, .. }| format!("{kind} {name} {labels:?}")).collect();
@@ -290,22 +325,28 @@ async fn a_node_exports_exactly_the_documented_metrics() {
 async fn while_nats_is_away_reads_are_counted_as_their_clients_saw_them() {
     let mut server = NatsServer::start();
     let http = Http::with_limit(LIMIT);
+
     // The node is evicted after ten leases without NATS.
     let node = NodeProcess::spawn("node-1", &server.url(), &["--lease", "6s", "--partitions", "4"]);
     node.wait_ready(LIMIT).await;
+
     let entry = node.url("/v1/keys/k").await;
     let metrics = node.url("/metrics").await;
     assert_eq!(http.post(&node.url("/set").await, &json!({ "key": "k", "value": 1 })).await.unwrap().status, 200);
+
     server.kill9();
     eventually(LIMIT, "the node is suspended", || async {
         http.get(&metrics).await?.text().contains("\nnats_ring_suspended 1").then_some(()).ok_or(String::new())
     })
     .await;
+
     for _ in 0..3 {
         assert_eq!(http.get(&entry).await.unwrap().status, 200);
     }
+
     let from_owner = http.request_with(hyper::Method::GET, &entry, &[("read-from", "owner")], None).await.unwrap();
     assert_eq!(from_owner.status, 503, "{}", from_owner.text());
+
     let text = http.get(&metrics).await.unwrap().text();
     let counts = text.lines().filter_map(|line| line.strip_prefix(r#"nats_ring_requests_total{operation="get","#));
     let counts: Vec<_> = counts.filter(|line| !line.ends_with(" 0")).collect();
@@ -318,6 +359,7 @@ async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
     let server = NatsServer::start();
     let http = Http::new();
     let other = NodeProcess::spawn("node-1", &server.url(), &["--degraded-above", "never"]);
+
     // Pin the node to one core, so that 1% means the same load on any machine.
     let mut command = Command::new("bash");
     command.args([
@@ -326,25 +368,31 @@ async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
         "-",
         env!("CARGO_BIN_EXE_nats-ring"),
     ]);
+
     command.args(["--node", "node-2", "--http", ":0", "--nats", &server.url(), "--degraded-above", "1%"]);
     let busy = NodeProcess::spawn_command("node-2", command);
     let metrics = busy.url("/metrics").await;
     let alerts = other.url("/alerts").await;
+
     eventually(LIMIT, "node-2 is degraded", || async {
         let scraped = http.get(&metrics).await?.text();
         let heard = http.get(&alerts).await?.json();
         let is_told =
             scraped.contains("alert_active{alert=\"node-degraded\"} 1") && heard["load"][1]["degraded"].is_string();
+
         is_told.then_some(()).ok_or(heard.to_string())
     })
     .await;
+
     let load = &http.get(&other.url("/stats").await).await.unwrap().json()["load"][1];
     assert!(load["node"] == "node-2" && load["utilisation"].as_f64() > Some(0.0), "{load}");
+
     for (command, code, says) in
         [("alerts --check", 11, "node-degraded, node-2, active"), ("nodes", 0, "degraded"), ("status", 0, "of its CPU")]
     {
         let mut program = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
         program.args(command.split(' ')).args(["--nats", &server.url()]);
+
         // Retry, because two of these commands wait only a second for the nodes' reports.
         eventually(LIMIT, command, || {
             let run = program.output().unwrap();

@@ -36,6 +36,7 @@ fn program() -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let folders = std::env::split_paths(&path).chain(["/usr/sbin".into(), crate::cli::root().join("target/tools/bin")]);
     let mut candidates = folders.map(|folder| folder.join("nginx"));
+
     candidates.find(|program| program.is_file()).unwrap_or_else(|| skip("nginx"))
 }
 
@@ -45,6 +46,7 @@ impl Nginx {
         let folder = tempfile::tempdir().unwrap();
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+
         let mut site = site.to_owned();
         for (shown, actual) in [
             ("127.0.0.1:8081", node.address().await.to_string()),
@@ -54,6 +56,7 @@ impl Nginx {
             assert!(site.contains(shown), "{shown}");
             site = site.replace(shown, &actual);
         }
+
         let paths =
             ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path {kind};"));
         let config = format!(
@@ -61,9 +64,11 @@ impl Nginx {
             http {{ access_log off; {} {site} }}",
             paths.concat()
         );
+
         std::fs::write(folder.path().join("nginx.conf"), config).unwrap();
         let mut command = Command::new(program());
         command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(folder.path());
+
         let process = NodeProcess::spawn_command("nginx", command);
         eventually(LIMIT, "nginx listens", || async { TcpStream::connect(&address).await.map_err(|_| process.log()) })
             .await;
@@ -85,12 +90,15 @@ async fn a_watch_delivers_at_once(nginx: &Nginx) {
     let mut stream = TcpStream::connect(&nginx.address).await.unwrap();
     let request = "GET /v1/watch?key=watched HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer secret\r\n\r\n";
     stream.write_all(request.as_bytes()).await.unwrap();
+
     let mut lines = BufReader::new(stream).lines();
     let mut wait_for = async |line: &str| while lines.next_line().await.unwrap().unwrap() != line {};
+
     // Shorter than the keep-alive interval.
     let soon = Duration::from_secs(10);
     timeout(soon, wait_for(r#"data: {"event":"watching"}"#)).await.unwrap();
     assert_eq!(nginx.status(Method::PUT, "watched").await, 201);
+
     timeout(soon, wait_for("event: set")).await.unwrap();
 }
 
@@ -107,6 +115,7 @@ async fn a_cached_response_expires_on_time_whatever_the_age_of_the_entry(nginx: 
     sleep(Duration::from_secs(3)).await;
     assert_eq!(nginx.status(Method::GET, "old?cacheable=1").await, 200);
     assert_eq!(nginx.status(Method::DELETE, "old").await, 204);
+
     // nginx counts in whole seconds, so it may add up to one.
     sleep(Duration::from_millis(2200)).await;
     assert_eq!(nginx.status(Method::GET, "old?cacheable=1").await, 404);
@@ -124,6 +133,7 @@ async fn check(site: &str) -> (Nginx, NodeProcess, NatsServer) {
     let server = NatsServer::start();
     let flags = ["--http-token", "secret", "--partitions", "4", "--cors-origin", "https://shop.example"];
     let node = NodeProcess::spawn("node-1", &server.url(), &flags);
+
     node.wait_ready(LIMIT).await;
     let nginx = Nginx::start(site, &node).await;
     tokio::join!(
@@ -132,6 +142,7 @@ async fn check(site: &str) -> (Nginx, NodeProcess, NatsServer) {
         a_cached_response_expires_on_time_whatever_the_age_of_the_entry(&nginx),
         encoded_slashes_survive(&nginx, &node),
     );
+
     (nginx, node, server)
 }
 

@@ -43,6 +43,7 @@ async fn an_invalidation_that_reached_only_some_partitions_has_an_unknown_outcom
         let status = http.get(&status_url).await?.json();
         let partitions = || status["partitions"].as_array().into_iter().flatten();
         let owned = ["a", "b"].map(|node| partitions().filter(|partition| partition["owner"] == node).count());
+
         if owned == [2, 2] { Ok(()) } else { Err(status.to_string()) }
     })
     .await;

@@ -53,8 +53,10 @@ async fn plain(server: &NatsServer, user: &str) -> (async_nats::Client, Arc<Mute
             if let async_nats::Event::ServerError(error) = event {
                 heard.lock().unwrap().push(error.to_string());
             }
+
             std::future::ready(())
         });
+
     (options.connect(server.url()).await.unwrap(), refusals)
 }
 
@@ -64,11 +66,13 @@ async fn whole(nodes: &[NodeProcess]) {
         node.wait_ready(LIMIT).await;
         let health = node.url("/health?scope=ring").await;
         let ring = node.url("/ring").await;
+
         eventually(LIMIT, &format!("{} sees a ring that these nodes share out", node.name), || async {
             let health = http.get(&health).await?;
             let ring = http.get(&ring).await?.json();
             let live = |partition: &Value| nodes.iter().any(|node| partition["owner"] == *node.name);
             let shared = ring["partitions"].as_array().unwrap().iter().all(live);
+
             if health.status == 200 && shared { Ok(()) } else { Err(format!("{} {ring}", health.text())) }
         })
         .await;
@@ -90,8 +94,10 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
             &[&NODE[..], &["--lease", "1s", "--journal", "1h", "--near-cache", "8MiB"]].concat(),
         )
     };
+
     let mut nodes = vec![spawn("node-1"), spawn("node-2"), spawn("node-3")];
     whole(&nodes).await;
+
     let (client, refusals) = plain(&server, "app").await;
     let set_and_get = async |round: &str| {
         for number in 0..24 {
@@ -99,6 +105,7 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
             assert_eq!(ask(&client, "set", json!({"key": key, "value": round})).await["success"], true);
             assert_eq!(ask(&client, "get", json!({"key": key})).await["value"], round);
         }
+
         assert_eq!(ask(&client, "touch", json!({"key": "k0", "ttl": 600})).await["touched"], true);
         assert_eq!(ask(&client, "inspect", json!({"key": "k0"})).await["found"], true);
         assert_eq!(ask(&client, "persist", json!({"key": "k0"})).await["persisted"], true);
@@ -106,7 +113,9 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
         assert!(ask(&client, "get-or-set", json!({"key": "sum", "value": 0})).await["stored"].is_boolean());
         assert_eq!(ask(&client, "key.get.k0", json!({})).await["value"], round);
     };
+
     set_and_get("first").await;
+
     for (operation, body, field) in [
         ("batch", json!([{ "command": "get", "key": "k1" }]), "answers"),
         ("get", json!({ "key": "k1", "read_from": "nearest" }), "value"),
@@ -120,19 +129,24 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
         let answer = ask(&client, operation, body).await;
         assert!(!answer[field].is_null(), "{operation}: {answer}");
     }
+
     // Drain a node while the ring has entries, so that state is transferred.
     let leaving = nodes.pop().unwrap();
     leaving.sigterm();
     assert_eq!(leaving.wait_exit(LIMIT).await, Some(0), "{}", leaving.log());
+
     for number in 0..24 {
         assert_eq!(ask(&client, "get", json!({"key": format!("k{number}")})).await["value"], "first");
     }
+
     nodes.pop().unwrap().kill9();
     whole(&nodes).await;
     set_and_get("second").await;
+
     for node in nodes.iter().chain([&leaving]) {
         assert!(!node.log().contains("NATS reported an error"), "{}", node.log());
     }
+
     assert_eq!(*refusals.lock().unwrap(), Vec::<String>::new());
 }
 
@@ -141,10 +155,12 @@ async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_s
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
     whole(&nodes).await;
+
     let ring = RingName::new("cache-platform").unwrap();
     let connection = Connection::open(&options(&server, "router")).await.unwrap();
     let reader = NatsStore::open(&connection, &ring, None).await.unwrap();
     let meta = reader.get("meta").await.unwrap().unwrap();
+
     for user in ["app", "router"] {
         let (client, refusals) = plain(&server, user).await;
         for subject in [
@@ -162,7 +178,9 @@ async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_s
             .await;
         }
     }
+
     assert_eq!(reader.get("meta").await.unwrap().unwrap(), meta);
+
     // A write through the library is not acknowledged, and the claim is unchanged.
     let claim = reader.get("own.0").await.unwrap().unwrap();
     let written = reader.cas("own.0", claim.revision, "{}".into(), Duration::from_millis(500)).await;
@@ -176,20 +194,25 @@ async fn a_routing_client_can_watch_the_ring_and_call_any_node() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
     whole(&nodes).await;
+
     let connection = Connection::open(&options(&server, "router")).await.unwrap();
     let store = NatsStore::open(&connection, &RingName::new("cache-platform").unwrap(), None).await.unwrap();
     let first = store.watch(WatchScope::Ring).await.unwrap().next().await;
     let Some(WatchItem::Snapshot(entries)) = first else { panic!("{first:?}") };
+
     assert!(entries.iter().any(|entry| entry.key == "own.63"));
     let (client, refusals) = plain(&server, "router").await;
     assert_eq!(ask(&client, "set", json!({"key": "a", "value": 1})).await["success"], true);
+
     let by_key = client.request("cache-platform.key.get.a", "".into()).await.unwrap();
     assert!(String::from_utf8_lossy(&by_key.payload).contains("\"value\":1"), "{by_key:?}");
     assert_eq!(*refusals.lock().unwrap(), Vec::<String>::new());
+
     // The same permissions are sufficient for the library's client.
     let ring = RingName::new("cache-platform").unwrap();
     let routing = RingClient::connect(options(&server, "router"), ring).await.unwrap();
     assert_eq!(routing.node_for("a").unwrap().node.as_str(), "node-1");
+
     let cache = CacheClient::new(Arc::new(routing), Limits::default());
     assert_eq!(cache.get("a".into()).await.unwrap().found.unwrap().value, "1");
 }
@@ -199,16 +222,19 @@ async fn an_operator_can_configure_and_drain_but_not_write_claims() {
     let server = server();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &NODE));
     whole(&nodes).await;
+
     let ops = ConnectOptions { inbox_prefix: Some("_INBOX_ops".to_owned()), ..options(&server, "ops") };
     let connection = Connection::open(&ops).await.unwrap();
     let ring = RingName::new("cache-platform").unwrap();
     let admin = Admin::open(&connection, &ring).await.unwrap();
     assert!(admin.pause().await.unwrap().changed);
+
     admin.wait_for_convergence(LIMIT).await.unwrap();
     let store = NatsStore::find(&connection, &ring).await.unwrap().unwrap();
     let claim = store.get("own.0").await.unwrap().unwrap();
     assert!(store.cas("own.0", claim.revision, "{}".into(), Duration::from_millis(500)).await.is_err());
     assert_eq!(store.get("own.0").await.unwrap().unwrap().revision, claim.revision);
+
     let node = NodeName::new("node-1").unwrap();
     let steps: Vec<_> = admin.drain(&node, DrainOptions::default()).await.unwrap().collect().await;
     assert_eq!(steps.last(), Some(&Ok(DrainStep::Left { node })));
@@ -222,6 +248,7 @@ async fn a_node_with_client_credentials_exits_with_code_4_and_names_the_permissi
     let login = ["--nats-user", "app", "--nats-password", "change-me-app", "--nats-inbox-prefix", "_INBOX_app"];
     let node = NodeProcess::spawn("node-1", &server.url(), &login);
     assert_eq!(node.wait_exit(LIMIT).await, Some(4), "{}", node.log());
+
     let line = node.wait_log("nats-ring: ", LIMIT).await;
     assert!(line.contains("denied a required permission") && line.contains("$JS.API.INFO"), "{line}");
 }
@@ -232,9 +259,11 @@ async fn a_denied_lease_write_is_logged_and_does_not_switch_servers() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
     whole(&nodes).await;
+
     let two_names = format!("{},nats://localhost:{}", server.url(), server.port());
     let login = ["--nats-user", "router", "--nats-password", "change-me-router", "--nats-inbox-prefix", "_INBOX_app"];
     let node = NodeProcess::spawn("node-2", &two_names, &[&login[..], &["--lease", "1s"]].concat());
+
     // The write is attempted six times a second, but the error is logged only every five seconds.
     eventually(LIMIT, "the refusal is told twice", || async {
         let log = node.log();
@@ -243,5 +272,6 @@ async fn a_denied_lease_write_is_logged_and_does_not_switch_servers() {
         if told > 1 { Ok(()) } else { Err(log) }
     })
     .await;
+
     assert!(!node.log().contains("trying another server"), "{}", node.log());
 }

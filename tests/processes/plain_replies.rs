@@ -29,18 +29,22 @@ async fn clients_in_another_account_get_responses_on_remapped_subjects() {
     let server = NatsServer::start_with(ServerOptions { extra: ACCOUNTS.to_owned(), ..ServerOptions::default() });
     let login = ["--nats-user", "ring", "--nats-password", "ring"];
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &login));
+
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     let team = ConnectOptions::with_user_and_password("team".to_owned(), "team".to_owned());
     let client = team.connect(server.url()).await.unwrap();
     for key in 0..60 {
         let set = json!({"key": format!("key-{key}"), "value": key}).to_string();
         client.request("store.set", set.into()).await.unwrap();
+
         let got = client.request(format!("store.key.get.key-{key}"), "".into()).await.unwrap();
         let got: Value = serde_json::from_slice(&got.payload).unwrap();
         assert_eq!(got["value"], json!(key), "{got}");
     }
+
     let refused = client.request("store.set", "{}".into()).await.unwrap();
     assert!(refused.headers.is_some_and(|headers| headers.get("Nats-Service-Error-Code").is_some()));
 }
@@ -48,13 +52,16 @@ async fn clients_in_another_account_get_responses_on_remapped_subjects() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_shot_clients_of_a_cluster_all_get_responses() {
     const ASKED: u64 = 600;
+
     let mut cluster = NatsCluster::start();
     cluster.connect().await;
+
     let urls = [0, 1, 2].map(|n| cluster.server(n).url());
     let nodes = [0, 1, 2].map(|n| NodeProcess::spawn(&format!("node-{n}"), &urls[n], &[]));
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     let ask = |number: u64| {
         let url = urls[usize::try_from(number % 3).unwrap()].clone();
         async move {
@@ -63,9 +70,11 @@ async fn one_shot_clients_of_a_cluster_all_get_responses() {
             client.request("cache-platform.incr", body.into()).await.map_err(|error| format!("{number}: {error}"))
         }
     };
+
     let answers: Vec<_> = stream::iter((0..ASKED).map(ask)).buffer_unordered(16).collect().await;
     let lost: Vec<String> = answers.iter().filter_map(|answer| answer.as_ref().err().cloned()).collect();
     assert_eq!(lost, Vec::<String>::new());
+
     let last = ask(0).await.unwrap();
     let last: Value = serde_json::from_slice(&last.payload).unwrap();
     assert_eq!(last["value"], json!(ASKED / 20 + 1), "{last}");
@@ -80,12 +89,15 @@ async fn same_named_rings_joined_by_a_leaf_node_are_reported_at_both_sites() {
         let extra = format!("jetstream {{ store_dir: {store:?}, domain: {domain} }}\n{leaf}\n");
         NatsServer::start_with(ServerOptions { jetstream: false, extra, ..ServerOptions::default() })
     };
+
     let hub = site("hub", format!("leafnodes {{ listen: \"127.0.0.1:{port}\" }}"));
     let shop = site("shop", format!("leafnodes {{ remotes: [{{ url: \"nats-leaf://127.0.0.1:{port}\" }}] }}"));
     let nodes = [&hub, &shop].map(|site| NodeProcess::spawn("node-1", &site.url(), &[]));
+
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     for node in &nodes {
         node.wait_log("another ring with the same name", LIMIT).await;
     }
@@ -100,19 +112,23 @@ async fn one_shot_clients_across_a_gateway_all_get_responses() {
         let route = ports[2 + own];
         let gateway = ports[own];
         let remote = ports[other];
+
         let extra = format!(
             r#"server_name: site-{own}
             cluster {{ name: C{own}, listen: "127.0.0.1:{route}", routes: ["nats://127.0.0.1:{route}"] }}
             gateway {{ name: C{own}, listen: "127.0.0.1:{gateway}", gateways: [{{ name: C{other}, url: "nats://127.0.0.1:{remote}" }}] }}
             "#
         );
+
         NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() })
     });
+
     let flags = ["--kv-replicas", "1", "--partitions", "8", "--wait", "60s"];
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &sites[0].url(), &flags));
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     let ask = async |number: usize| {
         // Include error responses, which have headers.
         let (operation, expected) =
@@ -122,10 +138,12 @@ async fn one_shot_clients_across_a_gateway_all_get_responses() {
         let said = format!(
             "CONNECT {{\"headers\":true}}\r\nSUB {inbox} 1\r\nPUB cache-platform.key.{operation}.{number} {inbox} 0\r\n\r\n"
         );
+
         socket.write_all(said.as_bytes()).await.unwrap();
         let mut lines = BufReader::new(socket).lines();
         let answered = async { while !lines.next_line().await.unwrap().unwrap().starts_with(expected) {} };
         assert!(tokio::time::timeout(LIMIT / 4, answered).await.is_ok(), "client {number} has no answer");
     };
+
     stream::iter(0..500).for_each_concurrent(4, &ask).await;
 }

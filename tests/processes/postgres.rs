@@ -32,8 +32,10 @@ async fn write(database: &Database, rows: &Rows, changes: &[(&str, Option<&str>)
         entry: value.map(|value| (Bytes::copy_from_slice(value.as_bytes()), ContentType::JSON)),
         version: Version::first_of(FENCE.epoch),
     };
+
     let writer = database.write(rows).unwrap();
     writer.begin(FENCE).await?;
+
     let batch: Vec<Written> = changes.iter().map(written).collect();
     tokio::time::timeout(LIMIT, writer.write(FENCE, &batch)).await.unwrap()
 }
@@ -64,15 +66,19 @@ async fn a_locked_row_is_reported_alone_with_or_without_a_statement_timeout() {
         "create table n(id int primary key, v int); insert into n values (1, 0), (2, 0);
          create role limited superuser login; alter role limited set statement_timeout = '5s'",
     );
+
     let (other, connection) = tokio_postgres::connect(&server.url(), tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
     other.batch_execute("begin; select from n where id = 2 for update").await.unwrap();
+
     for role in ["postgres", "limited"] {
         let database = connect(&server, role, "");
         let result = write(&database, &table("n"), &[("1", Some("1")), ("2", Some("1")), ("3", Some("1"))]).await;
         assert!(matches!(result, Err(WriteError::Busy { number: 1, .. })), "{result:?}");
+
         write(&database, &table("n"), &[("1", Some("2"))]).await.unwrap();
     }
+
     assert_eq!(server.query("select * from n order by id"), "1|2\n2|0");
 }
 
@@ -88,6 +94,7 @@ async fn failures_at_commit_and_discarded_writes_are_attributed_to_their_row() {
          alter table kept enable row level security; create policy reads on kept for select using (true);
          create role app login; grant create on schema public to app; grant all on n, kept to app",
     );
+
     let database = connect(&server, "app", "");
     assert_refused(write(&database, &table("n"), &[("1", Some("1")), ("2", Some("1")), ("3", Some("3"))]).await, 1);
     assert_refused(write(&database, &table("n"), &[("1", Some("1")), ("2", Some("13"))]).await, 1);
@@ -105,6 +112,7 @@ async fn a_writer_that_freezes_inside_a_transaction_blocks_nobody() {
              while not exists (select from resume) loop perform pg_sleep(0.05); end loop; return new; end $$;
          create trigger pause before insert on n for each row execute function pause()",
     );
+
     let database = connect(&server, "postgres", "");
     let writing = tokio::spawn(async move { write(&database, &table("n"), &[("1", Some("1"))]).await });
     eventually(LIMIT, "the trigger runs", || async {
@@ -112,9 +120,11 @@ async fn a_writer_that_freezes_inside_a_transaction_blocks_nobody() {
         if sleeping == "1" { Ok(()) } else { Err(sleeping) }
     })
     .await;
+
     server.query("insert into resume default values");
     server.query("set lock_timeout = '10s'; update nats_ring_turns set epoch = 2");
     writing.await.unwrap().unwrap();
+
     let database = connect(&server, "postgres", "");
     let late = Written { key: "1".into(), entry: None, version: Version::first_of(FENCE.epoch) };
     let result = database.write(&table("n")).unwrap().write(FENCE, &[late]).await;
@@ -177,18 +187,23 @@ async fn checks_report_wrong_queries_and_missing_privileges() {
         "create table n(id int primary key, v int); create role app login; grant all on n to app;
          revoke create on schema public from public",
     );
+
     let database = connect(&server, "app", "");
     let two_parameters = Rows::of_query("select v from n where id = $1 and v = $2");
     assert_wrong(database.load(&two_parameters).unwrap().check().await, "parameters");
+
     let writer = database.write(&table("n")).unwrap();
     for name in ["nats_ring_turns", "nats_ring_refused"] {
         assert_wrong(writer.check().await, &format!("CREATE TABLE IF NOT EXISTS {name}"));
     }
+
     connect(&server, "postgres", "").write(&table("n")).unwrap().check().await.unwrap();
     server.query("grant select, insert, update on nats_ring_turns, nats_ring_refused to app");
     assert_wrong(writer.check().await, "nats_ring_refused");
+
     let result = write(&database, &table("n"), &[("1", Some("1"))]).await;
     assert!(matches!(result, Err(WriteError::Failed(_))), "the value is not at fault: {result:?}");
+
     server.query("grant delete on nats_ring_refused to app");
     writer.check().await.unwrap();
     write(&database, &table("n"), &[("1", Some("1"))]).await.unwrap();
@@ -255,13 +270,16 @@ async fn a_pooler_that_lacks_the_database_is_a_configuration_error_but_its_outag
             let (mut socket, _) = pooler.accept().await.unwrap();
             let mut startup = vec![0; socket.read_u32().await.unwrap() as usize - 4];
             socket.read_exact(&mut startup).await.unwrap();
+
             let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
             let length = u32::try_from(fields.len() + 4).unwrap().to_be_bytes();
             socket.write_all(&[&b"E"[..], &length[..], fields.as_bytes()].concat()).await.unwrap();
         };
+
         let loader = Database::at(&url, 1).unwrap().load(&table("n")).unwrap();
         tokio::time::timeout(LIMIT, futures::future::join(loader.check(), reject_login)).await.unwrap().0
     };
+
     assert_wrong(check("no such database: shop").await, "no such database");
     let outage = check("client_login_timeout (server down)").await;
     assert!(matches!(&outage, Err(CheckError::Away(reason)) if reason.contains("server down")), "{outage:?}");

@@ -40,6 +40,7 @@ async fn ended(node: &NodeProcess) -> (i32, String) {
     let code = node.wait_exit(REFUSAL_LIMIT).await.unwrap();
     let line = node.wait_log("nats-ring: ", REFUSAL_LIMIT).await;
     assert_eq!(node.log().lines().last(), Some(line.as_str()), "the reason is the last line");
+
     (code, line)
 }
 
@@ -47,6 +48,7 @@ async fn ended(node: &NodeProcess) -> (i32, String) {
 async fn assert_refused(node: &NodeProcess, code: i32, says: &[&str]) {
     let (found, line) = ended(node).await;
     assert_eq!(found, code, "{}", node.log());
+
     for text in says {
         assert!(line.contains(text), "'{text}' is not in: {line}");
     }
@@ -58,6 +60,7 @@ async fn held(connection: &Connection) -> BTreeMap<String, usize> {
     let Some(WatchItem::Snapshot(entries)) = store.watch(WatchScope::Ring).await.unwrap().next().await else {
         panic!("the watch does not begin with a snapshot");
     };
+
     let mut held = BTreeMap::new();
     for entry in entries {
         let (Some(key @ Key::Own(_)), Some(value)) = (Key::parse(&entry.key), entry.value) else { continue };
@@ -66,6 +69,7 @@ async fn held(connection: &Connection) -> BTreeMap<String, usize> {
             *held.entry(owner.node.to_string()).or_default() += 1;
         }
     }
+
     held
 }
 
@@ -86,12 +90,14 @@ fn pretender(version: &str) -> u16 {
         "INFO {{\"server_id\":\"OLD\",\"server_name\":\"old\",\"version\":\"{version}\",\"proto\":1,\"host\":\"127.0.0.1\",\
          \"port\":{port},\"headers\":true,\"max_payload\":1048576,\"jetstream\":true}}\r\n"
     );
+
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let info = info.clone();
             std::thread::spawn(move || greet(&client, &info));
         }
     });
+
     port
 }
 
@@ -123,6 +129,7 @@ async fn an_unknown_flag_and_an_unknown_key_of_the_file_are_named() {
     assert_refused(&program(&["--nodes", "a"]), 2, &["--nodes", "see nats-ring --help"]).await;
     let before = program(&["--nats", "nats://127.0.0.1:9", "--timeout", "100ms", "status"]);
     assert_refused(&before, 3, &["127.0.0.1:9"]).await;
+
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("ring.toml");
     std::fs::write(&file, "node = \"a\"\nmemroy = \"1GiB\"\n").unwrap();
@@ -136,6 +143,7 @@ async fn urls_and_key_files_that_cannot_be_used_are_usage_errors() {
     let node = program(&bad_url);
     assert_refused(&node, 2, &["nats://host:port"]).await;
     assert!(!node.log().contains("secret"), "{}", node.log());
+
     for flag in ["--nats-creds", "--nats-nkey"] {
         assert_refused(&program(&[&http[..], &[flag, "absent.file"]].concat()), 2, &["absent.file"]).await;
     }
@@ -153,6 +161,7 @@ async fn a_busy_http_port_is_reported_before_connecting_to_nats() {
 async fn waiting_for_nats_is_logged_and_times_out() {
     let mut server = NatsServer::start();
     server.stop();
+
     let node = NodeProcess::spawn("node-1", &server.url(), &["--wait", "1s"]);
     assert_refused(&node, 3, &[&server.port().to_string(), "within 1s", "nats-server -js"]).await;
     assert!(node.log().contains("waiting for NATS at"), "{}", node.log());
@@ -162,6 +171,7 @@ async fn waiting_for_nats_is_logged_and_times_out() {
 async fn sigterm_while_waiting_for_nats_exits_with_code_0() {
     let mut server = NatsServer::start();
     server.stop();
+
     let node = NodeProcess::spawn("node-1", &server.url(), &["--wait", "5m"]);
     node.wait_log("waiting for NATS at", REFUSAL_LIMIT).await;
     node.sigterm();
@@ -201,6 +211,7 @@ async fn a_partition_count_mismatch_is_rejected_naming_both_values() {
     let server = NatsServer::start();
     let first = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "48"]);
     first.address().await;
+
     let second = NodeProcess::spawn("node-2", &server.url(), &[]);
     assert_refused(&second, 7, &["partitions = 48", "partitions = 64", "start it with the ring's value"]).await;
 }
@@ -210,8 +221,10 @@ async fn a_key_hash_mismatch_is_rejected_even_for_the_default() {
     let server = NatsServer::start();
     let first = NodeProcess::spawn("node-1", &server.url(), &["--key-hash", "nats"]);
     first.address().await;
+
     let second = NodeProcess::spawn("node-2", &server.url(), &[]);
     assert_refused(&second, 7, &["key hash = nats", "key hash = xxh3", "start it with the ring's value"]).await;
+
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(["--node", "node-2", "--nats", &server.url(), "--http", ":0"]).env("NATS_RING_KEY_HASH", "nats");
     NodeProcess::spawn_command("node-2", command).address().await;
@@ -222,6 +235,7 @@ async fn a_duplicate_node_name_is_rejected_and_the_holder_keeps_running() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let holder = NodeProcess::spawn("node-1", &server.url(), &[]);
+
     wait_held(&connection, &[("node-1", 64)]).await;
     let second = NodeProcess::spawn("node-1", &server.url(), &[]);
     assert_refused(&second, 6, &["'node-1'", "--node"]).await;
@@ -234,11 +248,13 @@ async fn a_single_node_releases_everything_on_sigterm_and_exits_with_code_0() {
     let server = NatsServer::start();
     let connection = server.connect().await;
     let node = NodeProcess::spawn("node-1", &server.url(), &["--log-format", "json"]);
+
     node.address().await;
     wait_held(&connection, &[("node-1", 64)]).await;
     node.sigterm();
     assert_eq!(node.wait_exit(SETTLE_LIMIT).await, Some(0), "{}", node.log());
     assert_eq!(held(&connection).await, BTreeMap::new());
+
     let log = node.log();
     let not_json = log.lines().find(|line| serde_json::from_str::<serde_json::Value>(line).is_err());
     assert_eq!(not_json, None, "--log-format json");
@@ -262,14 +278,18 @@ async fn sighup_drains_a_node_unless_it_is_ignored() {
             "--http",
             ":0",
         ]);
+
         NodeProcess::spawn_command(name, command)
     };
+
     let leaves = spawn("node-1", "--default-signal=HUP");
     let stays = spawn("node-2", "--ignore-signal=HUP");
     wait_held(&connection, &[("node-1", 32), ("node-2", 32)]).await;
+
     for node in [&stays, &leaves] {
         node.signal(Signal::HUP);
     }
+
     assert_eq!(leaves.wait_exit(SETTLE_LIMIT).await, Some(0), "{}", leaves.log());
     assert_eq!(held(&connection).await, BTreeMap::from([("node-2".to_owned(), 64)]));
     assert!(stays.is_running());
@@ -283,6 +303,7 @@ async fn sigterm_hands_all_partitions_to_the_other_node_and_exits_with_code_0() 
     let stays = ("node-2", 32);
     let first = NodeProcess::spawn(leaves.0, &server.url(), &[]);
     let second = NodeProcess::spawn(stays.0, &server.url(), &[]);
+
     wait_held(&connection, &[leaves, stays]).await;
     first.sigterm();
     assert_eq!(first.wait_exit(SETTLE_LIMIT).await, Some(0), "{}", first.log());
@@ -295,14 +316,17 @@ async fn a_second_signal_aborts_a_drain_with_code_130_unless_it_is_a_duplicate()
     let mut server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     wait_held(&server.connect().await, &[("node-1", 64)]).await;
+
     // Without NATS no partition can be released, so the drain runs until it is interrupted.
     server.stop();
     node.sigterm();
     node.wait_log("draining; to stop immediately", REFUSAL_LIMIT).await;
+
     // A signal within a second of the first counts as a duplicate forwarded by a wrapper.
     node.sigterm();
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert!(node.is_running(), "{}", node.log());
+
     node.sigterm();
     assert_refused(&node, 130, &["second TERM", "other nodes will take over"]).await;
 }
@@ -313,9 +337,11 @@ async fn during_the_drain_delay_a_node_is_not_ready_but_keeps_serving() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &["--drain-delay", "3s"]);
     node.wait_ready(Duration::from_secs(30)).await;
+
     let http = crate::common::http::Http::new();
     let begun = std::time::Instant::now();
     node.sigterm();
+
     let ready = node.url("/ready").await;
     let set = node.url("/set").await;
     crate::common::eventually::eventually(Duration::from_secs(2), "it is not ready", || async {
@@ -323,6 +349,7 @@ async fn during_the_drain_delay_a_node_is_not_ready_but_keeps_serving() {
         if answer.status == 503 && answer.text().contains("shutting down") { Ok(()) } else { Err(answer.text()) }
     })
     .await;
+
     let stored = http.post(&set, &serde_json::json!({"key": "k", "value": 1})).await.unwrap();
     assert_eq!(stored.status, 200, "{}", stored.text());
     assert_eq!(node.wait_exit(Duration::from_secs(30)).await, Some(0), "{}", node.log());
@@ -333,26 +360,33 @@ async fn during_the_drain_delay_a_node_is_not_ready_but_keeps_serving() {
 async fn a_node_waiting_for_nats_is_live_and_serves_queued_requests_after_joining() {
     let mut server = NatsServer::start();
     server.stop();
+
     let port = crate::common::ports::free_ports(1)[0];
     let at = format!("127.0.0.1:{port}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+
     command.args(["--node", "node-1", "--nats", &server.url(), "--http", &at]);
     let node = NodeProcess::spawn_command("node-1", command);
     let http = crate::common::http::Http::with_limit(Duration::from_secs(20));
+
     crate::common::eventually::eventually(Duration::from_secs(10), "it answers", || async {
         let answer = http.get(&format!("http://{at}/health")).await?;
         if answer.text().contains("starting") { Ok(()) } else { Err(answer.text()) }
     })
     .await;
+
     let ready = http.get(&format!("http://{at}/ready")).await.unwrap();
     assert!(ready.status == 503 && ready.text().contains("waiting for NATS"), "{}", ready.text());
+
     let body = serde_json::json!({"key": "k", "value": 1});
     let url = format!("http://{at}/set");
     let set = http.post(&url, &body);
+
     let start = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
         server.start_again();
     };
+
     let (set, ()) = tokio::join!(set, start);
     assert_eq!(set.unwrap().status, 200, "{}", node.log());
 }
@@ -397,6 +431,7 @@ async fn a_node_whose_log_cannot_be_written_serves_and_drains() {
         let mut command = Command::new("bash");
         command.args(["-c", &format!("exec \"$@\" {log}"), "-", env!("CARGO_BIN_EXE_nats-ring")]);
         command.args(["--node", "node-1", "--http", ":0", "--nats", &server.url()]);
+
         let node = NodeProcess::spawn_command("node-1", command);
         wait_held(&connection, &[("node-1", 64)]).await;
         node.sigterm();

@@ -34,9 +34,11 @@ impl Ring {
         let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
         let more = ["--watched", "false"];
         let nodes: Vec<_> = NODES.iter().map(|name| NodeProcess::spawn(name, &server.url(), &more)).collect();
+
         for node in &nodes {
             node.wait_ready(READY).await;
         }
+
         let http = Http::new();
         let strong = nodes[0].url("/v1/count?consistency=strong").await;
         eventually(READY, "every partition has all its copies", || async {
@@ -44,6 +46,7 @@ impl Ring {
             if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
         })
         .await;
+
         let nats = async_nats::connect(server.url()).await.unwrap();
         Self { nodes, http, nats, monitoring_port, _server: server }
     }
@@ -58,6 +61,7 @@ impl Ring {
         let subject = format!("cache-platform.{operation}");
         let answer = self.nats.request(subject, body.to_string().into()).await.unwrap();
         let stale = answer.headers.is_some_and(|headers| headers.get("Nats-Ring-Stale").is_some());
+
         (serde_json::from_slice(&answer.payload).unwrap(), stale)
     }
 }
@@ -70,34 +74,44 @@ async fn reads_survive_a_node_crash_and_replica_reads_are_marked_stale() {
             ring.ask("set", json!({"key": format!("k{number}"), "value": number, "consistency": "strong"})).await;
         assert_eq!(stored["success"], true, "{stored}");
     }
+
     let urls = [ring.nodes[1].url("").await, ring.nodes[2].url("").await];
     assert!(ring.is_connected(NODES[0]).await);
+
     ring.nodes[0].kill9();
+
     // Core NATS loses a request that it delivers to a closed connection, and no node can see that request.
     eventually(READY, "NATS notices the closed connections", || async {
         if ring.is_connected(NODES[0]).await { Err("still connected") } else { Ok(()) }
     })
     .await;
+
     let began = Instant::now();
     let mut took = Vec::new();
     let mut stale = [0, 0];
+
     while began.elapsed() < WATCHED_FOR {
         for number in 0..KEYS {
             let url = format!("{}/v1/keys/k{number}", urls[number % 2].trim_end_matches('/'));
             let asked = Instant::now();
             let answer = ring.http.get(&url).await.unwrap();
+
             took.push(asked.elapsed());
             assert_eq!((answer.status, answer.text()), (200, number.to_string()));
+
             stale[0] += usize::from(answer.headers.contains_key("stale"));
             let (got, of_copy) = ring.ask("get", json!({"key": format!("k{number}")})).await;
             assert_eq!(got["value"], number, "{got}");
+
             stale[1] += usize::from(of_copy);
         }
     }
+
     took.sort_unstable();
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize];
     eprintln!("{} reads over HTTP: p50 {:?}, p99.9 {:?}, longest {:?}", took.len(), at(0.5), at(0.999), at(1.0));
     assert!(stale.iter().all(|stale| *stale > 0), "copies answered over HTTP and NATS: {stale:?}");
+
     let last = ring.http.get(&format!("{}/v1/keys/k0", urls[0].trim_end_matches('/'))).await.unwrap();
     assert!(!last.headers.contains_key("stale"), "it has an owner again");
 }
@@ -107,35 +121,44 @@ async fn the_near_cache_serves_remote_keys_within_the_staleness_bound() {
     let server = NatsServer::start();
     let more = ["--near-cache", "4MiB", "--max-staleness", "500ms"];
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &more));
+
     for node in &nodes {
         node.wait_ready(READY).await;
     }
+
     let http = Http::new();
     let nats = async_nats::connect(server.url()).await.unwrap();
     let value = |number: usize| json!({"key": "k", "value": number});
     let urls = [nodes[0].url("/v1/keys/k").await, nodes[1].url("/v1/keys/k").await];
+
     for number in 0..3 {
         assert_eq!(http.post(&nodes[number % 2].url("/set").await, &value(number)).await.unwrap().status, 200);
         let written = Instant::now();
         let mut stale = 0;
         let mut plain_stale = 0;
+
         while written.elapsed() < Duration::from_millis(1500) {
             for url in &urls {
                 let asked = written.elapsed();
                 let answer = http.get(url).await.unwrap();
                 let is_old = answer.text() != number.to_string();
                 assert!(!is_old || asked < Duration::from_millis(500), "{} {asked:?} after {number}", answer.text());
+
                 stale += usize::from(answer.headers.contains_key("stale"));
             }
+
             for (body, may_be_old) in [(r#"{"key":"k"}"#, false), (r#"{"key":"k","read_from":"nearest"}"#, true)] {
                 let answer = nats.request("cache-platform.get", body.into()).await.unwrap();
                 let answer: Value = serde_json::from_slice(&answer.payload).unwrap();
                 assert!(answer["value"] == number || may_be_old && answer["stale"].is_number(), "{body}: {answer}");
+
                 plain_stale += usize::from(answer["stale"].is_number());
             }
         }
+
         assert!(stale > 0 && plain_stale > 0, "one of the two does not own it: {stale} {plain_stale}");
     }
+
     let stats = [nodes[0].url("/stats").await, nodes[1].url("/stats").await];
     let stats = [http.get(&stats[0]).await.unwrap().json(), http.get(&stats[1]).await.unwrap().json()];
     let hits = stats.iter().map(|stats| stats["cache"]["near"]["hits"].as_u64().unwrap()).sum::<u64>();
@@ -158,6 +181,7 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
             if number % 2 == 0 {
                 return ring.http.post(&url, &json!(null)).await.unwrap().text();
             }
+
             loop {
                 let (answer, _) = ring.ask("get-or-load", json!({"key": "report"})).await;
                 match answer["error"]["code"].as_str() {
@@ -172,6 +196,7 @@ async fn clients_of_any_kind_load_a_missing_key_once() {
         let headers = [("if-match", permit.as_str()), ("content-type", "text/plain")];
         let put = ring.http.request_with(hyper::Method::PUT, &url, &headers, Some("loaded".into())).await.unwrap();
         assert_eq!(put.status, 201, "{}", put.text());
+
         let late = ring.http.request_with(hyper::Method::PUT, &url, &headers, Some("late".into())).await.unwrap();
         assert_eq!(late.status, 412, "{}", late.text());
     };

@@ -45,12 +45,15 @@ impl Bed {
         let server = NatsServer::start();
         let first = spawn(&server, "node-1", more);
         first.wait_ready(LIMIT).await;
+
         let second = spawn(&server, "node-2", more);
         second.wait_ready(LIMIT).await;
+
         let ring = RingName::new("cache-platform").unwrap();
         let client = RingClient::connect(server.connect_options(), ring).await.unwrap();
         let cache = CacheClient::new(std::sync::Arc::new(client), Limits { max_value_bytes: 1 << 19 });
         let bed = Self { server, nodes: [first, second], cache };
+
         bed.two_copies().await;
         bed.write(ENTRIES, 0, Consistency::Quorum).await;
         bed
@@ -73,6 +76,7 @@ impl Bed {
             let cache = cache.clone();
             async move { cache.set(format!("key-{number}").into(), value(number, round).into(), None).await.map(|_| ()) }
         });
+
         futures::stream::iter(writes).buffer_unordered(8).try_collect::<()>().await.unwrap();
     }
 
@@ -84,6 +88,7 @@ impl Bed {
                 text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}: {text}"));
             line.trim().parse::<f64>().unwrap() as u64
         };
+
         (of("nats_ring_copied_bytes_total "), of("nats_ring_difference_bytes_total "))
     }
 
@@ -91,6 +96,7 @@ impl Bed {
     async fn assert_second_has_all(&mut self) {
         self.nodes[0].sigterm();
         assert_eq!(self.nodes[0].wait_exit(LIMIT).await, Some(0));
+
         for number in (0..ENTRIES).step_by(7).chain(0..AGAIN) {
             let found = self.cache.get(format!("key-{number}").into()).await.unwrap().found.map(|found| found.value);
             let expected = value(number, usize::from(number < AGAIN));
@@ -103,6 +109,7 @@ fn report(what: &str, (before, after): ((u64, u64), (u64, u64))) -> u64 {
     let copied = after.0 - before.0;
     let missed = after.1 - before.1;
     println!("{what}: {copied} bytes of copies and {missed} of what was missed, of {} in all", ENTRIES * VALUE_BYTES);
+
     copied + missed
 }
 
@@ -115,7 +122,9 @@ async fn a_node_frozen_past_its_lease_is_sent_what_it_missed() {
     bed.write(AGAIN, 1, Consistency::Eventual).await;
     bed.nodes[1].sigcont();
     bed.two_copies().await;
+
     let sent = report("frozen past its lease", (before, bed.sent().await));
+
     // Writes replicated while the node was still in the in-sync set reached its socket, and are not counted.
     assert!((MEGABYTE / 2..=2 * MEGABYTE).contains(&sent), "{sent}");
     bed.assert_second_has_all().await;
@@ -128,14 +137,18 @@ async fn a_restarted_node_resumes_from_its_persisted_data() {
     let keep = ["--keep", folder.path().to_str().unwrap()];
     let mut bed = Bed::start(&keep).await;
     let before = bed.sent().await;
+
     bed.nodes[1].sigterm();
     assert_eq!(bed.nodes[1].wait_exit(LIMIT).await, Some(0));
     assert_eq!(kept(folder.path()), 4, "one partition, the ring file and two locks: {}", bed.nodes[1].log());
+
     bed.write(AGAIN, 1, Consistency::Eventual).await;
     bed.nodes[1] = spawn(&bed.server, "node-2", &keep);
     bed.two_copies().await;
+
     let sent = report("restarted with what it kept", (before, bed.sent().await));
     assert!((MEGABYTE..=2 * MEGABYTE).contains(&sent), "{sent}");
     assert_eq!(kept(folder.path()), 3, "two locks, and the directory of the loaded files");
+
     bed.assert_second_has_all().await;
 }

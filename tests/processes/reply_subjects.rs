@@ -46,6 +46,7 @@ impl Rings {
             let flags = format!(
                 "--platform {ring} --partitions 4 --nats-user ring --nats-password ring --nats-inbox-prefix {name}"
             );
+
             NodeProcess::spawn(name, &server.url(), &flags.split(' ').collect::<Vec<_>>())
         });
         for node in &nodes {
@@ -154,6 +155,7 @@ async fn responses_to_discovery_and_node_requests_do_no_harm() {
         for reply in &harmful {
             rings.admin.publish_with_reply(subject.to_owned(), reply.clone(), "".into()).await.unwrap();
         }
+
         rings.admin.request(subject.to_owned(), "".into()).await.unwrap();
     }
 

@@ -42,15 +42,18 @@ impl Bed {
         let ring = RingName::new("cache-platform").unwrap();
         let folder = tempfile::tempdir().unwrap();
         let first = spawn(&server, &folder, delay, 1);
+
         first.wait_ready(LIMIT).await;
         let client = RingClient::connect(server.connect_options(), ring).await.unwrap();
         let cache = CacheClient::new(std::sync::Arc::new(client), Limits { max_value_bytes: 1 << 19 });
         let mut bed = Self { server, nodes: vec![first], cache, folder, delay };
+
         for number in 2..=4 {
             let node = spawn(&bed.server, &bed.folder, delay, number);
             node.wait_ready(LIMIT).await;
             bed.nodes.push(node);
         }
+
         bed.at_rest(4).await;
         bed.write(ENTRIES, 0, Consistency::Quorum).await;
         bed
@@ -69,6 +72,7 @@ impl Bed {
             let held = |node: &String| sets.iter().filter(|set| set.contains(node)).count();
             let full = sets.iter().all(|set| set.len() == 3) && holders.len() == nodes;
             let even = holders.iter().all(|node| held(node) == PARTITIONS * 3 / nodes);
+
             if full && even { Ok(sets) } else { Err(format!("{sets:?}")) }
         })
         .await
@@ -80,6 +84,7 @@ impl Bed {
             let cache = cache.clone();
             async move { cache.set(format!("key-{number}").into(), value(number, round).into(), None).await.map(|_| ()) }
         });
+
         futures::stream::iter(writes).buffer_unordered(8).try_collect::<()>().await.unwrap();
     }
 
@@ -100,6 +105,7 @@ impl Bed {
             sum.0 += of("nats_ring_copied_bytes_total ").parse::<f64>().unwrap() as u64;
             sum.1 += of("nats_ring_difference_bytes_total ").parse::<f64>().unwrap() as u64;
         }
+
         sum
     }
 
@@ -114,7 +120,9 @@ fn spawn(server: &NatsServer, folder: &tempfile::TempDir, delay: &str, number: u
     let name = format!("node-{number}");
     let keep = folder.path().join(&name);
     std::fs::create_dir_all(&keep).unwrap();
+
     let partitions = PARTITIONS.to_string();
+
     // A long lease, so that a loaded machine causes no unintended eviction.
     let settings = ["--partitions", &partitions, "--lease", "6s", "--return-delay", delay, "--keep"];
     let settings: Vec<&str> = settings.into_iter().chain([keep.to_str().unwrap()]).collect();
@@ -130,6 +138,7 @@ fn sets(ring: &Value) -> Sets {
         let replicas = partition["replicas"].as_array().unwrap().iter();
         replicas.map(|name| name.as_str().unwrap().to_owned()).collect()
     };
+
     ring["partitions"].as_array().unwrap().iter().map(names).collect()
 }
 
@@ -138,28 +147,35 @@ async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
     let mut bed = Bed::start("5m").await;
     let before = bed.at_rest(4).await;
     let sent_before = bed.sent(&bed.nodes[..3]).await;
+
     bed.stop_last().await;
     let ring = bed.ring().await;
     let kept = &ring["places_kept"][0];
     assert_eq!((kept["node"].as_str(), kept["places"].as_u64()), (Some("node-4"), Some(9)), "{ring}");
     assert!(kept["remaining_seconds"].as_f64().unwrap() > 60.0, "{kept}");
+
     let without = |set: &BTreeSet<String>| set.iter().filter(|name| *name != "node-4").cloned().collect();
     assert_eq!(sets(&ring), before.iter().map(without).collect::<Sets>(), "nobody is made a copy");
+
     bed.write(AGAIN, 1, Consistency::Quorum).await;
     bed.nodes[3] = spawn(&bed.server, &bed.folder, bed.delay, 4);
     bed.nodes[3].wait_ready(LIMIT).await;
     assert_eq!(bed.at_rest(4).await, before, "as before");
+
     let sent = bed.sent(&bed.nodes[..3]).await;
     let copied = sent.0 - sent_before.0;
     let missed = sent.1 - sent_before.1;
+
     println!(
         "restarted: {copied} bytes of copies and {missed} of what was missed, of {} in all",
         ENTRIES * VALUE_BYTES
     );
+
     let anew = (AGAIN * VALUE_BYTES) as u64;
     assert_eq!(copied, 0);
     assert!((anew / 3..anew * 3 / 2).contains(&missed), "{missed} of {anew}");
     assert_eq!(bed.sent(&bed.nodes[3..]).await.0, 0, "nor by the one that is back");
+
     bed.assert_holds().await;
 }
 
@@ -170,12 +186,15 @@ async fn replicas_are_reassigned_after_the_return_delay() {
     bed.stop_last().await;
     assert_eq!(bed.ring().await["places_kept"][0]["node"], "node-4");
     assert_eq!(bed.sent(&bed.nodes[..3]).await.0, before.0);
+
     bed.nodes[0].wait_log("no longer reserved", LIMIT).await;
     bed.at_rest(3).await;
+
     let copied = bed.sent(&bed.nodes[..3]).await.0 - before.0;
     println!("not back: {copied} bytes of copies, of {} in all", ENTRIES * VALUE_BYTES);
     assert!(copied > (ENTRIES * VALUE_BYTES / 2) as u64, "{copied}");
     assert_eq!(bed.ring().await["places_kept"], serde_json::json!([]));
+
     bed.write(AGAIN, 1, Consistency::Strong).await;
     bed.assert_holds().await;
 }

@@ -51,9 +51,11 @@ impl Ring {
         let nats = async_nats::connect(server.url()).await.unwrap();
         let http = Client::builder(TokioExecutor::new()).build_http();
         let ring = Self { nodes, http, nats, _server: server };
+
         for node in &ring.nodes {
             node.wait_ready(READY).await;
         }
+
         eventually(READY, "both own half of the ring", || async {
             let table = ring.ask(0, "GET /ring", &[], "").await.json();
             let count =
@@ -61,6 +63,7 @@ impl Ring {
             if (count("node-1"), count("node-2")) == (32, 32) { Ok(()) } else { Err(table.to_string()) }
         })
         .await;
+
         ring
     }
 
@@ -71,12 +74,14 @@ impl Ring {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
+
         let request = request.body(Full::new(body.into())).unwrap();
         let exchange = async {
             let (parts, body) = self.http.request(request).await.unwrap().into_parts();
             let body = body.collect().await.unwrap().to_bytes();
             Answer { status: parts.status.as_u16(), headers: parts.headers, body }
         };
+
         tokio::time::timeout(READY, exchange).await.unwrap()
     }
 
@@ -86,6 +91,7 @@ impl Ring {
         if answer.status >= 400 && !line.starts_with("HEAD") {
             assert!(answer.json()["error"]["code"].is_string(), "{:?}", answer.body);
         }
+
         answer.status
     }
 
@@ -93,9 +99,11 @@ impl Ring {
         let subject = format!("cache-platform.{operation}");
         let answer = self.nats.request(subject, body.to_string().into()).await.unwrap();
         let mut read: Value = serde_json::from_slice(&answer.payload).unwrap();
+
         if let Some(headers) = answer.headers {
             read["status"] = json!(headers.get("Nats-Service-Error-Code").unwrap().as_str());
         }
+
         read
     }
 
@@ -106,8 +114,10 @@ impl Ring {
             let key = format!("dir/key {number}");
             let owner = self.ask(0, &format!("GET /owner?key=dir/key+{number}"), &[], "").await.json();
             let at = usize::from(owner["owner"] == "node-2");
+
             keys[at] = key;
         }
+
         assert!(keys.iter().all(|key| !key.is_empty()));
         keys.map(|key| key.replace(' ', "%20"))
     }
@@ -121,6 +131,7 @@ async fn every_node_answers_for_every_key_with_the_same_statuses_and_headers() {
             contract(&ring, node, &format!("/v1/keys/{key}")).await;
         }
     }
+
     let metrics = ring.ask(0, "GET /metrics", &[], "").await;
     let metrics = String::from_utf8(metrics.body.to_vec()).unwrap();
     for operation in ["get", "set", "delete", "touch", "persist", "inspect"] {
@@ -128,6 +139,7 @@ async fn every_node_answers_for_every_key_with_the_same_statuses_and_headers() {
         let count = metrics.lines().find_map(|l| l.strip_prefix(&line)).unwrap_or_else(|| panic!("no {operation}"));
         assert!(count.trim().parse::<u64>().unwrap() > 0, "{operation}: {count}");
     }
+
     assert!(metrics.contains(r#"operation="set",outcome="precondition_failed"} "#), "{metrics}");
 }
 
@@ -228,9 +240,11 @@ async fn increments_at_both_nodes_over_http_and_nats_add_up_exactly() {
         assert_eq!(answers.iter().filter(|answer| answer.status == 201).count(), 1);
         assert!(answers.iter().all(|answer| answer.body == answers[0].body), "all get the one that was stored");
     }
+
     let got = ring.nats.request("cache-platform.key.incr.counter", "5".into()).await.unwrap();
     let got: Value = serde_json::from_slice(&got.payload).unwrap();
     assert_eq!(got["value"], 5, "{got}");
+
     let taken = ring.over_nats("get-or-set", json!({"key": "counter", "value": 9})).await;
     assert_eq!((&taken["stored"], &taken["value"]), (&json!(false), &json!(5)));
 }
@@ -243,16 +257,20 @@ async fn an_entry_keeps_its_type_etag_age_and_expiry_across_a_handoff() {
     let put = [("content-type", "text/css"), ("cache-control", "max-age=900")];
     let created = ring.ask(0, &format!("PUT {path}"), &put, "a{}").await;
     let tag = created.header("etag").to_owned();
+
     // Let the entry age, so that a reset of its age would be visible.
     tokio::time::sleep(Duration::from_millis(2100)).await;
     ring.nodes[1].sigterm();
     assert_eq!(ring.nodes[1].wait_exit(READY).await, Some(0));
+
     let got = ring.ask(0, &format!("GET {path}"), &[], "").await;
     assert_eq!((got.status, got.header("content-type"), got.header("etag")), (200, "text/css", &*tag));
     assert!(got.header("age").parse::<u64>().unwrap() >= 2, "{}", got.header("age"));
+
     let max_age = got.header("cache-control").strip_prefix("max-age=").and_then(|rest| rest.strip_suffix(", no-cache"));
     let max_age: u64 = max_age.unwrap().parse().unwrap();
     assert!((899..=900).contains(&max_age), "{max_age}");
+
     // The new owner evaluates conditions against the same version.
     assert_eq!(ring.status(0, &format!("DELETE {path}"), &[("if-match", &tag)]).await, 204);
 }
@@ -270,8 +288,10 @@ async fn exactly_one_racing_conditional_write_wins() {
             let won: Vec<_> = answers.iter().filter(|answer| answer.status == 204).collect();
             assert_eq!(won.len(), 1);
             assert!(answers.iter().all(|answer| [204, 412].contains(&answer.status)));
+
             let next = won[0].header("etag").to_owned();
             assert_eq!(ring.ask(1, &format!("GET /v1/keys/{key}"), &[], "").await.header("etag"), next);
+
             tag = next;
         }
     }

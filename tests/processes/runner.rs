@@ -29,6 +29,7 @@ fn a_test_that_lacks_its_tool_is_skipped_and_the_tool_is_named() {
         test.env("MESSAGE", &message);
         execute(test, limit)
     };
+
     assert_eq!(after_skipping("exit 101", LIMIT), Outcome::Skipped { missing_tool: "a tool".to_owned() });
     assert!(matches!(after_skipping("echo 'thread panicked at a.rs'; exit 101", LIMIT), Outcome::Failed { .. }));
     assert!(matches!(after_skipping("exec sleep 60", Duration::from_millis(300)), Outcome::Failed { .. }));
@@ -38,6 +39,7 @@ fn a_test_that_lacks_its_tool_is_skipped_and_the_tool_is_named() {
 fn a_test_that_fails_or_hangs_is_reported_with_its_output() {
     assert_eq!(execute(shell("true"), LIMIT), Outcome::Passed);
     assert_eq!(execute(shell("echo no; exit 101"), LIMIT), Outcome::Failed { output: "no\n\nexit status: 101".into() });
+
     let hung = execute(shell("exec sleep 60"), Duration::from_millis(50));
     assert_eq!(hung, Outcome::Failed { output: "\nkilled after 50ms".into() });
 }
@@ -48,8 +50,10 @@ fn a_failure_fails_the_run_and_a_skip_does_so_only_if_skips_are_forbidden() {
         let report = Report::new(2);
         report.record("first", Outcome::Passed, Duration::ZERO);
         report.record("second", outcome, Duration::ZERO);
+
         report.finish(allows_skips)
     };
+
     let skipped = || Outcome::Skipped { missing_tool: "a tool".to_owned() };
     assert!(succeeds(Outcome::Passed, false) && succeeds(skipped(), true));
     assert!(!succeeds(skipped(), false) && !succeeds(Outcome::Failed { output: String::new() }, true));

@@ -41,6 +41,7 @@ fn assert_logs_in(home: &Home, server: &NatsServer, arguments: &[&str], variable
     let command = ["get", "k", "--timeout", "60s", "--platform", "absent", "--nats", &server.url()];
     let run = home.run(&[&command, arguments].concat(), &[variables, &[("RUST_LOG", "trace")]].concat());
     assert!(run.code == Some(12) && !run.err.contains(SECRET), "{arguments:?}: {run:?}");
+
     run
 }
 
@@ -79,6 +80,7 @@ async fn errors_in_a_settings_file_do_not_quote_a_secret() {
     let home = Home::new();
     let server = server("");
     let store = |url: &str| format!("store: {{url: '{url}', table: t, key: k}}");
+
     for (name, text, says) in [
         ("r.yaml", "http-token:s3cret", "a space must follow each colon"),
         ("r.yaml", "{http-token:s3cret}", "line 1: unknown key"),
@@ -107,6 +109,7 @@ async fn errors_in_flags_do_not_quote_a_secret() {
     let server = server("");
     let pem = "-----BEGIN PRIVATE KEY-----\ns3cret\n";
     let seed = KeyPair::new_user().seed().unwrap();
+
     for (arguments, says) in [
         (&["--nats-password", "-s3cret"][..], "--nats-password=VALUE"),
         (&["--nats-password", "-5s3cret"], "--nats-password=VALUE"),
@@ -138,6 +141,7 @@ fn help_shows_no_value_of_a_variable() {
     let names = help.split("[env: ").skip(1).map(|rest| rest.split(']').next().unwrap());
     let variables: Vec<_> = names.map(|name| (name, SECRET)).collect();
     assert!(variables.len() > 40, "{help}");
+
     for command in ["--help", "-h", "help serve", "config --help", "bench --help", "dev -help", "completion zsh"] {
         let run = home.run(&command.split(' ').collect::<Vec<_>>(), &variables);
         assert!(run.code == Some(0) && !format!("{run:?}").contains(SECRET), "{command}: {run:?}");
@@ -182,17 +186,22 @@ async fn secrets_are_read_from_files() {
 async fn an_empty_secret_in_the_environment_gets_a_warning() {
     let home = Home::new();
     let server = server("");
+
     // The empty variable does not hide the file's token, which keeps its leading zero.
     home.write("ring.yaml", "http-token:\n  0123");
     let variables = [("NATS_RING_HTTP_TOKEN", ""), ("NATS_RING_NATS_TOKEN", ""), ("NATS_RING_HTTP_KEY_FILE", "a")];
     let started = node(&home, &server, &["--config", "ring.yaml"], &variables);
+
     started.wait_ready(LIMIT).await;
     assert_eq!((status_with_token(&started, "123").await, status_with_token(&started, "0123").await), (401, 200));
+
     for warning in ["HTTP_TOKEN is set but empty", "NATS_TOKEN is set but empty", "did you mean NATS_RING_HTTP_KEY?"] {
         assert!(started.log().contains(warning), "{warning}: {}", started.log());
     }
+
     let command = assert_logs_in(&home, &server, &[], &variables).err;
     assert!(command.contains("NATS_TOKEN is set but empty") && !command.contains("HTTP_TOKEN"), "{command}");
+
     let config: Value = serde_json::from_str(&home.run(&["config", "--json"], &variables).out).unwrap();
     assert_eq!(config["warnings"].as_array().unwrap().len(), 3, "{config}");
 }
@@ -223,6 +232,7 @@ async fn a_context_with_embedded_credentials_works_and_they_are_never_shown() {
     ] {
         home.write_context("c", &context);
         assert_hidden(&assert_logs_in(&home, &server, &["--context", "c"], &variables).err);
+
         let config = home.run(&["config", "--context", "c"], &variables);
         assert_eq!(config.code, Some(0), "{config:?}");
         assert_hidden(&config.out);
@@ -247,6 +257,7 @@ fn a_context_may_embed_an_nkey_or_refer_to_a_password() {
     let users = format!("{{ nkey: {} }}, {{ user: ann, password: {SECRET:?} }}", key.public_key());
     let server = server(&format!("authorization {{ users: [ {users} ] }}"));
     let file = home.write("password", &format!("{SECRET}\n"));
+
     for (context, variables) in [
         (json!({"nkey": embedded(&key.seed().unwrap())}), &[][..]),
         (json!({"user": "ann", "password": SECRET}), &[]),

@@ -42,6 +42,7 @@ async fn tagged_entries_are_listed_counted_and_invalidated_and_stay_gone_when_th
     loop {
         let page = http.get(&nodes[2].url(&format!("/v1/keys?limit=70{cursor}")).await).await.unwrap().json();
         keys.extend(page["keys"].as_array().unwrap().iter().map(Value::to_string));
+
         match page["cursor"].as_str() {
             Some(next) => cursor = format!("&cursor={next}"),
             None => break,

@@ -35,6 +35,7 @@ impl World {
         let names = ["node-1", "node-2", "node-3"];
         let nodes = names.map(|name| NodeProcess::spawn(name, &server.url(), &["--lease", "1s"])).into();
         let world = Self { server, nodes, http: Http::new() };
+
         world.whole().await;
         world
     }
@@ -46,12 +47,14 @@ impl World {
             node.wait_ready(LIMIT).await;
             let health = node.url("/health?scope=ring").await;
             let ring = node.url("/ring").await;
+
             eventually(LIMIT, &format!("{} sees a whole ring of {names:?}", node.name), || async {
                 let health = self.http.get(&health).await?;
                 let ring = self.http.get(&ring).await?.json();
                 let owners: Vec<&str> = owners(&ring);
                 let all = names.iter().all(|name| owners.contains(name));
                 let only = owners.iter().all(|owner| names.contains(owner));
+
                 if health.status == 200 && all && only { Ok(()) } else { Err(format!("{} {ring}", health.text())) }
             })
             .await;
@@ -85,6 +88,7 @@ impl World {
         for number in 0..KEYS {
             self.set(number % self.nodes.len(), json!({"key": format!("k{number}"), "value": round})).await;
         }
+
         self.get_all(round).await;
     }
 
@@ -158,6 +162,7 @@ async fn a_server_older_than_the_minimum_version_is_rejected() {
     let server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     assert_eq!(node.wait_exit(LIMIT).await, Some(3), "{}", node.log());
+
     let line = node.wait_log("nats-ring: ", LIMIT).await;
     assert!(line.contains(TOO_OLD) && line.contains("upgrade it to 2.11.0 or later"), "{line}");
 }
@@ -167,6 +172,7 @@ async fn begin_ring(server: &NatsServer) {
     let other = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &other.url(), &[]);
     node.wait_ready(LIMIT).await;
+
     let bucket = async |server: &NatsServer| {
         let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
         let config =
@@ -176,6 +182,7 @@ async fn begin_ring(server: &NatsServer) {
             Err(_) => jetstream.create_key_value(config).await.unwrap(),
         }
     };
+
     let meta = bucket(&other).await.get("meta").await.unwrap().unwrap();
     bucket(server).await.put("meta", meta).await.unwrap();
 }
@@ -186,8 +193,10 @@ async fn a_server_that_loses_keys_is_rejected_for_a_new_ring_and_warned_about_fo
     let server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     assert_eq!(node.wait_exit(LIMIT).await, Some(3), "{}", node.log());
+
     let line = node.wait_log("nats-ring: ", LIMIT).await;
     assert!(line.contains(LOSES_KEYS) && line.contains("upgrade it to 2.12.10 or later"), "{line}");
+
     begin_ring(&server).await;
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(LIMIT).await;

@@ -27,12 +27,14 @@ impl SqliteRing {
         let folder = tempfile::tempdir().unwrap();
         let database = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
         database.execute_batch(&format!("pragma journal_mode = wal; {schema}")).unwrap();
+
         let store = |(table, settings): &(&str, &str)| {
             format!(
                 "[[store]]\nurl = 'sqlite:shop.db'\nprefix = '{table}:'\ntable = '{table}'\nkey = 'id'\n\
                  value = 'v'\n{settings}\n"
             )
         };
+
         std::fs::write(folder.path().join("ring.toml"), stores.iter().map(store).collect::<String>()).unwrap();
         let mut ring = Self { nodes: Vec::new(), server: NatsServer::start(), database, folder, http: Http::new() };
         for number in 1..=node_count {
@@ -40,9 +42,11 @@ impl SqliteRing {
             let command = ring.program(&["--node", &name, "--http", ":0", "--partitions", "4"]);
             ring.nodes.push(NodeProcess::spawn_command(&name, command));
         }
+
         for node in &ring.nodes {
             node.wait_ready(LIMIT).await;
         }
+
         ring
     }
 
@@ -50,6 +54,7 @@ impl SqliteRing {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
         command.current_dir(self.folder.path()).args(arguments);
         command.args(["--nats", &self.server.url(), "--config", "ring.toml"]);
+
         command
     }
 
@@ -58,11 +63,13 @@ impl SqliteRing {
         let url = self.nodes[0].url(&format!("/v1/keys/{path}")).await;
         let id = path.replace([':', '/'], "-");
         let headers = [("content-type", "text/plain"), ("idempotency-key", id.as_str())];
+
         let answer = eventually(LIMIT, path, || async {
             let answer = self.http.request_with(method.clone(), &url, &headers, Some(body.into())).await?;
             if answer.status < 500 { Ok(answer) } else { Err(answer.text()) }
         })
         .await;
+
         assert!(answer.status < 300, "{path}: {}", answer.text());
     }
 
@@ -82,17 +89,22 @@ async fn a_retry_writes_a_chain_of_rows_across_stores_whatever_their_order() {
     let schema = "create table a(id integer primary key, v integer references b(id));
                   create table b(id integer primary key, v integer references a(id));
                   insert into b values (0, null)";
+
     let ring = SqliteRing::start(1, schema, &[("a", WRITE_THROUGH), ("b", WRITE_THROUGH)]).await;
+
     // This creates the table of records.
     assert!(ring.program(&["store", "refused"]).output().unwrap().status.success());
+
     // Each row refers to the next one, except for the orphan at the end.
     let records = [("a", 5, 4), ("b", 4, 3), ("a", 3, 2), ("b", 2, 1), ("a", 1, 0), ("a", 9, 9)];
     for (order, (table, id, parent)) in records.into_iter().enumerate() {
         let record = format!("'{table} {table}:', '{table}:{id}', '1.1', '{parent}', 'no', '{order}'");
         ring.database.execute_batch(&format!("insert into nats_ring_refused values ({record})")).unwrap();
     }
+
     let output = ring.program(&["store", "retry", "--json"]).output().unwrap();
     assert!(!output.status.success(), "{output:?}");
+
     let report: Value = serde_json::Deserializer::from_slice(&output.stdout).into_iter().next().unwrap().unwrap();
     let orphan = json!({ "key": "a:9", "reason": "the database rejected the write: FOREIGN KEY constraint failed" });
     assert_eq!(report, json!({ "written": 5, "failed": 1, "superseded": 0, "failures": [orphan] }));
@@ -114,8 +126,10 @@ async fn incr_and_append_treat_null_like_a_missing_row() {
                   create table note(id integer primary key, v text); insert into note values (1, null), (2, 'null')";
     let as_text = "mode = 'write-through'\ncontent-type = 'text/plain'";
     let ring = SqliteRing::start(1, schema, &[("n", WRITE_THROUGH), ("note", as_text)]).await;
+
     ring.send(Method::POST, "n:1/incr", "5").await;
     assert_eq!(ring.text("select cast(v as text) from n"), "5");
+
     for (id, expected) in [(1, "able"), (2, "nullable")] {
         ring.send(Method::POST, &format!("note:{id}/append"), "able").await;
         assert_eq!(ring.text(&format!("select v from note where id = {id}")), expected);
@@ -128,28 +142,35 @@ async fn nodes_that_stop_together_report_each_lost_write_once() {
     let schema = "create table n(id integer primary key, v integer)";
     let ring = SqliteRing::start(2, schema, &[("n", "mode = 'write-behind'")]).await;
     let url = ring.nodes[0].url("/ring").await;
+
     eventually(LIMIT, "both nodes have every partition", || async {
         let status = ring.http.get(&url).await?.json();
         let has_both = |partition: &Value| partition["in_sync"].as_array().is_some_and(|all| all.len() == 2);
         let is_settled = status["partitions"].as_array().is_some_and(|all| all.iter().all(has_both));
+
         if is_settled { Ok(()) } else { Err(status.to_string()) }
     })
     .await;
+
     ring.database.execute_batch("alter table n rename to migrating").unwrap();
+
     for id in 0..20 {
         ring.send(Method::PUT, &format!("n:{id}"), "1").await;
     }
+
     ring.nodes.iter().for_each(NodeProcess::sigterm);
     let mut log = String::new();
     for node in &ring.nodes {
         node.wait_exit(2 * LIMIT).await;
         log += &node.log();
     }
+
     // Adds up the numbers in the lines that contain `message`, which are the words that start with `label`.
     let total = |message: &str, label: &str| -> u32 {
         let words = log.lines().filter(|line| line.contains(message)).flat_map(str::split_whitespace);
         words.filter_map(|word| word.strip_prefix(label)?.parse::<u32>().ok()).sum()
     };
+
     assert_eq!(
         (total("did not reach the backing database", "writes="), total("writes are lost", "")),
         (20, 20),

@@ -25,15 +25,19 @@ async fn add_stream(server: &NatsServer, name: &str, subject: &str, no_ack: bool
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_on_the_rings_subjects_prevents_startup_and_is_named() {
     let server = NatsServer::start();
+
     // Neither stream responds to the ring's requests: one sends no acknowledgements, and the other's subject is unused.
     add_stream(&server, "ARCHIVE", "orders.get", true).await;
     add_stream(&server, "NEWS", "orders.placed", false).await;
+
     let node = NodeProcess::spawn("node-1", &server.url(), &RING);
     node.wait_ready(LIMIT).await;
     drop(node);
     add_stream(&server, "ORDERS", "orders.key.>", false).await;
+
     let node = NodeProcess::spawn("node-2", &server.url(), &RING);
     assert_eq!(node.wait_exit(LIMIT).await, Some(3), "{}", node.log());
+
     let line = node.wait_log("nats-ring: ", LIMIT).await;
     assert!(line.contains("'ORDERS'") && line.contains("'orders.key.>'") && line.contains("--platform"), "{line}");
 }
@@ -45,6 +49,7 @@ async fn acks_from_a_later_stream_are_not_mistaken_for_responses() {
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     add_stream(&server, "ORDERS", "orders.>", false).await;
     let http = Http::new();
     for key in 0..KEYS {
@@ -52,15 +57,19 @@ async fn acks_from_a_later_stream_are_not_mistaken_for_responses() {
         let set = http.post(&nodes[key % 3].url("/set").await, &body).await.unwrap();
         assert_eq!(set.status, 200, "{}", set.text());
     }
+
     nodes[0].wait_log("stream=\"ORDERS\"", LIMIT).await;
     nodes[0].sigterm();
     assert_eq!(nodes[0].wait_exit(LIMIT).await, Some(0), "{}", nodes[0].log());
+
     for key in 0..KEYS {
         let got = http.get(&nodes[1 + key % 2].url(&format!("/get?key=key-{key}")).await).await.unwrap();
         assert_eq!((got.status, &got.json()["value"]), (200, &json!(key)), "{}", got.text());
     }
+
     let mut status = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     status.args(["status", "--check", "--nats", &server.url()]).args(RING);
+
     let told = status.output().await.unwrap();
     let out = String::from_utf8_lossy(&told.stdout);
     let err = String::from_utf8_lossy(&told.stderr);

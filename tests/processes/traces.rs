@@ -43,12 +43,15 @@ impl Collector {
                 let spans = sent.scope_spans.into_iter().flat_map(|scope| scope.spans);
                 kept.lock().unwrap().extend(spans.map(|span| (node.clone(), span)));
             }
+
             response.encode_to_vec()
         };
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let app = axum::Router::new().route("/v1/traces", axum::routing::post(take));
         let serving = tokio::spawn(async { axum::serve(listener, app).await.unwrap() });
+
         Self { url, spans, _serving: AbortOnDropHandle::new(serving) }
     }
 
@@ -62,6 +65,7 @@ impl Collector {
         let name =
             |of: &[u8]| trace.iter().find(|(_, span)| span.span_id == of).map_or("caller", |(_, span)| &span.name);
         let edges = trace.iter().map(|(_, span)| format!("{} > {}", name(&span.parent_span_id), span.name));
+
         Vec::from_iter(edges.collect::<BTreeSet<_>>())
     }
 }
@@ -82,9 +86,11 @@ pub(crate) fn notes_table(folder: &std::path::Path) -> String {
     let database = folder.join("notes.db");
     let settings = folder.join("notes.toml");
     let table = "create table note(id text primary key, body text); insert into note values ('old', 'hello')";
+
     rusqlite::Connection::open(&database).unwrap().execute_batch(table).unwrap();
     let store = "prefix = 'note:'\ntable = 'note'\nkey = 'id'\nvalue = 'body'\nmode = 'write-through'";
     std::fs::write(&settings, format!("[store]\nurl = 'sqlite:{}'\n{store}\n", database.display())).unwrap();
+
     settings.display().to_string()
 }
 
@@ -111,6 +117,7 @@ async fn one_trace_spans_all_hops_with_request_and_user_ids_but_no_key() {
             ("consistency", "strong"),
             ("content-type", "text/plain"),
         ];
+
         let put = http.request_with(Method::PUT, &url, &headers, Some("text".into())).await.unwrap();
         assert!(put.status < 300, "{}", put.text());
     }
@@ -154,12 +161,15 @@ async fn an_unresponsive_collector_blocks_neither_requests_nor_shutdown() {
     let http = Http::new();
     let node =
         NodeProcess::spawn("node-1", &server.url(), &["--otlp", &format!("http://{}", silent.local_addr().unwrap())]);
+
     node.wait_ready(LIMIT).await;
     let url = node.url("/v1/keys/k").await;
+
     // Produce more spans than the export queue holds.
     for _ in 0..1500 {
         assert_eq!(http.get(&url).await.unwrap().status, 404);
     }
+
     node.wait_log("cannot export traces; requests are unaffected", LIMIT).await;
     node.sigterm();
     assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
@@ -199,6 +209,7 @@ async fn ignored_variables_and_rejected_spans_are_logged() {
         ("OTEL_PROPAGATORS", "b3"),
         ("OTEL_CONFIG_FILE", "otel.yaml"),
     ];
+
     let followed = [
         ("OTEL_BSP_SCHEDULE_DELAY", "50"),
         ("OTEL_EXPORTER_OTLP_TIMEOUT", "60000"),
@@ -206,15 +217,19 @@ async fn ignored_variables_and_rejected_spans_are_logged() {
         ("OTEL_SDK_DISABLED", "false"),
         ("OTEL_METRICS_EXPORTER", "none"),
     ];
+
     let server = NatsServer::start();
     let node = exporting_node(&server, &collector, &[&ignored[..], &followed].concat());
     node.wait_ready(LIMIT).await;
+
     let log = node.log();
     for (name, _) in ignored {
         assert!(log.contains(&format!("ignoring {name}: ")), "{name}: {log}");
     }
+
     assert!(log.matches("ignoring OTEL_").count() == ignored.len() && !log.contains("s3cret"), "{log}");
     Http::new().get(&node.url("/v1/keys/k").await).await.unwrap();
+
     let warning = node.wait_log("the collector rejected spans", LIMIT).await;
     assert!(warning.contains("rejected_spans=1") && warning.contains("over quota"), "{warning}");
 }
@@ -227,6 +242,7 @@ async fn the_certificate_for_traces_overrides_the_one_for_all_signals() {
         ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/absent/all.pem"),
         ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", "/absent/traces.pem"),
     ];
+
     let node = exporting_node(&server, &collector, &variables);
     assert_eq!(node.wait_exit(LIMIT).await, Some(2), "{}", node.log());
     assert!(node.log().contains("/absent/traces.pem"), "{}", node.log());

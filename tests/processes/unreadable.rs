@@ -27,6 +27,7 @@ impl RawClient {
         let url = server.url();
         let stream = TcpStream::connect(url.trim_start_matches("nats://")).unwrap();
         stream.set_read_timeout(Some(ANSWER)).unwrap();
+
         let mut client = Self { read: BufReader::new(stream.try_clone().unwrap()), stream };
         client.send(b"CONNECT {\"verbose\":false,\"headers\":true,\"no_responders\":true}\r\nSUB answers 1\r\n");
         client
@@ -49,9 +50,11 @@ impl RawClient {
             let mut line = String::new();
             let bytes = self.read.read_line(&mut line).unwrap();
             assert!(bytes > 0 && !line.starts_with("-ERR"), "the server refuses: {line}");
+
             if line.starts_with("PING") {
                 self.send(b"PONG\r\n");
             }
+
             if line.starts_with("MSG") || line.starts_with("HMSG") {
                 let bytes: usize = line.split_whitespace().last().unwrap().parse().unwrap();
                 let mut message = vec![0; bytes + 2];
@@ -69,6 +72,7 @@ async fn malformed_messages_are_rejected_without_affecting_other_clients() {
     for node in &nodes {
         node.wait_ready(READY).await;
     }
+
     let stop = Arc::new(AtomicBool::new(false));
     let client = async_nats::connect(server.url()).await.unwrap();
     let others = tokio::spawn({
@@ -80,11 +84,14 @@ async fn malformed_messages_are_rejected_without_affecting_other_clients() {
                 let answer = client.request("cache-platform.incr", body.into()).await.unwrap();
                 let answer: Value = serde_json::from_slice(&answer.payload).unwrap();
                 assert!(answer["value"].is_u64(), "{answer}");
+
                 asked += 1;
             }
+
             asked
         }
     });
+
     let mut raw = RawClient::connect(&server);
     for _ in 0..20 {
         for (subject, header, told) in [
@@ -98,9 +105,11 @@ async fn malformed_messages_are_rejected_without_affecting_other_clients() {
             assert!(answer.contains(told), "{} {}: {answer}", subject.escape_ascii(), header.escape_ascii());
         }
     }
+
     stop.store(true, Ordering::Relaxed);
     let asked = others.await.unwrap();
     assert!(asked > 20, "{asked} requests beside the others show nothing");
+
     for node in nodes {
         let log = node.log();
         assert!(!log.contains("connection to NATS"), "{log}");

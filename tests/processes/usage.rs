@@ -35,15 +35,18 @@ impl Run {
 fn program(line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.env_remove("RUST_LOG").env_remove("CLICOLOR_FORCE");
+
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NATS_RING_")) {
         command.env_remove(name);
     }
+
     for word in line.split_whitespace() {
         match word.split_once('=').filter(|_| word.starts_with("NATS_RING_")) {
             Some((name, value)) => command.env(name, value),
             None => command.arg(word),
         };
     }
+
     command
 }
 
@@ -61,6 +64,7 @@ fn run_with_file(line: &str, toml: &str) -> Run {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("ring.toml");
     std::fs::write(&file, toml).unwrap();
+
     finish(program(line).env("NATS_RING_CONFIG", file))
 }
 
@@ -75,6 +79,7 @@ impl Ring {
         let server = NatsServer::start();
         let node = NodeProcess::spawn_command("node", program(&format!("-nats {} -http :0 {line}", server.url())));
         node.wait_ready(LIMIT).await;
+
         Self { node, server }
     }
 
@@ -93,10 +98,12 @@ fn short_help_fits_in_60_lines_of_100_columns_and_names_every_command() {
     let long = run("--help").success();
     assert!(short.lines().count() <= 60, "{short}");
     assert!(short.lines().chain(long.lines()).all(|line| line.chars().count() <= 100), "{short}\n{long}");
+
     let sections = long.split("\n\n").filter(|section| section.lines().next().unwrap().ends_with(" commands:"));
     let rows = sections.flat_map(|section| section.lines().skip(1)).filter(|row| !row.starts_with("   "));
     let commands: Vec<&str> = rows.map(|row| row.trim_start().split([' ', ',']).next().unwrap()).collect();
     assert!(commands.len() > 50, "{commands:?}");
+
     for command in commands {
         assert!(short.split([' ', ',', '\n']).any(|word| word == command), "{command}:\n{short}");
     }
@@ -157,8 +164,10 @@ fn different_values_under_both_names_are_an_error_that_names_both() {
         // The invalid weight keeps a node from starting if the conflict goes unnoticed.
         let flags = run(&format!("--weight 0 --{new} a --{old} b"));
         flags.assert_failure(2, &[&format!("--{new} is 'a' but --{old},"), "'b'"]);
+
         let file = run_with_file("--weight 0", &format!("{new} = 'a'\n{old} = 'b'"));
         file.assert_failure(2, &["ring.toml", &format!("{new} is 'a' but {old},"), "'b'"]);
+
         let [new, old] = [new, old].map(|name| format!("NATS_RING_{}", name.to_uppercase().replace('-', "_")));
         run(&format!("{new}=a {old}=b --weight 0")).assert_failure(2, &[&format!("{new} is 'a' but {old},"), "'b'"]);
     }
@@ -177,6 +186,7 @@ fn both_names_of_a_variable_are_known_and_a_misspelling_is_reported() {
     for name in ["DATA_DIR", "KEEP", "SNAPSHOT_INTERVAL", "KEEP_EVERY", "SUPERVISE", "WATCHED"] {
         run(&format!("NATS_RING_{name}=x completion bash")).success();
     }
+
     let misspelled = run("NATS_RING_DATADIR=x completion bash");
     assert!(misspelled.err.contains("did you mean NATS_RING_DATA_DIR?"), "{}", misspelled.err);
 }
@@ -189,11 +199,13 @@ async fn a_supervised_node_uses_the_new_flags_in_preference_to_the_old_variables
     let variables = format!("NATS_RING_WATCHED=false NATS_RING_KEEP={}", unused.display());
     let flags = format!("--data-dir {} --snapshot-interval 1m --supervise", used.display());
     let ring = Ring::start(&format!("{variables} {flags}")).await;
+
     if cfg!(target_os = "linux") {
         let children = format!("/proc/{0}/task/{0}/children", ring.node.pid());
         // Not every kernel provides this file.
         assert!(std::fs::read_to_string(children).ok().is_none_or(|pids| !pids.is_empty()), "no child process");
     }
+
     ring.run("set k v").success();
     ring.node.sigterm();
     assert_eq!(ring.node.wait_exit(LIMIT).await, Some(0), "{}", ring.node.log());
@@ -205,6 +217,7 @@ fn help_and_version_work_with_one_dash() {
     for line in ["-help", "-version", "get -help", "dev kill -help"] {
         assert_eq!(run(line).success(), run(&line.replace('-', "--")).success(), "{line}");
     }
+
     assert_eq!(run("-V").success(), run("--version").success());
     assert_eq!(run("-hV").success(), run("-h").success());
 }
@@ -221,6 +234,7 @@ async fn one_dash_flags_work_for_nodes_and_commands_and_values_keep_their_dash()
     assert!(ring.run("set k -5 -ttl 1m").success().starts_with("stored 'k' at first"));
     assert_eq!(ring.run("-timeout 9s incr k -5").success(), "-10");
     assert!(ring.run("-json get k -consistency=eventual").success().contains(r#""value":-10"#));
+
     ring.run("set k -tag=-tagged -- -json").success();
     assert_eq!(ring.run("get k").success(), "-json");
     assert_eq!(ring.run("keys --tag=-tagged").success(), "k");
@@ -232,16 +246,20 @@ async fn expire_sets_the_ttl_that_ttl_prints_and_del_deletes() {
     ring.run("set k v").success();
     assert_eq!(ring.run("ttl k").success(), "none");
     assert_eq!(ring.json("ttl k").get("ttl"), Some(&Value::Null));
+
     for (line, seconds) in [("expire k 600", 600), ("expire k 2h", 7200), ("expire k --ttl 5m", 300)] {
         ring.run(line).success();
         let remaining: u32 = ring.run("ttl k").success().parse().unwrap();
         assert!((seconds - 60..=seconds).contains(&remaining), "{line}: {remaining}");
     }
+
     for line in ["expire k", "expire k 0", "expire k -1", "expire k soon", "expire k 5 --ttl 5"] {
         ring.run(line).assert_failure(2, &["TTL"]);
     }
+
     assert!((200.0..=300.0).contains(&ring.json("ttl k")["ttl"].as_f64().unwrap()));
     assert_eq!(ring.run("del k").success(), "deleted 'k' in ring 'cache-platform'");
+
     for line in ["ttl k", "ttl k --json", "expire k 60", "get k"] {
         ring.run(line).assert_failure(10, &["key 'k' not found"]);
     }
@@ -262,6 +280,7 @@ async fn decr_subtracts_exactly_up_to_the_limits_of_64_bits() {
     ] {
         assert_eq!(ring.run(line).success(), value, "{line}");
     }
+
     ring.run("set text abc").success();
     ring.run("decr text").assert_failure(2, &["decrementing needs"]);
     ring.run("decr low").assert_failure(2, &["bad_request"]);
@@ -309,6 +328,7 @@ fn boolean_settings_accept_the_same_values_and_false_overrides_the_file() {
             run_with_file(&line, file).assert_failure(2, &["invalid drain-delay"]);
         }
     }
+
     run("--supervise 1 --watched true --weight 0").assert_failure(2, &["invalid weight"]);
     run("get --nats-tls-first k --nats-user a").assert_failure(2, &["nats-password"]);
 }
@@ -321,6 +341,7 @@ fn usage_errors_name_the_value_and_the_help_of_the_command() {
     run("expire k 36500d").assert_failure(2, &["at most 10 years"]);
     run("-json get").assert_failure(2, &["see nats-ring get --help"]);
     run("store warm --nope").assert_failure(2, &["see nats-ring store warm --help"]);
+
     let help = run("expire --help").success();
     assert!(help.contains("<KEY> <TTL>") && !help.contains("[TTL]"), "{help}");
 }
@@ -330,6 +351,7 @@ fn bash_completes_the_flags_of_commands() {
     let script = r#"eval "$("$0" completion bash)"
         COMP_WORDS=(nats-ring "$@" --pl); COMP_CWORD=$(($# + 1))
         _nats__ring nats-ring --pl "${COMP_WORDS[$#]}"; echo "${COMPREPLY[@]}""#;
+
     for command in ["", "ttl", "ring", "del", "safe-to-stop", "get-or-set", "store warm"] {
         let mut bash = Command::new("bash");
         bash.args(["-c", script, env!("CARGO_BIN_EXE_nats-ring")]).args(command.split_whitespace());

@@ -26,10 +26,12 @@ impl Events {
         let mut stream = TcpStream::connect(node.address().await).await.unwrap();
         let last = last_id.map_or(String::new(), |id| format!("last-event-id: {id}\r\n"));
         let request = format!("GET /v1/watch{query} HTTP/1.1\r\nhost: localhost\r\n{last}\r\n");
+
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut lines = BufReader::new(stream).lines();
         let status = lines.next_line().await.unwrap().unwrap();
         assert!(status.contains("200"), "{status}");
+
         Self { lines, last_id: String::new() }
     }
 
@@ -45,14 +47,17 @@ impl Events {
                     self.last_id = text.to_owned();
                 } else if let Some(data) = line.strip_prefix("data: ") {
                     let data = serde_json::from_str(data).unwrap();
+
                     // The `id` field follows `data`.
                     while let Some(rest) = self.lines.next_line().await.unwrap().filter(|line| !line.is_empty()) {
                         self.last_id = rest.strip_prefix("id: ").map_or(self.last_id.clone(), str::to_owned);
                     }
+
                     return (name, data);
                 }
             }
         };
+
         tokio::time::timeout(SOON, next).await.expect("an event within ten seconds")
     }
 }
@@ -69,6 +74,7 @@ async fn changes_arrive_in_order_and_are_replayed_after_a_reconnect() {
         let body = json!({"key": key, "value": value, "tags": tags});
         let answer = http.post(&nodes[0].url("/set").await, &body).await.unwrap().json();
         assert_eq!(answer["success"], true, "{answer}");
+
         answer["version"].clone()
     };
     let mut events = Events::open(&nodes[1], "?prefix=w:", None).await;

@@ -51,16 +51,20 @@ pub fn discover() -> Vec<Test> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = without_package_variables(&cargo);
     build.args(["test", "--locked", "--no-run", "--message-format", "json-render-diagnostics"]);
+
     let mut programs: Vec<(String, String)> = stdout_of(build).lines().filter_map(test_program).collect();
     programs.sort();
+
     let mut tests = vec![Test::new("doc", "examples", cargo, &["test", "--locked", "--doc"])];
     for (program, executable) in programs {
         let mut list = Command::new(&executable);
         list.args(["--list", "--format", "terse"]);
+
         for test in stdout_of(list).lines().filter_map(|line| line.strip_suffix(": test")) {
             tests.push(Test::new(&program, test, executable.clone().into(), &["--exact", test]));
         }
     }
+
     tests
 }
 
@@ -70,6 +74,7 @@ fn test_program(message: &str) -> Option<(String, String)> {
     let target = &message["target"];
     let executable = message["executable"].as_str()?;
     let name = if target["kind"][0] == "lib" { "lib" } else { target["name"].as_str()? };
+
     (message["profile"]["test"] == true).then(|| (name.to_owned(), executable.to_owned()))
 }
 
@@ -81,6 +86,7 @@ fn without_package_variables(program: impl AsRef<std::ffi::OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+
     command
 }
 

@@ -18,6 +18,7 @@ pub fn execute(mut command: Command, limit: Duration) -> Outcome {
     // A file, because a pipe would stay open as long as any process that the test left behind.
     let mut log = tempfile::tempfile().unwrap();
     command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
+
     let mut child = command.spawn().unwrap();
     let started = Instant::now();
     let (ending, timed_out) = loop {
@@ -34,9 +35,12 @@ pub fn execute(mut command: Command, limit: Duration) -> Outcome {
             }
         }
     };
+
     let mut output = Vec::new();
     log.rewind().and_then(|()| log.read_to_end(&mut output)).unwrap();
+
     let output = String::from_utf8_lossy(&output);
+
     // A second panic or a hang is a failure, whatever came before it.
     let only_skipped = !timed_out && output.matches(" panicked at ").count() == 1;
     match output.lines().find_map(|line| line.strip_prefix(MARKER)).filter(|_| only_skipped) {

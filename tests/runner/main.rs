@@ -29,15 +29,18 @@ fn main() -> ExitCode {
     let filters: Vec<String> = std::env::args().skip(1).collect();
     let mut tests = catalog::discover();
     tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter)));
+
     if tests.is_empty() {
         println!("no test matches {filters:?}");
         return ExitCode::FAILURE;
     }
+
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let waiting_jobs = match std::env::var("TEST_JOBS") {
         Ok(text) => text.parse::<std::num::NonZeroUsize>().expect("TEST_JOBS must be a positive number").get(),
         Err(_) => (3 * cores).min(12),
     };
+
     let report = Report::new(tests.len());
     let run_class = |class: Class, jobs: usize| {
         let queue = Mutex::new(tests.iter().filter(|test| test.class == class));
@@ -48,11 +51,13 @@ fn main() -> ExitCode {
             }
         });
     };
+
     thread::scope(|scope| {
         scope.spawn(|| run_class(Class::Computing, cores));
         run_class(Class::Waiting, waiting_jobs);
         run_class(Class::Exclusive, 1);
     });
+
     let allows_skips = std::env::var_os("NO_SKIPS").is_none_or(|value| value != "1");
     if report.finish(allows_skips) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

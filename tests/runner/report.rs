@@ -26,6 +26,7 @@ impl Report {
             Outcome::Skipped { missing_tool } => println!("{progress} SKIPPED {name}: needs {missing_tool}"),
             Outcome::Failed { output } => println!("{progress} FAILED  {name}\n{output}\n"),
         }
+
         finished.push((name.to_owned(), outcome));
     }
 
@@ -34,7 +35,9 @@ impl Report {
         let mut passed = 0;
         let mut failed = 0;
         let mut skipped = 0;
+
         println!("\nfinished in {} s", self.started.elapsed().as_secs());
+
         for (name, outcome) in self.finished.into_inner().unwrap() {
             match outcome {
                 Outcome::Passed => passed += 1,
@@ -48,9 +51,11 @@ impl Report {
                 }
             }
         }
+
         if skipped > 0 {
             println!("`make test-tools` installs the missing tools");
         }
+
         println!("{passed} passed, {failed} failed, {skipped} skipped");
         failed == 0 && (allows_skips || skipped == 0)
     }

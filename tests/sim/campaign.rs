@@ -63,6 +63,7 @@ impl Campaign {
     fn keep(&self) {
         let file = Self::file();
         let made = file.parent().map_or(Ok(()), fs::create_dir_all);
+
         // Write and rename, so that an interruption leaves the previous file intact.
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
         let part = file.with_extension("part");
@@ -74,15 +75,18 @@ impl Campaign {
     fn add(&mut self, outcome: &Outcome) {
         self.done += 1;
         *self.climates.entry(format!("{:?}", outcome.climate)).or_default() += 1;
+
         if let Some(broken) = &outcome.broken {
             println!(
                 "seed {} ({:?}): {broken}\n  replay it: make sim SEED={}",
                 outcome.seed, outcome.climate, outcome.seed
             );
+
             self.failed.insert(outcome.seed, broken.clone());
         } else {
             self.fewest_requests = self.fewest_requests.min(outcome.requests);
         }
+
         let mut fired = Fired(std::mem::take(&mut self.fired));
         fired.merge(&outcome.fired);
         self.fired = fired.0;
@@ -108,6 +112,7 @@ impl Campaign {
         let to = self.to;
         let (outcomes, received) = mpsc::sync_channel(WORKERS);
         let received = Mutex::new(received);
+
         std::thread::scope(|scope| {
             for _ in 0..WORKERS {
                 let outcomes = outcomes.clone();
@@ -121,30 +126,37 @@ impl Campaign {
                     }
                 });
             }
+
             drop(outcomes);
             let received = received.lock().expect("locked once");
             let mut reported = Instant::now();
             let mut kept = self.done;
             let mut ahead = std::collections::BTreeSet::new();
+
             while let Ok(outcome) = received.recv() {
                 self.add(&outcome);
                 ahead.insert(outcome.seed);
+
                 while ahead.remove(&self.next) {
                     self.next += 1;
                 }
+
                 let wall = started.elapsed().as_secs_f64();
                 self.wall_seconds = before + wall;
+
                 // Save only when the completed seeds are contiguous, or a resumed campaign would count some twice.
                 if ahead.is_empty() && self.done >= kept + KEEP_EVERY {
                     kept = self.done;
                     self.keep();
                 }
+
                 if reported.elapsed() >= REPORT_EVERY {
                     reported = Instant::now();
                     self.report(self.done - done_before, self.simulated_seconds - simulated_before, wall);
                 }
             }
         });
+
         self.keep();
         self
     }
@@ -167,15 +179,19 @@ impl Campaign {
             "requests {} (at least {} a seed): ok {}, unknown {}, refused {}",
             self.requests, self.fewest_requests, self.ok, self.unknown, self.refused
         );
+
         println!(
             "changes of ownership {}, partitions that began empty {}, evictions {}, plans compared with the optimum {}",
             self.changes, self.losses, self.evictions, self.plans_judged
         );
+
         let list = |counts: &BTreeMap<String, u64>| {
             counts.iter().map(|(kind, count)| format!("{kind} {count}")).collect::<Vec<_>>().join(", ")
         };
+
         println!("climates: {}", list(&self.climates));
         println!("faults: {}", list(&self.fired));
+
         for (seed, broken) in &self.failed {
             println!("failed: seed {seed}: {broken}");
         }

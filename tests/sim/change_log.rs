@@ -53,13 +53,16 @@ impl ChangeLog for Told {
         let partition = self.grant.partition;
         let term = Term::from(&self.grant.token);
         let version = change.version;
+
         self.witness.note(Some(self.process), || What::Wrote { partition, version });
         let what = (self.key.clone(), self.deletes, may_end(&self.key));
         self.witness.ask(|judge| {
             judge.copies.iter_mut().for_each(|copies| copies.appended(partition, term, version, what.clone()));
             judge.saturation.iter_mut().for_each(|saturation| saturation.appended(self.payload_bytes));
         });
+
         self.witness.judge(|judge, at| judge.deadlines.write_begins(self.value, at));
+
         if let Some(log) = self.grant.log() {
             log.append(change);
         }
@@ -87,17 +90,20 @@ impl ChangeLog for Told {
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         let Some(log) = self.grant.log() else { return std::future::ready(Err(NotCommitted)).boxed() };
+
         let heard = log.committed(version);
         let witness = Arc::clone(&self.witness);
         let process = self.process;
         let partition = self.grant.partition;
         let term = Term::from(&self.grant.token);
+
         async move {
             let copies = heard.await?;
             witness.note(Some(process), || What::Committed { partition, version });
             witness.ask(|judge| {
                 judge.copies.iter_mut().for_each(|known| known.committed(partition, term, version));
             });
+
             Ok(copies)
         }
         .boxed()

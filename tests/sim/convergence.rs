@@ -32,16 +32,20 @@ pub(crate) async fn copies_agree(world: &Arc<World>) -> Result<(), Broken> {
     if world.scenario.copying.is_none() {
         return Ok(());
     }
+
     let until = world.witness.now() + AT_REST_WITHIN;
     loop {
         world.witness.broken().map_or(Ok(()), Err)?;
         let wanted = wanted(world).await;
         let known = world.plans_known();
+
         let disagree = world.witness.ask(|judge| {
             let untold = judge.plans.latest.as_ref().and_then(|plan| untold(plan, wanted.as_ref(), &known));
             untold.or_else(|| disagree(world, judge))
         });
+
         let Some(how) = disagree else { return Ok(()) };
+
         ensure(world.witness.now() < until, AGREE, || format!("not within {AT_REST_WITHIN:?}: {how}"))?;
         world.ring.advance(Duration::from_millis(50)).await;
     }
@@ -62,6 +66,7 @@ fn untold(plan: &PlanRecord, wanted: Option<&RingConfig>, known: &[u64]) -> Opti
     let version = plan.version;
     let config = &plan.config;
     let told = wanted.is_none_or(|wanted| wanted == config) && known.iter().all(|known| *known == version);
+
     (!told).then(|| format!("plan {version} is for {config:?}, wanted is {wanted:?}, nodes know plans {known:?}"))
 }
 
@@ -72,6 +77,7 @@ pub(crate) fn strongest(world: &World) -> Option<Consistency> {
         let plan = judge.plans.latest.as_ref()?;
         let factor = plan.config.factor().get();
         let nodes = plan.members.len();
+
         Consistency::ALL.into_iter().rev().find(|level| level.replicas_needed(factor) <= nodes)
     })
 }
@@ -79,6 +85,7 @@ pub(crate) fn strongest(world: &World) -> Option<Consistency> {
 /// Describes the first discrepancy, if any.
 fn disagree(world: &World, judge: &Judge) -> Option<String> {
     let Some(plan) = &judge.plans.latest else { return Some("there is no plan".to_owned()) };
+
     for n in 0..world.scenario.partitions {
         let partition = PartitionId::new(n);
         let Some(claim) = judge.claims.claim(partition) else { return Some(format!("partition {n} has no claim")) };
@@ -86,6 +93,7 @@ fn disagree(world: &World, judge: &Judge) -> Option<String> {
             return Some(how);
         }
     }
+
     None
 }
 
@@ -95,8 +103,10 @@ fn as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Optio
         |name: &NodeName| plan.members.iter().find(|member| member.id.node == *name).map(|member| member.id.clone());
     let mut planned: Vec<NodeId> = row.iter().filter_map(member).collect();
     let mut recorded = claim.replicas.clone();
+
     planned.sort();
     recorded.sort();
+
     let size = plan.config.factor().get().min(plan.members.len());
     let right = claim.state == ClaimState::Held && planned == recorded && recorded.len() == size;
     (!right).then(|| format!("partition {partition} is planned at {row:?}, {size} copies: {claim:?}"))
@@ -108,6 +118,7 @@ fn same(world: &World, judge: &Judge, partition: PartitionId, claim: &Claim) -> 
     let owner = &claim.owner;
     let others = claim.replicas.iter().filter(|id| **id != claim.owner);
     let others: Vec<&NodeId> = others.collect();
+
     for (n, key) in world.keys.iter().enumerate().filter(|(n, _)| world.partition_of_key(*n) == partition) {
         let held = copies.held(owner, partition, key);
         for id in &others {
@@ -118,6 +129,7 @@ fn same(world: &World, judge: &Judge, partition: PartitionId, claim: &Claim) -> 
             }
         }
     }
+
     None
 }
 

@@ -99,6 +99,7 @@ impl Rare {
         if !percent(&mut rng, RARE_PERCENT) {
             return Self { nameless: false, watch_lag: Duration::ZERO };
         }
+
         let nameless = percent(&mut rng, 50);
         let lag_ms = one_of(&mut rng, &[0, 20, 100]);
         Self { nameless, watch_lag: Duration::from_millis(lag_ms) }
@@ -235,6 +236,7 @@ fn copying(rng: &mut SmallRng) -> Option<Copying> {
         named_percent: one_of(rng, &[20, 60]),
         chunk_bytes: one_of(rng, &[128, 512, usize::MAX]),
     };
+
     percent(rng, 67).then_some(copying)
 }
 

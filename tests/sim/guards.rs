@@ -140,6 +140,7 @@ fn shows(guards: &[Guard], seed: u64) -> Option<Caught> {
         let _off = without(guards);
         run_seed(seed).broken.filter(|broken| !broken.starts_with("every seed changes an owner"))?
     };
+
     run_seed(seed).broken.is_none().then_some(Caught { seed, broken })
 }
 
@@ -150,6 +151,7 @@ fn shows_with(guard: Guard, others: &[Guard], seed: u64) -> Option<Caught> {
         let _off = without(guards);
         run_seed(seed).broken.is_none()
     };
+
     let all: Vec<Guard> = std::iter::once(guard).chain(others.iter().copied()).collect();
     let caught = shows(&all, seed)?;
     (others.is_empty() || (sound_without(others) && sound_without(&[guard]))).then_some(caught)
@@ -173,15 +175,18 @@ fn search((guard, others): (Guard, &[Guard]), seeds: &Range<u64>) -> Option<Caug
             if seed >= seeds.end || seed > lowest.load(Ordering::Relaxed) {
                 return None;
             }
+
             if !is_likely(seed) {
                 continue;
             }
+
             if let Some(caught) = shows_with(guard, others, seed) {
                 lowest.fetch_min(seed, Ordering::Relaxed);
                 return Some(caught);
             }
         }
     });
+
     found.into_iter().flatten().min()
 }
 
@@ -208,12 +213,14 @@ fn without_any_one_guard_a_seed_breaks() {
                 With(others, seed) => (others, seed),
                 ByMachine | ByCopies | ByServer | ByTest => continue,
             };
+
             match shows_with(*guard, others, seed) {
                 Some(caught) => println!("{:24} seed {seed:5} {}", guard.name(), caught.broken),
                 None => stale.lock().unwrap().push((*guard, others, seed)),
             }
         }
     });
+
     let stale = stale.into_inner().unwrap();
     let found: Vec<String> = stale
         .iter()
@@ -224,6 +231,7 @@ fn without_any_one_guard_a_seed_breaks() {
         })
         .inspect(|line| println!("{line}"))
         .collect();
+
     let missed: Vec<_> = found.iter().filter(|line| line.ends_with("None")).collect();
     assert!(missed.is_empty(), "none of {SEEDS_MAX} seeds breaks without: {missed:#?}");
 }
@@ -234,6 +242,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
     for guard in Guard::ALL {
         let entries: Vec<_> = SHOWN.iter().filter(|(listed, _)| listed == guard).collect();
         assert_eq!(entries.len(), 1, "{}", guard.name());
+
         let row = document.lines().find(|line| line.starts_with(&format!("| `{}` |", guard.name())));
         let row = row.unwrap_or_else(|| panic!("tests/sim/guards.md has no row for {}", guard.name()));
         let seed = match entries[0].1 {
@@ -247,6 +256,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             }
             ByTest => "| dedicated test | `".to_owned(),
         };
+
         assert!(row.contains(&seed), "tests/sim/guards.md should say {seed:?} of {}: {row}", guard.name());
     }
 }
@@ -261,10 +271,12 @@ fn asked() -> Vec<Vec<Guard>> {
     if asked == "all" {
         return Guard::ALL.iter().map(|guard| vec![*guard]).collect();
     }
+
     let named = |name: &str| {
         let found = Guard::ALL.iter().copied().find(|guard| guard.name() == name);
         found.unwrap_or_else(|| panic!("there is no guard {name:?}"))
     };
+
     let groups = asked.split(',').filter(|names| !names.is_empty());
     groups.map(|names| names.split('+').map(named).collect()).collect()
 }
@@ -283,6 +295,7 @@ fn search_asked() {
     for guards in asked() {
         let began = Instant::now();
         let Some((guard, others)) = guards.split_first() else { continue };
+
         let caught = search((*guard, others), &seeds);
         println!("{:24} {:7.1} s {:?}", names(&guards), began.elapsed().as_secs_f64(), caught);
     }

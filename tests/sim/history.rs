@@ -140,9 +140,11 @@ impl Observer for Witness {
         if let Some(kept) = &mut seen.kept {
             kept.add(Line { at, process: None, what: What::Seen(describe(what)) });
         }
+
         let held = seen.judge.saw(at, what);
         seen.keep_broken(held, at);
         (seen.moment, seen.at_once) = (at, if seen.moment == at { seen.at_once + 1 } else { 0 });
+
         if seen.at_once == AT_ONCE_MAX {
             let how = format!("{AT_ONCE_MAX} writes and messages at {at:?}, the last: {}", describe(what));
             seen.keep_broken(Err(Broken { invariant: STILL, how }), at);
@@ -233,6 +235,7 @@ impl Seen {
         let Err(broken) = held else { return };
         if self.broken.is_none() {
             self.broken = Some(broken.clone());
+
             if let Some(kept) = &mut self.kept {
                 let what = What::Fault(format!("BROKEN: {broken}"));
                 kept.add(Line { at, process: None, what });
@@ -276,6 +279,7 @@ impl Witness {
         let at = self.now();
         let mut seen = self.seen();
         let held = look(&mut seen.judge, at);
+
         seen.keep_broken(held, at);
     }
 
@@ -292,6 +296,7 @@ impl Witness {
     pub(crate) async fn stood_still(&self) -> Broken {
         loop {
             self.still.notified().await;
+
             if let Some(broken) = self.broken() {
                 return broken;
             }

@@ -28,6 +28,7 @@ pub(crate) fn add(rng: &mut SmallRng, scenario: &mut Scenario) {
         _ if scenario.climate == Climate::Planned => saturated_links(rng, scenario),
         _ => among_other_faults(rng, scenario),
     }
+
     scenario.schedule.retain(|(at, _)| *at < scenario.heals_at);
     scenario.schedule.sort_by_key(|(at, _)| *at);
 }
@@ -39,6 +40,7 @@ fn reset_to_sound_ring(rng: &mut SmallRng, scenario: &mut Scenario, climate: Cli
         consistency: one_of(rng, &[Consistency::Eventual, Consistency::Quorum]),
         on_loss: OnLoss::Accept,
     };
+
     scenario.copying = Some(Copying { rules, named_percent: 60, chunk_bytes: usize::MAX });
     scenario.climate = climate;
     scenario.first_nodes = one_of(rng, &[3, 3, 3, 4, 5]);
@@ -101,6 +103,7 @@ fn among_other_faults(rng: &mut SmallRng, scenario: &mut Scenario) {
         let lasts = scenario.timing.lease.mul_f64(rng.random_range(0.3..4.0));
         add_slow_period(rng, scenario, at, lasts);
     }
+
     if percent(rng, 30) {
         let at = scenario.heals_at.mul_f64(rng.random_range(0.1..0.9));
         scenario.schedule.push((at, stall(rng)));
@@ -116,6 +119,7 @@ fn add_slow_period(rng: &mut SmallRng, scenario: &mut Scenario, at: Duration, la
         let narrow = LinkShape::default().bandwidth(one_of(rng, &[5, 20, 100]) * MBIT);
         in_some_direction(rng, narrow)
     };
+
     scenario.schedule.push((at, Action::Shape { who: rng.random_range(0..1000), outbound, inbound, lasts }));
 }
 
@@ -124,6 +128,7 @@ fn latencies(rng: &mut SmallRng, lease: Duration) -> [LinkShape; 2] {
     let leases_max = one_of(rng, &[0.2, 0.2, 0.4, 0.8, 2.0]);
     let round_trip = lease.mul_f64(rng.random_range(0.0..leases_max));
     let outbound = round_trip.mul_f64(one_of(rng, &[0.0, 0.5, 0.5, 1.0]));
+
     [outbound, round_trip.saturating_sub(outbound)].map(|latency| LinkShape::default().latency(latency))
 }
 

@@ -68,7 +68,9 @@ impl Figures {
             Answered::Refused | Answered::TooFew => &self.refused,
             _ => &self.ok,
         };
+
         of.fetch_add(1, Ordering::Relaxed);
+
         if must && matches!(answered, Answered::Unknown | Answered::Refused | Answered::TooFew) {
             self.first_failure.lock().expect("no panic under it").get_or_insert_with(what);
         }
@@ -80,12 +82,14 @@ pub(crate) async fn client(world: Arc<World>, number: usize, think: Duration) {
     let mut rng = SmallRng::seed_from_u64(world.scenario.seed ^ (number as u64 + 1).wrapping_mul(0x9e37_79b9));
     let plain = percent(&mut rng, world.scenario.load.plain_percent);
     let most = u64::try_from(think.as_millis()).unwrap_or(0) * 2;
+
     while !world.figures.stop.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..=most))).await;
         let key = pick_key(&mut rng, &world.scenario.load);
         let asked = pick_operation(&mut rng, &world, (key, plain));
         let level = pick_level(&mut rng, &world);
         let who: usize = rng.random_range(0..1000);
+
         request(&world, number, Wanted { key, asked, level, padded_bytes: 0 }, if plain { None } else { Some(who) })
             .await;
     }
@@ -101,6 +105,7 @@ fn pick_operation(rng: &mut SmallRng, world: &World, (key, plain): (usize, bool)
         if !plain && percent(rng, 8) {
             return Asked::Delete;
         }
+
         let ends = !plain && expires(key);
         world.figures.next_write(ends.then(|| Duration::from_millis(rng.random_range(200..6000))))
     } else {
@@ -130,10 +135,12 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
     let must = world.figures.must_succeed.load(Ordering::Relaxed);
     let witness: &Witness = &world.witness;
     let at = witness.now();
+
     witness.note(None, || What::Asked { client, key, asked, level });
     let in_force = level.unwrap_or_else(|| world.usual_level());
     let firm = in_force > Consistency::Eventual;
     let began = witness.ask(|judge| judge.register.began(key, asked, (firm, at)));
+
     let ((answered, why), age) = match through {
         None => plain(world, wanted).await,
         Some(None) => {
@@ -142,21 +149,27 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
         }
         Some(Some(through)) => native(world, client, wanted, through).await,
     };
+
     witness.judge(|judge, now| match age {
         None => judge.register.ended(key, asked, began, (answered, now)),
         Some(age) => judge.register.ended_at_copy(key, began, (answered, now, age)),
     });
+
     if let Asked::Set(value, _) = asked {
         witness.ask(|judge| judge.deadlines.caller_returned(value, at));
     }
+
     if age.is_some() {
         world.fire(if world.has_near_caches() { Kind::ReadNear } else { Kind::ReadFromCopy });
     }
+
     let place_of = world.partition_of_key(key);
+
     if answered == Answered::TooFew {
         world.fire(Kind::TooFewCopies);
         witness.judge(|judge, _| judge.sizes.refused(place_of, level.unwrap_or_else(|| world.asked_level()), at));
     }
+
     if world.scenario.copying.is_some() && matches!(answered, Answered::Stored(_) | Answered::Deleted(_)) {
         world.fire(match in_force {
             Consistency::Eventual => Kind::WriteEventual,
@@ -164,12 +177,15 @@ pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: O
             Consistency::Strong => Kind::WriteStrong,
         });
     }
+
     // `quorum` and `strong` need not succeed while there are too few replicas.
     let at_most = level.unwrap_or_else(|| world.asked_level());
+
     // A `TooFew` rejection was already checked above.
     let excused = answered == Answered::TooFew || witness.ask(|j| j.sizes.was_small(place_of, at_most, at));
     let must = must && !(at_most > Consistency::Eventual && excused);
     let place = if who.is_some() { "through a node" } else { "as a plain client" };
+
     world.figures.count(answered, must, || format!("{asked:?} of key {key} {place} at {at:?}: {answered:?} {why}"));
     witness.note(None, || What::Answered { client, key, answered, why });
     answered
@@ -224,6 +240,7 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
             // Reads after the workload has stopped must go to the owner, to check that it responds.
             Asked::Get if others_answer && !world.figures.stop.load(Ordering::Relaxed) => {
                 let (reply, of_other) = near.unwrap_or_else(|| cache.with_reads_from(from)).read(key).await?;
+
                 // Several events can share one simulated instant, and the response may predate them.
                 age = of_other.map(|age| age + Duration::from_nanos(1));
                 Ok(match reply.found {
@@ -280,6 +297,7 @@ async fn plain(world: &World, wanted: Wanted) -> Ended {
     let Wanted { key, asked, level, .. } = wanted;
     let level = level.map_or(String::new(), |level| format!(r#","consistency":"{level}""#));
     let key = String::from_utf8_lossy(&world.keys[key]).into_owned();
+
     let (operation, body) = match asked {
         Asked::Set(value, _) => {
             let tags = if invalidates(world) { format!(r#","tags":["{key}"]"#) } else { String::new() };
@@ -287,11 +305,13 @@ async fn plain(world: &World, wanted: Wanted) -> Ended {
         }
         Asked::Get | Asked::Delete => ("get", format!(r#"{{"key":"{key}"{level}}}"#)),
     };
+
     // Odd partitions are addressed on their own subject, as a client that knows the hash would do.
     let operation = match world.partition_of(&key) {
         partition if partition.get() % 2 == 1 => format!("p.{partition}.{operation}"),
         _ => operation.to_owned(),
     };
+
     let asking = tokio::time::timeout(PLAIN_TIMEOUT, world.ring.plain_message(&operation, body));
     let message = match asking.await {
         Ok(Ok(message)) => message,
@@ -299,6 +319,7 @@ async fn plain(world: &World, wanted: Wanted) -> Ended {
         Ok(Err(error)) => return ((Answered::Unknown, error.to_string()), None),
         Err(_) => return ((Answered::Unknown, "no answer".to_owned()), None),
     };
+
     let stale = message.headers.iter().find(|(name, _)| name == "Nats-Ring-Stale");
     let age = stale.and_then(|(_, seconds)| seconds.parse().ok()).map(Duration::from_secs_f64);
     (read_plain(&message.payload), age)
@@ -308,15 +329,19 @@ fn read_plain(text: &[u8]) -> (Answered, String) {
     let Ok(json) = serde_json::from_slice::<Value>(text) else {
         return (Answered::Unknown, format!("an answer that is no JSON: {}", String::from_utf8_lossy(text)));
     };
+
     let version = || json["version"].as_str().and_then(|version| version.parse::<Version>().ok());
+
     if let Some(code) = json["error"]["code"].as_str() {
         return (refusal(code), json["error"]["message"].to_string());
     }
+
     let answered = match (json["found"].as_bool(), json["success"].as_bool(), version()) {
         (Some(true), _, Some(version)) => Answered::Found(json["value"].as_u64().unwrap_or(0), version),
         (Some(false), _, _) => Answered::Missing,
         (_, Some(true), Some(version)) => Answered::Stored(version),
         _ => return (Answered::Unknown, format!("an answer that is not understood: {json}")),
     };
+
     (answered, String::new())
 }

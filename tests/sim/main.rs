@@ -75,6 +75,7 @@ fn the_same_seed_produces_the_same_history() {
         let first = text(&first);
         let second = text(&second);
         assert!(first.len() > 1000, "{}", first.len());
+
         let differs = first.iter().zip(&second).find(|(one, other)| one != other);
         assert_eq!(differs, None, "seed {seed}");
         assert_eq!(first.len(), second.len(), "seed {seed}");
@@ -85,11 +86,13 @@ fn the_same_seed_produces_the_same_history() {
 #[test]
 fn campaign() {
     let Ok(seeds) = std::env::var("SIM_SEEDS") else { return };
+
     let campaign = match seeds.split_once("..") {
         Some((from, to)) => Campaign::over(from.trim().parse().unwrap()..to.trim().parse().unwrap()),
         None if seeds.trim().is_empty() => Campaign::unfinished().expect("no campaign to go on with: give SEEDS=a..b"),
         None => panic!("SIM_SEEDS is {seeds:?}, expected a..b"),
     };
+
     let done = campaign.run();
     done.summary();
     assert!(done.failed.is_empty(), "{} seeds failed", done.failed.len());
@@ -100,11 +103,13 @@ fn campaign() {
 #[test]
 fn one_seed() {
     let Ok(seed) = std::env::var("SIM_SEED") else { return };
+
     let outcome = replay(seed.trim().parse().unwrap(), Timeline::Printed);
     println!(
         "seed {seed} ({:?}): {} requests, {} ok, {} unknown, {} refused, {} changes of ownership",
         outcome.climate, outcome.requests, outcome.ok, outcome.unknown, outcome.refused, outcome.changes
     );
+
     println!("{:?}", outcome.fired.0);
     assert_eq!(outcome.broken, None);
 }

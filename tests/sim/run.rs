@@ -102,15 +102,18 @@ fn run(scenario: Scenario, timeline: Timeline) -> Outcome {
             broken = world.witness.stood_still() => Some(broken),
             lived = live(&world) => lived.err(),
         };
+
         world.collect();
         let simulated = world.witness.now();
         (world, broken, simulated)
     });
+
     let figures = &world.figures;
     let count = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
     let (changes, losses) = world.witness.ask(|judge| (judge.owners.changes, judge.register.losses));
     let (evictions, plans_judged) = world.witness.ask(|judge| (judge.leases.evictions, judge.plans.judged));
     let fired = world.fired.lock().map(|fired| fired.clone()).unwrap_or_default();
+
     let outcome = Outcome {
         seed,
         climate: world.scenario.climate,
@@ -127,6 +130,7 @@ fn run(scenario: Scenario, timeline: Timeline) -> Outcome {
         fired,
         timeline: world.witness.take_lines(),
     };
+
     drop(world);
     runtime.shutdown_background();
     outcome
@@ -138,6 +142,7 @@ fn make(scenario: Scenario, timeline: Timeline) -> Arc<World> {
     let partition_of = keys.iter().map(|key| KeyHash::default().partition(key, count)).collect();
     let judge = Judge::new(&scenario, partition_of);
     let witness = Witness::new(judge, timeline);
+
     let ring = TestRing::builder()
         .partitions(scenario.partitions)
         .timing(scenario.timing.clone())
@@ -146,6 +151,7 @@ fn make(scenario: Scenario, timeline: Timeline) -> Arc<World> {
         .store_delay(scenario.store_delay)
         .observer(Arc::clone(&witness) as Arc<dyn Observer>)
         .build();
+
     witness.begin(ring.clock());
     World::new(ring, scenario, witness, keys)
 }
@@ -155,69 +161,88 @@ fn keys(scenario: &Scenario) -> Vec<Bytes> {
     let mut keys: Vec<Bytes> = (0..scenario.load.keys).map(|n| Bytes::from(format!("{n}"))).collect();
     let count = PartitionCount::new(scenario.partitions).expect("drawn in its range");
     let mut last: Vec<Option<Bytes>> = vec![None; usize::from(scenario.partitions)];
+
     for n in 0.. {
         let key = Bytes::from(format!("last-{n}"));
         let place = KeyHash::default().partition(&key, count);
         last[place.index()].get_or_insert(key);
+
         if n % 16 == 0 && count.ids().all(|p| last[p.index()].is_some()) {
             break;
         }
     }
+
     keys.extend(last.into_iter().flatten());
+
     if scenario.has_link_faults() {
         keys.extend((0..LARGE_KEYS).map(|n| Bytes::from(format!("large-{n}"))));
     }
+
     keys
 }
 
 async fn live(world: &Arc<World>) -> Result<(), Broken> {
     let began = world.witness.now();
     world.ask_for_copies(None).await;
+
     for _ in 0..world.scenario.first_nodes {
         world.join();
     }
+
     settle(world, "at the beginning").await?;
+
     if world.scenario.keeps_quorum_writes() {
         copies_agree(world).await?;
     }
+
     if world.scenario.climate == Climate::Saturated {
         world.witness.ask(|judge| judge.saturation = Some(Saturation::default()));
     }
+
     world.figures.must_succeed.store(world.scenario.climate == Climate::Planned, Ordering::Relaxed);
     let clients = start_clients(world);
     happen(world, began).await?;
     world.heal().await;
+
     // Let earlier faults surface. A just-resumed node still reports its old state, a dropped heartbeat is resent only
     // after its timeout, and a rollback is noticed only when a watch reports it.
     world.ring.advance(world.still_untold().max(world.scenario.timing.lease / 3)).await;
     settle(world, "after everything has healed").await?;
     show_the_store(world).await;
+
     if is_balanced(world).is_err() {
         // The plan avoids members whose renewals the coordinator had not seen, until their next ones arrive.
         world.ring.advance(world.scenario.timing.lease).await;
         settle(world, "after the members' next renewals").await?;
     }
+
     is_balanced(world)?;
     world.witness.judge(|judge, _| judge.saturation.take().map_or(Ok(()), Saturation::check_traffic));
     change_an_owner(world).await?;
     world.figures.must_succeed.store(true, Ordering::Relaxed);
+
     while world.figures.requests() < REQUESTS_MIN {
         world.ring.advance(Duration::from_millis(50)).await;
         nothing_broken(world)?;
     }
+
     world.figures.stop.store(true, Ordering::Relaxed);
+
     for client in clients {
         let ended = client.await;
         ensure(ended.is_ok(), "no client panics", || format!("{ended:?}"))?;
     }
+
     every_partition_serves(world).await?;
     copies_agree(world).await?;
     world.witness.judge(|judge, _| judge.copies.as_ref().map_or(Ok(()), |copies| copies.all_hold(&judge.leases)));
     nothing_is_left_behind(world).await?;
+
     let (compared, repaired) = world.compared();
     if compared > 0 {
         world.fire(Kind::CopyCompared);
     }
+
     ensure(repaired == 0, "a copy that follows its owner differs in nothing", || format!("{repaired} entries"))?;
     nothing_broken(world)
 }
@@ -231,6 +256,7 @@ async fn nothing_is_left_behind(world: &Arc<World>) -> Result<(), Broken> {
         world.ring.advance(told_within).await;
         settle(world, "once everything was told").await?;
     }
+
     // The last released partition is dropped within a second.
     world.ring.advance(DROPPED_WITHIN + told_within).await;
     let more = world.holdings().await.into_iter().find(|(_, held, keys)| held.entries > *keys as u64);
@@ -242,6 +268,7 @@ async fn nothing_is_left_behind(world: &Arc<World>) -> Result<(), Broken> {
 
 fn start_clients(world: &Arc<World>) -> Vec<tokio::task::JoinHandle<()>> {
     let load = &world.scenario.load;
+
     // Paced so that most requests are made while faults are active.
     let think = world.scenario.heals_at * u32::try_from(load.clients).unwrap_or(1) / load.requests;
     (0..load.clients).map(|n| tokio::spawn(load::client(Arc::clone(world), n, think))).collect()
@@ -253,20 +280,24 @@ async fn happen(world: &Arc<World>, began: Duration) -> Result<(), Broken> {
     let mut due: Vec<(Duration, End)> =
         world.scenario.schedule.iter().map(|(at, action)| (start + *at, End::Do(*action))).collect();
     let until = began.max(start) + world.scenario.heals_at;
+
     loop {
         due.extend(world.take_ends());
         due.sort_by_key(|(at, _)| *at);
+
         let next = due.first().map_or(until, |(at, _)| *at).min(until);
         let now = world.witness.now();
         if now >= until {
             return Ok(());
         }
+
         if next > now {
             // Advance in short steps, because a restart of an exited process may be scheduled meanwhile.
             world.ring.advance((next - now).min(Duration::from_millis(200))).await;
             nothing_broken(world)?;
             continue;
         }
+
         let (_, end) = due.remove(0);
         world.end(end).await;
     }
@@ -281,24 +312,30 @@ async fn settle(world: &Arc<World>, when: &str) -> Result<(), Broken> {
                 world.end(end).await;
             }
         }
+
         let rest = world.ring.settles_within(Duration::from_millis(200)).await;
         nothing_broken(world)?;
+
         if rest.is_ok() && world.starting() == 0 && !world.is_anybody_leaving() {
             return Ok(());
         }
+
         // A partition that lost its whole in-sync set starts empty only after an additional wait.
         let waited = world.witness.now() - began;
         if waited >= within && within == AT_REST_WITHIN {
             // Its claim may have survived a rollback without being rewritten since.
             show_the_store(world).await;
+
             if world.witness.ask(|judge| judge.is_a_set_lost()) {
                 within += world.scenario.timing.set_ends_after().mul_f64(SLOWEST);
             }
         }
+
         ensure(waited < within, AT_REST, || {
             let reason = rest.as_ref().err().map_or("a process starts or leaves for ever", |rest| rest.reason.as_str());
             format!("{when}: not within {within:?}: {reason}")
         })?;
+
         if rest.is_ok() {
             world.ring.advance(Duration::from_millis(10)).await;
         }
@@ -320,25 +357,31 @@ async fn change_an_owner(world: &Arc<World>) -> Result<(), Broken> {
     if changes() > 0 {
         return Ok(());
     }
+
     // Just after a rollback, old and new owners cannot be distinguished, so no change is counted.
     let now = world.witness.now();
     world.ring.advance(world.witness.ask(|judge| judge.owners.excused_for(now))).await;
     every_partition_serves(world).await?;
+
     let before = changes();
     world.join();
     settle(world, "after a join at the end").await?;
     every_partition_serves(world).await?;
+
     if changes() == before {
         // The newest node is ready only once it has seen the claims that list it.
         let began = world.witness.now();
         world.drain_all_but_the_newest();
+
         while !world.is_anybody_leaving() && world.witness.now() - began < AT_REST_WITHIN {
             world.ring.advance(Duration::from_millis(50)).await;
             world.drain_all_but_the_newest();
         }
+
         settle(world, "after a drain at the end").await?;
         every_partition_serves(world).await?;
     }
+
     ensure(changes() > before, "every seed changes an owner", || "none changed".to_owned())
 }
 
@@ -353,6 +396,7 @@ async fn every_partition_serves(world: &Arc<World>) -> Result<(), Broken> {
     copies_agree(world).await?;
     let level = strongest(world);
     let first = world.scenario.load.keys;
+
     for key in first..first + usize::from(world.scenario.partitions) {
         let asked = world.figures.next_write(None);
         for asked in [asked, crate::history::Asked::Get] {
@@ -360,10 +404,12 @@ async fn every_partition_serves(world: &Arc<World>) -> Result<(), Broken> {
                 load::request(world, load::PROBE, Wanted { key, asked, level, padded_bytes: 0 }, Some(key)).await;
             let unserved = [Answered::Unknown, Answered::Refused, Answered::TooFew, Answered::Missing];
             let served = !unserved.contains(&answered);
+
             ensure(served, "every partition serves after the faults", || {
                 format!("partition {}: {asked:?} at {level:?}: {answered:?}", key - first)
             })?;
         }
     }
+
     nothing_broken(world)
 }

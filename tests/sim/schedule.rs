@@ -121,16 +121,19 @@ pub(crate) fn draw(rng: &mut SmallRng, climate: Climate, timing: &Timing, until:
         let planned = climate == Climate::Planned || percent(rng, 25);
         let action = if planned { draw_planned(rng) } else { draw_trouble(rng, climate, timing) };
         drawn.push((at, action));
+
         // A burst during a move causes many requests to be parked.
         if matches!(action, Action::Join { .. } | Action::Drain { .. }) && percent(rng, 25) {
             let key = rng.random_range(0..1000);
             let count = one_of(rng, &[8, 24]);
             drawn.push((at + Duration::from_millis(rng.random_range(0..400)), Action::Burst { key, count }));
         }
+
         // Cluster some actions, because overlapping faults expose the most defects.
         let pause = if percent(rng, 35) { rng.random_range(0..300) } else { rng.random_range(300..5000) };
         at += Duration::from_millis(pause);
     }
+
     drawn.sort_by_key(|(at, _)| *at);
     drawn
 }
@@ -145,6 +148,7 @@ pub(crate) fn add_withdrawals(rng: &mut SmallRng, timing: &Timing, schedule: &mu
             schedule.push((at, Action::Withdraw { who: rng.random_range(0..1000), lasts }));
         }
     }
+
     schedule.sort_by_key(|(at, _)| *at);
 }
 
@@ -207,6 +211,7 @@ fn network(rng: &mut SmallRng, timing: &Timing) -> Action {
     let who = rng.random_range(0..1000);
     let lasts = span(rng, timing);
     let links = [Link::Mute, Link::Deaf, Link::Silent, Link::Down, Link::Down];
+
     match rng.random_range(0..10) {
         0..4 => {
             let wires = one_of(rng, &[Wires::Both, Wires::Both, Wires::Data, Wires::Heartbeat]);
@@ -234,6 +239,7 @@ fn store(rng: &mut SmallRng, timing: &Timing) -> Action {
                 2 => WatchTrouble::Repeat(one_of(rng, &[5, 30])),
                 _ => WatchTrouble::Gap(one_of(rng, &[2, 10])),
             };
+
             Action::Watch { trouble, lasts: lasts * 2 }
         }
         6..8 => Action::Leaderless { lasts },
@@ -246,6 +252,7 @@ fn amnesia(rng: &mut SmallRng, timing: &Timing) -> Action {
     if percent(rng, 60) {
         return Action::Rollback { writes: one_of(rng, &[1, 3, 10, 50]) };
     }
+
     let who = rng.random_range(0..1000);
     Action::Reset { unheard: percent(rng, 50).then(|| (who, timing.lease.mul_f64(rng.random_range(0.0..0.6)))) }
 }

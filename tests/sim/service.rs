@@ -37,6 +37,7 @@ impl Mood {
             Some(HookTrouble::Hang) => 2,
             Some(HookTrouble::Slow) => 3,
         };
+
         self.slow_ms.store(u64::try_from(slow.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
         self.how.store(code, Ordering::Relaxed);
     }
@@ -100,6 +101,7 @@ impl Drop for Running<'_> {
         let process = self.of.process;
         let hook = self.hook;
         let ok = self.ok;
+
         for (partition, term) in self.places.iter().copied() {
             self.of.witness.note(Some(process), || What::HookEnded { hook, partition, term, ok });
             let at = self.of.witness.now();
@@ -121,9 +123,11 @@ impl Recorded {
                     Hook::Release(Release::Lost) => judge.register.dropped(self.process, partition),
                     Hook::Release(Release::Handoff) | Hook::Snapshot | Hook::Discard => {}
                 }
+
                 judge.hooks.began((self.process, partition), hook, (ring, term))
             });
         }
+
         self.may_call(hook, &places);
         Running { of: self, hook, places, ok: false }
     }
@@ -133,6 +137,7 @@ impl Recorded {
         let of = &self.of;
         let local = self.clock.now();
         let partitions: Vec<PartitionId> = places.iter().map(|(partition, _)| *partition).collect();
+
         self.witness.judge(|judge, at| {
             let waited = judge.hooks.have_waited(self.process, &partitions, at) || judge.leases.stopped_at(of) == at;
             let owners = !matches!(hook, Hook::Release(Release::Lost) | Hook::Snapshot | Hook::Discard);
@@ -185,6 +190,7 @@ impl Recorded {
         let term = Term::default();
         self.witness.note(Some(self.process), || What::HookBegan { hook, partition, term });
         self.witness.judge(|judge, _| judge.hooks.began((self.process, partition), hook, (None, term)));
+
         Running { of: self, hook, places: vec![(partition, term)], ok: false }
     }
 }
@@ -193,14 +199,18 @@ impl Recorded {
 impl Service for Recorded {
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         let mut running = self.began(Hook::Own, grants);
+
         for grant in grants {
             self.witness.judge(|judge, _| judge.grants.given(self.process, grant));
         }
+
         self.mood.suffer().await?;
         self.cache.on_own(grants).await?;
+
         for grant in grants {
             self.witness.ask(|judge| judge.claims.started(grant.partition, grant.epoch()));
         }
+
         running.ok = true;
         Ok(())
     }
@@ -210,6 +220,7 @@ impl Service for Recorded {
         let suffered = self.mood.suffer().await;
         self.cache.on_release(grants, why).await?;
         running.ok = true;
+
         suffered
     }
 
@@ -221,9 +232,11 @@ impl Service for Recorded {
         let seen = self.record_execution(grant, &request);
         let takes = self.execution_ms(&request);
         let answer = self.cache.handle(&seen, request).await;
+
         if takes > 0 {
             tokio::time::sleep(Duration::from_millis(takes)).await;
         }
+
         answer
     }
 
@@ -232,6 +245,7 @@ impl Service for Recorded {
         if self.execution_ms(request) > 0 || request.operation == "invalidate" {
             return None;
         }
+
         self.cache.execute_now(&self.record_execution(grant, request), request, response)
     }
 
@@ -247,6 +261,7 @@ impl Service for Recorded {
         if !self.copies_answer {
             return Err(ServiceError::new("unavailable", "copies do not answer in this run"));
         }
+
         self.cache.read_copy(partition, request, usual)
     }
 
@@ -268,11 +283,14 @@ impl Service for Recorded {
         if let Some(chunk_bytes) = self.chunk_bytes {
             return self.cache.snapshot(grant, max_bytes.min(chunk_bytes)).await;
         }
+
         let mut running = self.began(Hook::Snapshot, std::slice::from_ref(grant));
+
         // The other partitions can leave a node whose hooks fail.
         if grant.partition.get().is_multiple_of(2) {
             self.mood.suffer().await?;
         }
+
         let chunks = self.cache.snapshot(grant, max_bytes).await;
         running.ok = chunks.is_ok();
         chunks
@@ -285,10 +303,12 @@ impl Service for Recorded {
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let mut running = self.began(Hook::Restore, std::slice::from_ref(grant));
         let called_at = self.clock.now();
+
         // The other partitions reach `on_own`.
         if grant.partition.get().is_multiple_of(2) {
             self.mood.suffer().await?;
         }
+
         let restored = self.cache.restore(grant, chunks, waited + self.clock.now().since(called_at)).await;
         running.ok = restored.is_ok();
         restored
@@ -298,10 +318,12 @@ impl Service for Recorded {
         self.witness.ask(|judge| judge.register.dropped(self.process, partition));
         let mut running = self.began_discard(partition);
         let takes = u64::from(partition.get()) * 7 % (self.discard_ms + 1);
+
         if takes > 0 {
             self.mood.slow_discards.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(takes)).await;
         }
+
         self.cache.discard(partition).await;
         running.ok = true;
     }
@@ -324,6 +346,7 @@ impl Service for Recorded {
         if let Some(last) = changes.last() {
             self.copy(partition, CopyDone::Changes(last.version));
         }
+
         self.cache.copy_changes(partition, changes)
     }
 

@@ -154,6 +154,7 @@ impl World {
         let usual = usual_bus(&scenario);
         ring.set_bus_faults(usual);
         ring.set_store_faults(usual_store(&scenario));
+
         let state = State {
             members: Vec::new(),
             store_faults: usual_store(&scenario),
@@ -168,9 +169,11 @@ impl World {
             starting: 0,
             ends: Vec::new(),
         };
+
         let figures = Figures::new(&scenario);
         let fired = Mutex::default();
         let began = ring.clock().now();
+
         Arc::new(Self { began, ring, scenario, witness, figures, keys, fired, state: Mutex::new(state) })
     }
 
@@ -236,6 +239,7 @@ impl World {
         let ring = member.ring.clone();
         let near = member.near.clone();
         let gone = member.gone.clone();
+
         Some(Through { ring, near, gone, _call: member.calls.token() })
     }
 
@@ -270,8 +274,10 @@ impl World {
     pub(crate) fn join(self: &Arc<Self>) {
         let mut state = self.state();
         state.names += 1;
+
         let number = state.names;
         drop(state);
+
         let spec = self.scenario.nodes[number % self.scenario.nodes.len()].clone();
         self.start(format!("n{number}"), spec);
     }
@@ -288,45 +294,57 @@ impl World {
             self.state().starting -= 1;
             return self.later(RESTART_AFTER, End::Start { name, spec });
         }
+
         let (process, of) = self.next_process(&name);
         let told_of = of.clone();
         self.witness.note(Some(process), || What::Started { node: of.to_string() });
+
         let mood = Arc::new(Mood::default());
         let service = Arc::new(self.service(process, &of, &spec, &mood));
         self.witness.ask(|judge| {
             judge.copies.iter_mut().for_each(|copies| copies.started(told_of.clone(), Arc::clone(&service.cache)));
         });
+
         let limits = ServerLimits { parked: self.scenario.parked, ..ServerLimits::default() };
         let mut node = TestNode::new(&name).weight(spec.weight).clock_rate(spec.clock_rate).limits(limits);
+
         if let Some(zone) = spec.zone {
             node = node.zone(&format!("z{zone}"));
         }
+
         if spec.clock_rate != 1.0 {
             self.fire(Kind::ClockDrift);
         }
+
         // Fails if the ring's settings cannot be read, like a process that exits immediately.
         let ring = self.ring.try_add_node(node, Arc::clone(&service) as Arc<dyn Service>).await;
         self.state().starting -= 1;
+
         let Ok(ring) = ring else {
             self.witness.note(Some(process), || What::Ended { how: "did not start".to_owned() });
             return self.later(RESTART_AFTER, End::Start { name, spec });
         };
+
         let gone = CancellationToken::new();
         let calls = TaskTracker::new();
         let draining = false;
         let paused = false;
         let cut = false;
         let wedged = false;
+
         let near = self.has_near_caches().then(|| {
             let cache = CacheClient::new(Arc::new(ring.clone()), LIMITS);
             cache.with_near_cache_in(NEAR_CACHE, self.ring.clock(), Process::real())
         });
+
         let _comparer = self.compares_copies().then(|| {
             let cache = CacheClient::new(Arc::new(ring.clone()), LIMITS);
             let of = ring.clone();
             let comparing = Arc::clone(&service.cache).run_repair(cache, move || of.copies_held());
+
             AbortOnDropHandle::new(tokio::spawn(comparing))
         });
+
         degraded::now_and_then(&self.scenario, &ring, self.ring.elapsed());
         let member = Member {
             name,
@@ -345,7 +363,9 @@ impl World {
             near,
             _comparer,
         };
+
         self.state().members.push(member);
+
         // A handle keeps its node alive, so drop this one and leave only the world's.
         tokio::spawn(async move {
             let ended = ring.wait().await;
@@ -357,9 +377,11 @@ impl World {
     fn next_process(&self, name: &str) -> (ProcessId, NodeProcess) {
         let mut state = self.state();
         state.processes += 1;
+
         let process = ProcessId(state.processes);
         let number = state.of_name.entry(name.to_owned()).or_default();
         *number += 1;
+
         (process, NodeProcess { node: NodeName::new(name).expect("a name"), number: *number })
     }
 
@@ -394,6 +416,7 @@ impl World {
             Arc::new(Rated { inner: self.ring.clock(), began: self.began, rate: spec.clock_rate });
         let node = of.node.clone();
         let config = CacheConfig { memory_bytes: MEMORY_BYTES, max_value_bytes: LIMITS.max_value_bytes, node };
+
         Recorded {
             process,
             of: of.clone(),
@@ -411,16 +434,21 @@ impl World {
     /// Handles a process that exited by itself, whether or not it was draining.
     async fn ended(self: Arc<Self>, process: ProcessId, result: Result<(), NodeError>) {
         let Some(member) = self.take(process) else { return };
+
         self.witness.note(Some(process), || What::Ended { how: format!("{result:?}") });
+
         if matches!(result, Err(NodeError::DrainIncomplete)) {
             self.fire(Kind::DrainCutShort);
         }
+
         if let (true, Err(NodeError::GaveUp(reason))) = (!member.draining, &result) {
             self.note(Some(process), || format!("gave up: {reason}"));
         }
+
         self.collect_mood(&member);
         self.told_ended(&member.name);
         self.ring.crash(&member.name).await;
+
         if !member.draining && !matches!(result, Err(NodeError::NameLive { .. })) || self.nodes() == 0 {
             self.later(RESTART_AFTER, End::Start { name: member.name, spec: member.spec });
         }
@@ -446,15 +474,18 @@ impl World {
         let mut state = self.state();
         let at = state.members.iter().position(|member| member.process == process)?;
         let member = state.members.remove(at);
+
         member.gone.cancel();
         let now = self.witness.now();
         self.witness.ask(|judge| {
             if member.is_shaped {
                 judge.set_slow_until(&member.service.of.node, now);
             }
+
             judge.grants.ended(process);
             judge.copies.iter_mut().for_each(|copies| copies.ended(&member.service.of));
         });
+
         Some(member)
     }
 
@@ -467,6 +498,7 @@ impl World {
         let state = self.state();
         let targets = state.members.iter().filter(|m| state.only_target.as_ref().is_none_or(|name| *name == m.name));
         let fitting: Vec<ProcessId> = targets.filter(|m| fits(m)).map(|m| m.process).collect();
+
         (!fitting.is_empty()).then(|| fitting[who % fitting.len()])
     }
 
@@ -476,20 +508,24 @@ impl World {
         let listed = self.witness.ask(|judge| judge.listed());
         let partitions: Vec<PartitionId> = self.keys.iter().map(|key| self.ring.partition_for(key)).collect();
         let state = self.state();
+
         let of = |member: &Member| {
             let owns = |p: &&PartitionId| {
                 owners.get(*p).is_some_and(|(node, _)| node.as_str() == member.name)
                     || listed.get(*p).is_some_and(|set| set.iter().any(|id| id.node.as_str() == member.name))
             };
+
             let keys = partitions.iter().filter(owns).count();
             (member.name.clone(), member.service.cache.stats(), keys)
         };
+
         state.members.iter().map(of).collect()
     }
 
     pub(crate) fn collect(&self) {
         self.witness.ask(|judge| {
             let Some(copies) = &judge.copies else { return };
+
             let mut fired = self.fired.lock().unwrap_or_else(PoisonError::into_inner);
             fired.add(Kind::ExecutedSuspended, judge.gates.executed_suspended);
             fired.add(Kind::CopyMade, copies.chunks);
@@ -497,6 +533,7 @@ impl World {
             fired.add(Kind::TakeoverByMember, copies.takeovers.into());
             fired.add(Kind::TakeoverOfNothing, copies.lost.into());
         });
+
         let state = self.state();
         state.members.iter().for_each(|member| self.collect_mood(member));
         self.fired.lock().unwrap_or_else(PoisonError::into_inner).add_ring(&self.ring.fault_counts());

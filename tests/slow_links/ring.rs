@@ -148,6 +148,7 @@ impl ProxiedRing {
             })
             .await
         };
+
         stream::iter(keys).map(store).buffer_unordered(CONCURRENCY).collect().await
     }
 
@@ -158,6 +159,7 @@ impl ProxiedRing {
             let key = format!("new-{number}");
             self.put(number as usize % NODES, &key, key.clone().into(), "quorum").await
         };
+
         futures::future::join_all((0..duration.div_duration_f64(interval) as u32).map(write)).await
     }
 
@@ -175,6 +177,7 @@ impl ProxiedRing {
             })
             .await
         };
+
         let acknowledged = stream::iter(writes.iter().filter(|write| write.is_acknowledged()));
         acknowledged.map(check).buffer_unordered(CONCURRENCY).filter_map(std::future::ready).collect().await
     }
@@ -191,10 +194,12 @@ impl ProxiedRing {
         let mut keys = BTreeMap::new();
         for key in (0..10_000).map(|number| format!("probe-{number}")) {
             keys.insert(self.placement(0, &key).await["partition"].as_u64().unwrap(), key);
+
             if keys.len() == PARTITIONS {
                 return keys.into_values().collect();
             }
         }
+
         panic!("the keys cover only {} partitions", keys.len());
     }
 

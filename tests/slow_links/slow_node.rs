@@ -39,9 +39,11 @@ async fn no_acknowledged_write_is_lost_when_a_slow_node_stalls() {
     let stall = async {
         ring.links[SLOW_NODE].set(Link::Stalled);
         sleep(Duration::from_secs(5)).await;
+
         // On a busy machine, the eviction can take longer than that.
         ring.wait_replaced(SLOW_NODE, HEALTHY_NODE).await;
         ring.links[SLOW_NODE].set(Link::Open);
     };
+
     assert_nothing_is_lost(&ring, stall).await;
 }

@@ -48,6 +48,7 @@ impl Probe {
             writes.push(ring.put(node, key, "probe".into(), "quorum").await);
             sleep(PROBE_PAUSE).await;
         }
+
         Self { node, writes }
     }
 
@@ -87,11 +88,14 @@ impl Check {
                 Self::RingHealth { node } => ring.endpoint_passes(node, "/health?scope=ring").await,
                 Self::Status => ring.status_check_passes().await,
             };
+
             if has_passed {
                 passes.push(Pass { check: self, began, ended: Instant::now() });
             }
+
             sleep(PROBE_PAUSE).await;
         }
+
         passes
     }
 
@@ -167,5 +171,6 @@ async fn at_any_round_trip_of_one_node_keys_become_writable_nothing_is_lost_and_
     for points in points().chunks(RINGS_AT_ONCE) {
         violations.extend(join_all(points.iter().copied().map(violations_at)).await.concat());
     }
+
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -55,6 +55,7 @@ impl Load {
                 clients.spawn(client.work());
             }
         }
+
         Self { stop, clients }
     }
 
@@ -64,6 +65,7 @@ impl Load {
         while let Some(ended) = self.clients.join_next().await {
             all.extend(ended.unwrap());
         }
+
         Outcome(all)
     }
 }
@@ -75,13 +77,16 @@ impl Outcome {
     pub fn judge(self, killed: Instant, told: Instant) -> Told {
         let under_way = |asked: &Asked| asked.begun < told && asked.begun + asked.took >= killed;
         let in_flight = |asked: &Asked| asked.door == "plain" && under_way(asked);
+
         for door in ["library", "http", "plain"] {
             let of = || self.0.iter().filter(|asked| asked.door == door);
             line(&format!("{door}, before"), of().filter(|asked| asked.begun + asked.took < killed).collect());
             line(&format!("{door}, in flight"), of().filter(|asked| under_way(asked)).collect());
             line(&format!("{door}, after"), of().filter(|asked| asked.begun >= told).collect());
         }
+
         let judged = || self.0.iter().filter(|asked| !in_flight(asked));
+
         for asked in self.0.iter().filter(|asked| in_flight(asked) && asked.failed.is_some()) {
             eprintln!(
                 "  in flight: {:?} after the kill {:?}",
@@ -89,6 +94,7 @@ impl Outcome {
                 asked.failed
             );
         }
+
         let at = |asked: &Asked| asked.begun.saturating_duration_since(killed);
         Told {
             failed: judged().filter_map(|asked| Some(format!("{:?}: {}", at(asked), asked.failed.as_ref()?))).collect(),
@@ -102,6 +108,7 @@ fn line(what: &str, mut of: Vec<&Asked>) {
     of.sort_by_key(|asked| asked.took);
     let failed = of.iter().filter(|asked| asked.failed.is_some()).count();
     let at = |share: f64| of.get(((of.len().max(1) - 1) as f64 * share) as usize).map_or(Duration::ZERO, |of| of.took);
+
     eprintln!(
         "{what:20} {:6} asked, {failed} failed; p50 {:7.1?}  p99 {:7.1?}  max {:7.1?}",
         of.len(),
@@ -125,19 +132,25 @@ impl Client {
         let key = |number: usize| KeyAccount::new(format!("{}-{}-{number}", self.name, self.number), level);
         let mut keys: Vec<KeyAccount> = (0..KEYS).map(key).collect();
         let mut tick = tokio::time::interval(PACE);
+
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         for round in 1_u64.. {
             if self.stop.load(Ordering::SeqCst) {
                 break;
             }
+
             let account = &mut keys[usize::try_from(round).unwrap() % KEYS];
             tick.tick().await;
+
             if account.open.is_none() {
                 self.write(account, round).await;
             }
+
             tick.tick().await;
             self.read(account).await;
         }
+
         self.asked
     }
 
@@ -149,6 +162,7 @@ impl Client {
             Err(Failure::Unknown(_)) => account.open = Some(value),
             Err(Failure::Refused(_)) => {}
         }
+
         let failed = written.err().map(|failure| format!("write of {} at {}: {failure:?}", account.key, account.level));
         self.asked.push(Asked { door: self.name, begun, took: begun.elapsed(), failed, lost: None });
     }
@@ -160,6 +174,7 @@ impl Client {
             Ok(value) if !account.explains(*value) => Some(format!("read {value:?}: {account:?}")),
             _ => None,
         };
+
         let failed = read.err().map(|failure| format!("read of {} at {}: {failure:?}", account.key, account.level));
         self.asked.push(Asked { door: self.name, begun, took: begun.elapsed(), failed, lost });
     }

@@ -62,6 +62,7 @@ async fn whole(nodes: &[NodeProcess]) {
                 return Err(format!("{}: {row}", node.name));
             }
         }
+
         Ok(())
     })
     .await;
@@ -95,11 +96,15 @@ async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
         tokio::time::sleep(Duration::from_millis(250)).await;
         let ready = http.get(&format!("{base}/ready")).await.unwrap();
         let body = ready.json();
+
         if ready.status != 200 {
             heard.not_ready.push(body.to_string());
         }
+
         let Some(remaining) = body["suspended"]["remaining_seconds"].as_f64() else { continue };
+
         heard.remaining.push(remaining);
+
         if !heard.elsewhere {
             let ring = http.get(&format!("{base}/ring")).await.unwrap().json();
             let figures = http.get(&format!("{base}/metrics")).await.unwrap().text();
@@ -107,6 +112,7 @@ async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
                 && ring["suspended"]["serves_with_copies"] == true
                 && figures.lines().any(|line| line == "nats_ring_suspended 1");
         }
+
         // By then the other nodes, any of which may respond, are suspended too.
         if heard.owner.is_none() && remaining < 26.5 {
             let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
@@ -114,6 +120,7 @@ async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
             heard.owner = Some(String::from_utf8([printed.stdout, printed.stderr].concat()).unwrap());
         }
     }
+
     heard
 }
 
@@ -124,9 +131,11 @@ async fn doors(cluster: &NatsCluster, nodes: &[NodeProcess]) -> Vec<(&'static st
     let servers: Vec<_> = cluster.url().split(',').map(|url| url.parse::<async_nats::ServerAddr>().unwrap()).collect();
     let options = || async_nats::ConnectOptions::new().reconnect_delay_callback(|_| Duration::from_millis(10));
     let mut bases = Vec::new();
+
     for node in nodes {
         bases.push(node.url("").await);
     }
+
     vec![
         ("library", Arc::new(library)),
         ("http", Arc::new(Front::new(Arc::new(Mutex::new(bases))))),
@@ -143,40 +152,52 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
         node.wait_ready(LIMIT).await;
         nodes.push(node);
     }
+
     whole(&nodes).await;
     let load = Load::start(&doors(&cluster, &nodes).await);
     tokio::time::sleep(Duration::from_secs(3)).await;
+
     let led = leader(&cluster.url()).await;
     let stop = Arc::new(AtomicBool::new(false));
     let mut listeners = Vec::new();
+
     for node in &nodes {
         listeners.push(tokio::spawn(listen(node.url("").await, cluster.url(), Arc::clone(&stop))));
     }
+
     let killed = Instant::now();
     cluster.server(led).kill9();
+
     let up: Vec<String> = (0..3).filter(|n| *n != led).map(|n| cluster.server(n).url()).collect();
     tokio::time::sleep(Duration::from_secs(1)).await;
     leader(&up.join(",")).await;
+
     let elected = killed.elapsed();
     eventually(LIMIT, "all have resumed", || async {
         let waits = nodes.iter().find(|node| !node.log().contains("resumed"));
         waits.map_or(Ok(()), |node| Err(node.name.clone()))
     })
     .await;
+
     let resumed = killed.elapsed();
     stop.store(true, Ordering::SeqCst);
+
     let heard = futures::future::try_join_all(listeners).await.unwrap();
     whole(&nodes).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
+
     let outcome = load.stop().await;
     let mut confirmed = Vec::new();
     for node in &nodes {
         confirmed.push(figure(node, "nats_ring_confirmed_requests_total").await);
     }
+
     eprintln!(
         "leader killed: another after {elected:.1?}, all resumed after {resumed:.1?}; confirmed requests {confirmed:?}"
     );
+
     let told = outcome.judge(killed, killed + IN_FLIGHT);
+
     for node in &nodes {
         for line in
             node.log().lines().filter(|line| ["WARN", "suspend", "resumed"].iter().any(|word| line.contains(word)))
@@ -184,13 +205,16 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
             eprintln!("    {}: {line}", node.name);
         }
     }
+
     assert!(
         confirmed.iter().all(|count| *count > 0),
         "each node has served while its lease was suspended: {confirmed:?}"
     );
+
     let suspended = "is suspended: it serves requests that all replicas confirm, for ";
     let owners: Vec<_> = heard.iter().filter_map(|heard| heard.owner.as_ref()).collect();
     assert!(owners.iter().any(|text| text.contains(suspended)), "{owners:#?}");
+
     for (node, heard) in nodes.iter().zip(&heard) {
         let most = heard.remaining.iter().copied().fold(0.0, f64::max);
         eprintln!(
@@ -198,14 +222,18 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
             node.name,
             heard.remaining.len()
         );
+
         let owner = heard.owner.as_deref().unwrap_or_default();
         assert!(owner.contains("owns partition"), "JetStream is away, and nodes can be asked: {owner}");
+
         // Ten leases, less the 3/4 of the first that has already passed.
         assert!(heard.elsewhere && (15.0..=27.75).contains(&most), "{}: {:?}", node.name, heard.remaining);
+
         // The node may have been connected to the killed server.
         let refused: Vec<_> = heard.not_ready.iter().filter(|text| !text.contains("not connected")).collect();
         assert!(refused.is_empty(), "a load balancer would have sent nothing any more: {refused:?}");
     }
+
     assert!(told.failed.is_empty(), "{} failed: {:#?}", told.failed.len(), &told.failed[..told.failed.len().min(8)]);
     assert!(told.lost.is_empty(), "{:#?}", told.lost);
     assert!(told.slowest <= SLOWEST, "{:?}", told.slowest);

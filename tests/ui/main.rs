@@ -16,6 +16,7 @@ fn run(file: &str) {
     let chromium = env::split_paths(&path).map(|folder| folder.join(&name)).find(|program| program.is_file());
     let libraries = cli::root().join("target/tools/browser/node_modules");
     let Some(chromium) = chromium.filter(|_| libraries.is_dir()) else { skip::skip("Chromium with Playwright") };
+
     let mut node = Command::new("node");
     node.args(["--test-reporter=spec", &format!("tests/ui/{file}.cjs")]).current_dir(cli::root());
     node.env("NODE_PATH", libraries).env("CHROMIUM", chromium).env("PROGRAM", env!("CARGO_BIN_EXE_nats-ring"));

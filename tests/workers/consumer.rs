@@ -38,12 +38,14 @@ impl Handler for Recording {
             b"hang" => std::future::pending().await,
             _ => {}
         }
+
         self.handled.lock().unwrap().push(message.clone());
         self.has_overlapped.fetch_or(!self.running.lock().unwrap().insert(message.key.clone()), SeqCst);
         self.most_running.fetch_max(self.running.lock().unwrap().len(), SeqCst);
         tokio::time::sleep(Duration::from_millis(if message.payload == "slow" { 5000 } else { message.sequence % 5 }))
             .await;
         self.running.lock().unwrap().remove(&message.key);
+
         Ok(())
     }
 }
@@ -93,6 +95,7 @@ impl Group {
             (length >= count).then_some(()).ok_or(length)
         })
         .await;
+
         handled().clone()
     }
 
@@ -100,6 +103,7 @@ impl Group {
     async fn assert_once_in_order(&self, count: usize) {
         let mut handled = self.handled(count).await;
         handled.sort_by(|a, b| a.key.cmp(&b.key));
+
         let wrong = handled.windows(2).find(|pair| pair[0].key == pair[1].key && pair[0].sequence >= pair[1].sequence);
         assert!(wrong.is_none() && !self.recording.has_overlapped.load(SeqCst), "{wrong:?}");
         assert_eq!(handled.len(), count);
@@ -118,15 +122,18 @@ async fn assert_planned_moves_repeat_nothing(server: NatsServer, retention: &str
     let group = Group::on(server, 4, json!({ "retention": retention })).await;
     let first = group.join("a").await;
     group.consumers(4).await;
+
     // The other keys of its partition get far ahead of the acknowledgements.
     group.site.publish("orders.k0", "fail").await;
     group.site.publish_numbers(40, 0..150).await;
     group.handled(500).await;
     assert_eq!(group.recording.most_running.load(SeqCst), 4);
+
     let second = group.join("b").await;
     first.shutdown().await.unwrap();
     second.shutdown().await.unwrap();
     group.recording.is_repaired.store(true, SeqCst);
+
     let _last = group.join("c").await;
     group.site.publish_numbers(40, 150..151).await;
     group.assert_once_in_order(6041).await;
@@ -153,6 +160,7 @@ async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
     let group = Group::new(1).await;
     let first = group.join("a").await;
     let _second = group.join("b").await;
+
     group.site.publish("orders.k", "slow").await;
     group.site.publish("orders.k", "next").await;
     group.handled(1).await;
@@ -165,8 +173,10 @@ async fn a_blocked_key_with_a_long_backlog_holds_up_no_other_key_and_catches_up(
     let group = Group::new(1).await;
     group.site.publish("orders.k0", "fail").await;
     group.site.publish_numbers(2, 0..1000).await;
+
     let ring = group.join("a").await;
     assert!(group.handled(1000).await.iter().all(|message| message.key == "k1"));
+
     until("the lag is that key's", || ring.consumer_report().is_some_and(|report| report.lag == 1001)).await;
     group.recording.is_repaired.store(true, SeqCst);
     group.assert_once_in_order(2001).await;
@@ -179,13 +189,16 @@ async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_tha
     let group = Group::new(1).await;
     group.site.add_stream("DEAD", json!({ "max_msgs": 3, "discard": "new" })).await;
     group.site.publish("orders.other", "unavailable").await;
+
     for payload in ["fail", "panic", "hang", "good", "fail", "later"] {
         group.site.publish("orders.k", payload).await;
     }
+
     let consumer = group.consumer().dead_letter("dead.orders").message_timeout(Duration::from_secs(1));
     let ring = consumer.start(group.node("a", group.server.connect_options())).await.unwrap();
     until("both keys are blocked", || ring.consumer_report().unwrap().blocked_keys == 2).await;
     group.assert_once_in_order(1).await;
+
     let dead = group.site.jetstream.get_stream("DEAD").await.unwrap();
     for (number, payload, error) in
         [(1, "fail", "poison  message"), (2, "panic", "the handler panicked"), (3, "hang", "no result within 1s")]
@@ -198,6 +211,7 @@ async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_tha
             (payload.as_bytes(), ["orders.k", &(number + 1).to_string(), error])
         );
     }
+
     group.recording.is_repaired.store(true, SeqCst);
     group.assert_once_in_order(4).await;
 }
@@ -211,12 +225,15 @@ async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered()
     )
     .await
     .unwrap();
+
     let _ring = group.join("a").await;
     assert_eq!(group.handled(1).await[0].key, "\u{fffd}");
+
     let sizes = [1_048_000, 0, 200_000, 200_000, 1_048_000, 1];
     for size in sizes {
         group.site.publish("orders.{tag}é", &"x".repeat(size)).await;
     }
+
     assert_eq!(Vec::from_iter(group.handled(7).await[1..].iter().map(|message| message.payload.len())), sizes);
 }
 
@@ -226,6 +243,7 @@ async fn supplied_clients_and_low_consumer_limits_work() {
     let nats =
         Connections::from_clients(group.site.client.clone(), async_nats::connect(group.server.url()).await.unwrap());
     let _ring = group.consumer().start(group.node("a", nats.await.unwrap())).await.unwrap();
+
     group.site.publish("orders.k0", &"x".repeat(500_000)).await;
     group.site.publish_numbers(30, 0..20).await;
     group.assert_once_in_order(601).await;
@@ -235,11 +253,13 @@ async fn supplied_clients_and_low_consumer_limits_work() {
 async fn lost_deliveries_are_read_again_in_order() {
     let group = Group::new(1).await;
     let _ring = group.join("a").await;
+
     // Another client's pull takes messages as a broken connection would: the last ones, then some in the middle.
     for (round, later) in [(0, 0), (1, 600)] {
         let name = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
         let mut taken = group.site.client.subscribe("taken").await.unwrap();
         let pull = format!("$JS.API.CONSUMER.MSG.NEXT.ORDERS.{name}");
+
         group.site.client.publish_with_reply(pull, "taken", "1".into()).await.unwrap();
         let mut count = group.handled(0).await.len();
         loop {
@@ -251,6 +271,7 @@ async fn lost_deliveries_are_read_again_in_order() {
                 _ = group.handled(count) => {}
             }
         }
+
         group.site.publish_numbers(later, round..round + 1).await;
         group.assert_once_in_order(count + later).await;
     }
@@ -261,6 +282,7 @@ async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
     let mut group = Group::new(1).await;
     let proxy = Proxy::to(group.server.port()).await;
     let _ring = group.consumer().start(group.node("a", ConnectOptions::new([proxy.url()]))).await.unwrap();
+
     group.site.publish_numbers(10, 0..100).await;
     group.handled(10).await;
     proxy.set(Link::Cut);
@@ -269,6 +291,7 @@ async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
     group.handled(1200).await;
     group.server.restart();
     group.assert_once_in_order(2000).await;
+
     let name = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
     group.site.api(&format!("CONSUMER.DELETE.ORDERS.{name}"), Value::Null).await;
     group.site.publish_numbers(10, 200..210).await;
@@ -281,6 +304,7 @@ async fn a_recreated_stream_is_read_from_its_start() {
     let _ring = group.join("a").await;
     group.site.publish_numbers(1, 0..3).await;
     group.handled(3).await;
+
     let config = group.site.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
     group.site.api("STREAM.DELETE.ORDERS", Value::Null).await;
     group.site.add_stream("ORDERS", config).await;
@@ -295,6 +319,7 @@ async fn a_recreated_ring_continues_although_its_epochs_start_again() {
         if round == 3 {
             group.site.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
         }
+
         let ring = group.join("a").await;
         group.site.publish_numbers(5, 0..1).await;
         group.assert_once_in_order(5 * round).await;
@@ -309,6 +334,7 @@ async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
     let own = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
     let later = own.replace("billing-0-1-", "billing-0-2-");
     let create = json!({ "stream_name": "ORDERS", "config": { "durable_name": later, "ack_policy": "all" } });
+
     group.site.api(&format!("CONSUMER.CREATE.ORDERS.{later}"), create).await;
     group.site.api(&format!("CONSUMER.DELETE.ORDERS.{own}"), Value::Null).await;
     group.site.publish("orders.k", "").await;
@@ -316,6 +342,7 @@ async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
         ring.consumer_report().unwrap().stalled.is_some_and(|reason| reason.contains("later owner"))
     })
     .await;
+
     assert_eq!(group.consumers(1).await[0]["name"], later);
     group.assert_once_in_order(0).await;
 }
@@ -328,12 +355,15 @@ async fn removing_a_later_message_does_not_skip_an_unfinished_one() {
         let ring = group.join("a").await;
         group.consumers(1).await;
         group.site.publish("orders.waiting", "unavailable").await;
+
         for count in 1..=3 {
             group.site.publish("orders.replaced", "").await;
             group.handled(count).await;
         }
+
         ring.shutdown().await.unwrap();
         group.recording.is_repaired.store(true, SeqCst);
+
         let _ring = group.join("b").await;
         group.assert_once_in_order(4).await;
     }
@@ -372,6 +402,7 @@ async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
         json!({}),
     )
     .await;
+
     let _ring = group.join("a").await;
     group.site.publish_numbers(3, 0..1).await;
     eventually(LIMIT, "a new consumer starts after them", || async {
@@ -379,6 +410,7 @@ async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
         (consumers[0]["config"]["opt_start_seq"] == 4).then_some(()).ok_or(consumers)
     })
     .await;
+
     group.assert_once_in_order(3).await;
 }
 
@@ -388,6 +420,7 @@ async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_ackn
     let _ring = group.join("a").await;
     group.site.publish_numbers(8, 0..3).await;
     group.handled(24).await;
+
     let configured = async |what, holds: fn(&[Value]) -> bool| {
         eventually(LIMIT, what, || async {
             let consumers = group.consumers(2).await;
@@ -395,12 +428,14 @@ async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_ackn
         })
         .await;
     };
+
     configured("all is acknowledged", |all| all.iter().all(|info| info["num_ack_pending"] == 0)).await;
     group.site.api("STREAM.PURGE.ORDERS", json!({ "seq": 3 })).await;
     configured("the progress is stored", |all| {
         all.iter().any(|info| info["config"]["opt_start_seq"].as_u64() > Some(16))
     })
     .await;
+
     let mut config = group.site.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
     config["retention"] = "interest".into();
     group.site.api("STREAM.UPDATE.ORDERS", config).await;
@@ -416,6 +451,7 @@ async fn progress_is_inherited_when_the_consumers_fill_more_than_one_page() {
     group.site.publish_numbers(2000, 0..1).await;
     group.handled(2000).await;
     first.shutdown().await.unwrap();
+
     let _second = group.join("b").await;
     group.site.publish_numbers(2000, 1..2).await;
     group.assert_once_in_order(4000).await;

@@ -26,14 +26,17 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
         .args(["build", "-o", &go_counter, "examples/workers/counter.go"])
         .current_dir(root())
         .status();
+
     assert!(build.unwrap_or_else(|_| skip("go")).success());
     Command::new("node").arg("--version").output().unwrap_or_else(|_| skip("node"));
+
     let server = NatsServer::start();
     let site = Site::new(server.url()).await;
     let start =
         |name, command| site.sidecar(name, &free_url(), &format!("--lease 10s --worker-timeout 20s -- {command}"));
     let mut node = start("first", "python3 counter.py");
     let is_done = Cell::new(false);
+
     settled(&[&node]).await;
     let count = async |key: &str| {
         for expected in (2..).step_by(2).take_while(|_| !is_done.get()) {
@@ -42,9 +45,11 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
                 serde_json::from_slice::<Value>(&response.unwrap().payload).unwrap(),
                 json!({ "count": expected })
             );
+
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
+
     let replace_workers = async {
         for (round, (name, command)) in
             (1..).zip([("go", &*go_counter), ("js", "node counter.js"), ("py", "python3 counter.py")])
@@ -54,11 +59,14 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
             drain(&node).await;
             node = next;
             assert_eq!(add(&node, "by http", 1).await.json()["count"], round);
+
             let invalid = site.client.request("billing.add", r#"{"key":"a","by":"x"}"#.into()).await.unwrap();
             assert!(String::from_utf8_lossy(&invalid.payload).contains("bad_request"), "{name}: {invalid:?}");
         }
+
         is_done.set(true);
     };
+
     tokio::join!(join_all(["a", "__proto__", "é ü", "a\r\nb", "%41"].map(count)), replace_workers);
 }
 
@@ -68,25 +76,31 @@ async fn assert_exactly_once(command: impl Fn(&Site) -> Command) {
     let folder = tempfile::tempdir().unwrap();
     let site = Site::new(server.url()).await;
     let path = folder.path().join("totals.db");
+
     site.add_orders(64, json!({})).await;
     let database = rusqlite::Connection::open(&path).unwrap();
     let number = |query| database.query_row(query, [], |row| row.get::<_, i64>(0));
+
     let start = || {
         let mut command = command(&site);
         command.env("DATABASE", &path);
         NodeProcess::spawn_command("w1", command)
     };
+
     for round in 1..=2 {
         join_all((0..10).map(async |key| site.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
         let node = start();
         until("every key is up to date", || number("SELECT sum(sequence) FROM totals") == Ok(100 * round - 45)).await;
         assert_eq!(number("SELECT sum(total) FROM totals"), Ok(30 * round));
+
         node.sigint();
         assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+
         for name in site.api("CONSUMER.NAMES.ORDERS", Value::Null).await["consumers"].as_array().unwrap() {
             site.api(&format!("CONSUMER.DELETE.ORDERS.{}", name.as_str().unwrap()), Value::Null).await;
         }
     }
+
     database.execute("UPDATE owners SET epoch = 1000", []).unwrap();
     let _stale_owner = start();
     eventually(LIMIT, "the writes are fenced", || async {

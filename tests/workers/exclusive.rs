@@ -30,6 +30,7 @@ impl OrderCheck {
         if number > *seen || previous.is_some_and(|previous| number != previous + 1) {
             return Err(format!("{key} at epoch {epoch}: {number} after {previous:?}, with {seen} seen"));
         }
+
         self.duplicates += usize::from(number < *seen);
         *seen = (*seen).max(number + 1);
         Ok(())
@@ -46,6 +47,7 @@ fn the_check_finds_gaps_reordering_and_duplicates() {
             .ok()
             .map(|()| check.duplicates)
     };
+
     assert_eq!(check(&[(1, 0), (2, 1)]), Some(0));
     assert_eq!(check(&[(1, 0), (1, 1), (2, 1), (2, 2)]), Some(1));
     assert_eq!(check(&[(1, 0), (2, 2)]), None);
@@ -68,6 +70,7 @@ impl Load<'_> {
                 .add(&message.headers["ring-key"], message.number("ring-epoch"), message.body.parse().unwrap())
                 .unwrap();
         }
+
         check.seen.values().sum()
     }
 
@@ -79,11 +82,14 @@ impl Load<'_> {
             until("messages are flowing", || self.distinct_messages() > (start + 1) * KEYS as u64).await;
             event.await;
         };
+
         tokio::join!(self.site.publish_numbers(KEYS, start..end - 1), under_load);
+
         // Any duplicate of a key arrives before this last message.
         self.site.publish_numbers(KEYS, end - 1..end).await;
         until("no message is missing", || self.distinct_messages() == end * KEYS as u64).await;
         self.published = end;
+
         std::mem::take(&mut self.check.borrow_mut().duplicates)
     }
 }

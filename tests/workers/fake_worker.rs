@@ -64,17 +64,21 @@ impl FakeWorker {
         let state = Arc::<Mutex<WorkerState>>::default();
         let shared_state = state.clone();
         let shared_log = log.clone();
+
         let serve = move |uri: Uri, headers: HeaderMap, body: String| async move {
             let headers = headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()));
             let request = Received { path: uri.path().to_owned(), headers: headers.collect(), body };
             let (delay, response) = respond(&mut shared_state.lock().unwrap(), &request);
+
             shared_log.lock().unwrap().extend((request.path != "/health").then_some(request));
             tokio::time::sleep(delay).await;
             response
         };
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let server = tokio::spawn(async { axum::serve(listener, axum::Router::new().fallback(serve)).await.unwrap() });
+
         Self { url, log, state, _server: AbortOnDropHandle::new(server) }
     }
 
@@ -105,6 +109,7 @@ fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) 
         Some(Fault::Oversized) => (instance, vec![b'1'; 1 << 20]).into_response(),
         None => (instance, execute(&mut state.counts, request).to_string()).into_response(),
     };
+
     let delay_ms =
         if request.path == "/message" { request.number("ring-sequence") * 37 % (state.message_ms + 1) } else { 0 };
     (Duration::from_millis(delay_ms), response)
@@ -131,5 +136,6 @@ fn execute(counts: &mut HashMap<u64, i64>, request: &Received) -> Value {
         }
         _ => {}
     }
+
     Value::Null
 }

@@ -59,15 +59,18 @@ async fn messages_from_before_the_transform_are_not_skipped_silently() {
     let server = NatsServer::start();
     let site = Site::new(server.url()).await;
     let worker = FakeWorker::start().await;
+
     site.add_stream("ORDERS", json!({})).await;
     site.publish("orders.old", "1").await;
     assert!(site.run("prepare-stream ORDERS", 2).await.contains("--into ORDERS_BY_KEY"));
+
     let transform = transform("orders.*", "orders.{{partition(64,1)}}.$1");
     site.api(
         "STREAM.UPDATE.ORDERS",
         json!({ "name": "ORDERS", "subjects": ["orders.*"], "subject_transform": transform }),
     )
     .await;
+
     let error = site.run(&format!("sidecar --worker {} --consume ORDERS", worker.url), 2).await;
     assert!(error.contains("from before its subject transform, such as orders.old"), "{error}");
 }
@@ -77,10 +80,12 @@ async fn a_ring_with_another_hash_cannot_consume() {
     let server = NatsServer::start();
     let site = Site::new(server.url()).await;
     let worker = FakeWorker::start().await;
+
     site.add_orders(1, json!({})).await;
     let node = site.sidecar("w1", &worker.url, "--partitions 1");
     settled(&[&node]).await;
     drain(&node).await;
+
     let error = site.run(&format!("sidecar --worker {} --consume ORDERS --partitions 1", worker.url), 2).await;
     assert!(error.contains("needs key hash = nats: start a new ring with another --platform"), "{error}");
 }
@@ -95,6 +100,7 @@ async fn the_documented_permissions_suffice() {
         NatsServer::start_with(ServerOptions { extra: format!("{users}\nno_auth_user: test"), ..Default::default() });
     let site = Site::new(server.url()).await;
     let worker = FakeWorker::start().await;
+
     site.add_orders(1, json!({})).await;
     let flags = "--consume ORDERS --partitions 1 --nats-user node --nats-password change-me-node --nats-inbox-prefix _INBOX_node";
     for round in 0..2 {
@@ -104,6 +110,7 @@ async fn the_documented_permissions_suffice() {
         drain(&node).await;
         assert!(!node.log().contains("Violation"), "{}", node.log());
     }
+
     assert_eq!(worker.received("/message").len(), 6);
 }
 

@@ -32,10 +32,12 @@ impl Pair {
         let flags = format!("{ONE_PARTITION} {flags}");
         let workers = [FakeWorker::start().await, FakeWorker::start().await];
         let first = site.sidecar("w1", &workers[0].url, &flags);
+
         settled(&[&first]).await;
         let second = site.sidecar("w2", &workers[1].url, &flags);
         second.wait_ready(LIMIT).await;
         assert_eq!(add(&second, "k", 7).await.json(), json!({ "count": 7 }));
+
         Self { nodes: [first, second], workers, site, _server: server }
     }
 
@@ -59,10 +61,12 @@ async fn a_handoff_calls_the_hooks_in_order_and_moves_the_grant() {
     let [old, new] = &pair.workers;
     let grant = pair.workers[0].grants().remove(0);
     assert!(is_current(&pair.nodes[0], &grant).await && !is_current(&pair.nodes[1], &grant).await);
+
     pair.site.run("move 0 w2", 0).await;
     until("the old owner discards", || paths(old).len() == 4).await;
     assert_eq!(paths(old), ["/own", "/release", "/snapshot", "/discard"]);
     assert_eq!(paths(new), ["/restore", "/own"]);
+
     let released = json!({ "reason": "handoff", "grants": [{ "partition": 0, "epoch": 1, "token": grant["token"] }] });
     assert_eq!(old.received("/release")[0].json(), released);
     assert!(!is_current(&pair.nodes[0], &grant).await && is_current(&pair.nodes[1], &new.grants()[0]).await);
@@ -77,15 +81,18 @@ async fn a_call_carries_its_key_grant_and_trace_and_is_counted() {
     let post = async |header| {
         Http::new().request_with(Method::POST, &url, &[header], Some(r#"{"by":1}"#.into())).await.unwrap()
     };
+
     assert_eq!(post(("idempotency-key", "a")).await.status, 400);
     assert_eq!(post(("origin", "http://other.example")).await.status, 403);
     assert_eq!(post(("traceparent", TRACE)).await.json()["count"], 8);
+
     let headers = pair.workers[0].received("/call/add").remove(1).headers;
     assert_eq!(
         [&headers["ring-key"], &headers["ring-epoch"], &headers["traceparent"]],
         ["%C3%A9%20%25%20%2F", "1", TRACE]
     );
     assert_eq!(pair.workers[0].grants()[0]["token"], headers["ring-token"]);
+
     shows(&pair.nodes[0], "/metrics", r#"requests_total{operation="add",outcome="ok"} 2"#).await;
     assert!(pair.site.run("status --check", 0).await.contains("1 per partition;"));
 }
@@ -95,21 +102,26 @@ async fn an_instant_restart_gives_no_wrong_count_and_leads_to_own_at_a_new_epoch
     let pair = Pair::start("").await;
     let node = &pair.nodes[0];
     let worker = &pair.workers[0];
+
     drain(&pair.nodes[1]).await;
+
     for restart in 1..=3 {
         worker.state().instance += 1;
         worker.state().counts.clear();
+
         // The last restart is noticed by a health check alone.
         if restart < 3 {
             let response = add(node, "k", 1).await;
             assert!(response.status != 200 || worker.grants().len() > restart, "served before own: {response:?}");
         }
+
         until("own is called again", || worker.grants().len() > restart).await;
         let grant = &worker.grants()[restart];
         assert_eq!((&grant["epoch"], &grant["fresh"]), (&json!(restart + 1), &json!(true)));
         assert!(!is_current(node, &worker.grants()[restart - 1]).await);
         assert_eq!(add(node, "k", 1).await.status, 200);
     }
+
     assert_eq!(paths(worker), ["/own"; 4]);
 }
 
@@ -120,10 +132,12 @@ async fn a_hung_worker_loses_its_partitions_at_once_and_is_told_when_it_recovers
     shows(&pair.nodes[0], "/ready", "withdrawn: the worker failed its health checks for 3s: no response").await;
     shows(&pair.nodes[1], "/alerts", "service-down").await;
     assert_eq!(add(&pair.nodes[0], "k", 1).await.json()["count"], 1, "the withdrawn node forwards to the new owner");
+
     pair.workers[0].state().faults.clear();
     pair.nodes[0].wait_ready(LIMIT).await;
     assert_eq!(paths(&pair.workers[0])[..3], ["/own", "/release", "/discard"]);
     assert_eq!(pair.workers[0].received("/release")[0].json()["reason"], "lost");
+
     drain(&pair.nodes[1]).await;
     assert_eq!(add(&pair.nodes[0], "k", 1).await.json()["count"], 2);
 }
@@ -150,6 +164,7 @@ async fn bad_responses_to_calls_become_clear_errors_and_keep_the_state() {
         let error = add(&pair.nodes[1], "k", 1).await.json()["error"].clone();
         assert!(error["code"] == code && error["message"].as_str().unwrap().contains(text), "{fault:?}: {error}");
     }
+
     pair.workers[0].state().faults.clear();
     assert_eq!(pair.count().await, 7);
 }
@@ -193,12 +208,15 @@ async fn a_supervised_worker_is_restarted_and_does_not_outlive_a_killed_sidecar(
     let port = free_ports(1)[0];
     let flags = format!("{ONE_PARTITION} -- python3 counter.py");
     let node = Site::new(server.url()).await.sidecar("w1", &format!("http://127.0.0.1:{port}"), &flags);
+
     for (epoch, signal) in [(1, Some(Signal::KILL)), (2, Some(Signal::STOP)), (3, None)] {
         shows(&node, "/owner?key=k", &format!(r#""epoch":{epoch}"#)).await;
         assert_eq!(add(&node, "k", 1).await.json()["count"], 1);
+
         let pid = node.log().rsplit_once("pid=").unwrap().1.split_whitespace().next().unwrap().parse().unwrap();
         signal.into_iter().for_each(|signal| kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap());
     }
+
     node.kill9();
     until("the worker has exited", || TcpStream::connect(("127.0.0.1", port)).is_err()).await;
 }
@@ -209,10 +227,12 @@ async fn bad_settings_are_rejected_with_their_cause() {
     let site = Site::new(server.url()).await;
     let worker = FakeWorker::start().await;
     let anonymous = FakeWorker::start().await;
+
     anonymous.state().faults.insert("/health", Fault::NoInstance);
     let cache = NodeProcess::spawn("cache", &server.url(), &["--partitions", "1"]);
     cache.wait_ready(LIMIT).await;
     site.add_orders(64, json!({})).await;
+
     let good = &worker.url;
     let absent = &format!("http://127.0.0.1:{}", free_ports(1)[0]);
     for (url, flags, code, text) in [
@@ -238,6 +258,7 @@ async fn bad_settings_are_rejected_with_their_cause() {
         let output = site.run(&format!("sidecar --worker {url} {flags}"), code).await;
         assert!(output.lines().last().unwrap().contains(text), "{flags}: {output}");
     }
+
     assert!(paths(&worker).is_empty());
     assert_eq!(site.api("STREAM.INFO.ORDERS", Value::Null).await["state"]["messages"], 0);
 }
@@ -274,6 +295,7 @@ async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
 async fn a_busy_worker_whose_health_checks_are_late_keeps_its_partitions() {
     let pair = Pair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Hang);
+
     // Twice the worker timeout.
     for _ in 0..60 {
         assert_eq!(pair.count().await, 7);
@@ -294,14 +316,18 @@ async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
     let server = NatsServer::start();
     let site = Site::new(server.url()).await;
     let worker = FakeWorker::start().await;
+
     site.add_orders(1, json!({})).await;
     site.add_stream("DEAD", json!({})).await;
     worker.state().message_ms = 50;
+
     let flags = format!(
         "{ONE_PARTITION} --consume ORDERS --dead-letter dead.x --max-attempts 1 --message-timeout 2s --worker-timeout 6s"
     );
+
     let node = site.sidecar("w1", &worker.url, &flags);
     settled(&[&node]).await;
+
     // First, the messages time out on a frozen worker.
     worker.state().faults.extend([("/health", Fault::Hang), ("/message", Fault::Hang)]);
     site.publish_numbers(5, 0..1).await;
@@ -311,6 +337,7 @@ async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
     worker.state().faults.clear();
     shows(&node, "/metrics", "consumer_dead_letters_total 1\n").await;
     shows(&node, "/metrics", r#"consumer_lag_messages{partition="0"} 0"#).await;
+
     let dead = site.jetstream.get_stream("DEAD").await.unwrap();
     assert_eq!(
         (dead.cached_info().state.messages, dead.get_raw_message(1).await.unwrap().payload),
@@ -334,6 +361,7 @@ async fn every_sidecar_reports_an_unavailable_ring_when_all_workers_are_down() {
     until("the other worker takes over", || pair.workers[1].grants().len() == 1).await;
     shows(&pair.nodes[0], "/health?scope=ring", r#""status":"ok""#).await;
     pair.workers[1].state().faults.insert("/health", Fault::Status(500));
+
     for node in pair.nodes.iter().rev() {
         shows(node, "/health?scope=ring", "1 of 1 partitions have no serving owner").await;
     }

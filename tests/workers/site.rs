@@ -52,6 +52,7 @@ pub async fn settled(nodes: &[&NodeProcess]) {
             let owned =
                 Vec::from_iter(nodes.iter().map(|node| serving.clone().filter(|p| p["owner"] == *node.name).count()));
             let is_even = owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1;
+
             (is_even && owned.iter().sum::<usize>() == partitions.len()).then_some(()).ok_or(owned)
         })
         .await;
@@ -81,6 +82,7 @@ impl Site {
         command.args(arguments.split_whitespace()).current_dir(root().join("examples/workers"));
         command.env("NATS_RING_NATS", &self.url).env("NATS_RING_PLATFORM", "billing").env("NATS_RING_HTTP", ":0");
         command.env("NATS_RING_DEGRADED_ABOVE", "never");
+
         command
     }
 
@@ -100,6 +102,7 @@ impl Site {
             let payload = if request.is_null() { String::new() } else { request.to_string() };
             let response = self.client.request(format!("$JS.API.{endpoint}"), payload.into()).await;
             let body: Value = serde_json::from_slice(&response.map_err(|error| error.to_string())?.payload).unwrap();
+
             if body["error"].is_null() { Ok(body) } else { Err(body.to_string()) }
         })
         .await

@@ -48,6 +48,7 @@ impl Connection {
         let client = async_nats::connect(nats).await?;
         let inbox = Subject::from(format!("{}.answers", client.new_inbox()));
         let responses = client.subscribe(inbox.clone()).await?;
+
         let connection = Arc::new(Self {
             client,
             nodes: (0..nodes).map(|node| wire::subject(node, "call")).collect(),
@@ -56,6 +57,7 @@ impl Connection {
             queued: Notify::new(),
             pending: Mutex::default(),
         });
+
         tasks.spawn(Arc::clone(&connection).send_bundles());
         tasks.spawn(Arc::clone(&connection).receive_responses(responses));
         Ok(connection)
@@ -68,8 +70,10 @@ impl Connection {
             let Pending { last_token, callers } = &mut *lock(&self.pending);
             *last_token += 1;
             callers.insert(*last_token, caller);
+
             *last_token
         };
+
         self.enqueue(&self.nodes[node], true, token, &[&[operation as u8], operation.request_padding(), key, value]);
         Ok(response.await?)
     }
@@ -83,12 +87,14 @@ impl Connection {
         if queue.is_empty() {
             self.queued.notify_one();
         }
+
         let last = queue.iter().rposition(|bundle| bundle.destination == *destination);
         let index = last.filter(|index| queue[*index].frames < FRAMES_MAX).unwrap_or_else(|| {
             let bytes = Vec::with_capacity(BUNDLE_INITIAL_CAPACITY);
             queue.push(Bundle { destination: destination.clone(), has_requests, frames: 0, bytes });
             queue.len() - 1
         });
+
         queue[index].frames += 1;
         wire::add_frame(&mut queue[index].bytes, token, parts);
     }
@@ -96,6 +102,7 @@ impl Connection {
     async fn send_bundles(self: Arc<Self>) -> Done {
         loop {
             self.queued.notified().await;
+
             // Lets the other runnable tasks add to the bundles first.
             tokio::task::yield_now().await;
             let bundles = std::mem::take(&mut *lock(&self.queue));
@@ -113,12 +120,14 @@ impl Connection {
             if let Some(status) = bundle.status {
                 return Err(format!("the server responded with status {status}").into());
             }
+
             let mut pending = lock(&self.pending);
             for (token, response) in wire::frames(bundle.payload) {
                 // An HTTP client may have disconnected.
                 let _ = pending.callers.remove(&token).ok_or("a response has no request")?.send(response);
             }
         }
+
         Err("the connection was closed".into())
     }
 }

@@ -30,6 +30,7 @@ impl Front {
             let failed = |error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}")).into_response();
             front.handle(request).await.unwrap_or_else(failed)
         };
+
         Ok(axum::serve(listen(port).await?, handler.into_make_service()).await?)
     }
 
@@ -40,13 +41,16 @@ impl Front {
             Method::PUT => (Operation::EventualSet, body.collect().await?.to_bytes()),
             _ => (Operation::Get, Bytes::new()),
         };
+
         let owner = wire::owner(key, self.connection.nodes.len());
         if owner != self.me {
             return Ok(http_response(operation, self.connection.request(owner, operation, key, &value).await?));
         }
+
         if operation != Operation::Get {
             self.replication.append(&value, None)?;
         }
+
         Ok(http_response(operation, Bytes::from_static(operation.response())))
     }
 }
@@ -57,6 +61,7 @@ fn http_response(operation: Operation, mut from_owner: Bytes) -> Response {
     let headers = response.headers_mut();
     headers.insert(ETAG, const { HeaderValue::from_static("\"1.1000\"") });
     headers.insert(CACHE_CONTROL, const { HeaderValue::from_static("no-cache") });
+
     if operation == Operation::Get {
         headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
         headers.insert(AGE, const { HeaderValue::from_static("0") });
@@ -65,5 +70,6 @@ fn http_response(operation: Operation, mut from_owner: Bytes) -> Response {
     } else {
         *response.status_mut() = StatusCode::NO_CONTENT;
     }
+
     response
 }

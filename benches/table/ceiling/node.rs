@@ -18,19 +18,23 @@ pub(crate) async fn serve(nats: &str, me: usize, nodes: usize, port: u16) -> Don
     let connection = Connection::open(nats, nodes, &mut tasks).await?;
     let replication = Replication::start(Arc::clone(&connection), me, &mut tasks);
     let messages = connection.client.subscribe(wire::subject(me, "*")).await?;
+
     connection.client.flush().await?;
     tasks.spawn(read(messages, Arc::clone(&connection), Arc::clone(&replication)));
     tasks.spawn(Front { me, connection, replication }.serve(port));
+
     tasks.join_next().await.ok_or("the node has no tasks")??
 }
 
 async fn read(mut messages: Subscriber, connection: Arc<Connection>, replication: Arc<Replication>) -> Done {
     while let Some(message) = messages.next().await {
         let inbox = message.reply.ok_or("a message has no reply subject")?;
+
         if message.subject.ends_with(".copy") {
             connection.client.publish(inbox, wire::outcomes(&message.payload)).await?;
             continue;
         }
+
         for (token, request) in wire::frames(message.payload) {
             match Operation::of_request(&request).ok_or("unknown operation")? {
                 Operation::Get => connection.respond(&inbox, token, Operation::Get),
@@ -42,5 +46,6 @@ async fn read(mut messages: Subscriber, connection: Arc<Connection>, replication
             }
         }
     }
+
     Err("the connection was closed".into())
 }

@@ -53,9 +53,11 @@ impl Replication {
         let log = Log { records: 0, links: vec![Link::default(); peers.len()], quorum_writes: VecDeque::new() };
         let appended = peers.iter().map(|_| Notify::new()).collect();
         let replication = Arc::new(Self { connection, log: Mutex::new(log), appended });
+
         for (index, peer) in peers.into_iter().enumerate() {
             tasks.spawn(Arc::clone(&replication).run_link(index, wire::subject(peer, "copy")));
         }
+
         replication
     }
 
@@ -67,24 +69,31 @@ impl Replication {
             if end > BACKLOG_MAX_BYTES {
                 return Err("replication has fallen behind".into());
             }
+
             if unsent.is_empty() {
                 appended.notify_one();
             }
+
             unsent.extend_from_slice(write);
             unsent.resize(end, 0);
         }
+
         log.records += 1;
+
         if let Some((inbox, token)) = quorum_caller {
             log.quorum_writes.push_back(QuorumWrite { position: log.records, inbox, token });
         }
+
         Ok(())
     }
 
     async fn run_link(self: Arc<Self>, index: usize, peer: Subject) -> Done {
         loop {
             self.appended[index].notified().await;
+
             // Lets the other runnable tasks append first.
             tokio::task::yield_now().await;
+
             while let Some(message) = self.take_unsent(index) {
                 let records = (message.len() / RECORD_BYTES) as u64;
                 self.connection.client.request(peer.clone(), message).await?;
@@ -101,6 +110,7 @@ impl Replication {
     fn acknowledge(&self, index: usize, records: u64) {
         let log = &mut *lock(&self.log);
         log.links[index].acknowledged_records += records;
+
         let replicated = log.links.iter().map(|link| link.acknowledged_records).min().unwrap_or(log.records);
         let completed = log.quorum_writes.partition_point(|write| write.position <= replicated);
         for QuorumWrite { inbox, token, .. } in log.quorum_writes.drain(..completed) {

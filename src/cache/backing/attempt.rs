@@ -111,27 +111,33 @@ impl FlushAttempt<'_> {
         let partition = self.partition;
         let prefix = self.prefix;
         let epoch = Some(self.fence.epoch);
+
         if state.batching_epoch != epoch {
             (state.batching_epoch, state.batching) = (epoch, Batching::default());
         }
+
         if state.begun_epoch != epoch {
             let upto = self.writer.begin(self.fence).await?;
             let pending_before = partition.read().outbox.len();
             partition.write().outbox.mark_flushed(prefix, upto);
+
             // The replicas still hold the writes whose commit was not reported.
             if partition.read().outbox.len() < pending_before {
                 self.unless_releasing(self.report_progress()).await;
             }
+
             let misordered = partition.read().outbox.misordered_keys(prefix);
             self.requeue(misordered).await?;
             state.begun_epoch = epoch;
         }
+
         // Finish evicting any rejected write first. It must not be sent again, because an earlier request to evict it
         // may still be executed at any moment.
         self.evict_rejected().await?;
         let batching = &mut state.batching;
         let now = self.store.now();
         let pace = self.backing.retry_pace(now);
+
         self.update_held(batching);
         let step = batching.next_step(partition.read().outbox.keys(prefix), now, pace);
         match step {
@@ -139,6 +145,7 @@ impl FlushAttempt<'_> {
             FlushStep::Requeue(keys) => self.requeue(keys).await?,
             FlushStep::Wait => return Ok(FlushOutcome::Held),
         }
+
         let (due, is_whole_queue, replicated) = {
             let data = partition.read();
             let mut due = data.outbox.next_batch(
@@ -146,11 +153,14 @@ impl FlushAttempt<'_> {
                 batching.window_len(data.outbox.keys(prefix), self.mode),
                 BATCH_MAX_BYTES,
             );
+
             due.truncate(mergeable_len(&due));
             let Some(upto) = due.last().map(|last| last.position) else { return Ok(FlushOutcome::Done) };
+
             let is_whole_queue = data.outbox.keys(prefix).nth(due.len()).is_none();
             (due, is_whole_queue, data.replicated(upto.max(data.last_version())))
         };
+
         // Wait for the replicas, so that the database is never ahead of the next owner. They need more than these
         // writes: the next owner would take a rejected or requeued write below the progress for a written one.
         if let Some(replicated) = replicated
@@ -159,18 +169,22 @@ impl FlushAttempt<'_> {
             state.begun_epoch = None;
             return Ok(FlushOutcome::Blocked("the partition has moved".to_owned()));
         }
+
         let (committed, failure) = self.write_window(&due, batching).await?;
         if let Some((failure, reason)) = failure {
             self.handle_failure(&due[committed], failure, &reason, batching).await?;
         }
+
         let still_pending = partition.read().outbox.len();
         self.backing.releases.record_flush(partition, still_pending);
         self.update_held(batching);
+
         if committed > 0 {
             self.backing.releases.record_commit(partition.id);
             // Best effort: if this is lost, the next owner reads the progress from the database.
             self.unless_releasing(self.report_progress()).await;
         }
+
         let is_done = still_pending == 0 || is_whole_queue && committed == due.len();
         Ok(if is_done { FlushOutcome::Done } else { FlushOutcome::Backlog })
     }
@@ -187,12 +201,15 @@ impl FlushAttempt<'_> {
             let writes: Vec<&DueWrite> = sent.iter().map(|index| &window[*index]).collect();
             let batch: Vec<Written> = writes.iter().map(|write| to_written(write, write.position)).collect();
             let began_at = self.store.now();
+
             let (number, failure, reason) = match write_traced(self.writer, self.mode, self.fence, &batch).await {
                 Ok(()) => {
                     self.finish_commit(&writes, last.position).await;
+
                     if batching.record_commit(&window[0].key) {
                         self.backing.orphans.hurry(self.store);
                     }
+
                     break;
                 }
                 Err(WriteError::Refused { number, reason }) => (number, RowFailure::Rejected, reason),
@@ -200,7 +217,9 @@ impl FlushAttempt<'_> {
                 Err(WriteError::Busy { number, reason }) => (number, RowFailure::Busy, reason),
                 Err(error) => return Err(error.into()),
             };
+
             let Some(&index) = sent.get(number) else { return Err(FlushOutcome::Failed(reason)) };
+
             // Retry with only the writes before the failed one. They must be committed first, because logging a
             // rejection drops every pending write up to it, here and on the replicas.
             let len;
@@ -213,14 +232,17 @@ impl FlushAttempt<'_> {
                     (first_of_key.unwrap_or(index), Some((RowFailure::Busy, reason)))
                 }
             };
+
             window = &window[..len];
         }
+
         Ok((window.len(), next_failure))
     }
 
     /// Marks the writes up to this position as flushed, and evicts the values that the database has converted.
     async fn finish_commit(&self, writes: &[&DueWrite], upto: Version) {
         let mark_flushed = || self.partition.write().outbox.mark_flushed(self.prefix, upto);
+
         if self.mode == WriteMode::Through {
             // Readers and handoffs wait while the write is pending, so no reader sees the unconverted value.
             self.evict_converted(writes).await;
@@ -236,12 +258,15 @@ impl FlushAttempt<'_> {
         if !self.source.settings.reads_back_writes {
             return;
         }
+
         let converted = read_back::find_converted(self.source, writes).await;
         let client = self.own_client();
         let mut requests = Vec::new();
+
         for write in &converted {
             requests.push(client.evict_if(write.key.clone().into(), Condition::if_version(write.version)));
         }
+
         self.unless_releasing(join_all(requests).map(drop)).await;
         self.backing.releases.change_if_releasing(self.partition.id, |grant| {
             for DueWrite { key, version, .. } in converted {
@@ -259,32 +284,39 @@ impl FlushAttempt<'_> {
         batching: &mut Batching,
     ) -> Result<(), FlushOutcome> {
         let now = self.store.now();
+
         if !matches!(failure, RowFailure::Rejected) {
             let lacked_row = if let RowFailure::NotYet(at) = failure { Some((write.version, at)) } else { None };
             let held_for = batching.hold(&write.key, lacked_row, now);
+
             if lacked_row.is_none() || !self.is_orphan(write, batching, now) {
                 if held_for >= MAX_BACKOFF {
                     let reason = format!("key '{}': {reason}", String::from_utf8_lossy(&write.key));
                     self.warn_delayed(&reason);
                     *self.source.long_hold.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, reason));
                 }
+
                 return Ok(());
             }
         }
+
         batching.skip_backoff(&write.key);
         self.writer.keep_refused(self.fence, &to_written(write, write.version), reason).await?;
         add(&self.backing.rejected_writes, 1);
+
         if let Some(suppressed) = self.source.rejection_warnings.pass(now) {
             let key = String::from_utf8_lossy(&write.key);
             let version = write.version;
             tracing::warn!(%key, %version, reason, held_back = suppressed, "the backing database rejected a write");
         }
+
         {
             let mut data = self.partition.write();
             if data.serves(self.fence.epoch) {
                 data.outbox.note_rejection(self.prefix, write.position, reason);
             }
         }
+
         self.evict_rejected().await
     }
 
@@ -295,6 +327,7 @@ impl FlushAttempt<'_> {
         let Some(write_delay) = self.backing.longest_write_delay() else {
             return now >= since + WRITE_THROUGH_DEPENDENCY_TIMEOUT;
         };
+
         let deadline = since + DEPENDENCY_TIMEOUT + write_delay;
         let is_superseded = || data.outbox.keys(self.prefix).filter(|key| **key == *write.key).count() > 1;
         now >= deadline && self.backing.orphans.is_orphan(deadline, is_superseded())
@@ -305,12 +338,14 @@ impl FlushAttempt<'_> {
         let source = self.source;
         let has_failed = matches!(state.outcome, FlushOutcome::Failed(_) | FlushOutcome::Foreign(_));
         let backoff = next_backoff(state.backoff.take());
+
         match &state.outcome {
             FlushOutcome::Failed(reason) | FlushOutcome::Foreign(reason) => {
                 // A store counts as failing for only a short time after a failure. Date the failure at the next
                 // attempt, so that the store counts as failing until then.
                 source.record_failure(self.store.now() + backoff, reason);
                 self.warn_delayed(reason);
+
                 // The transaction may have been committed, so the next attempt reads the progress from the database.
                 (state.backoff, state.begun_epoch) = (Some(backoff), None);
             }
@@ -322,6 +357,7 @@ impl FlushAttempt<'_> {
             FlushOutcome::Held => return,
             FlushOutcome::Done | FlushOutcome::Backlog => source.record_success(),
         }
+
         source.last_write_failed.store(has_failed, Ordering::Relaxed);
         source.is_foreign.store(matches!(state.outcome, FlushOutcome::Foreign(_)), Ordering::Relaxed);
         add(&self.backing.write_failures, has_failed.into());
@@ -364,13 +400,16 @@ impl FlushAttempt<'_> {
                 self.0.write().outbox.request_requeue(self.1, Keys::new());
             }
         }
+
         if keys.is_empty() {
             return Ok(());
         }
+
         self.partition.write().outbox.request_requeue(self.prefix, keys);
         let _withdraw = Withdraw(self.partition, self.prefix);
         let is_done = |outbox: &Outbox| !outbox.is_requeue_requested(self.prefix);
         let reason = "a row must wait, and other rows cannot go first during a handoff or with nodes of release 0.2";
+
         self.change_outbox(self.report_progress(), is_done, reason).await
     }
 
@@ -381,9 +420,11 @@ impl FlushAttempt<'_> {
         let Some(DatabaseRejection { key, version, .. }) = rejection(&self.partition.read().outbox) else {
             return Ok(());
         };
+
         let client = self.client.clone().with_consistency(Consistency::Eventual);
         let evict = Command::Evict { condition: Condition::if_version(version) };
         let request = client.run(key.into(), &evict).map(drop);
+
         self.change_outbox(request, |outbox| rejection(outbox).is_none(), "a rejected write could not be evicted yet")
             .await
     }
@@ -403,6 +444,7 @@ impl FlushAttempt<'_> {
             () = request => {}
             _ = changed => {}
         }
+
         if is_done() { Ok(()) } else { Err(FlushOutcome::Blocked(blocked_reason.to_owned())) }
     }
 
@@ -434,10 +476,12 @@ async fn write_traced(
     let span = Span::child_of(Some(""), SpanRole::Client, || "database transaction".to_owned());
     span.set_number("nats_ring.partition", fence.partition.get().into());
     span.set_number("nats_ring.writes", writes.len() as i64);
+
     let written = match mode {
         WriteMode::Through => writer.write(fence, writes).await,
         WriteMode::Behind(_) => writer.write_acknowledged(fence, writes).await,
     };
+
     written.inspect_err(|_| span.fail("not_written"))
 }
 
@@ -447,5 +491,6 @@ fn to_written(write: &DueWrite, version: Version) -> Written {
         let content_type = ContentType::from_stored(Bytes::copy_from_slice(media_type_of(content_type)));
         (Bytes::copy_from_slice(value), content_type.unwrap_or(ContentType::BINARY))
     });
+
     Written { key: Bytes::copy_from_slice(&write.key), entry, version }
 }

@@ -242,6 +242,7 @@ where
                 Ok(json.map(entry))
             }
         };
+
         futures::future::try_join_all(keys.into_iter().map(load_one)).await
     }
 }

@@ -32,6 +32,7 @@ pub(super) fn latest_per_key(window: &[DueWrite]) -> Vec<usize> {
     let mut seen = BTreeSet::new();
     let mut latest: Vec<_> = (0..window.len()).rev().filter(|index| seen.insert(&window[*index].key)).collect();
     latest.reverse();
+
     latest
 }
 
@@ -43,6 +44,7 @@ pub(super) fn mergeable_len(writes: &[DueWrite]) -> usize {
         let is_delete = write.entry.is_none();
         *is_deleted.entry(&write.key).or_insert(is_delete) == is_delete
     });
+
     mergeable.count()
 }
 
@@ -75,6 +77,7 @@ impl Hold {
             .hurry
             .filter(|_| self.lacked_row.is_some())
             .map_or(MAX_BACKOFF, |hurry| (self.tried_at.since(hurry.at) / HURRIED_PAUSE_DIVISOR).max(hurry.min_pause));
+
         self.tried_at + self.backoff.min(pace.max_backoff).min(hurried_pause)
     }
 }
@@ -113,14 +116,17 @@ impl Batching {
         let yielding = last_held.as_deref().filter(|held| queue.clone().any(|key| key != *held && is_due(key)));
         let must_wait =
             |key: &[u8]| !is_due(key) || yielding == Some(key) || are_unheld_next && self.holds.contains_key(key);
+
         if !queue.clone().next().is_some_and(must_wait) {
             return FlushStep::Write;
         }
+
         let in_the_way: BTreeSet<_> =
             queue.rev().skip_while(|key| must_wait(key)).filter(|key| must_wait(key)).collect();
         if in_the_way.is_empty() {
             return FlushStep::Wait;
         }
+
         FlushStep::Requeue(in_the_way.into_iter().map(Box::from).collect())
     }
 
@@ -134,6 +140,7 @@ impl Batching {
         let mut seen = BTreeSet::new();
         let window = queue.take(self.window_limit.unwrap_or(WINDOW_MAX_WRITES));
         let fits = |key: &&'k [u8]| !self.holds.contains_key(*key) && (mode != WriteMode::Through || seen.insert(*key));
+
         window.take_while(fits).count().max(1)
     }
 
@@ -153,6 +160,7 @@ impl Batching {
         let previous = self.holds.remove(key);
         let backoff = next_backoff(previous.as_ref().map(|hold| hold.backoff));
         let (held_at, waiting) = previous.map_or((now, None), |hold| (hold.held_at, hold.waiting));
+
         self.holds.insert(key.into(), Hold { held_at, tried_at: now, backoff, lacked_row, waiting });
         self.last_held = Some(key.into());
         now.since(held_at)
@@ -162,6 +170,7 @@ impl Batching {
     /// `last_version`, wait at the same time, so that their waits do not add up.
     pub(super) fn waiting_since(&mut self, write: &DueWrite, last_version: Version, now: Time) -> Time {
         let Some(hold) = self.holds.get_mut(&write.key) else { return now };
+
         let waiting = hold.waiting.filter(|(_, upto)| write.version <= *upto).unwrap_or((now, last_version));
         hold.waiting = Some(waiting);
         waiting.0
@@ -197,6 +206,7 @@ mod tests {
         let now = Time::ZERO;
         assert_eq!(batching.window_len(queue("abac"), WriteMode::Through), 2);
         assert_eq!(batching.window_len(queue("abac"), WriteMode::Behind(Duration::ZERO)), 4);
+
         batching.hold(b"a", None, now);
         let later = now + MIN_BACKOFF;
         assert_eq!(batching.next_step(queue("abac"), later, PACE), FlushStep::Requeue(Keys::from([b"a"[..].into()])));
@@ -212,6 +222,7 @@ mod tests {
         let mut batching = Batching::default();
         batching.hold(b"b", None, Time::ZERO);
         batching.hold(b"a", None, Time::ZERO);
+
         let step = batching.next_step(queue("ab"), Time::ZERO + MAX_BACKOFF, PACE);
         assert_eq!(step, FlushStep::Requeue(Keys::from([b"a"[..].into()])));
     }
@@ -221,11 +232,13 @@ mod tests {
         let now = Time::ZERO;
         let min_pause = Duration::from_secs(2);
         let pace = RetryPace { hurry: Some(Hurry { at: now, min_pause }), ..PACE };
+
         for (lacked_row, pause) in [(Some((Version::default(), now)), min_pause), (None, MAX_BACKOFF)] {
             let mut batching = Batching::default();
             for _ in 0..10 {
                 batching.hold(b"a", lacked_row, now);
             }
+
             assert_eq!(batching.next_due_at(pace), Some(now + pause));
         }
     }

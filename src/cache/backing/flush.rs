@@ -60,10 +60,12 @@ impl FlushHandler<'_> {
         let mut in_flight = BTreeSet::<Destination>::new();
         let mut flushes = FuturesUnordered::new();
         let mut states = BTreeMap::<Destination, FlushState>::new();
+
         // After a restart of this loop, resume the flushes that were in flight.
         for partition in self.store.partitions() {
             self.store.pending_writes.schedule_flush(partition.id);
         }
+
         loop {
             tokio::select! {
                 biased;
@@ -106,11 +108,13 @@ impl FlushHandler<'_> {
             (FlushOutcome::Held, _) => (MAX_BACKOFF, MIN_BACKOFF),
             _ => (write_delay, Duration::ZERO),
         };
+
         let is_held = matches!(state.outcome, FlushOutcome::Held);
         let urgent = async {
             self.backing.releases.urgent(&**self.store.clock()).await;
             tokio::time::sleep(urgent_delay).await;
         };
+
         let another_write = async {
             let partition = self.store.partition(destination.partition);
             if let Some(added) = partition.map(|partition| partition.read().outbox.added(&destination.prefix)) {
@@ -118,6 +122,7 @@ impl FlushHandler<'_> {
                 tokio::time::sleep(write_delay).await;
             }
         };
+
         tokio::select! {
             biased;
             () = tokio::time::sleep(delay) => {}
@@ -133,6 +138,7 @@ impl FlushHandler<'_> {
             let hurried = self.backing.orphans.hurried.notified();
             let now = self.store.now();
             let Some(due_at) = batching.next_due_at(self.backing.retry_pace(now)) else { return };
+
             if tokio::time::timeout(due_at.since(now), hurried).await.is_err() {
                 return;
             }
@@ -152,20 +158,25 @@ impl FlushHandler<'_> {
             tokio::time::sleep(MAX_BACKOFF).await;
             return (destination, state);
         };
+
         self.wait_until_due(&destination, &state, mode.delay()).await;
         let _slot = source.write_slots.acquire().await;
         let Some(partition) = self.store.partition(destination.partition) else {
             return (destination, FlushState::default());
         };
+
         let fence = partition.read().owner().map(|token| WriteFence {
             ring: token.ring,
             partition: partition.id,
             epoch: token.epoch,
         });
+
         let Some(fence) = fence else { return (destination, FlushState::default()) };
+
         let store = &**self.store;
         let backing = self.backing;
         let prefix = &*destination.prefix;
+
         let attempt = FlushAttempt {
             store,
             backing,
@@ -177,6 +188,7 @@ impl FlushHandler<'_> {
             prefix,
             fence,
         };
+
         // The writer is user code and may hang or panic. The timeout covers a whole batch.
         let timeout = source.settings.timeout * WRITE_TIMEOUT_FACTOR;
         let run = attempt.run(&mut state);
@@ -185,6 +197,7 @@ impl FlushHandler<'_> {
             Ok(Err(_)) => FlushOutcome::Failed("the writer panicked".to_owned()),
             Err(_) => FlushOutcome::Failed(format!("the database did not respond within {timeout:?}")),
         };
+
         attempt.record_outcome(&mut state);
         (destination, state)
     }

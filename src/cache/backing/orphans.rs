@@ -66,6 +66,7 @@ impl Orphans {
         if !is_orphan {
             searches.wanted.notify_one();
         }
+
         is_orphan
     }
 
@@ -79,11 +80,13 @@ impl Orphans {
         if self.last_hurry().is_some_and(|last| now.since(last.at) < MIN_BACKOFF) {
             return;
         }
+
         let mut held_keys = 0;
         for partition in store.partitions() {
             let data = partition.read();
             held_keys += data.owner().map_or(0, |_| data.outbox.held_len());
         }
+
         let min_pause = HURRIED_ATTEMPT_INTERVAL.saturating_mul(u32::try_from(held_keys).unwrap_or(u32::MAX));
         let hurry = Hurry { at: now, min_pause: min_pause.max(MIN_BACKOFF) };
         *self.last_hurry.lock().unwrap_or_else(PoisonError::into_inner) = Some(hurry);
@@ -98,9 +101,11 @@ impl Orphans {
         horizon: Option<Version>,
     ) -> Result<WriteBacklog, ServiceError> {
         let partition = store.owned(grant)?;
+
         if horizon.is_none() {
             self.hurry(store);
         }
+
         let can_requeue = grant.log().is_none_or(|log| log.member_without(Capability::Requeue).is_none());
         let data = partition.read();
         Ok(summarize(&data.outbox, horizon.unwrap_or(data.last_version()), can_requeue, store.now()))
@@ -114,6 +119,7 @@ impl Orphans {
                 self.search(store, client, is_superseded).await;
             }
         };
+
         tokio::join!(run(true), run(false));
     }
 
@@ -122,8 +128,10 @@ impl Orphans {
         let began_at = store.now();
         let mut horizons = BTreeMap::new();
         let mut detector = StandstillDetector::default();
+
         loop {
             let sent_at = store.now();
+
             if let Some(backlogs) = poll_owners(client, &mut horizons).await
                 && detector.is_standstill(&backlogs, sent_at, store.now())
                 && (is_superseded || !backlogs.iter().any(|backlog| backlog.has_superseded))
@@ -131,7 +139,9 @@ impl Orphans {
                 *searches.standstill_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(began_at);
                 return self.hurry(store);
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
+
             if tokio::time::timeout(SEARCH_IDLE_TIMEOUT, searches.wanted.notified()).await.is_err() {
                 return;
             }
@@ -154,6 +164,7 @@ async fn poll_owners(client: &CacheClient, horizons: &mut BTreeMap<u16, Version>
             resend: Resend::Read,
         });
     }
+
     let mut backlogs = Vec::new();
     let mut is_complete = true;
     for (partition, reply) in partitions.zip(client.caller.call_many(calls, POLL_TIMEOUT).await) {
@@ -167,6 +178,7 @@ async fn poll_owners(client: &CacheClient, horizons: &mut BTreeMap<u16, Version>
             _ => is_complete = false,
         }
     }
+
     is_complete.then_some(backlogs)
 }
 
@@ -179,10 +191,12 @@ fn summarize(outbox: &Outbox, upto: Version, can_requeue: bool, now: Time) -> Wr
         let mut waiting_keys = BTreeSet::new();
         for (key, _, lacked_row_at) in outbox.attempts(&prefix).filter(|(_, version, _)| *version <= upto) {
             backlog.uncommitted += 1;
+
             if !can_requeue && !waiting_keys.is_empty() {
                 // This write cannot be tried before the first one is rejected.
                 continue;
             }
+
             if waiting_keys.contains(key) {
                 backlog.has_superseded = true;
             } else if let Some(at) = lacked_row_at {
@@ -194,6 +208,7 @@ fn summarize(outbox: &Outbox, upto: Version, can_requeue: bool, now: Time) -> Wr
             }
         }
     }
+
     backlog
 }
 
@@ -211,6 +226,7 @@ impl StandstillDetector {
             self.unchanged = Some((uncommitted, received_at));
             return false;
         };
+
         let is_recent = |age_ms| Duration::from_millis(age_ms) <= sent_at.since(since);
         backlogs.iter().all(|backlog| backlog.tried_within_ms.is_some_and(is_recent))
     }
@@ -234,6 +250,7 @@ mod tests {
             let backlog = WriteBacklog { upto, uncommitted, tried_within_ms, has_superseded: false };
             detector.is_standstill(&[backlog], second(at), second(at))
         };
+
         assert!(!poll(0, 3, Some(0)), "there is nothing to compare with");
         assert!(!poll(1, 2, Some(0)), "a write was committed");
         assert!(!poll(2, 2, Some(1500)), "a write was last tried before that commit");
@@ -246,18 +263,22 @@ mod tests {
         let version = |sequence| Version { sequence, ..Version::default() };
         let partition = Partition::new(PartitionId::new(0), PartitionRole::Replica, 0, Time::ZERO, &Default::default());
         let outbox = &mut partition.write().outbox;
+
         for (sequence, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
             outbox.add(b"", version(sequence), key, None);
         }
+
         outbox.set_held(b"", HeldKeys::from([(b"a"[..].into(), Some((version(1), second(1))))]));
         let summary = |outbox: &Outbox, upto, can_requeue| {
             let backlog = summarize(outbox, version(upto), can_requeue, second(3));
             (backlog.uncommitted, backlog.tried_within_ms, backlog.has_superseded)
         };
+
         assert_eq!(summary(outbox, 1, true), (1, Some(2000), false));
         assert_eq!(summary(outbox, 2, true), (2, Some(2000), true));
         assert_eq!(summary(outbox, 3, true), (3, None, true));
         assert_eq!(summary(outbox, 3, false), (3, Some(2000), false));
+
         outbox.mark_rejected(b"", version(1), "it has no parent");
         assert_eq!(summary(outbox, 2, true), (2, None, false), "the key's next write has not been tried");
     }

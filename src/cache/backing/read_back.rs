@@ -20,6 +20,7 @@ pub(super) async fn find_converted<'w>(source: &BackingSource, writes: &[&'w Due
             }
         }
     }
+
     converted
 }
 
@@ -29,6 +30,7 @@ fn is_same_value(written: &[u8], stored: &[u8]) -> bool {
     if written == stored {
         return true;
     }
+
     let is_text =
         |json: &Option<Value>, text: &[u8]| json.as_ref().and_then(Value::as_str).map(str::as_bytes) == Some(text);
     let [written_json, stored_json] = [written, stored].map(|bytes| serde_json::from_slice::<Value>(bytes).ok());

@@ -58,6 +58,7 @@ impl LoadHandler<'_> {
         let client = client.with_consistency(Consistency::Eventual);
         let mut requests = self.backing.load_receiver.lock().await;
         let mut in_flight = FuturesUnordered::new();
+
         loop {
             tokio::select! {
                 biased;
@@ -70,6 +71,7 @@ impl LoadHandler<'_> {
     async fn run_load(&self, client: &CacheClient, LoadRequest { source, key, done }: LoadRequest) {
         let result = self.load(client, &source, &key).await;
         self.backing.in_flight().remove(&key);
+
         // The requester may have given up.
         let _ = done.send(result);
     }
@@ -82,18 +84,21 @@ impl LoadHandler<'_> {
             if !client.owns(key) {
                 return Ok(());
             }
+
             let decision =
                 get_or_acquire_permit(client, key, source.settings.timeout * 2, Some(source.settings.grace())).await;
             let (permit, stale_entry) = match decision.map_err(service_error)? {
                 LoadDecision::Found(_) | LoadDecision::Missing => return Ok(()),
                 LoadDecision::Load { permit, expiring } => (LoadPermitGuard::new(client, permit, key), expiring),
             };
+
             // If a stale value exists, do not wait for a database that is known to be failing.
             let found = tokio::select! {
                 biased;
                 found = self.fetch(client, source, key) => found,
                 () = source.on_failure.notified(), if stale_entry.is_some() => return Ok(()),
             };
+
             let stored = match found {
                 Ok(Some(entry)) => {
                     let entry = NewEntry { ttl: Some(source.settings.entry_ttl(entry.ttl, self.store.rng())), ..entry };
@@ -111,6 +116,7 @@ impl LoadHandler<'_> {
                     return if stale_entry.is_some() { Ok(()) } else { Err(error) };
                 }
             };
+
             match stored {
                 Ok(()) => {
                     permit.mark_used();
@@ -121,6 +127,7 @@ impl LoadHandler<'_> {
                 Err(error) => return Err(service_error(error)),
             }
         }
+
         Err(ServiceError::new(
             ErrorCode::Unavailable,
             "not executed: the key was modified during every attempt to load it; retry",
@@ -142,6 +149,7 @@ impl LoadHandler<'_> {
                 (Bytes::copy_from_slice(value), Bytes::copy_from_slice(media_type_of(content_type)))
             }))
         });
+
         match pending {
             None => source.load(key.clone()).await,
             // A pending delete.
@@ -190,14 +198,17 @@ impl LoadHandler<'_> {
         if !matches!(need, KeyNeed::Entry) || source.is_failing(now) || source.settings.missing_for.is_zero() {
             return None;
         }
+
         let loaded = self.satisfy(KeyNeed::Entry, source, key, now)?;
         let source = Arc::clone(source);
         let clock = Arc::clone(self.store.clock());
+
         Some(Box::pin(async move {
             if let Err(error) = loaded.await {
                 // The request is prepared again next, and must not start another load.
                 source.record_failure(clock.now(), &error.message);
             }
+
             Ok(())
         }))
     }
@@ -205,14 +216,17 @@ impl LoadHandler<'_> {
     /// The step that a request for this key needs before it can execute.
     pub(in crate::cache) fn key_need(&self, id: PartitionId, key: &[u8], source: &BackingSource, now: Time) -> KeyNeed {
         let Some(partition) = self.store.partition(id) else { return KeyNeed::Nothing };
+
         let data = partition.read();
         let pending = data.outbox.pending(key);
         if pending.is_some() && source.settings.is_written_through() {
             let mut settled = Box::pin(Arc::clone(&data.outbox.settled).notified_owned());
+
             // Register while the lock is held, so that no notification is missed.
             settled.as_mut().enable();
             return KeyNeed::WriteOutcome(settled);
         }
+
         // `pending` is `Some(None)` for a pending delete, and `Some(Some(_))` for a pending value.
         match (data.map.peek_key(key, now), pending) {
             // A pending write or delete is newer than the database's value.
@@ -226,6 +240,7 @@ impl LoadHandler<'_> {
                 let grace = source.settings.grace();
                 let remaining = item.remaining(now).filter(|remaining| item.written.age(now) + *remaining > grace);
                 let stale_for = remaining.and_then(|remaining| grace.checked_sub(remaining));
+
                 stale_for.filter(|stale_for| !stale_for.is_zero()).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
             }
         }

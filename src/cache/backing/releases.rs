@@ -91,6 +91,7 @@ impl Releases {
             flushing.grants.insert(partition, grant.clone());
             flushing.urgent_until = Some(now + FLUSH_TIMEOUT);
         });
+
         ReleaseGuard { releases: self, partition, timeout: if has_given_up { Duration::ZERO } else { FLUSH_TIMEOUT } }
     }
 
@@ -162,15 +163,18 @@ impl Releases {
     pub(super) fn abandon(&self, partition: &Arc<Partition>, writes: usize, now: Time) -> usize {
         let mut abandoned = self.abandoned();
         abandoned.timed_out_at = Some(now);
+
         let earlier = abandoned.writes.iter().position(|(other, _)| other.as_ptr() == Arc::as_ptr(partition));
         let counted = earlier.map_or(0, |index| abandoned.writes.swap_remove(index).1);
         abandoned.writes.push((Arc::downgrade(partition), writes));
+
         writes.saturating_sub(counted)
     }
 
     /// Records a successful flush, which may have delivered writes that were counted as abandoned.
     pub(super) fn record_flush(&self, partition: &Arc<Partition>, still_pending: usize) {
         let mut abandoned = self.abandoned();
+
         if let Some((_, writes)) =
             abandoned.writes.iter_mut().find(|(other, _)| other.as_ptr() == Arc::as_ptr(partition))
         {
@@ -203,9 +207,11 @@ mod tests {
         let partition = PartitionId::new(0);
         let mut waiting = Box::pin(releases.urgent(&clock));
         assert!(waiting.as_mut().now_or_never().is_none());
+
         drop(releases.begin(&grant(0, 1), clock.now()));
         assert!(waiting.now_or_never().is_some(), "the other partitions may be next");
         assert!(releases.releasing(partition).now_or_never().is_none());
+
         clock.advance(FLUSH_TIMEOUT);
         assert!(releases.urgent(&clock).now_or_never().is_none(), "a node that stays delays its writes again");
     }

@@ -13,13 +13,17 @@ pub(super) async fn check_until<T>(
     loop {
         let settled = {
             let partition = partition.upgrade()?;
+
             // Created before the check, so that it receives every notification that the check could miss.
             let settled = Arc::clone(&partition.read().outbox.settled).notified_owned();
+
             if let Some(result) = check(&partition) {
                 return Some(result);
             }
+
             settled
         };
+
         settled.await;
     }
 }

@@ -93,6 +93,7 @@ impl BackingSource {
         let load_slots = Semaphore::new(store.concurrency);
         let write_slots = Semaphore::new(store.concurrency);
         let max_batch_keys = AtomicUsize::new(MAX_LOADED_AT_ONCE);
+
         Self {
             settings: store,
             queue: Mutex::default(),
@@ -145,9 +146,11 @@ impl BackingSource {
     async fn load_in_batch(&self, key: Bytes) -> Option<LoadResult> {
         let (reply, result) = oneshot::channel();
         self.queue().push_back(QueuedLoad { key, reply });
+
         let slot = self.load_slots.acquire().await;
         let batch: Vec<QueuedLoad> = {
             let mut queue = self.queue();
+
             // Leave a share of the queue to the other slots.
             let count =
                 queue.len().div_ceil(self.settings.concurrency).min(self.max_batch_keys.load(Ordering::Relaxed));
@@ -160,11 +163,14 @@ impl BackingSource {
                     taken.push(queued);
                 }
             }
+
             taken
         };
+
         if !batch.is_empty() {
             self.load_batch(batch).await;
         }
+
         drop(slot);
         result.await.ok()
     }
@@ -204,11 +210,13 @@ impl BackingSource {
             Ok(found) => return self.respond(batch, found.into_iter().map(Ok)),
             Err(error) => failed.push_back((batch, error)),
         }
+
         tokio::select! {
             biased;
             () = deadline => {}
             () = self.split_failed(&mut failed) => {}
         }
+
         for (part, error) in failed {
             self.respond(part, std::iter::repeat(Err(error)));
         }
@@ -229,6 +237,7 @@ impl BackingSource {
                     Err(error) => failed.push_back((half, error)),
                 }
             }
+
             failed.remove(index);
         }
     }
@@ -237,6 +246,7 @@ impl BackingSource {
         add(&self.counters.calls, 1);
         let keys = part.iter().map(|queued| queued.key.clone()).collect();
         let found = self.call_loader(keys).await.map_err(|error| self.load_error(error))?;
+
         if found.len() != part.len() {
             return Err(self.load_error(format!(
                 "the loader returned {} results for {} keys",
@@ -244,6 +254,7 @@ impl BackingSource {
                 part.len()
             )));
         }
+
         self.fruitless_splits.store(0, Ordering::Relaxed);
         Ok(found)
     }
@@ -255,8 +266,10 @@ impl BackingSource {
                 Ok(None) => &self.counters.missing,
                 Err(_) => &self.counters.failed,
             };
+
             add(counter, 1);
             self.last_load_failed.store(result.is_err(), Ordering::Relaxed);
+
             // The requester may have given up.
             let _ = reply.send(result);
         }
@@ -267,6 +280,7 @@ impl BackingSource {
         let timeout = self.settings.timeout;
         let count = keys.len();
         let loading = AssertUnwindSafe(async { self.settings.loader.load(keys).await }).catch_unwind();
+
         match tokio::time::timeout(timeout, loading).await {
             Ok(Ok(found)) => {
                 let grown = (self.max_batch_keys.load(Ordering::Relaxed) + 1).min(MAX_LOADED_AT_ONCE);
@@ -309,6 +323,7 @@ mod tests {
             tokio::time::sleep(query_time).await;
             if is_unreadable(key.parse().unwrap()) { Err("unreadable") } else { Ok(Some(1)) }
         });
+
         BackingSource::new(store.loads_at_once(1))
     }
 
@@ -332,6 +347,7 @@ mod tests {
         for _ in 0..10 {
             assert_eq!(failed_keys(&down).await.len(), 100);
         }
+
         assert_eq!(down.stats().calls, 10 * 2 + 2 * MAX_FRUITLESS_SPLITS as u64);
         let slow = source(Duration::from_secs(60), |_| false);
         slow.load_batch((0..9).map(|_| QueuedLoad { key: "1".into(), reply: oneshot::channel().0 }).collect()).await;

@@ -58,9 +58,11 @@ impl BackingState {
     pub(in crate::cache) fn new(stores: Vec<BackingStore>) -> Self {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
         sources.sort_by_key(|source| std::cmp::Reverse(source.settings.prefix.len()));
+
         let (load_sender, load_receiver) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
         let in_flight = Mutex::default();
         let load_receiver = tokio::sync::Mutex::new(load_receiver);
+
         Self {
             sources,
             in_flight,
@@ -91,6 +93,7 @@ impl BackingState {
 
         for source in &self.sources {
             labels.push(StoreAccess::Loads.label(&source.settings.prefix));
+
             if source.has_writer() {
                 labels.push(StoreAccess::Writes.label(&source.settings.prefix));
             }
@@ -146,16 +149,19 @@ impl BackingState {
         if let Some(load) = in_flight.get(key).filter(|load| load.peek().is_none()) {
             return load.clone();
         }
+
         let (done, receiver) = oneshot::channel();
         let request = LoadRequest { source: Arc::clone(source), key: key.clone(), done };
         if in_flight.len() >= MAX_LOADS_IN_FLIGHT || self.load_sender.try_send(request).is_err() {
             let message = format!("not executed: this node is already loading {MAX_LOADS_IN_FLIGHT} keys; retry later");
             return std::future::ready(Err(ServiceError::new(ErrorCode::Overloaded, message))).boxed().shared();
         }
+
         let stopped =
             || ServiceError::new(ErrorCode::Unavailable, "not executed: the node stopped while loading the key; retry");
         let load = receiver.map(move |result| result.unwrap_or_else(|_| Err(stopped()))).boxed().shared();
         in_flight.insert(key.clone(), load.clone());
+
         load
     }
 

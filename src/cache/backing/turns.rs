@@ -90,6 +90,7 @@ impl Turns {
         let queues = self.queues();
         let queue = queues.get(&request.key[..])?;
         let holder = queue.turn.borrow().as_ref().map(|turn| turn.holder.clone())?;
+
         holder.is(&request.key, &request.payload).then(|| TurnGuard(Some((Arc::clone(queue), holder))))
     }
 
@@ -108,29 +109,36 @@ impl Turns {
         clock: Arc<dyn Clock>,
     ) -> BoxFuture<'static, Result<(), ServiceError>> {
         let mut queues = self.queues();
+
         // Sweep only when the map would otherwise grow, which spreads the cost over many insertions.
         if queues.len() == queues.capacity() {
             let now = clock.now();
             queues.retain(|_, queue| queue.is_in_use(now));
         }
+
         let new_queue = || Arc::new(KeyQueue { first: tokio::sync::Mutex::new(()), turn: watch::channel(None).0 });
         let queue = Arc::clone(queues.entry(request.key[..].into()).or_insert_with(new_queue));
         let holder = RequestIdentity { key: request.key.clone(), payload: request.payload.clone() };
+
         Box::pin(async move {
             let _first = queue.first.lock().await;
             let mut turn = queue.turn.subscribe();
             let time_left = queue.turn_time_left(clock.now());
+
             if !time_left.is_zero() {
                 let _ = tokio::time::timeout(time_left, async { turn.wait_for(Option::is_none).await.is_ok() }).await;
             }
+
             let is_owner = check_until(partition, |partition| {
                 let data = partition.read();
                 let is_owner = data.owner().is_some();
                 (!is_owner || !needs_entry || data.outbox.pending(&holder.key).is_none()).then_some(is_owner)
             });
+
             if is_owner.await == Some(true) {
                 queue.turn.send_replace(Some(Turn { holder, expires_at: clock.now() + TURN_TIMEOUT }));
             }
+
             Ok(())
         })
     }

@@ -53,6 +53,7 @@ impl FlushHandler<'_> {
                     String::from_utf8_lossy(&source.settings.prefix)
                 )
             };
+
             if pending_bytes > 0 && source.last_write_failed.load(Ordering::Relaxed) {
                 Some(format!("{}: {}", backlog(), source.last_error()))
             } else if let Some((at, reason)) = &*source.long_hold.lock().unwrap_or_else(PoisonError::into_inner)
@@ -81,25 +82,31 @@ impl FlushHandler<'_> {
         was_executed: impl Fn() -> bool,
     ) -> Option<BackingWait> {
         let (_, mode) = source.settings.writer.as_ref()?;
+
         if !command.needs_backing_write() {
             return None;
         }
+
         let is_refusing = match mode {
             WriteMode::Through => source.last_write_failed.load(Ordering::Relaxed),
             WriteMode::Behind(_) => source.is_foreign.load(Ordering::Relaxed),
         };
+
         // A retry of an executed write is let through, so that it gets its original response.
         if is_refusing && source.is_failing(self.store.now()) && !was_executed() {
             let reason = source.last_error();
             let message = format!("not executed: the backing database is not accepting writes: {reason}");
             return Some(Box::pin(std::future::ready(Err(ServiceError::new(ErrorCode::Unavailable, message)))));
         }
+
         let store = Arc::clone(self.store);
         let prefix = &source.settings.prefix;
         let is_key_full = store.partition(id).is_some_and(|partition| partition.read().outbox.is_key_full(prefix, key));
+
         if !is_key_full && store.pending_writes.bytes_of(prefix) <= self.pending_max_bytes() {
             return None;
         }
+
         Some(Box::pin(async move {
             let _ = tokio::time::timeout(BACKPRESSURE_RECHECK, store.pending_writes.bytes_released.notified()).await;
             Ok(())
@@ -136,17 +143,21 @@ impl FlushHandler<'_> {
             for DatabaseRejection { key, version, .. } in rejections {
                 let _ = writes::delete(self.store, &CommandContext::new(grant, &key), &Condition::if_version(version));
             }
+
             let prefixes = due_prefixes();
             for prefix in &prefixes {
                 writes::requeue(&mut partition.write(), grant, prefix, self.store.now());
             }
+
             prefixes.is_empty().then_some(())
         });
         let settled = async {
             flushed.await;
+
             for prefix in &awaited_prefixes {
                 writes::log_progress(&mut partition.write(), grant, prefix, self.store.now());
             }
+
             // A caller learns of a rejection only once the replicas have it, which must be before the grant ends.
             let last_version = partition.read().last_version();
             let replicated = partition.read().replicated(last_version);
@@ -207,6 +218,7 @@ impl FlushHandler<'_> {
         let prefix_len = self.backing.write_through_prefix_len(key)?;
         let partition = self.store.partition(id).as_ref().map(Arc::downgrade).unwrap_or_default();
         let key = key.clone();
+
         let rejection = check_until(partition, move |partition| {
             let data = partition.read();
             match data.outbox.status(&key[..prefix_len], &key, version) {
@@ -215,12 +227,15 @@ impl FlushHandler<'_> {
                 WriteStatus::Rejected(reason) => Some(Some((reason, data.replicated(data.last_version())))),
             }
         });
+
         Some(Span::in_current_trace(SpanRole::Client, "database write").around(async move {
             let Some((reason, replicated)) = rejection.await.ok_or_else(partition_moved)? else { return Ok(()) };
+
             // A replica that lacks the rejection would send the write again as the next owner.
             if let Some(replicated) = replicated {
                 replicated.await.map_err(|_| partition_moved())?;
             }
+
             let message = format!("not executed: the backing database rejected the write: {reason}");
             Err(ServiceError::new(ErrorCode::WriteRefused, message))
         }))

@@ -129,6 +129,7 @@ async fn run_until(
     let commands_bytes = count * COMMAND_BYTES;
     let first_bytes = commands_bytes + (count * FIRST_ROUND_BYTES_PER_COMMAND).min(FIRST_ROUND_MAX_BYTES);
     let mut reservation = pin!(budget.reserve(share, first_bytes, ADMISSION_TIMEOUT));
+
     let mut memory = match poll_immediate(reservation.as_mut()).await {
         Some(memory) => memory.ok_or_else(overloaded)?,
         None => {
@@ -136,16 +137,20 @@ async fn run_until(
             drop(request);
             let memory = reservation.await.ok_or_else(overloaded)?;
             request = BatchRequest::parse(body)?;
+
             memory
         }
     };
+
     let BatchRequest { commands: fields, request_id } = request;
+
     // As for a single command, a request ID in a header takes precedence over the one in the body.
     let own_client = request_id.filter(|_| client.request_id().is_none()).map(|id| client.clone().with_request_id(id));
     let client = own_client.as_ref().unwrap_or(client);
     let items = parse_items(client, &fields);
     let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
     let round_bytes = round_bytes(items.len());
+
     // The results of a batch with writes are delivered whatever their size, so it waits for their memory beforehand.
     let has_value = |item: &BatchItem<'_>| item.command == Command::Get || is_write_with_value(&item.command);
     let must_wait =
@@ -156,13 +161,16 @@ async fn run_until(
         }
         false => None,
     };
+
     let mut batch = BatchExecution::new(client, &items, response_max_bytes, deadline);
     batch.start(round_bytes).await;
     drop(first_round_memory);
+
     if batch.unsent.is_empty() || response_max_bytes <= round_bytes {
         while !batch.unsent.is_empty() {
             batch.run_round(round_bytes).await;
         }
+
         // Writes have been executed, so their results must be delivered.
         let held_bytes = batch.results.held_bytes();
         let must_respond = !only_reads || held_bytes <= items.len() * ROUND_BYTES_PER_COMMAND;
@@ -172,31 +180,40 @@ async fn run_until(
             return Ok((response, permit));
         }
     }
+
     let local_bytes = batch.results.local_bytes();
+
     // Reads are repeated, so that a waiting batch holds no results.
     if only_reads {
         batch = BatchExecution::new(client, &items, response_max_bytes, deadline);
     }
+
     let mut first_results = budget.charge(BudgetShare::Responses, batch.results.held_bytes());
     memory.resize(commands_bytes);
+
     let Some(permit) = budget.reserve(BudgetShare::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
         if only_reads {
             return Err(overloaded());
         }
+
         batch.fail_unsent(&overloaded());
         let response = batch.results.into_response();
         first_results.resize(response.len());
         return Ok((response, first_results));
     };
+
     // The other results can fill the permit, and the buffer of local results is held beside them.
     memory.resize(commands_bytes + local_bytes);
     drop(first_results);
+
     if only_reads {
         batch.start(round_bytes.max(response_max_bytes)).await;
     }
+
     while !batch.unsent.is_empty() {
         batch.run_round(round_bytes.max(response_max_bytes.saturating_sub(batch.results.held_bytes()))).await;
     }
+
     Ok((batch.results.into_response(), permit))
 }
 
@@ -245,6 +262,7 @@ impl<'a> BatchExecution<'a> {
     async fn start(&mut self, max_bytes: usize) {
         let client = self.client;
         let items = self.items;
+
         if now() < self.deadline {
             // These results share a buffer, which is freed only after the response has been built.
             let failures = local_batch::run(client, items, round_bytes(items.len()), &mut self.results).await;
@@ -252,6 +270,7 @@ impl<'a> BatchExecution<'a> {
                 self.fail(index, key, &error);
             }
         }
+
         let local_bytes = self.results.fetched_bytes();
         let mut planner = WavePlanner::new();
         for (index, item) in items.iter().enumerate() {
@@ -265,8 +284,10 @@ impl<'a> BatchExecution<'a> {
                 Ok(_) => {}
             }
         }
+
         drop(planner);
         self.unsent.make_contiguous().sort_by_key(|command| command.placement);
+
         if let Some(free_bytes) = max_bytes.checked_sub(local_bytes) {
             self.run_round(free_bytes).await;
         }
@@ -277,22 +298,27 @@ impl<'a> BatchExecution<'a> {
         let client = self.client;
         let mut slice_calls = SLICE_CALLS;
         let mut received_bytes = 0;
+
         while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
             if let Some(copied_bytes) = self.copy_next_result() {
                 received_bytes += copied_bytes;
                 continue;
             }
+
             if now() >= self.deadline {
                 let message = "not executed: the batch ran out of time; retry";
                 return self.fail_unsent(&ServiceError::new(ErrorCode::Unavailable, message));
             }
+
             let (commands, calls) = self.take_slice(slice_calls);
             let replies = send_slice(client, &calls, free_bytes).await;
             received_bytes += replies.iter().flatten().flatten().map(|reply| reply.payload.len()).sum::<usize>();
+
             // An owner may be down. Send the rest together, so that its timeout is not awaited once per slice.
             if replies.iter().flatten().any(|reply| !matches!(reply, Ok(_) | Err(CallError::Service(_)))) {
                 slice_calls = usize::MAX;
             }
+
             let mut deferred = Vec::new();
             for (command, reply) in commands.into_iter().zip(replies) {
                 let item = command.item;
@@ -306,6 +332,7 @@ impl<'a> BatchExecution<'a> {
                     None => deferred.push(command),
                 }
             }
+
             deferred.into_iter().rev().for_each(|command| self.unsent.push_front(command));
         }
     }
@@ -315,6 +342,7 @@ impl<'a> BatchExecution<'a> {
         let result = self.results.copy(self.unsent.front()?.placement.copy_of?);
         let index = self.unsent.pop_front()?.index;
         let bytes = result.len();
+
         self.results.set(index, result);
         Some(bytes)
     }
@@ -325,8 +353,10 @@ impl<'a> BatchExecution<'a> {
         let mut commands = Vec::new();
         let mut calls = Vec::new();
         let placement = self.unsent.front().map(|command| command.placement);
+
         while calls.len() < max_calls && self.unsent.front().map(|command| command.placement) == placement {
             let Some(command) = self.unsent.pop_front() else { break };
+
             let item = command.item;
             let call = match self.stopped_keys.error(&item.key) {
                 Some(error) => Err(error),
@@ -335,6 +365,7 @@ impl<'a> BatchExecution<'a> {
                 }
                 None => item.client(self.client).batch_call(Bytes::copy_from_slice(&item.key), &item.command),
             };
+
             match call {
                 Ok(call) => {
                     commands.push(command);
@@ -343,6 +374,7 @@ impl<'a> BatchExecution<'a> {
                 Err(error) => self.complete(&command, Err(error)),
             }
         }
+
         (commands, calls)
     }
 
@@ -376,6 +408,7 @@ async fn send_slice(
     let _near_guards: Vec<_> = calls.iter().filter_map(|call| client.invalidate_near_on_drop(&call.key)).collect();
     let mut replies = client.caller.call_many_within(calls, client.write_timeout, max_bytes).await;
     replies.resize_with(calls.len(), || Some(Err(missing_result())));
+
     replies
 }
 

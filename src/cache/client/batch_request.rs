@@ -40,23 +40,30 @@ impl<'a> BatchRequest<'a> {
     /// `bad_request` if the body is malformed, `too_large` if it has too many commands.
     pub(super) fn parse(body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
+
         // Every valid command is an object, so this bounds their number and the list is never moved.
         let capacity = memchr::memchr_iter(b'{', body).count().min(MAX_BATCH);
         let mut request = Self { commands: Vec::with_capacity(capacity), request_id: None };
         let mut other_fields = Vec::new();
+
         let count = request.scan_body(&mut Scanner::new(body), &mut other_fields).map_err(|error| {
             let reason = json_error_cause(body, &error);
             bad_request(format!("batch: expected {EXPECTED}: {reason}"))
         })?;
+
         request.reject_options(&other_fields)?;
+
         if count > MAX_BATCH {
             return Err(too_large(format!("batch: {count} commands are over the limit of {MAX_BATCH}")));
         }
+
         request.request_id.take_if(|id| id.is_empty());
+
         // Values that are objects make the estimate too high, and the admission budget counts only the commands.
         if request.commands.capacity() > 2 * count {
             request.commands.shrink_to_fit();
         }
+
         Ok(request)
     }
 
@@ -80,6 +87,7 @@ impl<'a> BatchRequest<'a> {
     /// Returns the number of commands.
     fn scan_body(&mut self, scanner: &mut Scanner<'a>, other_fields: &mut Vec<OtherField>) -> Result<usize, Error> {
         let mut count = None;
+
         if scanner.peek() == Some(b'{') {
             scanner.object(|scanner, name| {
                 match name {
@@ -95,11 +103,13 @@ impl<'a> BatchRequest<'a> {
                         other_fields.push(OtherField { name: name.to_owned(), resembled });
                     }
                 }
+
                 Ok(())
             })?;
         } else {
             count = Some(self.scan_commands(scanner)?);
         }
+
         scanner.end()?;
         count.ok_or_else(|| Error::missing_field("commands"))
     }
@@ -109,17 +119,22 @@ impl<'a> BatchRequest<'a> {
         if scanner.peek() != Some(b'[') {
             return scanner.skip_value().and(Err(Error::custom("invalid type, expected a list of commands")));
         }
+
         let mut count = 0;
         scanner.array(|scanner| {
             count += 1;
+
             if count > MAX_BATCH {
                 return scanner.skip_value().map(drop);
             }
+
             let mut fields = RequestFields::default();
             let accepted = fields.scan("batch", scanner)?;
             self.commands.push(accepted.map(|()| fields));
+
             Ok(())
         })?;
+
         Ok(count)
     }
 }
@@ -150,12 +165,15 @@ pub(super) fn parse_items<'a>(
         if !spec.is_batchable {
             return Err(bad_request(format!("{}: not allowed in a batch; send it as a separate request", spec.name)));
         }
+
         let key = fields.borrowed_key(spec.name)?;
         let command = fields.parse_arguments(spec, &limits)?;
         let may_differ = fields.has_rare_fields() || batch_client.request_id.is_some();
         let own_client = if may_differ { own_client(batch_client, index, fields)? } else { None };
+
         Ok(BatchItem { command, own_client, key })
     };
+
     commands.iter().enumerate().map(parse).collect()
 }
 
@@ -176,6 +194,7 @@ fn own_client(
         None if consistency.is_none() && request_id.is_none() => return Ok(None),
         None => batch_client.clone(),
     };
+
     client.consistency = consistency.or(client.consistency);
     client.request_id = request_id.or(client.request_id);
     Ok(Some(Box::new(client)))

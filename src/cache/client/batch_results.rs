@@ -45,6 +45,7 @@ impl ResultText {
         struct Failure {
             error: ServiceError,
         }
+
         let result = self.bytes(local);
         let failure = result.starts_with(br#"{"error""#).then(|| serde_json::from_slice::<Failure>(result).ok());
         let replacement = match failure.flatten() {
@@ -56,6 +57,7 @@ impl ResultText {
             }
             _ => render_error(&overflow().code, &overflow().message),
         };
+
         if replacement.len() < result.len() {
             *self = Self::Separate(replacement);
         }
@@ -118,9 +120,11 @@ impl<'a> BatchResults<'a> {
         if start == RESPONSE_START.len() {
             self.local.reserve((self.results.len() - index) * TYPICAL_RESULT_BYTES);
         }
+
         write(&mut self.local).inspect_err(|_| self.local.truncate(start))?;
         self.results[index] = ResultText::Local(start..self.local.len());
         self.local.push(b',');
+
         Ok(())
     }
 
@@ -140,9 +144,11 @@ impl<'a> BatchResults<'a> {
         let fits = self.kept_local_bytes_before(index) + self.separate_bytes + result.len() + RESPONSE_RESERVE_BYTES
             <= self.response_max_bytes;
         let mut result = ResultText::Separate(result);
+
         if !fits {
             result.shorten(&[], is_write(&self.items[index]));
         }
+
         self.separate_bytes += result.bytes(&[]).len() + ",".len();
         self.results[index] = result;
     }
@@ -155,6 +161,7 @@ impl<'a> BatchResults<'a> {
         {
             return 0;
         }
+
         let local_end =
             |result: &ResultText| if let ResultText::Local(range) = result { Some(range.end) } else { None };
         let end = self.results[..index].iter().rev().find_map(local_end);
@@ -177,12 +184,15 @@ impl<'a> BatchResults<'a> {
         } else {
             let mut response = Vec::with_capacity(if fits { all_bytes } else { self.make_room() });
             response.extend_from_slice(RESPONSE_START);
+
             for result in self.results {
                 response.extend_from_slice(result.bytes(&self.local));
                 response.push(b',');
             }
+
             response
         };
+
         response.pop_if(|byte| *byte == b',');
         response.extend_from_slice(RESPONSE_END);
         response.into()
@@ -193,22 +203,27 @@ impl<'a> BatchResults<'a> {
         let local = &self.local[..];
         let max_bytes = self.response_max_bytes;
         let mut results_bytes = 0;
+
         for (result, item) in self.results.iter_mut().zip(self.items) {
             if results_bytes + result.bytes(local).len() + RESPONSE_RESERVE_BYTES > max_bytes {
                 result.shorten(local, is_write(item));
             }
+
             results_bytes += result.bytes(local).len() + ",".len();
         }
+
         // The replacements need room too. Results at the end give way to them.
         let mut response_bytes = RESPONSE_START.len() + results_bytes + RESPONSE_END.len();
         for (result, item) in self.results.iter_mut().zip(self.items).rev() {
             if response_bytes <= max_bytes {
                 break;
             }
+
             response_bytes -= result.bytes(local).len();
             result.shorten(local, is_write(item));
             response_bytes += result.bytes(local).len();
         }
+
         response_bytes
     }
 }
@@ -237,13 +252,17 @@ mod tests {
         let items = Vec::from_iter(lengths.iter().map(|_| Err(overflow())));
         let mut results = BatchResults::new(items.leak(), max_bytes);
         let text = |length: usize| json_string(&"x".repeat(length)).into_bytes();
+
         for (index, (length, _)) in lengths.iter().enumerate().filter(|(_, (_, is_local))| *is_local) {
             results.write_local(index, |buffer| std::io::Write::write_all(buffer, &text(*length))).unwrap();
         }
+
         results.end_local();
+
         for (index, (length, _)) in lengths.iter().enumerate().filter(|(_, (_, is_local))| !is_local) {
             results.set(index, text(*length).into());
         }
+
         results
     }
 
@@ -261,6 +280,7 @@ mod tests {
                 assert!(kept == expected && response.len() <= max_bytes, "{lengths:?}: {kept:?}");
             }
         }
+
         assert_eq!(collect(&[], 1000).into_response(), r#"{"answers":[]}"#);
     }
 

@@ -97,6 +97,7 @@ impl CacheClient {
         let request_id = None;
         let tags = Bytes::new();
         let near = None;
+
         Self { caller, limits, read_timeout, write_timeout, consistency, read_from, request_id, tags, near, is_routed }
     }
 
@@ -162,8 +163,10 @@ impl CacheClient {
         process: Process,
     ) -> Self {
         self.near = None;
+
         // Only a caller attached to a ring knows the partition count. Without a ring there are no owners to poll.
         let Some(partitions) = self.partition_count() else { return self };
+
         let entries = NearEntries::new(max_bytes, max_staleness, partitions, clock);
         self.near = Some(Arc::new(NearCache::new(entries, self.clone(), process)));
         self
@@ -179,6 +182,7 @@ impl CacheClient {
         if self.tags.is_empty() {
             return content_type.stored_bytes();
         }
+
         [content_type.stored(), &self.tags].concat().into()
     }
 
@@ -213,7 +217,9 @@ impl CacheClient {
         let timeout = if command.is_read_only() { self.read_timeout } else { self.write_timeout };
         let near_guard = self.invalidate_near_on_drop(&key);
         let reply = self.request_owner(&key, command, timeout).await;
+
         drop(near_guard);
+
         match reply {
             Err(CallError::Service(error)) if error.code == LOADING => {
                 Box::pin(self.retry_while_loading(key, command, timeout, error)).await
@@ -227,12 +233,15 @@ impl CacheClient {
     pub(crate) async fn run_add_with_ttl(&self, key: Bytes, command: &Command<'_>) -> Result<Reply, CallError> {
         check_key(&key)?;
         let _near_guard = self.invalidate_near_on_drop(&key);
+
         if let Some(reply) = local::run(self, &key, command, true, self.write_timeout).await {
             return reply;
         }
+
         let (payload, resend) = self.prepare_payload(&key, command)?;
         let payload = crate::cache::protocol::native::ask_for_ttl(&payload);
         let timeout = self.write_timeout;
+
         match self.caller.call_with(key.clone(), command.name(), payload, CallOptions { timeout, resend }).await {
             Err(CallError::Service(error)) if is_unknown_command(&error) => {
                 Box::pin(self.request_owner(&key, command, timeout)).await
@@ -246,13 +255,16 @@ impl CacheClient {
     #[cfg(feature = "http")]
     pub(crate) async fn head(&self, key: Bytes) -> Result<(Reply, Option<Duration>), CallError> {
         use crate::cache::protocol::command::CacheResponse::Inspected;
+
         let _near_guard = self.invalidate_near_on_drop(&key);
         let (reply, staleness) = self.request_anywhere(&key, &Command::Inspect).await?;
         let response = super::decode::decode_response(&reply);
+
         if matches!(response, Ok(Inspected(Some(entry))) if entry.remaining_ttl_ms.is_some()) {
             // The TTL may be sliding, and `inspect` does not renew it. The response is valid even if this fails.
             let _ = self.request_anywhere(&key, &Command::Exists).await;
         }
+
         Ok((reply, staleness))
     }
 
@@ -293,17 +305,20 @@ impl CacheClient {
     ) -> Result<(Reply, Option<Duration>), CallError> {
         check_key(key)?;
         command.condition().check_size()?;
+
         if local::is_possible(self)
             && let Some(reply) = local::run(self, key, command, false, timeout).await
         {
             return Ok((reply?, None));
         }
+
         let mut queued = self.queue(key, command, from, timeout);
         if let Some(call) = &mut queued
             && let Some(reply) = poll_fn(|context| call.poll_success(context)).await
         {
             return Ok((reply, None));
         }
+
         // Boxed, so that a queued call's future stays small.
         Box::pin(self.send(key, command, from, timeout, queued)).await
     }
@@ -312,6 +327,7 @@ impl CacheClient {
         let router = RouterRef::of(&*self.caller).filter(|_| matches!(from, ReadFrom::Owner | ReadFrom::Available))?;
         let options = CallOptions { timeout, resend: self.retry_policy(key, command).ok()? };
         let bytes = value_bytes(command);
+
         router.queue(key, command.name(), options, bytes, |out| {
             append_command(out, command, self.consistency, bytes).ok()
         })
@@ -331,12 +347,14 @@ impl CacheClient {
             let call = self.caller.call_with(key.clone(), operation, payload, CallOptions { timeout, resend });
             call.map_ok(|reply| (reply, None))
         };
+
         let (payload, resend) = self.prepare_payload(key, command)?;
         let result = match queued {
             Some(call) => Box::pin(call.resume(key.clone(), command.name(), payload, from)).await,
             None if from == ReadFrom::Owner => call_owner(command.name(), payload, resend).await,
             None => self.caller.read_from(key.clone(), command.name(), payload, (from, timeout)).await,
         };
+
         match result {
             Err(CallError::Service(error)) if from == ReadFrom::Owner && is_unknown_command(&error) => {
                 let legacy = command.legacy_equivalent().ok_or_else(|| unsupported_by_owner(command))?;
@@ -380,12 +398,14 @@ impl CacheClient {
         let retries = async {
             loop {
                 tokio::time::sleep(LOADING_RETRY_DELAY).await;
+
                 match self.call(key.clone(), command, timeout).await {
                     Err(CallError::Service(error)) if error.code == LOADING => {}
                     reply => return reply,
                 }
             }
         };
+
         tokio::time::timeout(timeout, retries).await.unwrap_or(Err(loading_error.into()))
     }
 
@@ -410,32 +430,38 @@ impl CacheClient {
             let OneCall { key, operation, payload, resend, .. } = call.as_ref().ok()?;
             Some(planner.place(index, key, (*resend == Resend::Read).then_some((operation, payload))))
         });
+
         let placements: Vec<_> = placements.collect();
         let mut results: Vec<_> = calls.iter().map(|call| call.as_ref().err().cloned().map(Err)).collect();
         let valid = calls.into_iter().enumerate().filter_map(|(index, call)| Some((index, call.ok()?)));
         let mut calls_by_wave = BTreeMap::<usize, Vec<_>>::new();
         let mut copies = Vec::new();
+
         for (WavePosition { wave, copy_of }, (index, call)) in placements.into_iter().zip(valid) {
             match copy_of {
                 Some(original) => copies.push((index, original)),
                 None => calls_by_wave.entry(wave).or_default().push((index, call)),
             }
         }
+
         let mut stopped_keys = StoppedKeys::default();
         for mut wave in calls_by_wave.into_values() {
             wave.retain(|(index, call)| {
                 results[*index] = stopped_keys.error(&call.key).map(Err);
                 results[*index].is_none()
             });
+
             let (sent, calls): (Vec<_>, Vec<_>) =
                 wave.into_iter().map(|(index, call)| ((index, call.key.clone()), call)).unzip();
             for ((index, key), reply) in sent.into_iter().zip(self.call_many(calls).await) {
                 results[index] = Some(reply.inspect_err(|error| stopped_keys.record(&key, error)));
             }
         }
+
         for (index, original) in copies {
             results[index] = results[original].clone();
         }
+
         results.into_iter().map(|result| result.unwrap_or_else(|| Err(missing_result()))).collect()
     }
 
@@ -451,6 +477,7 @@ impl CacheClient {
         let call = OneCall { key, partition: Some(partition), operation, payload, resend };
         let missing =
             || CallError::Service(ServiceError::new(ErrorCode::Internal, "internal error: a call returned no result"));
+
         self.call_many(vec![call]).await.pop().unwrap_or_else(|| Err(missing()))
     }
 }
@@ -471,13 +498,16 @@ impl CacheClient {
             // A client that reads a newer value by bypassing the near cache must not then read an older cached one.
             return NearLookup::Miss(self.near.as_deref().map(|near| NearRequestGuard::bypass(near, key)));
         };
+
         if let Some(first_read) = near.entries.in_flight(key) {
             // The semaphore is closed when the first read finishes.
             let _ = Box::pin(tokio::time::timeout(FIRST_READ_TIMEOUT, first_read.acquire())).await;
+
             if let Some((reply, age)) = near.lookup(key) {
                 return NearLookup::Hit(reply, age);
             }
         }
+
         NearLookup::Miss(Some(near.begin(key)))
     }
 

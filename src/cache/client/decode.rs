@@ -25,6 +25,7 @@ pub(crate) fn decode_get_reply(reply: Reply) -> Result<GetReply, CallError> {
 
 pub(crate) fn decode_inspect_reply(reply: Reply) -> Result<InspectReply, CallError> {
     let CacheResponse::Inspected(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
     let found = found.as_ref().map(entry_info).transpose();
     let found = found.map_err(|error| undecodable(&reply, &error.message))?;
     Ok(InspectReply { partition: reply.partition, node: reply.node, found })
@@ -36,6 +37,7 @@ pub(super) fn cache_entry(reply: &Reply, found: &FoundEntry<'_>) -> Result<Cache
         [] => Ok(ContentType::JSON),
         stored => ContentType::from_stored(reply.payload.slice_ref(stored)),
     };
+
     Ok(CacheEntry {
         value: reply.payload.slice_ref(found.value),
         content_type: content_type.map_err(|error| undecodable(reply, &error.message))?,

@@ -42,6 +42,7 @@ impl<'k, R: PartialEq> WavePlanner<'k, R> {
             Some((wave, ..)) => wave + 1,
             None => 0,
         };
+
         self.last_sent.insert(key, (wave, index, read));
         WavePosition { wave, copy_of: None }
     }
@@ -92,6 +93,7 @@ mod tests {
         let get = Some("get");
         let exists = Some("exists");
         let write = None;
+
         let commands = [
             ("a", write, 0, None),
             ("b", get, 0, None),
@@ -105,6 +107,7 @@ mod tests {
             ("b", write, 1, None),
             ("b", get, 2, None),
         ];
+
         let mut planner = WavePlanner::new();
         for (index, (key, read, wave, copy_of)) in commands.into_iter().enumerate() {
             assert_eq!(planner.place(index, key.as_bytes(), read), WavePosition { wave, copy_of }, "command {index}");

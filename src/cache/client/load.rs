@@ -106,6 +106,7 @@ impl Drop for LoadPermitGuard<'_> {
             let client = self.client.clone();
             let key = self.key.clone();
             let condition = self.condition();
+
             runtime.spawn(async move { client.run(key, &Command::GiveUp { condition }).await });
         }
     }
@@ -121,6 +122,7 @@ pub(in crate::cache) async fn get_or_acquire_permit(
 ) -> Result<LoadDecision, CallError> {
     let refresh_ms = refresh_within.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
     let command = Command::GetOrLoad { lasts_ms: permit_ttl.as_millis() as u64, refresh_ms };
+
     // Wait long enough to get the next permit if the current loader hangs.
     let max_wait = WRITE_TIMEOUT + permit_ttl;
     let reply = match client.call(key.clone(), &command, WRITE_TIMEOUT).await {
@@ -129,6 +131,7 @@ pub(in crate::cache) async fn get_or_acquire_permit(
         }
         reply => reply?,
     };
+
     match decode_response(&reply)? {
         CacheResponse::Got(Some(found)) => Ok(LoadDecision::Found(cache_entry(&reply, &found)?)),
         CacheResponse::Got(None) => Ok(LoadDecision::Missing),
@@ -165,6 +168,7 @@ pub(super) async fn store_loaded(
     let key = guard.key;
     let permit = guard.permit;
     let NewEntry { value, content_type, ttl } = new_entry.clone();
+
     let version = match client.put(key.clone(), new_entry, guard.condition()).await {
         Ok(reply) => {
             guard.mark_used();
@@ -176,6 +180,7 @@ pub(super) async fn store_loaded(
         },
         Err(error) => return Err(error),
     };
+
     Ok(CacheEntry { value, content_type, version, age: Duration::ZERO, remaining_ttl: ttl })
 }
 
@@ -190,13 +195,17 @@ pub(crate) async fn replace_loaded(
     content_type: crate::cache::ContentType,
 ) -> Result<(), CallError> {
     let Some(ttl) = loaded.remaining_ttl.filter(|ttl| !ttl.is_zero()) else { return Ok(()) };
+
     // A refresh window that covers the entry's TTL gets a permit, and a write under a permit skips the database.
     let decision = get_or_acquire_permit(client, key, WRITE_TIMEOUT, Some(ttl + WRITE_TIMEOUT)).await?;
     let LoadDecision::Load { permit, expiring } = decision else { return Ok(()) };
+
     let guard = LoadPermitGuard::new(client, permit, key);
+
     if expiring.is_some_and(|current| current.version == loaded.version) {
         store_loaded(client, guard, NewEntry { value, content_type, ttl: Some(ttl) }).await?;
     }
+
     Ok(())
 }
 

@@ -65,6 +65,7 @@ pub(super) async fn run(
         let payload = native::encode_response(command, wants_ttl, response)?;
         Ok(Reply { partition: grant.partition, node: node.clone(), epoch: grant.epoch(), payload })
     };
+
     run_as(client, key, command, timeout, reply).await
 }
 
@@ -74,12 +75,15 @@ pub(crate) async fn get_local(client: &CacheClient, key: &[u8]) -> Option<Result
     if client.near.is_some() || check_key(key).is_err() {
         return None;
     }
+
     let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| {
         let CacheResponse::Got(found) = response else {
             return Err(ServiceError::internal("not a read's response"));
         };
+
         Ok(GetReply { node: node.clone(), found: found.as_ref().map(copy_entry).transpose()? })
     };
+
     run_as(client, key, &Command::Get, client.read_timeout, reply).await
 }
 
@@ -95,14 +99,17 @@ pub(crate) async fn put_local(
     if client.near.is_some() || !is_valid || condition.check_size().is_err() {
         return None;
     }
+
     let content_type = client.content_type_with_tags(&entry.content_type);
     let ttl_ms = entry.ttl_ms().ok()?;
     let command =
         Command::Set { value: &entry.value, content_type: &content_type, ttl_ms, condition: condition.clone() };
+
     let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| match *response {
         CacheResponse::Stored { version, created } => Ok(SetReply { node: node.clone(), version, created }),
         _ => Err(ServiceError::internal("not a write's response")),
     };
+
     run_as(client, key, &command, client.write_timeout, reply).await
 }
 
@@ -111,6 +118,7 @@ pub(crate) async fn put_local(
 #[cfg(feature = "http")]
 pub(crate) fn after_local_attempt(client: &CacheClient) -> CacheClient {
     let mut client = client.clone();
+
     // With a near cache, the node has not been asked yet.
     client.is_routed = client.near.is_none();
     client
@@ -127,35 +135,43 @@ async fn run_as<T>(
     if client.is_routed || needs_dedup(client, command) {
         return None;
     }
+
     let node = LocalNode::of(client)?;
     let engine = node.engine()?;
+
     // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;
     let partition = node.router.partition(key);
     let execution = LocalExecution::begin(&node.server, partition)?;
     let grant = execution.grant();
     let started_at = node.server.now();
+
     if !command.is_read_only() && WriteLimit::remaining(started_at, timeout).is_zero() {
         return None;
     }
+
     // The routed path reports and counts an invalid command.
     if !engine.accepts(grant, key, command, client.consistency) || command.check(&engine.limits, false).is_err() {
         return None;
     }
+
     let executed = {
         let converted = Cell::new(None);
         let executed = engine.execute(grant, key, command, &|response| {
             converted.set(Some(convert(node.server.node_name(), grant, response)?));
             Ok(())
         });
+
         executed
             .and_then(|()| converted.into_inner().ok_or_else(|| ServiceError::internal("a command has no response")))
     };
+
     let executed = match execution.confirm(started_at + timeout).await {
         Ok(()) => executed.map_err(CallError::Service),
         Err(_) if command.is_read_only() => return None,
         Err(reason) => Err(CallError::Unknown { partition, reason }),
     };
+
     execution.observe(command.name(), executed.as_ref().err(), node.server.now().since(started_at));
     Some(executed)
 }

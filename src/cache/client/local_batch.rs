@@ -82,33 +82,42 @@ pub(super) async fn run<'a>(
     let mut executed_count = 0;
     for (index, item) in items.iter().enumerate() {
         let Ok(item) = item else { continue };
+
         if results.local_bytes() > max_bytes {
             break;
         }
+
         let key = &*item.key;
         let command = &item.command;
         let client = item.client(client);
         let id = node.router.partition(key);
         let Some(position) = positions.get_mut(id.index()) else { break };
+
         if *position == 0 {
             partitions.push(EnteredPartition::enter(&node.server, id));
             *position = partitions.len() as u32;
         }
+
         let Some(partition) = &mut partitions[*position as usize - 1] else { continue };
+
         let grant = partition.execution.grant();
         let level = client.consistency.unwrap_or(partition.default_level);
         partition.is_open &= has_bounded_cost(command)
             && (command.is_read_only() || !grant.log().is_some_and(|log| log.is_far_ahead()))
             && !needs_dedup(client, command)
             && engine.accepts(grant, key, command, Some(level));
+
         if !partition.is_open {
             continue;
         }
+
         if client.near.is_some() {
             near_guards.extend(client.invalidate_near_on_drop(&Bytes::copy_from_slice(key)));
         }
+
         partition.is_written |= !command.is_read_only();
         executed_count += 1;
+
         let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
         let executed = results.write_local(index, |buffer| {
             let start = buffer.len();
@@ -117,9 +126,11 @@ pub(super) async fn run<'a>(
                 let buffer = &mut **buffer.borrow_mut();
                 buffer.truncate(start);
                 json::write_response(buffer, command, &response.without_tags(), &origin);
+
                 Ok(())
             })
         });
+
         if let Err(error) = executed {
             partition.is_open = !stops_key(&error.code);
             failures.insert(index, (key, CallError::Service(error)));
@@ -136,6 +147,7 @@ pub(super) async fn run<'a>(
     let mut successes = Vec::<(Discriminant<Command<'_>>, &str, u64)>::new();
     for (index, item) in items.iter().enumerate() {
         let Ok(BatchItem { key, command, .. }) = item else { continue };
+
         if !unconfirmed.is_empty()
             && let Some(error) = unconfirmed.get(&node.router.partition(key))
         {

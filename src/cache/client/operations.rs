@@ -34,10 +34,12 @@ impl CacheClient {
         if self.near.is_none() {
             return decode_get_reply(self.request(&key, &Command::Get, ReadFrom::Owner, self.read_timeout).await?.0);
         }
+
         // Fast path: a near cache hit costs one map lookup and awaits nothing.
         if let Some((reply, _)) = self.read_near(&key) {
             return Ok(reply);
         }
+
         // Boxed, so that it does not enlarge the future of every other read.
         Box::pin(self.get_after_near_miss(key)).await
     }
@@ -47,11 +49,14 @@ impl CacheClient {
             NearLookup::Hit(reply, _) => return Ok(reply),
             NearLookup::Miss(read_guard) => read_guard,
         };
+
         let response = self.request_owner(&key, &Command::Get, self.read_timeout).await;
         let response = response.and_then(decode_get_reply).map(|reply| (reply, None));
+
         if let Some(read_guard) = read_guard {
             read_guard.finish(&response);
         }
+
         response.map(|(reply, _)| reply)
     }
 
@@ -66,15 +71,19 @@ impl CacheClient {
         if let Some((reply, staleness)) = self.read_near(&key) {
             return Ok((reply, Some(staleness)));
         }
+
         let read_guard = match self.begin_read(&key).await {
             NearLookup::Hit(reply, staleness) => return Ok((reply, Some(staleness))),
             NearLookup::Miss(read_guard) => read_guard,
         };
+
         let response = self.request_anywhere(&key, &Command::Get).await;
         let response = response.and_then(|(reply, staleness)| Ok((decode_get_reply(reply)?, staleness)));
+
         if let Some(read_guard) = read_guard {
             read_guard.finish(&response);
         }
+
         response
     }
 
@@ -106,6 +115,7 @@ impl CacheClient {
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
         let condition = Condition::NONE;
         let content_type = &self.content_type_with_tags(&ContentType::JSON);
+
         decode_set_reply(self.run(key, &Command::Set { value: &value, content_type, ttl_ms, condition }).await?)
     }
 
@@ -119,6 +129,7 @@ impl CacheClient {
         let NewEntry { value, content_type, ttl } = entry;
         let ttl_ms = ttl.map(checked_ttl_ms).transpose()?;
         let content_type = &self.content_type_with_tags(&content_type);
+
         decode_set_reply(self.run(key, &Command::Set { value: &value, content_type, ttl_ms, condition }).await?)
     }
 
@@ -139,6 +150,7 @@ impl CacheClient {
         let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
             return Err(unexpected(&reply));
         };
+
         Ok(DeleteReply { node: reply.node, existed, version })
     }
 
@@ -155,6 +167,7 @@ impl CacheClient {
         let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
             return Err(unexpected(&reply));
         };
+
         Ok(DeleteReply { node: reply.node, existed, version })
     }
 
@@ -188,6 +201,7 @@ impl CacheClient {
         let CacheResponse::Incremented { value, version } = decode_response(&reply)? else {
             return Err(unexpected(&reply));
         };
+
         Ok(IncrementReply { node: reply.node, value, version })
     }
 
@@ -204,6 +218,7 @@ impl CacheClient {
             CacheResponse::Incremented { value, version } => (Decimal::from(value), version),
             _ => return Err(unexpected(&reply)),
         };
+
         Ok(AddReply { node: reply.node, value, version })
     }
 
@@ -214,6 +229,7 @@ impl CacheClient {
     pub async fn get_and_touch(&self, key: Bytes, ttl: Duration) -> Result<GetReply, CallError> {
         let reply = self.run(key, &Command::GetAndTouch { ttl_ms: checked_ttl_ms(ttl)? }).await?;
         let CacheResponse::Got(found) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
         let found = found.as_ref().map(|found| cache_entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }
@@ -235,6 +251,7 @@ impl CacheClient {
         let value = &new_entry.value[..];
         let content_type = &self.content_type_with_tags(&new_entry.content_type)[..];
         let ttl_ms = new_entry.ttl_ms()?;
+
         self.run_replace(key, &Command::GetAndSet { value, content_type, ttl_ms, condition }).await
     }
 
@@ -257,6 +274,7 @@ impl CacheClient {
         let value = &new_entry.value[..];
         let content_type = &self.content_type_with_tags(&new_entry.content_type)[..];
         let ttl_ms = new_entry.ttl_ms()?;
+
         decode_set_reply(self.run(key, &Command::Append { value, content_type, ttl_ms, condition }).await?)
     }
 
@@ -282,6 +300,7 @@ impl CacheClient {
         let command =
             Command::GetOrSet { value: &value, content_type: &self.content_type_with_tags(&content_type), ttl_ms };
         let reply = self.call(key, &command, self.write_timeout).await?;
+
         let (entry, stored) = match decode_response(&reply)? {
             CacheResponse::Got(Some(found)) => (cache_entry(&reply, &found)?, false),
             CacheResponse::Stored { version, .. } => {
@@ -289,6 +308,7 @@ impl CacheClient {
             }
             _ => return Err(unexpected(&reply)),
         };
+
         Ok(GetOrSetReply { node: reply.node, entry, stored })
     }
 
@@ -345,14 +365,17 @@ impl CacheClient {
             LoadDecision::Missing => return Ok(None),
             LoadDecision::Load { permit, .. } => LoadPermitGuard::new(self, permit, &key),
         };
+
         if let Some(new_entry) = load().await.map_err(LoadError::Load)? {
             return Ok(Some(store_loaded(self, guard, new_entry).await?));
         }
+
         match guard.report_missing(missing_for).await {
             Ok(()) => guard.mark_used(),
             Err(error) if error.code() == PRECONDITION_FAILED => return Ok(self.get(key.clone()).await?.found),
             Err(error) => return Err(error.into()),
         }
+
         Ok(None)
     }
 
@@ -383,6 +406,7 @@ impl CacheClient {
                         tracing::warn!(%error, "cannot refresh an entry that is about to expire");
                     }
                 });
+
                 Ok(entry)
             }
         }
@@ -394,17 +418,22 @@ impl CacheClient {
         let remote_keys = || keys.iter().zip(&near_hits).filter(|(_, hit)| hit.is_none()).map(|(key, _)| key);
         let read_guards: Vec<_> = remote_keys().map(|key| self.begin_batch_read(key)).collect();
         let calls = remote_keys().map(|key| self.batch_call(key.clone(), &Command::Get)).collect();
+
         let mut replies = self.send_all(calls).await.into_iter().zip(read_guards).map(|(reply, read_guard)| {
             let response = reply.and_then(decode_get_reply).map(|reply| (reply, None));
+
             if let Some(read_guard) = read_guard {
                 read_guard.finish(&response);
             }
+
             response.map(|(reply, _)| reply)
         });
+
         let responses = near_hits.into_iter().map(|hit| match hit {
             Some((reply, _)) => Ok(reply),
             None => replies.next().unwrap_or_else(|| Err(missing_result())),
         });
+
         responses.collect()
     }
 
@@ -415,10 +444,12 @@ impl CacheClient {
             let ttl_ms = new_entry.ttl_ms()?;
             let condition = Condition::NONE;
             self.limits().check_value(&new_entry.value)?;
+
             let value = &new_entry.value[..];
             let content_type = &self.content_type_with_tags(&new_entry.content_type)[..];
             self.batch_call(key, &Command::Set { value, content_type, ttl_ms, condition })
         };
+
         let calls = entries.into_iter().map(call).collect();
         self.call_all(calls).await.into_iter().map(|reply| reply.and_then(decode_set_reply)).collect()
     }
@@ -431,8 +462,10 @@ impl CacheClient {
             let CacheResponse::Deleted { existed, version } = decode_response(&reply)? else {
                 return Err(unexpected(&reply));
             };
+
             Ok(DeleteReply { node: reply.node, existed, version })
         };
+
         self.call_all(calls).await.into_iter().map(|reply| reply.and_then(decode)).collect()
     }
 
@@ -450,6 +483,7 @@ impl CacheClient {
     async fn run_replace(&self, key: Bytes, command: &Command<'_>) -> Result<GetReply, CallError> {
         let reply = self.run(key, command).await?;
         let CacheResponse::Replaced { old, .. } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
         let found = old.as_ref().map(|found| cache_entry(&reply, found)).transpose()?;
         Ok(GetReply { node: reply.node, found })
     }

@@ -132,19 +132,23 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
             let version = found.as_ref().map(|entry| entry.version);
             let current = found.as_ref().map(|entry| self.decode(key, entry)).transpose()?;
             let updated = change(current);
+
             let is_applied = match &updated {
                 Some(value) => was_applied(self.store(key, value, if_unchanged(version)).await)?,
                 None if version.is_none() => true,
                 None => was_applied(self.cache.delete_if(self.cache_key(key), if_unchanged(version)).await)?,
             };
+
             if is_applied {
                 return Ok(updated);
             }
         }
+
         let message = format!(
             "not executed: the update of '{}{key}' conflicted with other writers {MAX_UPDATE_ATTEMPTS} times; retry",
             self.prefix
         );
+
         Err(ServiceError::new(ErrorCode::Overloaded, message).into())
     }
 
@@ -160,6 +164,7 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
             let names = page.keys.iter().filter_map(|key| std::str::from_utf8(key).ok()?.strip_prefix(&*self.prefix));
             keys.extend(names.map(str::to_owned));
             cursor = page.cursor;
+
             if cursor.is_none() {
                 return Ok(keys);
             }

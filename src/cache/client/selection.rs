@@ -139,6 +139,7 @@ impl CacheClient {
         let mut keys = Vec::new();
         let mut position = start;
         let mut fan_out = 1;
+
         while position.partition < partitions {
             let remaining = u32::try_from(limit - keys.len()).unwrap_or(u32::MAX);
             let end = partitions.min(position.partition.saturating_add(fan_out));
@@ -146,22 +147,28 @@ impl CacheClient {
                 let after = position.after.filter(|_| partition == position.partition);
                 (partition, Command::List { selector: selection.selector(), after, limit: remaining })
             };
+
             for (partition, reply) in self.query_partitions((position.partition..end).map(list)).await? {
                 let CacheResponse::Listed { keys: found, next } = decode_response(&reply)? else {
                     return Err(unexpected(&reply));
                 };
+
                 keys.extend(found.iter().map(|key| reply.payload.slice_ref(key.0)));
                 position = Cursor { partition: partition + u16::from(next.is_none()), after: next };
+
                 if keys.len() >= limit && position.partition < partitions {
                     return Ok(KeysPage { keys, cursor: Some(position.encode()) });
                 }
+
                 if next.is_some() {
                     break;
                 }
             }
+
             // The page is not full yet, so matches are sparse: query more partitions at once.
             fan_out = (fan_out * 4).min(MAX_FAN_OUT);
         }
+
         Ok(KeysPage { keys, cursor: None })
     }
 
@@ -174,10 +181,12 @@ impl CacheClient {
         let partitions = self.require_partition_count()?;
         let count = |partition| (partition, Command::Count(selection.selector()));
         let mut total = 0;
+
         for (_, reply) in self.query_partitions((0..partitions).map(count)).await? {
             let CacheResponse::Counted(count) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
             total += count;
         }
+
         Ok(total)
     }
 
@@ -189,11 +198,14 @@ impl CacheClient {
     /// may have applied the invalidation, the error is [`CallError::Unknown`].
     pub async fn invalidate(&self, selection: &Selection) -> Result<(), CallError> {
         selection.check()?;
+
         if matches!(selection, Selection::Prefix(prefix) if prefix.is_empty()) {
             // An empty prefix would match every entry, and is usually caused by an unset variable.
             return Err(bad_request("invalidate: the prefix is empty; use \"all\" to invalidate every entry").into());
         }
+
         let partitions = self.require_partition_count()?;
+
         // The empty key invalidates the whole near cache.
         let _near_guard = self.invalidate_near_on_drop(&Bytes::new());
         let invalidate = |partition| (partition, Command::Invalidate(selection.selector()));
@@ -219,6 +231,7 @@ impl CacheClient {
                 node: reply.node.clone(),
             }));
         }
+
         keys.sort_by(|a, b| b.per_second.cmp(&a.per_second).then_with(|| a.key.cmp(&b.key)));
         keys.truncate(limit.min(MAX_HOT_KEYS));
         Ok(keys)
@@ -232,6 +245,7 @@ impl CacheClient {
         let replies = self.query_partitions(commands).await?;
         let reply = replies.values().next().ok_or_else(|| bad_request("no partition was queried"))?;
         let CacheResponse::Stored { version, .. } = decode_response(reply)? else { return Err(unexpected(reply)) };
+
         Ok(version)
     }
 
@@ -259,9 +273,11 @@ impl CacheClient {
             let (payload, resend) = self.prepare_payload(&[], &command)?;
             let key = Bytes::new();
             let operation = command.name().to_owned();
+
             calls.push(OneCall { key, partition: Some(PartitionId::new(partition)), operation, payload, resend });
             partitions.push(partition);
         }
+
         let replies = self.call_many(calls).await.into_iter();
         let replies = partitions.into_iter().zip(replies);
         Ok(replies
@@ -300,6 +316,7 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
 fn explain_old_release(error: CallError, partition: u16) -> CallError {
     /// Release 0.1 has no commands that are addressed to a partition, and checks the key before it decodes the command.
     const EMPTY_KEY_IN_0_1: &str = "field \"key\": it is empty";
+
     let wants_key = |error: &ServiceError| error.code == BAD_REQUEST && error.message.starts_with(EMPTY_KEY_IN_0_1);
     match error {
         CallError::Service(error) if wants_key(&error) || is_unknown_command(&error) => {
@@ -325,6 +342,7 @@ mod tests {
         ] {
             assert!(explained(message).to_string().contains("partition 3 runs an earlier release"), "{message}");
         }
+
         let other = "cache message: unknown consistency level";
         assert_eq!(explained(other), bad_request(other).into());
     }
@@ -334,11 +352,13 @@ mod tests {
         let partition = PartitionId::new(3);
         let reason = "no owner".to_owned();
         let unknown = CallError::Unknown { partition, reason: reason.clone() };
+
         let rejections = [
             CallError::Unavailable { partition, waited: std::time::Duration::from_secs(1), reason },
             ServiceError::new(ErrorCode::Overloaded, "not executed: no owner; retry in a few seconds").into(),
             ServiceError::new(ErrorCode::NotEnoughReplicas, "no owner; nothing was executed").into(),
         ];
+
         for rejection in rejections {
             for other in [Ok(()), Err(unknown.clone())] {
                 let error = invalidation_result([Err(rejection.clone()), other].into_iter()).unwrap_err();
@@ -347,9 +367,11 @@ mod tests {
                 assert!(text.contains("some partitions and should be repeated") && text.contains("no owner"), "{text}");
                 assert!(!text.contains("not executed") && !text.contains("nothing was"), "{text}");
             }
+
             let everywhere = [Err(rejection.clone()), Err(rejection.clone())];
             assert_eq!(invalidation_result(everywhere.into_iter()), Err(rejection));
         }
+
         let error = invalidation_result([Ok(()), Err(unknown)].into_iter()).unwrap_err();
         assert!(matches!(&error, CallError::Unknown { reason, .. } if reason.contains("should be repeated")));
         assert_eq!(invalidation_result([Ok(()), Ok(())].into_iter()), Ok(()));

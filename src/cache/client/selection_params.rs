@@ -52,15 +52,18 @@ async fn reject_pattern(client: &CacheClient, selection: &Selection) -> Result<(
         ),
         _ => return Ok(()),
     };
+
     // If counting fails, the invalidation itself reports the cause, and reaches the partitions that it can.
     if !matches!(client.count(selection).await, Ok(0)) {
         return Ok(());
     }
+
     for reading in readings {
         if client.count(&reading).await.is_ok_and(|count| count > 0) {
             return Err(bad_request(format!("not executed: no entry matches, because {advice}")).into());
         }
     }
+
     Ok(())
 }
 
@@ -76,6 +79,7 @@ pub(crate) fn pattern_hint(prefix: Option<&str>, tag: Option<&str>) -> Option<St
                 "" => "it matches only the start of a key".to_owned(),
                 start => format!("use '{}' for all keys that start with that text", start.escape_debug()),
             };
+
             Some(format!("a prefix is literal text, not a pattern; {advice}"))
         }
         (_, Some(tag)) if is_pattern(tag) || tag.contains(',') => {
@@ -94,6 +98,7 @@ impl SelectionParams {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
+
         let body = strip_bom(body);
         let is_object = body.trim_ascii_start().starts_with(b"{");
         let parsed = if is_object {
@@ -101,6 +106,7 @@ impl SelectionParams {
         } else {
             Err(non_object_cause(body))
         };
+
         parsed.map_err(|cause| {
             let fields = if operation == "hot" { "\"limit\"" } else { "\"prefix\", \"tag\" or \"all\"" };
             bad_request(format!("{operation}: expected a JSON object with {fields}: {cause}"))
@@ -136,16 +142,20 @@ impl SelectionParams {
 
     async fn run(&self, client: &CacheClient, operation: &str) -> Result<serde_json::Value, CallError> {
         let selection = self.selection()?;
+
         // Each option's name, whether it was given, and whether this operation accepts it.
         let options = [
             ("limit", self.limit.is_some(), matches!(operation, "keys" | "hot")),
             ("cursor", self.cursor.is_some(), operation == "keys"),
             ("prefix, tag or all", selection.is_some(), operation != "hot"),
         ];
+
         if let Some((name, ..)) = options.into_iter().find(|(_, is_given, is_accepted)| *is_given && !is_accepted) {
             return Err(bad_request(format!("not executed: {operation} does not accept \"{name}\"")).into());
         }
+
         let client = &self.consistency.map_or_else(|| client.clone(), |level| client.clone().with_consistency(level));
+
         if operation == "invalidate" {
             let missing = || bad_request("invalidate: specify \"prefix\", \"tag\" or \"all\": true");
             let selection = selection.ok_or_else(missing)?;
@@ -153,25 +163,32 @@ impl SelectionParams {
             client.invalidate(&selection).await?;
             return Ok(json!({ "invalidated": true }));
         }
+
         let selection = selection.unwrap_or(Selection::All);
+
         if operation == "count" {
             return Ok(json!({ "count": client.count(&selection).await? }));
         }
+
         let (default, max) =
             if operation == "hot" { (DEFAULT_HOT_KEYS, MAX_HOT_KEYS) } else { (DEFAULT_PAGE_KEYS, MAX_PAGE_KEYS) };
         let limit = self.limit.unwrap_or(default);
         if !(1..=max).contains(&limit) {
             return Err(bad_request(format!("\"limit\": {limit} is outside 1 to {max}")).into());
         }
+
         if operation == "hot" {
             let hot = client.hot_keys(limit).await?;
             let to_json = |hot: &HotKey| {
                 let key = String::from_utf8_lossy(&hot.key);
                 json!({ "key": key, "per_second": hot.per_second, "node": hot.node })
             };
+
             return Ok(json!({ "keys": hot.iter().map(to_json).collect::<Vec<_>>() }));
         }
+
         let KeysPage { keys, cursor } = client.keys(&selection, self.cursor.as_deref(), limit).await?;
+
         // Only library users can create keys that are not UTF-8.
         let keys: Vec<_> = keys.iter().map(|key| String::from_utf8_lossy(key)).collect();
         Ok(json!({ "keys": keys, "cursor": cursor }))

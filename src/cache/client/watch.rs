@@ -102,13 +102,16 @@ impl WatchFilter {
     /// Whether the change may affect an entry that the filter selects.
     pub fn covers(&self, change: &EntryChange) -> bool {
         let has_prefix = |key: &str| self.prefix.as_ref().is_none_or(|prefix| key.starts_with(prefix));
+
         if let Some(key) = &change.key {
             let has_tag = |tag: &String| change.event == "delete" || change.tags.contains(tag);
             return self.key.as_ref().is_none_or(|wanted| wanted == key)
                 && has_prefix(key)
                 && self.tag.as_ref().is_none_or(has_tag);
         }
+
         let Some(invalidated) = &change.prefix else { return true };
+
         let covers_key = self.key.as_ref().is_none_or(|key| key.starts_with(invalidated));
         covers_key
             && self
@@ -201,14 +204,18 @@ impl EntryWatch {
     pub async fn open(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
         let messages = bus.subscribe(&changes_subject(ring), None, SUBSCRIPTION_CAPACITY).await?;
         bus.flush().await?;
+
         let announce_subject = interest_subject(ring);
         bus.publish(Message { subject: announce_subject.clone(), ..Message::default() }).await?;
+
         let mut timer = tokio::time::interval(TICK);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let connects = bus.connects();
         let delayed = after_announce_delay(EntryEvent::Watching);
         let (nodes, newest_versions, ready_events) = Default::default();
         let is_established = false;
+
         Ok(Self {
             bus,
             announce_subject,
@@ -231,12 +238,14 @@ impl EntryWatch {
             if let Some(event) = self.ready_events.pop_front() {
                 return Some(event);
             }
+
             let delay_elapsed = async {
                 match &mut self.delayed {
                     Some((sleep, _)) => sleep.await,
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 biased;
                 () = delay_elapsed => {
@@ -258,6 +267,7 @@ impl EntryWatch {
     async fn on_tick(&mut self) {
         let is_due = self.ticks.is_multiple_of(TICKS_PER_ANNOUNCEMENT);
         self.ticks += 1;
+
         let connects = self.bus.connects();
         let mut has_gap = std::mem::replace(&mut self.connects, connects) != connects;
         self.nodes.retain(|_, position| {
@@ -265,9 +275,11 @@ impl EntryWatch {
             has_gap |= is_silent && !position.is_idle;
             !is_silent
         });
+
         if self.is_established && has_gap {
             self.delayed = after_announce_delay(EntryEvent::Missed);
         }
+
         if is_due || has_gap {
             let subject = self.announce_subject.clone();
             if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
@@ -283,9 +295,11 @@ impl EntryWatch {
             tracing::debug!(subject = message.subject, "ignored a watch message that this release cannot decode");
             return;
         };
+
         let silent_at = self.ticks + idle.map_or(SILENT_TICKS_MAX_WITHOUT_HEARTBEATS, |_| SILENT_TICKS_MAX);
         let position =
             FeedPosition { incarnation: incarnation.clone(), sequence, is_idle: idle == Some(true), silent_at };
+
         // A node of an earlier release may have made changes before its first message.
         let is_from_start = sequence == 1 && idle.is_some();
         let is_contiguous = match self.nodes.insert(node, position) {
@@ -293,21 +307,26 @@ impl EntryWatch {
             Some(previous) => previous.is_idle && is_from_start,
             None => is_from_start || !self.is_established,
         };
+
         if missed || !is_contiguous {
             self.ready_events.push_back(EntryEvent::Missed);
         }
+
         let mut invalidated = BTreeSet::new();
         for change in changes {
             let Some(version) = change.version.parse().ok().filter(|_| KNOWN_EVENTS.contains(&&*change.event)) else {
                 continue;
             };
+
             let newest = self.newest_versions.entry(change.partition).or_default();
             if version < *newest {
                 // A late report from a former owner.
                 self.ready_events.push_back(EntryEvent::Missed);
                 continue;
             }
+
             *newest = version;
+
             // Every partition reports an invalidation. Deliver it once per message.
             if change.key.is_some() || invalidated.insert((change.prefix.clone(), change.tag.clone())) {
                 self.ready_events.push_back(EntryEvent::Changed(change));
@@ -330,11 +349,13 @@ mod tests {
         let switch = MemSwitch::new(1);
         let mut watch = EntryWatch::open(Arc::new(switch.bus()), &RingName::new("r").unwrap()).await.unwrap();
         assert_eq!(watch.next().await, Some(EntryEvent::Watching));
+
         for (life, number, idle) in messages {
             let body =
                 json!({"node": "n", "life": life, "number": number, "missed": false, "changes": [], "idle": idle});
             watch.on_message(&Message { payload: body.to_string().into(), ..Message::default() });
         }
+
         tokio::time::timeout(Duration::from_secs(seconds), watch.next()).await == Ok(Some(EntryEvent::Missed))
     }
 

@@ -79,17 +79,21 @@ impl<'a> CommandContext<'a> {
     /// `unavailable`, or [`NOT_LOADED`].
     pub(super) fn ensure_serving(&self, data: &PartitionData, now: Time) -> Result<(), ServiceError> {
         ensure_serving(data, self.grant)?;
+
         if self.needs_confirmed_entry && data.outbox.pending(self.key).is_some() {
             return Err(ServiceError::new(NOT_LOADED, "not executed: the database has not confirmed the entry; retry"));
         }
+
         let is_known = |key| {
             data.map.peek_key(key, now).is_some()
                 || data.permits.is_missing(key, now)
                 || data.outbox.pending(key) == Some(None)
         };
+
         if !self.is_backed || is_known(self.key) {
             return Ok(());
         }
+
         Err(ServiceError::new(NOT_LOADED, "not executed: the entry was evicted before it could be read; retry"))
     }
 
@@ -119,6 +123,7 @@ impl<'a> CommandContext<'a> {
         self.dedup_key?;
         let version = data.next_version(self.grant.epoch());
         self.finish(data, version, now, DedupOutcome::Nothing { entry }, &Effect::NOTHING);
+
         Some(version)
     }
 
@@ -129,6 +134,7 @@ impl<'a> CommandContext<'a> {
         let matches = |rejection: &DatabaseRejection| {
             *rejection.key == *self.key && *condition == Condition::if_version(rejection.version)
         };
+
         // An eviction has no `backing_prefix_len`, unlike a delete that must reach the database.
         data.outbox.rejections().find(matches).filter(|_| self.backing_prefix_len.is_none())
     }
@@ -140,9 +146,11 @@ impl<'a> CommandContext<'a> {
         let upto = rejection.version;
         data.outbox.mark_rejected(prefix, upto, &rejection.reason);
         data.outbox.mark_flushed(prefix, upto);
+
         if let Some(log) = self.grant.log() {
             let version = data.next_version(self.grant.epoch());
             data.record_write(version);
+
             let body = Effect::Flushed { prefix, upto }.encode(None, u16::try_from(prefix.len()).ok());
             log.append(ReplicatedChange { version, made: now, body });
         }
@@ -168,6 +176,7 @@ impl<'a> CommandContext<'a> {
             fingerprint: dedup_key.fingerprint,
             outcome,
         });
+
         let backing_write = self.backing_prefix_len.and_then(|_| match (outcome, effect) {
             // Writes that leave the value unchanged do not reach the database.
             (DedupOutcome::Lifetime | DedupOutcome::Nothing { .. }, _) => None,
@@ -177,6 +186,7 @@ impl<'a> CommandContext<'a> {
             (_, Effect::Delete { .. }) => Some(None),
             _ => None,
         });
+
         let backing_prefix_len = self.backing_prefix_len.filter(|_| backing_write.is_some());
         PreparedChange {
             executed,
@@ -196,17 +206,21 @@ impl<'a> CommandContext<'a> {
         PreparedChange { executed, body, backing_write }: PreparedChange,
     ) {
         data.record_write(version);
+
         if !matches!(executed, Some(ExecutedWrite { outcome: DedupOutcome::Nothing { .. }, .. })) {
             data.recent_writes.record_write(version, self.key);
         }
+
         if let (Some(prefix_len), Some(backing_write)) = (self.backing_prefix_len, backing_write) {
             let entry = backing_write.as_ref().map(|(value, content_type)| (&value[..], &content_type[..]));
             data.outbox.add(&self.key[..usize::from(prefix_len)], version, self.key, entry);
         }
+
         if let Some(executed) = executed {
             data.dedup.expire(now);
             data.dedup.record(DedupRecord { version, at: now, executed });
         }
+
         if let (Some(log), Some(body)) = (self.grant.log(), body) {
             log.append(ReplicatedChange { version, made: now, body });
         }

@@ -72,6 +72,7 @@ fn dispatch(
     let modify = |modification: Modification<'_>| {
         modify::modify(store, context, &modification, command.condition(), limits, encode)
     };
+
     match *command {
         Command::Get => {
             let respond =
@@ -83,6 +84,7 @@ fn dispatch(
             let respond = |item: Option<Item<'_>>, now| {
                 encode(&CacheResponse::Inspected(item.map(|item| entry_metadata(&item, now))))
             };
+
             let (response, version) = reads::inspect(store, context, respond)?;
             Ok((response?, version))
         }
@@ -103,6 +105,7 @@ fn dispatch(
             let content_type = &*context.stored_type(content_type, ttl_ms)?;
             let value = NewValue { bytes: value, content_type, ttl: context.ttl_or_default(ttl_duration(ttl_ms)) };
             let respond = |item: &Item<'_>, now| encode(&CacheResponse::Got(Some(found_entry(item, now))));
+
             match writes::get_or_set(store, context, value, respond)? {
                 (Some(response), version) => Ok((response, version)),
                 (None, version) => stored(Stored { version, created: true }),

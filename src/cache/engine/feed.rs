@@ -64,11 +64,13 @@ impl ChangeFeed {
         if !self.is_watched() {
             return;
         }
+
         let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
         let tags: Vec<String> = tags_of(type_and_tags).map(quote).collect();
         let key = quote(context.key);
         let partition = context.grant.partition;
         let tags = tags.join(",");
+
         self.add(format!(
             r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#
         ));
@@ -78,12 +80,14 @@ impl ChangeFeed {
         if !self.is_watched() {
             return;
         }
+
         let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
         let selector_field = match selector {
             Selector::All => r#""all":true"#.to_owned(),
             Selector::Prefix(prefix) => format!(r#""prefix":{}"#, quote(prefix)),
             Selector::Tag(tag) => format!(r#""tag":{}"#, quote(tag)),
         };
+
         let partition = context.grant.partition;
         self.add(format!(r#"{{"event":"invalidate",{selector_field},"partition":{partition},"version":"{version}"}}"#));
     }
@@ -103,6 +107,7 @@ impl ChangeFeed {
             buffer.missed = true;
             return;
         }
+
         buffer.bytes += change.len() + 1;
         buffer.changes.push(change);
         drop(state);
@@ -127,6 +132,7 @@ impl ChangeFeed {
             state.owned.extend(grants.iter().map(|grant| grant.partition));
             state.has_ever_owned = true;
         }
+
         self.flush().await;
     }
 
@@ -138,8 +144,10 @@ impl ChangeFeed {
             for grant in grants {
                 state.owned.remove(&grant.partition);
             }
+
             state.buffer.missed |= reason == Release::Lost && self.is_watched();
         }
+
         // After a loss, the next heartbeat reports the gap.
         if reason == Release::Handoff {
             self.flush().await;
@@ -150,12 +158,14 @@ impl ChangeFeed {
         if !self.is_watched() {
             return;
         }
+
         let (waiter, flushed) = oneshot::channel();
         {
             let waiters = &mut self.state().buffer.flush_waiters;
             waiters.retain(|waiter| !waiter.is_closed());
             waiters.push(waiter);
         }
+
         self.wake.notify_one();
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, flushed).await;
     }

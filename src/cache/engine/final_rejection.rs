@@ -33,6 +33,7 @@ pub(super) fn finalize(
         true => replay(store, context, dedup_key)?,
         false => (error.clone(), record(store, context, dedup_key, &error.code)?),
     };
+
     let error = ServiceError { message: error.message + FINAL_REJECTION_SUFFIX, ..error };
     Some(RejectedRequest { error, based_on: Some(version) })
 }
@@ -56,23 +57,29 @@ fn record(store: &CacheStore, context: &CommandContext<'_>, dedup_key: &DedupKey
     let grant = context.grant;
     let dedup = dedup_key.dedup;
     let (_, bits) = RECORDED_CODES.into_iter().find(|(recorded, _)| dedup.again && recorded.as_str() == code)?;
+
     // Without a replica, a write can reach the database and still lose its record in a crash.
     if context.backing_prefix_len.is_some() && replica_status(grant).factor < 2 {
         return None;
     }
+
     let partition = store.partition(grant.partition)?;
     let now = store.now();
     let mut data = partition.write();
+
     ensure_serving(&data, grant).ok()?;
+
     // A user may repeat a rejected request with the same ID, and expects a new evaluation. Give that up only if the
     // unanswered attempt may have gone to the previous owner.
     let may_predate_grant = dedup.first_sent <= data.owned_since() + WRITE_TIMEOUT;
     if !(dedup.id.is_generated() || may_predate_grant) || context.recorded_outcome(&data).ok()?.is_some() {
         return None;
     }
+
     let version = data.next_version(grant.epoch());
     let altered_key = altered(dedup_key, bits);
     let context = CommandContext { dedup_key: Some(&altered_key), ..*context };
+
     // Every release decodes this outcome, and it causes no database write.
     context.finish(&mut data, version, now, DedupOutcome::Lifetime, &Effect::NOTHING);
     Some(version)

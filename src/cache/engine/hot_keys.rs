@@ -62,7 +62,9 @@ impl HotKeys {
         if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
             let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
             windows.rotate(now());
+
             let new_sketch = || Sketch::with_seed(KEYS_MAX, SKETCH_WIDTH, SKETCH_DEPTH, SKETCH_DECAY, 0);
+
             // Copy the key, so that it does not keep its message's buffer alive.
             windows
                 .sketch
@@ -75,6 +77,7 @@ impl HotKeys {
     pub(super) fn for_partition(&self, partition: PartitionId, now: Time) -> Vec<(Bytes, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
+
         let hot = windows.rates.iter().filter(|rate| rate.partition == partition);
         hot.map(|rate| (rate.key.clone(), rate.per_second)).collect()
     }
@@ -88,6 +91,7 @@ impl HotKeys {
     pub(in crate::cache) fn hottest_keys(&self, now: Time) -> Vec<(String, u64)> {
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         windows.rotate(now);
+
         let hottest = windows.rates.iter().take(REPORTED_KEYS_MAX);
         hottest.map(|rate| (String::from_utf8_lossy(&rate.key).into_owned(), rate.per_second)).collect()
     }
@@ -100,8 +104,10 @@ impl Windows {
         if elapsed < WINDOW {
             return;
         }
+
         let counts = self.sketch.take().map(|sketch| sketch.list()).unwrap_or_default();
         let seconds = elapsed.as_secs_f64();
+
         // Discard the counts of a window that ended long ago.
         let counts = counts.into_iter().filter(|_| elapsed < 2 * WINDOW);
         let per_second = |count: u64| (count as f64 / seconds) as u64;
@@ -109,6 +115,7 @@ impl Windows {
             let (partition, key) = node.item;
             KeyRate { partition, key, per_second: per_second(node.count) }
         });
+
         self.rates = rates.filter(|rate| rate.per_second >= PER_SECOND_MIN).collect();
         self.rates.sort_by_key(|rate| std::cmp::Reverse(rate.per_second));
         self.started_at = now;
@@ -130,9 +137,11 @@ mod tests {
             let key = if number % 2 == 0 { "hot" } else { &other };
             hot.record_request(PARTITION, key.as_bytes(), || at(6));
         }
+
         assert_eq!(hot.for_partition(PARTITION, at(7)), [], "a window is not over yet");
         let reported = hot.for_partition(PARTITION, at(11));
         assert_eq!(reported.first().map(|(key, _)| &key[..]), Some(&b"hot"[..]), "{reported:?}");
+
         let rate = reported[0].1;
         assert!((9_000..=11_000).contains(&rate), "50,000 in 5 s: {rate}");
         assert_eq!((hot.hottest_rate(at(11)), hot.for_partition(PartitionId::new(4), at(11))), (rate, vec![]));

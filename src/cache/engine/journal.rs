@@ -24,7 +24,9 @@ pub(in crate::cache) struct CacheJournal {
 impl CacheJournal {
     pub(super) fn sample_read(&self, partition: PartitionId, key: &[u8], is_hit: bool, now: Time) {
         let Some(buffer) = self.buffer.get() else { return };
+
         let advance_if_due = |due_ns| (now.as_nanos() >= due_ns).then(|| (now + SAMPLE_EVERY).as_nanos());
+
         if self.next_sample_ns[usize::from(is_hit)]
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance_if_due)
             .is_ok()
@@ -37,11 +39,13 @@ impl CacheJournal {
     /// Records that one partition has applied an invalidation.
     pub(super) fn invalidated(&self, selector: Selector<'_>) {
         let Some(buffer) = self.buffer.get() else { return };
+
         let fields = match selector {
             Selector::All => json!({ "all": true }),
             Selector::Prefix(prefix) => json!({ "prefix": String::from_utf8_lossy(prefix) }),
             Selector::Tag(tag) => json!({ "tag": String::from_utf8_lossy(tag) }),
         };
+
         buffer.count("cache.invalidated", &fields.to_string(), || fields);
     }
 }

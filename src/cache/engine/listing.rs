@@ -46,6 +46,7 @@ pub(super) fn list(
     let mut keys = Vec::new();
     let mut bytes = 0;
     let mut last_hash = None;
+
     let remaining = entries[start..].chunks(SCAN_BATCH_ENTRIES).flat_map(|chunk| {
         let data = partition.read();
         let live = |(hash, digest): &(u64, KeyDigest)| {
@@ -53,8 +54,10 @@ pub(super) fn list(
             let item = data.map.peek(*digest, now).filter(|item| selector.matches(item))?;
             Some((*hash, item.key.to_vec()))
         };
+
         chunk.iter().filter_map(live).collect::<Vec<_>>()
     });
+
     // Keys with equal hashes must share a page, because the next page starts after that hash.
     for (hash, key) in remaining {
         let is_full = keys.len() >= limit || bytes >= max_bytes;
@@ -62,11 +65,13 @@ pub(super) fn list(
             let next = Some(ListCursor { hash: last_hash, listing });
             return encode_page(&partition, &keys, next, encode);
         }
+
         // Allow for the key's length prefix.
         bytes += key.len() + 4;
         keys.push(key);
         last_hash = Some(hash);
     }
+
     encode_page(&partition, &keys, None, encode)
 }
 
@@ -95,9 +100,11 @@ fn start_listing(
             entries.push((xxh3_64(item.key), digest));
         }
     });
+
     entries.sort_unstable();
     let id = store.random_u64();
     let entries = Arc::new(entries);
+
     store.listings.insert(CachedListing {
         id,
         partition: partition.id,
@@ -105,6 +112,7 @@ fn start_listing(
         last_used: now,
         entries: Arc::clone(&entries),
     });
+
     Ok((id, entries))
 }
 
@@ -118,6 +126,7 @@ pub(super) fn count(
     let now = store.now();
     let partition = store.owned(grant)?;
     let mut count = 0;
+
     for_each_live(&partition, now, |_, item| count += u64::from(selector.matches(item)));
     let version = partition.read().last_version();
     Ok((encode(&CacheResponse::Counted(count))?, version))
@@ -135,6 +144,7 @@ pub(super) fn invalidate(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
+
     ensure_serving(&data, grant)?;
     let version = match context.recorded_outcome(&data)? {
         Some((version, _)) => version,
@@ -146,6 +156,7 @@ pub(super) fn invalidate(
             let version = data.next_version(grant.epoch());
             data.map.invalidate(selector, version);
             context.finish(&mut data, version, now, DedupOutcome::Lifetime, &Effect::Invalidate(selector));
+
             // Revoke the affected load permits, because a load in flight may have read its value before the
             // invalidation.
             data.permits.invalidate(selector);
@@ -153,6 +164,7 @@ pub(super) fn invalidate(
             version
         }
     };
+
     Ok((encode(&CacheResponse::Stored { version, created: false })?, version))
 }
 

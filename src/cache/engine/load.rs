@@ -42,25 +42,31 @@ pub(super) fn get_or_permit(
     let partition = store.partition_for(grant)?;
     let is_due = |item: &Item<'_>| refresh_ahead.is_some_and(|refresh_ahead| needs_refresh(item, refresh_ahead, now));
     let data = partition.read();
+
     ensure_serving(&data, grant)?;
+
     if let Some(item) = data.map.get(key, now).filter(|item| !is_due(item)) {
         add(store.counters.hits.local(), 1);
         let response = encode(&CacheResponse::Got(Some(found_entry(&item, now))))
             .map_err(RejectedRequest::based_on(item.version))?;
         return Ok((response, item.version));
     }
+
     drop(data);
     let mut guard = partition.write();
     ensure_serving(&guard, grant)?;
+
     let data = &mut *guard;
     let last_version = data.last_version();
     let item = data.map.get(key, now);
     let version = item.map_or(last_version, |item| item.version);
+
     // An earlier load found no value, and that result is still cached.
     if item.is_none() && data.permits.is_missing(key, now) {
         add(store.counters.misses.local(), 1);
         return Ok((encode(&CacheResponse::Got(None))?, version));
     }
+
     let is_due = item.as_ref().is_none_or(is_due);
     let permit_request = PermitRequest {
         key,
@@ -70,11 +76,13 @@ pub(super) fn get_or_permit(
         epoch: grant.epoch(),
         nonce: store.random_u64(),
     };
+
     let permit = match is_due.then(|| data.permits.acquire(&permit_request)).transpose() {
         // No permit is available for a refresh, but the current entry can still be served.
         Err(_) if item.is_some() => None,
         result => result?.flatten(),
     };
+
     add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
     let old = item.map(|item| found_entry(&item, now));
     let response = match (permit, old) {
@@ -82,6 +90,7 @@ pub(super) fn get_or_permit(
         (None, Some(found)) => CacheResponse::Got(Some(found)),
         (None, None) => return Err(loading().into()),
     };
+
     Ok((encode(&response).map_err(RejectedRequest::based_on(version))?, version))
 }
 
@@ -98,14 +107,17 @@ pub(super) fn release_permit(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
+
     ensure_serving(&data, grant)?;
     let existed = data.permits.is_held(condition, key, now);
     if existed {
         data.permits.revoke(key);
+
         if let Some(negative_ttl) = negative_ttl {
             data.permits.mark_missing(key, now, now + negative_ttl);
         }
     }
+
     let version = data.last_version();
     Ok((encode(&CacheResponse::Deleted { existed, version })?, version))
 }
@@ -118,6 +130,7 @@ pub(in crate::cache) fn release_rejected_permit(
     condition: &Condition,
 ) {
     let (Some(partition), now) = (store.partition(context.grant.partition), store.now()) else { return };
+
     let mut data = partition.write();
     if data.permits.is_held(condition, context.key, now) {
         data.permits.revoke(context.key);
@@ -129,14 +142,18 @@ pub(in crate::cache) async fn wait_for_load(store: &CacheStore, context: &Comman
     let CommandContext { grant, key, .. } = *context;
     let now = store.now();
     let Some(partition) = store.partition(grant.partition) else { return };
+
     let in_flight = || partition.read().permits.in_flight(key, now);
     let Some((ended, expires_at)) = in_flight() else { return };
+
     // Waiters are limited, because each counts against the node's limit on concurrent requests.
     let waiter = LoadWaiterGuard::new(&store.load_waiters);
     if waiter.position > MAX_WAITERS {
         return;
     }
+
     let ended = ended.notified();
+
     // Check again, because the load may have finished before the waiter was registered.
     if in_flight().is_some() {
         let _ = tokio::time::timeout(expires_at.since(now).min(MAX_WAIT_AT_OWNER), ended).await;
@@ -148,7 +165,9 @@ pub(in crate::cache) async fn wait_for_load(store: &CacheStore, context: &Comman
 /// from the write until the refresh is due.
 fn needs_refresh(item: &Item<'_>, refresh_ahead: Duration, now: Time) -> bool {
     let Some(remaining) = item.remaining(now) else { return false };
+
     let fresh_time = (item.written.age(now) + remaining).saturating_sub(refresh_ahead);
+
     // 0 to 999 ten-thousandths of the fresh time.
     let jitter = fresh_time / 10_000 * (xxh3_64_with_seed(item.key, item.version.sequence) % 1000) as u32;
     remaining < refresh_ahead.saturating_add(jitter)

@@ -40,6 +40,7 @@ impl LocalEngine {
             || command.targets_partition()
             || command.needs_upgraded_members() && lacks_tags()
             || self.backed_prefixes.iter().any(|prefix| key.starts_with(prefix));
+
         !needs_service && level.unwrap_or_else(|| replica_status(grant).consistency) == Consistency::Eventual
     }
 
@@ -55,12 +56,14 @@ impl LocalEngine {
         let encode = |response: &CacheResponse<'_>| respond(response).map(|()| Bytes::new());
         let store = &*self.store;
         store.hot_keys.record_request(grant.partition, key, || store.now());
+
         let run = || execute(store, &CommandContext::new(grant, key), command, &self.limits, &encode);
         let error = match catch_unwind(AssertUnwindSafe(run)) {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(rejected)) => rejected.error,
             Err(_) => ServiceError::new(UNKNOWN, "outcome unknown: the cache panicked while executing the request"),
         };
+
         add(&store.counters.failures, 1);
         Err(error)
     }

@@ -58,9 +58,11 @@ impl CacheStore {
     ) -> Result<(), ServiceError> {
         let (removals, admitted) = data.map.insert_at(lookup, item, now);
         self.counters.record_removals(removals);
+
         if admitted {
             return Ok(());
         }
+
         Err(ServiceError::new(
             ErrorCode::Overloaded,
             "not executed: this node has no memory for the value at the moment; retry",

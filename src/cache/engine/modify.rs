@@ -84,7 +84,9 @@ impl<'a> Modification<'a> {
             Some(item) => ttl.or_else(|| context.sliding_ttl().filter(|_| is_sliding(item))).or(item.remaining(now)),
             None => context.ttl_or_default(ttl),
         };
+
         let current_type = || Cow::Owned(item.map_or(Vec::new(), |item| item.content_type.to_vec()));
+
         // A database's NULL is loaded as JSON `null`. Additions and appends treat it like a missing row.
         let is_null = |item: &Item<'_>| item.value.trim_ascii() == b"null" && content_type::is_json(item.content_type);
         let non_null = item.filter(|item| !(context.is_backed && is_null(item)));
@@ -106,21 +108,25 @@ impl<'a> Modification<'a> {
                     Some(item) => Cow::Owned(appended(item, &operand)?),
                     None => Cow::Borrowed(operand.bytes),
                 };
+
                 let content_type = match item {
                     Some(_) if non_null.is_some() => current_type(),
                     Some(null) => with_tags_of(operand.content_type, null.content_type)?.into(),
                     None => Cow::Borrowed(operand.content_type),
                 };
+
                 ModifiedEntry { value, content_type, ttl: effective_ttl(operand.ttl) }
             }
             Self::Merge(patch) => {
                 let target = item.map(entry_json).transpose()?;
+
                 // The result is labelled as JSON. A stored content type is the media type (empty for JSON) followed by
                 // the tags, so any other media type is cut off.
                 let tagged = item.map_or(patch.content_type, |item| item.content_type);
                 let content_type = item
                     .filter(|item| content_type::is_json(item.content_type))
                     .map_or_else(|| tagged[media_type_of(tagged).len()..].to_vec(), |item| item.content_type.to_vec());
+
                 let value = merge_patch(target, patch.bytes)?.into();
                 ModifiedEntry { value, content_type: content_type.into(), ttl: effective_ttl(patch.ttl) }
             }
@@ -133,16 +139,19 @@ impl<'a> Modification<'a> {
                 }
             }
         };
+
         // An append or merge adds its tags to those of the entry.
         if matches!(self, Self::Append(_) | Self::Merge(_)) && is_tagged(self.content_type()) {
             modified.content_type = with_tags_of(&modified.content_type, self.content_type())?.into();
         }
+
         // A new entry slides like one that `set` stores. An explicit TTL stops an entry from sliding.
         let explicit_ttl = self.explicit_ttl(item.is_none());
         if item.is_none() || explicit_ttl.is_some() {
             let ttl_ms = explicit_ttl.map(|ttl| ttl.as_millis() as u64);
             modified.content_type = context.stored_type(&modified.content_type, ttl_ms)?.into_owned().into();
         }
+
         Ok(modified)
     }
 
@@ -201,6 +210,7 @@ impl<'a> Modification<'a> {
         now: Time,
     ) -> Result<Option<(CacheResponse<'static>, Version)>, RejectedRequest> {
         let Some((version, outcome)) = context.recorded_outcome(data)? else { return Ok(None) };
+
         let remaining_ttl = data.map.peek_key(context.key, now).and_then(|item| item.remaining(now));
         let response = match (self, outcome) {
             (Self::Increment { .. }, DedupOutcome::Incremented(value)) => CacheResponse::Incremented { value, version },
@@ -221,6 +231,7 @@ impl<'a> Modification<'a> {
             }
             _ => return Err(RejectedRequest::response_gone(version)),
         };
+
         Ok(Some((response, version)))
     }
 }
@@ -246,36 +257,47 @@ pub(super) fn modify(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let loaded = LoadedValue { key, content_type: modification.content_type(), now };
+
     let evaluate = |data: &PartitionData| {
         context.ensure_serving(data, now)?;
+
         if let Some((response, version)) = modification.replay_response(data, context, now)? {
             return Ok::<_, RejectedRequest>(Evaluation::Replayed(encode(&response)?, version));
         }
+
         let item = data.map.peek_key(key, now);
         check_condition_or_permit(data, loaded, condition, item.map(|item| item.version))?;
+
         let modified = modification.apply(context, item.as_ref(), now).map_err(rejection_based_on(data, item))?;
         limits.check_value(&modified.value).map_err(rejection_based_on(data, item))?;
+
         let version = data.next_version(grant.epoch());
+
         // Encode before changing anything, so that an encoding failure leaves the entry untouched.
         let response = encode(&modification.response(item.as_ref(), &modified, version, now))
             .map_err(rejection_based_on(data, item))?;
         let outcome = modification.outcome(item.is_none(), &modified);
         Ok(Evaluation::Write { modified, response, outcome })
     };
+
     let modified = match evaluate(&partition.read())? {
         Evaluation::Write { modified, .. } => modified,
         Evaluation::Replayed(response, version) => return Ok((response, version)),
     };
+
     let content_len = key.len() + modified.content_type.len() + modified.value.len() + NUMBER_HEADROOM_BYTES;
     store.ensure_can_ever_fit(content_len, modified.value.len())?;
+
     let mut data = store.lock_with_room(&partition, key, max_weight(content_len), now);
     let (modified, response, outcome) = match evaluate(&data)? {
         Evaluation::Write { modified, response, outcome } => (modified, response, outcome),
         Evaluation::Replayed(response, version) => return Ok((response, version)),
     };
+
     let value = NewValue { bytes: &modified.value, content_type: &modified.content_type, ttl: modified.ttl };
     let lookup = data.map.look_up(context.key, now);
     let version = writes::replace(store, &mut data, context, &lookup, value, now, outcome)?;
+
     Ok((response, version))
 }
 
@@ -290,7 +312,9 @@ pub(super) fn take_entry(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
+
     context.ensure_serving(&data, now)?;
+
     match context.recorded_outcome(&data)? {
         Some((version, DedupOutcome::Deleted { existed: false } | DedupOutcome::Nothing { .. })) => {
             return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
@@ -298,22 +322,27 @@ pub(super) fn take_entry(
         Some((version, _)) => return Err(RejectedRequest::response_gone(version)),
         None => {}
     }
+
     let Some(item) = data.map.peek_key(key, now) else {
         add(store.counters.misses.local(), 1);
+
         // Like a delete, this cancels a load in flight even if there is no entry.
         data.permits.revoke(key);
         let version = context.finish_no_op(&mut data, now, None).unwrap_or(data.last_version());
         return Ok((encode(&CacheResponse::Replaced { old: None, version })?, version));
     };
+
     check_condition(&data, condition, Some(item.version))?;
     let version = data.next_version(grant.epoch());
     let response = encode(&CacheResponse::Replaced { old: Some(found_entry(&item, now)), version })
         .map_err(rejection_based_on(&data, Some(item)))?;
+
     data.map.remove(key, now);
     context.finish(&mut data, version, now, DedupOutcome::Deleted { existed: true }, &Effect::Delete { key });
     data.permits.revoke(key);
     store.feed.record_change("delete", context, version, b"");
     add(store.counters.hits.local(), 1);
+
     Ok((response, version))
 }
 
@@ -332,6 +361,7 @@ fn parse_stored_number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
 /// Adds `by` to the entry's number, checking the range.
 fn sum(item: Option<&Item<'_>>, by: Decimal, kind: NumberKind) -> Result<Decimal, ServiceError> {
     let current = item.map_or(Ok(Decimal::from(0)), |item| entry_number(item, kind))?;
+
     // An integer result must fit in an `i64`.
     let sum = current.checked_add(by).filter(|sum| !sum.is_integer() || sum.to_i64().is_some());
     sum.ok_or_else(|| {
@@ -350,6 +380,7 @@ fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceErr
         true => number.to_i64().is_some(),
         false => kind == NumberKind::Decimal,
     });
+
     parsed.ok_or_else(|| {
         let text = std::str::from_utf8(item.value).ok().filter(|text| text.len() <= QUOTED_MAX_BYTES);
         let quoted = text.map_or(String::new(), |text| format!(" ({})", text.escape_debug()).replace("\\\"", "\""));
@@ -357,6 +388,7 @@ fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceErr
             NumberKind::Integer => format!("an integer from {} to {}", i64::MIN, i64::MAX),
             NumberKind::Decimal => expected_number(std::str::from_utf8(item.value).unwrap_or_default().trim_ascii()),
         };
+
         bad_request(format!(
             "not executed: incrementing or decrementing needs {expected}, but the entry is {} bytes of {}{quoted}",
             item.value.len(),
@@ -371,9 +403,11 @@ fn append_mixed_text(item: &Item<'_>, operand: &NewValue<'_>) -> Option<Vec<u8>>
     let as_json_string = |content_type, value| {
         serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
     };
+
     if content_type::is_text(item.content_type) {
         return Some([item.value, as_json_string(operand.content_type, operand.bytes)?.as_bytes()].concat());
     }
+
     let suffix = std::str::from_utf8(operand.bytes).ok().filter(|_| content_type::is_text(operand.content_type))?;
     serde_json::to_vec(&(as_json_string(item.content_type, item.value)? + suffix)).ok()
 }
@@ -400,9 +434,11 @@ fn appended(item: &Item<'_>, operand: &NewValue<'_>) -> Result<Vec<u8>, ServiceE
             "not executed: cannot append {operand_type} to an entry of type {entry_type}"
         )));
     }
+
     if is_json != [true; 2] {
         return Ok([item.value, operand.bytes].concat());
     }
+
     concat_json(item.value, operand.bytes)
         .ok_or_else(|| bad_request("not executed: a JSON append needs two strings or two arrays"))
 }
@@ -412,6 +448,7 @@ fn entry_json<'i>(item: &Item<'i>) -> Result<&'i [u8], ServiceError> {
     if content_type::is_json_text(item.content_type, item.value) {
         return Ok(item.value);
     }
+
     let content_type = content_type::as_str(item.content_type);
     Err(bad_request(format!(
         "not executed: cannot merge into an entry of type {content_type}; store it as application/json first"

@@ -22,10 +22,12 @@ pub(super) fn get<T>(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let data = partition.read();
+
     context.ensure_serving(&data, now)?;
     let found = data.map.get(key, now);
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
     store.journal.sample_read(grant.partition, key, found.is_some(), now);
+
     let version = found.map_or(data.last_version(), |item| item.version);
     Ok((respond(found, now), version))
 }
@@ -40,9 +42,11 @@ pub(super) fn inspect<T>(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let data = partition.read();
+
     context.ensure_serving(&data, now)?;
     let found = data.map.peek_key(key, now);
     let version = found.map_or(data.last_version(), |item| item.version);
+
     Ok((respond(found, now), version))
 }
 
@@ -64,8 +68,10 @@ pub(super) fn hot_keys(
     let partition = store.partition_for(grant)?;
     let data = partition.read();
     ensure_serving(&data, grant)?;
+
     let version = data.last_version();
     drop(data);
+
     let hot = store.hot_keys.for_partition(grant.partition, store.now());
     let hot = hot.iter().map(|(key, per_second)| HotKeyRate { key: WireKey(key), per_second: *per_second }).collect();
     Ok((encode(&CacheResponse::Hot(hot))?, version))
@@ -81,5 +87,6 @@ pub(super) fn changes_since(
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
     ensure_serving(&data, grant)?;
+
     Ok(data.changes_since(since, store.now()))
 }

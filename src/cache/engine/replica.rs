@@ -44,8 +44,10 @@ pub(in crate::cache) fn apply_changes(
         for change in batch {
             data = apply_change(store, &partition, data, change, now)?;
         }
+
         data.dedup.expire(now);
     }
+
     Ok(())
 }
 
@@ -57,23 +59,28 @@ fn apply_change<'a>(
     now: Time,
 ) -> Result<Locked<'a>, ChangeDecodeError> {
     let (effect, dedup, backing_prefix_len) = Effect::decode(body)?;
+
     // The version that a renewed entry keeps.
     let renewed_version = Effect::renewed_version(body, backing_prefix_len);
     if let (Some(prefix_len), None) = (backing_prefix_len, renewed_version) {
         record_pending(&mut data.outbox, &effect, usize::from(prefix_len), version);
     }
+
     // Record the version before applying the change. Replica repair relies on this: if no write of a key is
     // recorded, none was applied, even partly.
     data.record_replicated(version, &effect);
+
     // A change that is dated after `now` counts as just made.
     let made_ns = made_at.min(now).as_nanos();
     let expiry = |ttl_ns: Option<u64>| ttl_ns.map_or(NEVER, |ns| Time::from_nanos(made_ns.saturating_add(ns)).max(now));
     let is_older = |data: &PartitionData, key| live_version(data, key, now).is_some_and(|stored| stored < version);
+
     match effect {
         Effect::Set { key, value, content_type, ttl_ns, age_ns } => {
             let written = WrittenAt::nanos_before(Time::from_nanos(made_ns), age_ns);
             let version = renewed_version.unwrap_or(version);
             let item = Item { key, value, content_type, version, deadline: expiry(ttl_ns), written };
+
             if renewed_version.is_none() || !extend_expiry(store, &mut data, &item, now) {
                 data = apply_item(store, partition, data, &item, now);
             }
@@ -88,16 +95,19 @@ fn apply_change<'a>(
         Effect::Flushed { prefix, upto } => data.outbox.mark_flushed(prefix, upto),
         Effect::Requeued { write, .. } => data.outbox.add_synced(&write),
     }
+
     match dedup {
         Ok(executed) => {
             // The owner supports request IDs, although this write may have had none.
             data.dedup.mark_ids_from(made_at);
+
             if let Some(executed) = executed {
                 data.dedup.record(DedupRecord { version, at: made_at, executed });
             }
         }
         Err(DedupUnsupported) => data.dedup.mark_no_ids_until(made_at),
     }
+
     Ok(data)
 }
 
@@ -106,6 +116,7 @@ fn extend_expiry(store: &CacheStore, data: &mut PartitionData, item: &Item<'_>, 
     let Some(stored) = data.map.peek_key(item.key, now).filter(|stored| stored.version == item.version) else {
         return false;
     };
+
     // A snapshot may already have delivered a later renewal.
     let deadline = stored.deadline.max(item.deadline);
     store.counters.record_removals(data.map.change_expiry(item.key, item.version, deadline, now));
@@ -125,20 +136,24 @@ fn apply_item<'a>(
     if is_superseded(&lookup) {
         return data;
     }
+
     if item.is_expired(now) || store.ensure_can_ever_fit(item.content_len(), item.value.len()).is_err() {
         // Remove the previous value, so that a stale one is never served.
         data.map.remove(item.key, now);
         add(&store.counters.evicted, u64::from(!item.is_expired(now)));
         return data;
     }
+
     if !data.map.has_room_for(item.weight()) {
         data = store.make_room(partition, data, item.key, item.weight(), now);
         lookup = data.map.look_up(item.key, now);
     }
+
     if !is_superseded(&lookup) && store.insert_at(&lookup, &mut data, item, now).is_err() {
         data.map.evict_key(item.key, now);
         add(&store.counters.evicted, 1);
     }
+
     data
 }
 
@@ -154,21 +169,25 @@ pub(in crate::cache) fn apply_chunk(
     if snapshot::each_pending(chunk, |write| partition.write().outbox.add_synced(&write))? {
         return Ok(());
     }
+
     if let Some(received) = snapshot::dedup_records(chunk, now, age)? {
         let mut data = partition.write();
         received.merge_into(&mut data);
+
         // A chunk this old comes from a file, whose age is measured by a wall clock that may have been changed.
         // Deduplication records that look expired may be recent, so treat the outcome of earlier requests as unknown.
         if age > DEDUP_RETENTION {
             data.dedup.mark_unrecorded_until(now);
         }
     }
+
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
     snapshot::each_entry_with_uses(chunk, now, age, |item, uses| {
         let mut data = partition.write();
         data.record_synced(item.version);
         apply_item(store, &partition, data, &item, now).map.restore_uses(item.key, uses);
+
         Ok(())
     })
 }
@@ -185,21 +204,25 @@ pub(in crate::cache) fn restore_evicted(
     version_before_fetch: Version,
 ) -> bool {
     let now = store.now();
+
     // A write that the replica has not received yet must arrive through the log, in order and with its request ID.
     let is_wanted = |data: &PartitionData| {
         data.is_replica() && data.has_received(item.version) && live_version(data, item.key, now).is_none()
     };
+
     let is_held = store.holds(partition);
     let content_len = item.content_len();
     if !is_held || !is_wanted(&partition.read()) || store.ensure_can_ever_fit(content_len, item.value.len()).is_err() {
         return true;
     }
+
     let mut data = store.lock_with_room(partition, item.key, item.weight(), now);
     let is_current = data.is_unchanged_since(item.key, version_before_fetch);
     if is_current && is_wanted(&data) {
         // An entry that does not fit stays evicted.
         let _ = store.insert(&mut data, item, now);
     }
+
     is_current
 }
 
@@ -218,13 +241,17 @@ pub(in crate::cache) fn read_replica(
     let partition = store.partition(id).ok_or_else(owner_only)?;
     let now = store.now();
     let data = partition.read();
+
     if !data.is_readable() || (is_written_through && data.outbox.pending(key).is_some()) {
         return Err(owner_only());
     }
+
     let item = if matches!(command, Command::Get) { data.map.get(key, now) } else { data.map.peek_key(key, now) };
+
     if !store.missing_stores.is_empty() {
         store.missing_stores.check(key, command, item.is_some())?;
     }
+
     let response = match command {
         Command::Get => {
             add(if item.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
@@ -234,6 +261,7 @@ pub(in crate::cache) fn read_replica(
         Command::Exists => CacheResponse::Exists(item.is_some()),
         _ => return Err(owner_only()),
     };
+
     encode(&response)
 }
 
@@ -254,6 +282,7 @@ fn record_pending(outbox: &mut Outbox, effect: &Effect<'_>, prefix_len: usize, v
         }
         _ => return,
     };
+
     if let Some(prefix) = key.get(..prefix_len) {
         outbox.add_replicated(prefix, version, key, entry);
     }

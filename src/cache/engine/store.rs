@@ -113,6 +113,7 @@ impl CacheStore {
         let existing = self.partition(grant.partition).filter(|partition| partition.write().begin_grant(grant, now));
         let partition =
             existing.unwrap_or_else(|| self.install(grant.partition, PartitionRole::Owned(grant.token.clone())));
+
         partition.write().attach_log(grant);
     }
 
@@ -165,6 +166,7 @@ impl CacheStore {
     pub(in crate::cache) fn free(&self, id: PartitionId, removed: Option<Arc<Partition>>) {
         drop(removed);
         let mut budget = self.budget();
+
         if self.table.get(id).is_none() {
             budget.remove(id);
             self.reservation.set_unused(budget.free());
@@ -181,10 +183,12 @@ impl CacheStore {
                 let SweepCounts { examined, removed } = partition.write().map.sweep(now, batch_size);
                 swept.examined += examined;
                 swept.removed += removed;
+
                 if examined < batch_size {
                     break;
                 }
             }
+
             self.sweep_invalidated(&partition, now);
             let mut data = partition.write();
             data.dedup.expire(now);
@@ -193,13 +197,16 @@ impl CacheStore {
             drop(data);
             self.release_unused(&partition, now);
             *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner) = Some(partition.id);
+
             if swept.examined >= max_deadlines {
                 break;
             }
         }
+
         add(&self.counters.expired, swept.removed as u64);
         self.update_reservation(now);
         self.listings.expire(now);
+
         swept
     }
 
@@ -220,13 +227,16 @@ impl CacheStore {
             capacity_bytes: self.budget().for_entries(),
             ..CacheStats::default()
         };
+
         for partition in self.table.all() {
             let data = partition.read();
             let entries = data.map.len() as u64;
             let with_ttl = data.map.deadline_count() as u64;
             let totals = if data.is_replica() { &mut stats.copied } else { &mut stats.owned };
+
             totals.add(stats::EntryTotals { entries, with_ttl, bytes: data.map.weight() });
         }
+
         let mut totals = stats.owned;
         totals.add(stats.copied);
         CacheStats { entries: totals.entries, with_ttl: totals.with_ttl, bytes: totals.bytes, ..stats }
@@ -250,6 +260,7 @@ impl CacheStore {
         let last = *self.swept_last.lock().unwrap_or_else(PoisonError::into_inner);
         let mut partitions = self.table.all();
         let start = partitions.partition_point(|partition| Some(partition.id) <= last);
+
         partitions.rotate_left(start);
         partitions
     }
@@ -285,6 +296,7 @@ impl CacheStore {
         for _ in 0..INVALIDATION_ENTRIES_PER_TICK / INVALIDATION_BATCH_ENTRIES {
             let map = &mut partition.write().map;
             let len_before = map.len();
+
             // Stop if nothing was scanned. Also stop, to leave the CPU to requests, if the batch removed nothing and
             // few invalidations are active.
             if map.sweep_invalidated(now, INVALIDATION_BATCH_ENTRIES) == 0
@@ -315,6 +327,7 @@ impl CacheStore {
         let partition = self.partition(id)?;
         let now = self.clock().now();
         let data = partition.read();
+
         data.map.peek_key(key, now).map(|item| (item.version, Bytes::copy_from_slice(item.value)))
     }
 
@@ -322,11 +335,14 @@ impl CacheStore {
     #[cfg(feature = "testing")]
     pub(in crate::cache) fn damage(&self, id: PartitionId, key: &[u8], value: Option<&[u8]>) -> bool {
         let (Some(partition), now) = (self.partition(id), self.clock().now()) else { return false };
+
         let mut data = partition.write();
         let Some(value) = value else {
             return data.map.remove(key, now) == Some(crate::cache::storage::bounded_map::Liveness::Live);
         };
+
         let Some(Item { version, deadline, written, .. }) = data.map.peek_key(key, now) else { return false };
+
         let (_, admitted) = data.map.insert(&Item { key, value, content_type: b"", version, deadline, written }, now);
         admitted
     }

@@ -45,6 +45,7 @@ impl CommandContext<'_> {
             None if self.sliding_ttl().is_some() => with_tag(content_type, SLIDING)?.into(),
             _ => without_tag(content_type, SLIDING).map_or(content_type.into(), Cow::from),
         };
+
         // A write whose own tags leave no room for this one still succeeds.
         Ok(if self.is_cache_only { with_tag(&stored, CACHE_ONLY).map_or(stored, Cow::from) } else { stored })
     }
@@ -66,17 +67,21 @@ pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) -> Option<
     let ttl = context.sliding_ttl().filter(|_| context.grant.is_current())?;
     let partition = store.partition(context.grant.partition)?;
     let now = store.now();
+
     if !is_renewal_due(&partition.read(), context.key, ttl, now) {
         return None;
     }
+
     // The renewal is not the write that the caller requested, so it gets no deduplication record.
     let context = &CommandContext { dedup_key: None, ..*context };
+
     // An older replica would give the entry the renewal's version, and disagree with the owner.
     let keeps_version = context.grant.log()?.member_without(Capability::Renewals).is_none();
     let mut data = partition.write();
     if !is_renewal_due(&data, context.key, ttl, now) || context.ensure_serving(&data, now).is_err() {
         return None;
     }
+
     match keeps_version {
         true => renew(store, &mut data, context, ttl, now),
         false => write_expiry(store, &mut data, context, Some(ttl), None, now),
@@ -96,9 +101,11 @@ fn renew(
     let effect = Effect::Set { key, value, content_type, ttl_ns: Some(nanos(ttl)), age_ns: nanos(written.age(now)) };
     let change = PreparedChange::replicating(effect.encode_renewal(entry_version));
     let version = data.next_version(context.grant.epoch());
+
     store.feed.record_change("touch", context, version, content_type);
     store.counters.record_removals(data.map.change_expiry(context.key, entry_version, now + ttl, now));
     context.commit(data, version, now, change);
+
     Some(version)
 }
 
@@ -113,27 +120,34 @@ pub(super) fn set_ttl(
     let CommandContext { grant, key, .. } = *context;
     let now = store.now();
     let partition = store.partition_for(grant)?;
+
     let mut data = match ttl {
         Some(_) => lock_for_deadline(store, &partition, key, condition, now),
         None => partition.write(),
     };
+
     context.ensure_serving(&data, now)?;
+
     match context.recorded_outcome(&data)? {
         Some((version, DedupOutcome::Nothing { entry })) => return Ok((entry, version)),
         Some((version, _)) => return Ok((Some(version), version)),
         None => {}
     }
+
     let Some(item) = data.map.peek_key(key, now) else {
         let no_op_version = context.finish_no_op(&mut data, now, None);
         return Ok((None, no_op_version.unwrap_or(data.last_version())));
     };
+
     let current_version = item.version;
     let has_no_ttl = item.deadline == NEVER;
     check_condition(&data, condition, Some(current_version))?;
+
     if ttl.is_none() && has_no_ttl {
         let no_op_version = context.finish_no_op(&mut data, now, Some(current_version));
         return Ok((Some(current_version), no_op_version.unwrap_or(current_version)));
     }
+
     let version = change_expiry(store, &mut data, context, ttl, now);
     Ok((version, version.unwrap_or(current_version)))
 }
@@ -182,6 +196,7 @@ fn write_expiry(
 ) -> Option<Version> {
     let Item { key, value, content_type, written, .. } = data.map.peek_key(context.key, now)?;
     let content_type = new_content_type.unwrap_or(content_type);
+
     // Replicate the whole entry, so that it is restored on a replica where it has already expired.
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: nanos(written.age(now)) };
     let change = context.prepare(DedupOutcome::Lifetime, &effect);
@@ -189,6 +204,7 @@ fn write_expiry(
     let version = data.next_version(context.grant.epoch());
     let key = context.key;
     let deadline = deadline(ttl, now);
+
     let removals = match new_content_type {
         Some(content_type) => {
             let value = &value.to_vec();
@@ -197,9 +213,11 @@ fn write_expiry(
         }
         None => data.map.change_expiry(key, version, deadline, now),
     };
+
     context.commit(data, version, now, change);
     store.feed.record_change("touch", context, version, &type_and_tags);
     store.counters.record_removals(removals);
+
     Some(version)
 }
 
@@ -214,14 +232,18 @@ pub(super) fn get_and_touch(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = lock_for_deadline(store, &partition, key, &Condition::default(), now);
+
     context.ensure_serving(&data, now)?;
     let found = data.map.get(key, now);
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
+
     let Some(item) = found else { return Ok((encode(&CacheResponse::Got(None))?, data.last_version())) };
+
     let version = data.next_version(grant.epoch());
     let renewed = Item { version, deadline: now + ttl, ..item };
     let response = encode(&CacheResponse::Got(Some(found_entry(&renewed, now))));
     let response = response.map_err(rejection_based_on(&data, Some(item)))?;
+
     change_expiry(store, &mut data, context, Some(ttl), now);
     Ok((response, version))
 }

@@ -61,29 +61,38 @@ pub(super) fn set(
     let CommandContext { grant, key, .. } = *context;
     let content_len = key.len() + value.content_type.len() + value.bytes.len();
     store.ensure_can_ever_fit(content_len, value.bytes.len())?;
+
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let loaded = LoadedValue { key, content_type: value.content_type, now };
     let is_conditional = !condition.is_none();
+
     if is_conditional || context.may_be_repeat() {
         // Check early to avoid evicting entries for a write that will be rejected. The check below is
         // authoritative.
         let data = partition.read();
         context.ensure_serving(&data, now)?;
+
         if let Some((version, outcome)) = context.recorded_outcome(&data)? {
             return Ok(Stored::replayed(version, outcome));
         }
+
         check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
     }
+
     let mut data = store.lock_with_room(&partition, key, max_weight(content_len), now);
     context.ensure_serving(&data, now)?;
+
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok(Stored::replayed(version, outcome));
     }
+
     let lookup @ KeyLookup { live_version: current_version, .. } = data.map.look_up(key, now);
+
     if is_conditional {
         check_condition_or_permit(&data, loaded, condition, current_version)?;
     }
+
     let created = current_version.is_none();
     let version = replace(store, &mut data, context, &lookup, value, now, DedupOutcome::Stored { created })?;
     Ok(Stored { version, created })
@@ -104,11 +113,13 @@ pub(super) fn replace(
     let NewValue { bytes: value, content_type, ttl } = value;
     let deadline = deadline(ttl, now);
     let written = WrittenAt::before(now, Duration::ZERO);
+
     store.insert_at(lookup, data, &Item { key, value, content_type, version, deadline, written }, now)?;
     let effect = Effect::Set { key, value, content_type, ttl_ns: ttl.map(nanos), age_ns: 0 };
     context.finish(data, version, now, outcome, &effect);
     data.permits.revoke(key);
     store.feed.record_change("set", context, version, content_type);
+
     Ok(version)
 }
 
@@ -123,10 +134,13 @@ pub(in crate::cache) fn delete(
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
+
     context.ensure_serving(&data, now)?;
+
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {
         return Ok((outcome == DedupOutcome::Deleted { existed: true }, version));
     }
+
     // If this delete removes a write that the backing database rejected, it applies whatever the entry's version.
     let rejection = context.rejection(&data, condition);
     if let Some(rejection) = rejection.as_ref().filter(|rejection| rejection.is_superseded) {
@@ -134,21 +148,28 @@ pub(in crate::cache) fn delete(
         context.log_rejection(&mut data, now, rejection);
         return Ok((false, data.last_version()));
     }
+
     if let Some(version) = live_version(&data, key, now).filter(|_| rejection.is_none()) {
         check_condition(&data, condition, Some(version))?;
     }
+
     let version = data.next_version(grant.epoch());
     let removed = data.map.remove(key, now);
     let existed = removed == Some(Liveness::Live);
+
     context.finish(&mut data, version, now, DedupOutcome::Deleted { existed }, &Effect::Delete { key });
+
     if let Some(rejection) = &rejection {
         context.log_rejection(&mut data, now, rejection);
     }
+
     data.permits.revoke(key);
+
     // A rejection changes the result of a read even without an entry, as when the rejected write was a delete.
     if existed || rejection.is_some() {
         store.feed.record_change("delete", context, version, b"");
     }
+
     add(&store.counters.expired, u64::from(removed == Some(Liveness::Expired)));
     Ok((existed, version))
 }
@@ -164,20 +185,24 @@ pub(super) fn get_or_set<T>(
     let CommandContext { grant, key, .. } = *context;
     let content_len = key.len() + value.content_type.len() + value.bytes.len();
     store.ensure_can_ever_fit(content_len, value.bytes.len())?;
+
     let now = store.now();
     let partition = store.partition_for(grant)?;
     let first_lookup = existing_result(&partition.read(), context, now, &respond)?;
+
     let mut data = match first_lookup {
         // A hit that needs a deduplication record continues under the write lock.
         Some((found, version)) if context.dedup_key.is_none() => return Ok(count_hit(store, found, version)),
         Some(_) => partition.write(),
         None => store.lock_with_room(&partition, key, max_weight(content_len), now),
     };
+
     if let Some((found, version)) = existing_result(&data, context, now, &respond)? {
         let is_new_hit = found.is_some() && context.recorded_outcome(&data)?.is_none();
         let no_op_version = is_new_hit.then(|| context.finish_no_op(&mut data, now, Some(version))).flatten();
         return Ok(count_hit(store, found, no_op_version.unwrap_or(version)));
     }
+
     add(store.counters.misses.local(), 1);
     let lookup = data.map.look_up(key, now);
     Ok((None, replace(store, &mut data, context, &lookup, value, now, DedupOutcome::Stored { created: true })?))
@@ -202,6 +227,7 @@ fn existing_result<T>(
     if let Some((version, DedupOutcome::Stored { .. })) = recorded {
         return Ok(Some((None, version)));
     }
+
     match (data.map.get(context.key, now), recorded) {
         (Some(item), recorded) => {
             let version = recorded.map_or(item.version, |(version, _)| version.max(item.version));
@@ -234,9 +260,11 @@ pub(super) fn record_flushed(
     let grant = context.grant;
     let partition = store.partition_for(grant)?;
     let mut data = partition.write();
+
     ensure_serving(&data, grant)?;
     data.outbox.mark_flushed(prefix, upto);
     requeue(&mut data, grant, prefix, store.now());
+
     let version = log_progress(&mut data, grant, prefix, store.now());
     Ok((encode(&CacheResponse::Stored { version, created: false })?, version))
 }
@@ -244,11 +272,13 @@ pub(super) fn record_flushed(
 /// Tells the replicas how far the backing database has this prefix's writes, and returns the version of that change.
 pub(in crate::cache) fn log_progress(data: &mut PartitionData, grant: &Grant, prefix: &[u8], now: Time) -> Version {
     let version = data.next_version(grant.epoch());
+
     if let Some(log) = grant.log().filter(|_| data.serves(grant.epoch())) {
         data.record_write(version);
         let body = Effect::Flushed { prefix, upto: data.outbox.flushed(prefix) }.encode(None, None);
         log.append(ReplicatedChange { version, made: now, body });
     }
+
     version
 }
 
@@ -258,14 +288,18 @@ pub(in crate::cache) fn requeue(data: &mut PartitionData, grant: &Grant, prefix:
     if !data.serves(grant.epoch()) || grant.log().is_some_and(|log| log.member_without(Capability::Requeue).is_some()) {
         return;
     }
+
     let writes = data.outbox.take_requeue(prefix);
     let mut latest = BTreeMap::new();
     latest.extend(writes.iter().map(|write| (&write.key, write.version)));
+
     for write in &writes {
         let version = data.next_version(grant.epoch());
         data.record_write(version);
+
         let moved = PendingWrite::moved(prefix, write, version);
         data.outbox.add_synced(&moved);
+
         if let Some(log) = grant.log() {
             let effect = Effect::Requeued { write: moved, is_latest: latest.get(&write.key) == Some(&write.version) };
             log.append(ReplicatedChange { version, made: now, body: effect.encode(None, None) });

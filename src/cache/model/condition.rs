@@ -93,6 +93,7 @@ impl Condition {
             (Matching::Any, Some(_)) => true,
             (Matching::OneOf(versions), Some(current)) => versions.contains(&current),
         };
+
         if self.if_match.as_ref().is_some_and(|matching| !matches(matching)) {
             let reason = if self.has_permit() {
                 "the load permit is no longer valid"
@@ -102,11 +103,14 @@ impl Condition {
             } else {
                 "the expected version does not match"
             };
+
             return Err(precondition_failed(current, reason));
         }
+
         if self.if_none_match.as_ref().is_some_and(matches) {
             return Err(precondition_failed(current, "a matching entry already exists"));
         }
+
         Ok(())
     }
 
@@ -127,6 +131,7 @@ impl Condition {
                 )));
             }
         }
+
         Ok(())
     }
 }
@@ -153,6 +158,7 @@ mod tests {
         let (one, two) = [1, 2].map(|sequence| Version { epoch: Epoch::new(4), sequence }).into();
         let list = |versions: &[Version]| Some(Matching::OneOf(versions.to_vec()));
         let condition = |if_match, if_none_match| Condition { if_match, if_none_match };
+
         // Expected results for: no entry, version `one`, version `two`.
         for (condition, expected) in [
             (Condition::NONE, [true, true, true]),
@@ -168,6 +174,7 @@ mod tests {
             let holds = [None, Some(one), Some(two)].map(|current| condition.check(current).is_ok());
             assert_eq!(holds, expected, "{condition:?}");
         }
+
         let error = Condition::if_version(one).check(Some(two)).unwrap_err();
         assert_eq!(error.code, "precondition_failed");
         assert!(error.message.contains("version 4.2"), "{error}");

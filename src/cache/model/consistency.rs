@@ -22,9 +22,11 @@ pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> 
     if replicas.suffice_for(level) {
         return Ok(level);
     }
+
     let ReplicationState { in_sync, factor, .. } = replicas;
     let partition = grant.partition;
     let needed = level.replicas_needed(factor);
+
     Err(ServiceError::new(
         NOT_ENOUGH_REPLICAS,
         format!(
@@ -91,9 +93,12 @@ pub(in crate::cache) async fn await_replication(
     if level == Consistency::Eventual {
         return Ok(());
     }
+
     let Some(log) = grant.log() else { return Ok(()) };
+
     let partition = grant.partition;
     let _span = Span::in_current_trace(SpanRole::Internal, "wait for copies");
+
     match log.committed(version).await {
         Ok(replicas) if replicas.suffice_for(level) => Ok(()),
         Ok(ReplicationState { in_sync, factor, .. }) => Err(ServiceError::new(
@@ -119,12 +124,14 @@ pub(in crate::cache) async fn confirm_rejection(
     if await_replication(grant, level, based_on).await.is_ok() {
         return rejection;
     }
+
     let partition = grant.partition;
     let code = rejection.code;
     let message = format!(
         "not executed: the request was rejected ({code}) based on a write that has not reached enough replicas of \
          partition {partition} for {level}; retry"
     );
+
     ServiceError::new(NOT_ENOUGH_REPLICAS, message)
 }
 

@@ -53,6 +53,7 @@ impl ContentType {
         if text == JSON {
             return Ok(Self::JSON);
         }
+
         Self::from_stored(Bytes::copy_from_slice(validate(text)?.as_bytes()))
     }
 
@@ -145,9 +146,11 @@ pub(in crate::cache) fn is_text(stored: &[u8]) -> bool {
         |text: &str, prefix: &str| text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
     let is_incompatible_with_utf8 =
         |name: &str| ["utf-16", "utf-32", "utf-7", "ucs-"].iter().any(|prefix| has_prefix(name, prefix));
+
     if charset.is_some_and(|(_, name)| is_incompatible_with_utf8(name.trim().trim_matches('"'))) {
         return false;
     }
+
     let essence = essence(as_str(stored));
     let text_types = [FORM, "application/xml"];
     has_prefix(essence, "text/")
@@ -170,10 +173,12 @@ pub(in crate::cache) fn check_stored(stored: &[u8]) -> Result<(), ServiceError> 
     if is_tagged(stored) {
         tags::check_stored(stored)?;
     }
+
     let stored = media_type_of(stored);
     if stored.is_empty() {
         return Ok(());
     }
+
     let text = std::str::from_utf8(stored).map_err(|_| bad_request("field \"content_type\": not valid ASCII"))?;
     validate(text).map(|_| ())
 }
@@ -185,16 +190,19 @@ fn validate(text: &str) -> Result<&str, ServiceError> {
         let limit = MAX_CONTENT_TYPE_BYTES;
         return Err(too_large(format!("field \"content_type\": {size} bytes is over the limit of {limit} bytes")));
     }
+
     let is_token = |part: &str| {
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$&-^_.+".contains(&b);
         !part.is_empty() && part.bytes().all(is_allowed)
     };
+
     let printable = text.bytes().all(|b| matches!(b, b' '..=b'~'));
     let well_formed = essence(text).split_once('/').is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
     if !printable || !well_formed {
         let escaped = text.escape_debug();
         return Err(bad_request(format!("field \"content_type\": '{escaped}' is not of the form type/subtype")));
     }
+
     Ok(if text == JSON { "" } else { text })
 }
 
@@ -208,6 +216,7 @@ mod tests {
         for text in ["text/html; charset=utf-8", "application/JSON", "image/svg+xml", "application/vnd.x.v1+json"] {
             assert_eq!(ContentType::new(text).unwrap().as_str(), text);
         }
+
         let json = ContentType::new("application/json").unwrap();
         assert_eq!((json.stored().len(), json.as_str()), (0, "application/json"));
         assert_eq!((json.clone(), json.into_bytes()), (ContentType::JSON, Bytes::from_static(b"application/json")));
@@ -219,12 +228,15 @@ mod tests {
             let content_type = ContentType::new(text).unwrap();
             (content_type.is_json(), is_text(content_type.stored()))
         };
+
         for json in ["application/json", "Application/Json;charset=utf-8", "application/problem+json"] {
             assert_eq!(classify(json), (true, false), "{json}");
         }
+
         for text in ["text/plain", "TEXT/html ; charset=x", "application/xml", "image/svg+xml"] {
             assert_eq!(classify(text), (false, true), "{text}");
         }
+
         for other in ["application/octet-stream", "image/png", "application/jsonl", "x/json"] {
             assert_eq!(classify(other), (false, false), "{other}");
         }
@@ -236,6 +248,7 @@ mod tests {
         {
             assert_eq!(ContentType::new(bad).unwrap_err().code, "bad_request", "{bad:?}");
         }
+
         let long = format!("text/{}", "x".repeat(MAX_CONTENT_TYPE_BYTES - 5));
         assert!(ContentType::new(&long).is_ok());
         assert_eq!(ContentType::new(&format!("{long}x")).unwrap_err().code, "too_large");

@@ -71,6 +71,7 @@ fn take_number(bytes: &mut &[u8], width: usize) -> u64 {
     let mut number = [0; 8];
     number[..width].copy_from_slice(&bytes[..width]);
     *bytes = &bytes[width..];
+
     u64::from_le_bytes(number)
 }
 
@@ -81,9 +82,11 @@ fn take_fields(record: &mut &[u8], widths: Widths) -> ([u64; 5], WrittenAt) {
     let (fields, rest) = record.split_at(fields_len(widths));
     let mut fields = &fields[1..];
     let mut numbers = [0; 5];
+
     for (number, width) in numbers.iter_mut().zip(widths) {
         *number = take_number(&mut fields, width);
     }
+
     *record = rest;
     (numbers, WrittenAt(take_number(&mut fields, 8) as i64))
 }
@@ -142,6 +145,7 @@ impl<'a> Item<'a> {
             0 => self.put_fields(record, flags, NARROW),
             _ => self.put_fields(record, flags, WIDE),
         };
+
         if flags & HAS_DEADLINE == 0 { rest } else { put(rest, &self.deadline.as_nanos().to_le_bytes()) }
     }
 
@@ -152,6 +156,7 @@ impl<'a> Item<'a> {
         for (number, width) in self.header_numbers().into_iter().zip(widths) {
             fields = put(fields, &number.to_le_bytes()[..width]);
         }
+
         put(fields, &self.written.0.to_le_bytes());
         rest
     }
@@ -169,9 +174,11 @@ impl<'a> Item<'a> {
     #[inline(always)] // The caller has just computed the flags.
     pub(in crate::cache) fn overwrite(&self, record: &mut [u8]) {
         let mut rest = put(self.put_header(record), self.key);
+
         if !self.content_type.is_empty() {
             rest = put(rest, self.content_type);
         }
+
         put(rest, self.value);
     }
 
@@ -186,6 +193,7 @@ impl<'a> Item<'a> {
         let (key, rest) = rest.split_at(key_len as usize);
         let (content_type, rest) = rest.split_at(type_len as usize);
         let version = Version { epoch: Epoch::new(epoch), sequence };
+
         Self { key, value: &rest[..value_len as usize], content_type, version, deadline, written }
     }
 
@@ -201,9 +209,11 @@ pub(in crate::cache) fn rewrite_expiry(record: &mut [u8], version: Version, dead
     let mut header = [0; HEADER_MAX_BYTES];
     let len = HEADER_MAX_BYTES - Item { version, deadline, ..Item::read(record) }.put_header(&mut header).len();
     let fits = header[0] == record[0];
+
     if fits {
         put(record, &header[..len]);
     }
+
     fits
 }
 
@@ -237,16 +247,21 @@ mod tests {
         let deadline = Time::from_nanos(77);
         let item = Item { key: b"k", value: b"[1,2]", content_type: b"text/html", version, deadline, written };
         let mut record = Vec::new();
+
         item.write(&mut record);
         assert_eq!(record.len(), item.record_len());
+
         record.extend_from_slice(b"the next record");
         assert_eq!(Item::read(&record), item);
+
         let key = vec![7; 1024];
         let content_type = vec![b't'; 2319];
         let longest = Item { key: &key, content_type: &content_type, ..item };
         let mut record_of_longest = Vec::new();
+
         longest.write(&mut record_of_longest);
         assert_eq!(Item::read(&record_of_longest), longest);
+
         let version = version.next();
         let deadline = Time::from_nanos(78);
         assert!(rewrite_expiry(&mut record, version, deadline));
@@ -266,6 +281,7 @@ mod tests {
             let version = Version { epoch: Epoch::new(epoch), sequence };
             let item = Item { key, value, content_type, version, deadline: NEVER, written: WrittenAt(-1) };
             let mut record = Vec::new();
+
             item.write(&mut record);
             assert_eq!(Item::read(&record), item);
             assert_eq!(

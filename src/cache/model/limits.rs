@@ -82,6 +82,7 @@ impl Limits {
         if value.len() <= self.max_value_bytes {
             return Ok(());
         }
+
         let size = value.len();
         let limit = self.max_value_bytes;
         Err(too_large(format!("field \"value\": {size} bytes is over the limit of {limit} bytes")))
@@ -94,6 +95,7 @@ impl Limits {
         if size <= limit {
             return Ok(());
         }
+
         Err(too_large(format!(
             "the value is {size} bytes as JSON, over the limit of {limit} bytes for a NATS response; read it over \
              HTTP from /v1/keys/"
@@ -129,6 +131,7 @@ pub(crate) fn named_ttl_from_seconds(kind: &str, name: &str, seconds: f64) -> Re
     if !(0.0..=MAX_TTL_SECONDS as f64).contains(&seconds) {
         return Err(ttl_out_of_range(kind, name, seconds));
     }
+
     // Round up, so that a tiny TTL does not turn into no TTL.
     let ttl = Duration::from_millis((seconds * 1000.0).ceil() as u64);
     Ok((!ttl.is_zero()).then_some(ttl))
@@ -171,6 +174,7 @@ pub fn check_ttl(ttl: Duration) -> Result<(), ServiceError> {
             "field \"ttl\": {seconds:?} s must be above 0 and at most {MAX_TTL_SECONDS} s (10 years)"
         )));
     }
+
     Ok(())
 }
 
@@ -193,11 +197,14 @@ mod tests {
     fn oversized_keys_and_values_are_rejected_with_size_and_limit() {
         assert!(check_key(b"k").is_ok() && check_key(&[7; MAX_KEY_BYTES]).is_ok());
         assert_eq!(check_key(b"").unwrap_err().code, BAD_REQUEST);
+
         let long = check_key(&[7; MAX_KEY_BYTES + 1]).unwrap_err();
         assert_eq!(long.code, TOO_LARGE);
         assert!(long.message.contains("\"key\"") && long.message.contains("1025") && long.message.contains("1024"));
+
         let limits = Limits { max_value_bytes: 10 };
         assert!(limits.check_value(&[7; 10]).is_ok());
+
         let large = limits.check_value(&[7; 11]).unwrap_err();
         assert_eq!(large.code, TOO_LARGE);
         assert!(large.message.contains("\"value\"") && large.message.contains("11 bytes"), "{large}");
@@ -210,11 +217,13 @@ mod tests {
         assert_eq!(ttl_from_seconds(1.5).unwrap(), Some(Duration::from_millis(1500)));
         assert_eq!(ttl_from_seconds(0.000_01).unwrap(), Some(Duration::from_millis(1)));
         assert!(ttl_from_seconds(MAX_TTL_SECONDS as f64).is_ok());
+
         for bad in [-0.001, -1.0, f64::NAN, f64::INFINITY, MAX_TTL_SECONDS as f64 + 1.0] {
             let rejected = ttl_from_seconds(bad).unwrap_err();
             assert_eq!(rejected.code, BAD_REQUEST);
             assert!(rejected.message.contains("\"ttl\"") && rejected.message.contains("315360000"), "{rejected}");
         }
+
         assert!(check_ttl(Duration::ZERO).is_err() && check_ttl(Duration::from_secs(MAX_TTL_SECONDS + 1)).is_err());
     }
 

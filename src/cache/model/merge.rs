@@ -20,6 +20,7 @@ pub(crate) fn ensure_object(patch: &[u8]) -> Result<(), ServiceError> {
     if patch.trim_ascii_start().starts_with(b"{") {
         return Ok(());
     }
+
     Err(bad_request("merge: the value must be a JSON object; use \"set\" to replace the entry"))
 }
 
@@ -29,6 +30,7 @@ pub(in crate::cache) fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Resu
         |text| serde_json::from_slice::<&RawValue>(text).map_err(|error| bad_request(format!("merge: {error}")));
     let mut out = String::new();
     merge(target.map(parse).transpose()?, parse(patch)?, DEPTH_MAX, &mut out)?;
+
     Ok(out.into_bytes())
 }
 
@@ -38,14 +40,17 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &m
         out.push_str(patch.get());
         return Ok(());
     };
+
     let depth_left = depth_left
         .checked_sub(1)
         .ok_or_else(|| bad_request(format!("merge: the patch is nested more than {DEPTH_MAX} levels deep")))?;
+
     let OrderedFields(existing) = target.map(parse_object).transpose()?.flatten().unwrap_or_default();
     let patch_by_name: HashMap<&str, &RawValue> = changes.iter().map(|(name, value)| (name.as_str(), *value)).collect();
     let target_by_name: HashMap<&str, &RawValue> =
         existing.iter().map(|(name, value)| (name.as_str(), *value)).collect();
     let added = changes.iter().filter(|(name, _)| !target_by_name.contains_key(name.as_str()));
+
     out.push('{');
     let fields_start = out.len();
     for (name, value) in existing.iter().chain(added) {
@@ -53,17 +58,21 @@ fn merge(target: Option<&RawValue>, patch: &RawValue, depth_left: usize, out: &m
         if change.is_some_and(|change| change.get() == "null") {
             continue;
         }
+
         if out.len() > fields_start {
             out.push(',');
         }
+
         // Serialising a string to memory cannot fail.
         out.push_str(&serde_json::to_string(name).unwrap_or_default());
         out.push(':');
+
         match change {
             Some(change) => merge(target_by_name.get(name.as_str()).copied(), change, depth_left, out)?,
             None => out.push_str(value.get()),
         }
     }
+
     out.push('}');
     Ok(())
 }
@@ -75,6 +84,7 @@ pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u
         (text.len() >= 2 && text.first() == Some(&delimiters[0]) && text.last() == Some(&delimiters[1]))
             .then(|| text[1..text.len() - 1].to_vec())
     };
+
     for (delimiters, separator) in [([b'"', b'"'], &b""[..]), ([b'[', b']'], b",")] {
         if let (Some(first), Some(second)) = (contents(first, delimiters), contents(second, delimiters)) {
             let is_empty = |part: &[u8]| part.trim_ascii().is_empty();
@@ -82,6 +92,7 @@ pub(in crate::cache) fn concat_json(first: &[u8], second: &[u8]) -> Option<Vec<u
             return Some([&delimiters[..1], &first, separator, &second, &delimiters[1..]].concat());
         }
     }
+
     None
 }
 
@@ -94,6 +105,7 @@ fn parse_object(value: &RawValue) -> Result<Option<OrderedFields<'_>>, ServiceEr
     if !value.get().starts_with('{') {
         return Ok(None);
     }
+
     serde_json::from_str(value.get()).map(Some).map_err(|error| bad_request(format!("merge: {error}")))
 }
 
@@ -119,9 +131,11 @@ impl<'de> Deserialize<'de> for OrderedFields<'de> {
                         }
                     }
                 }
+
                 Ok(OrderedFields(fields))
             }
         }
+
         deserializer.deserialize_map(OrderedFieldsVisitor)
     }
 }
@@ -157,6 +171,7 @@ mod tests {
         ] {
             assert_eq!(patched(target, patch), result, "{target} {patch}");
         }
+
         assert_eq!(merge_patch(None, br#"{"a":{"b":null}}"#).unwrap(), br#"{"a":{}}"#);
     }
 
@@ -168,6 +183,7 @@ mod tests {
             r#"{"z":12345678901234567890.10,"a":{"x":1e2,"y":2},"\"":3}"#
         );
         assert_eq!(patched(r#"{"a":1,"a":2}"#, "{}"), r#"{"a":2}"#, "the last duplicate wins");
+
         let deep = "{\"a\":".repeat(65) + "1" + &"}".repeat(65);
         assert!(merge_patch(None, deep.as_bytes()).unwrap_err().message.contains("64 levels deep"));
     }
@@ -177,6 +193,7 @@ mod tests {
         let join = |first: &str, second: &str| {
             concat_json(first.as_bytes(), second.as_bytes()).map(|bytes| String::from_utf8(bytes).unwrap())
         };
+
         for (first, second, joined) in [
             (r#""a\"""#, r#" "b" "#, r#""a\"b""#),
             ("[1]", "[2,3]", "[1,2,3]"),
@@ -185,6 +202,7 @@ mod tests {
         ] {
             assert_eq!(join(first, second).as_deref(), Some(joined));
         }
+
         assert_eq!((join("1", "2"), join("[1]", "\"a\""), join("{}", "{}")), (None, None, None));
     }
 }

@@ -16,6 +16,7 @@ pub(crate) fn expected_number(rejected: &str) -> String {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
     let unsigned = rejected.strip_prefix('-').unwrap_or(rejected);
     let (integer_part, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
+
     if !is_digits(integer_part) || !is_digits(fraction) {
         "a number such as 5, -3 or 12.5 (no exponent)".to_owned()
     } else if integer_part.len() > 1 && integer_part.starts_with('0') {

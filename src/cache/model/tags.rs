@@ -41,6 +41,7 @@ pub(in crate::cache) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, S
     } else {
         [stored, &[SEPARATOR], tag].concat()
     };
+
     let message = || {
         format!(
             "field \"tags\": specify at most {} tags, or set a TTL; the ring adds the tag '{}' itself",
@@ -48,6 +49,7 @@ pub(in crate::cache) fn with_tag(stored: &[u8], tag: &[u8]) -> Result<Vec<u8>, S
             tag.escape_ascii()
         )
     };
+
     check_count(&tagged).map(|()| tagged).map_err(|_| too_large(message()))
 }
 
@@ -63,6 +65,7 @@ pub(in crate::cache) fn with_tags_of(stored: &[u8], other: &[u8]) -> Result<Vec<
             merged.extend_from_slice(tag);
         }
     }
+
     check_count(&merged).map(|()| merged)
 }
 
@@ -93,12 +96,15 @@ pub(crate) fn suffix<'t>(tags: impl IntoIterator<Item = &'t str>) -> Result<Vec<
         check(tag.as_bytes())?;
         suffix.push(SEPARATOR);
         suffix.extend_from_slice(tag.as_bytes());
+
         if tag.trim() != tag && !tag.trim().is_empty() {
             trimmed.push(SEPARATOR);
             trimmed.extend_from_slice(tag.trim().as_bytes());
         }
     }
+
     check_count(&suffix)?;
+
     if trimmed.is_empty() { Ok(suffix) } else { with_tags_of(&suffix, &trimmed) }
 }
 
@@ -113,6 +119,7 @@ fn check_count(stored: &[u8]) -> Result<(), ServiceError> {
     if count > MAX_TAGS {
         return Err(too_large(format!("field \"tags\": {count} tags are over the limit of {MAX_TAGS}")));
     }
+
     Ok(())
 }
 
@@ -126,12 +133,14 @@ pub(in crate::cache) fn check(tag: &[u8]) -> Result<(), ServiceError> {
             lossy.escape_debug()
         )));
     };
+
     if text.len() > MAX_TAG_BYTES {
         let size = text.len();
         return Err(too_large(format!(
             "field \"tags\": a tag of {size} bytes is over the limit of {MAX_TAG_BYTES} bytes"
         )));
     }
+
     Ok(())
 }
 
@@ -154,6 +163,7 @@ mod tests {
         for bad in ["", "a\n", "a\u{1f}b"] {
             assert!(suffix([bad]).unwrap_err().message.contains("invalid tag"), "{bad:?}");
         }
+
         assert!(suffix([&"t".repeat(129)[..]]).unwrap_err().message.contains("129 bytes"));
         assert!(suffix(["t"; 17]).unwrap_err().message.contains("17 tags"));
     }

@@ -23,9 +23,11 @@ pub(in crate::cache) fn put(mut out: &mut [u8], mut number: u128) -> &mut [u8] {
         out[..8].copy_from_slice(&(spread(number as u64) | CONTINUES).to_le_bytes());
         (out, number) = (&mut out[8..], number >> WORD_BITS);
     }
+
     let word = spread(number as u64);
     let last_byte = (word | 1).ilog2() / 8;
     out[..8].copy_from_slice(&(word | CONTINUES & ((1 << (8 * last_byte)) - 1)).to_le_bytes());
+
     &mut out[last_byte as usize + 1..]
 }
 
@@ -38,18 +40,24 @@ pub(in crate::cache) fn take(mut bytes: &[u8]) -> Option<(u128, &[u8])> {
             Some(word) => u64::from_le_bytes(*word),
             None => bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte)),
         };
+
         let ends = !word & CONTINUES;
+
         // The mask covers the bytes up to the first that ends the number, or else all.
         let bits = u128::from(gather(word & (ends ^ ends.wrapping_sub(1))));
         if bits > u128::MAX >> shift {
             return None;
         }
+
         number |= bits << shift;
+
         if ends != 0 {
             return Some((number, bytes.get(ends.trailing_zeros() as usize / 8 + 1..)?));
         }
+
         bytes = bytes.get(8..)?;
     }
+
     None
 }
 
@@ -81,11 +89,14 @@ mod tests {
             let written = out.len() - put(&mut out, number).len();
             assert_eq!(out[..written], expected);
             assert!(u64::try_from(number).ok().is_none_or(|number| len(number) == written));
+
             for after in [&[][..], &[1], &[0xff; 9]] {
                 assert_eq!(take(&[&expected, after].concat()), Some((number, after)));
             }
+
             assert!((0..written).all(|cut| take(&expected[..cut]).is_none()));
         }
+
         assert_eq!(take(&[&[0xff; 18][..], &[4]].concat()), None);
         assert_eq!(take(&[0x80; 40]), None);
     }

@@ -485,9 +485,11 @@ impl<'a> Command<'a> {
     /// Validates the arguments. `is_json_checked` skips the JSON validation of a value that was already checked.
     pub(in crate::cache) fn check(&self, limits: &Limits, is_json_checked: bool) -> Result<(), ServiceError> {
         self.condition().check_size()?;
+
         for ttl_ms in self.ttls_ms().into_iter().flatten() {
             check_ttl(Duration::from_millis(ttl_ms))?;
         }
+
         if let Self::GetOrLoad { lasts_ms, .. } = self
             && Duration::from_millis(*lasts_ms) > MAX_PERMIT
         {
@@ -497,14 +499,18 @@ impl<'a> Command<'a> {
                 "get-or-load: a permit can last at most {max_secs} s, got {requested_secs} s"
             )));
         }
+
         if self.name() == "give-up" && self.condition().if_match.is_none() {
             return Err(bad_request(
                 "give-up: the permit is missing; pass it as if_version (JSON), --if-version (CLI) or If-Match (HTTP)",
             ));
         }
+
         let Some((value, content_type)) = self.value() else { return Ok(()) };
+
         content_type::check_stored(content_type)?;
         limits.check_value(value)?;
+
         if !is_json_checked && is_json(content_type) { check_json(value) } else { Ok(()) }
     }
 
@@ -545,5 +551,6 @@ pub(in crate::cache) fn entry_metadata<'a>(item: &Item<'a>, now: Time) -> EntryM
     let remaining_ttl_ms = item.remaining(now).map(|remaining| remaining.as_nanos().div_ceil(1_000_000) as u64);
     let Item { value, content_type, version, written, .. } = *item;
     let age_ms = written.age(now).as_millis() as u64;
+
     EntryMetadata { bytes: value.len() as u64, content_type, version, age_ms, remaining_ttl_ms }
 }

@@ -62,6 +62,7 @@ pub(in crate::cache) fn body(
         let tags: Vec<_> = tag_headers.flat_map(|(_, line)| split_tags(line)).collect();
         let tags = if tags.is_empty() { String::new() } else { format!(r#","tags":{}"#, serde_json::json!(tags)) };
         let json_start = json_start + &tags;
+
         return with_value(&json_start, &payload, header(headers, CONTENT_TYPE), limits);
     }
     let trimmed = payload.trim_ascii();
@@ -91,6 +92,7 @@ fn with_value(
         limits.check_value(value)?;
         Ok([json_start.as_bytes(), br#","value":"#, value, b"}"].concat().into())
     };
+
     let json = strip_bom(payload);
     let essence = content_type.map(|text| text.split(';').next().unwrap_or(text).trim().to_ascii_lowercase());
     match essence.as_deref() {
@@ -107,6 +109,7 @@ fn with_value(
             limits.check_value(payload)?;
             let content_type = json_string(content_type.unwrap_or_default().trim());
             let value = STANDARD.encode(payload);
+
             Ok(format!(r#"{json_start},"content_type":{content_type},"value_base64":"{value}"}}"#).into())
         }
     }
@@ -127,21 +130,26 @@ fn check_header(spec: &Spec, name: &str, value: &str, headers: &[(String, String
     let field = Field::of_header(name).filter(|field| !field.is_always_satisfied_by(spec));
     let is_named = |own: &str| name.eq_ignore_ascii_case(own);
     let is_read_here = [TTL_HEADER, NEW_TTL_HEADER, TAGS_HEADER, CONSISTENCY_HEADER].into_iter().any(is_named);
+
     if let Some(field) = field {
         let is_zero = is_read_here && (value.trim().is_empty() || !is_named(TAGS_HEADER) && is_unset(value.trim()));
         if !is_zero {
             field.check(spec, "header", name)?;
         }
     }
+
     if is_read_here {
         if !is_named(TAGS_HEADER) && header(headers, name) != Some(value) {
             return Err(bad_request(format!("header \"{name}\" is specified more than once")));
         }
+
         return Ok(());
     }
+
     let Some(intended) = IntendedOption::from_name(name).filter(|intended| intended.affects(spec)) else {
         return Ok(());
     };
+
     let advice = match intended {
         IntendedOption::Ttl => format!("set the TTL with \"{TTL_HEADER}\", in seconds"),
         IntendedOption::Tags => format!("set tags with \"{TAGS_HEADER}\", separated by commas"),
@@ -152,6 +160,7 @@ fn check_header(spec: &Spec, name: &str, value: &str, headers: &[(String, String
             format!("set the consistency level with \"{CONSISTENCY_HEADER}\": eventual, quorum or strong")
         }
     };
+
     Err(bad_request(format!("unsupported header \"{}\"; {advice}", name.escape_debug())))
 }
 
@@ -201,6 +210,7 @@ mod tests {
         let body = body("set", "k\"1", Bytes::copy_from_slice(payload), &headers, &LIMITS)?;
         let parsed = parse_set(&body, &LIMITS).unwrap();
         assert_eq!(parsed.key, "k\"1");
+
         Ok((String::from_utf8(parsed.value.to_vec()).unwrap(), parsed.ttl))
     }
 
@@ -236,6 +246,7 @@ mod tests {
         assert_eq!(set_with("1e2").unwrap(), Some(Duration::from_secs(100)));
         assert_eq!(set_with("5m").unwrap(), Some(Duration::from_secs(300)));
         assert_eq!(set_with("0").unwrap(), None);
+
         for bad in ["soon", "-1", "nan", "inf", "1e300", ""] {
             let rejected = set_with(bad).unwrap_err();
             assert!(
@@ -274,8 +285,10 @@ mod tests {
         ] {
             assert_eq!(translate(payload, &[]).unwrap(), expected, "{payload}");
         }
+
         let ttl = [(TTL_HEADER.to_owned(), "1.5".to_owned())];
         assert_eq!(translate("7", &ttl).unwrap(), r#"{"key":"k","ttl":1.5,"by":7}"#);
+
         for bad in ["1e3", "one", "9223372036854775808", "\"1\""] {
             let rejected = translate(bad, &[]).unwrap_err();
             assert!(rejected.code == "bad_request" && rejected.message.contains("number"), "{bad}: {rejected}");
@@ -290,6 +303,7 @@ mod tests {
         {
             assert_eq!(translate(payload).unwrap(), expected, "{payload}");
         }
+
         assert!(translate("60").is_err());
     }
 

@@ -116,6 +116,7 @@ pub(crate) fn reject_options_outside_body<'n>(
                 if !json.is_empty() {
                     field.check(spec, kind, name)?;
                 }
+
                 std::slice::from_ref(&field.name)
             }
             (None, Some(IntendedOption::Ttl)) => &["ttl"],
@@ -124,6 +125,7 @@ pub(crate) fn reject_options_outside_body<'n>(
             (None, Some(IntendedOption::Consistency)) => &["consistency"],
             (None, None) => continue,
         };
+
         if !fields.iter().any(|field| has_field(json, field)) {
             let name = name.escape_debug();
             let fields = fields.join("\" or \"");
@@ -132,6 +134,7 @@ pub(crate) fn reject_options_outside_body<'n>(
             )));
         }
     }
+
     Ok(())
 }
 

@@ -47,6 +47,7 @@ pub(in crate::cache) fn append_command(
         (Some(level), false) => &[FORMAT_WITH_CONSISTENCY, level as u8],
         (Some(level), true) => &[FORMAT_WITH_CONSISTENCY, level as u8, ADDS_TAGS],
     };
+
     append(out, prefix, command, size_hint)
 }
 
@@ -57,6 +58,7 @@ pub(in crate::cache) fn decode_command(payload: &[u8]) -> Result<(Option<Consist
         [FORMAT, ..] => return Ok((None, decode_body(body(payload))?)),
         _ => return Ok((None, decode(payload)?)),
     };
+
     let level = Consistency::ALL.get(usize::from(*level));
     let level = level.ok_or_else(|| bad_request("cache message: unknown consistency level"))?;
     Ok((Some(*level), decode_body(body(payload))?))
@@ -150,6 +152,7 @@ impl postcard::ser_flavors::Flavor for Appender<'_> {
             [byte] => self.0.push(*byte),
             _ => self.0.extend_from_slice(bytes),
         }
+
         Ok(())
     }
 
@@ -165,6 +168,7 @@ pub(in crate::cache) fn decode<'a, T: Deserialize<'a>>(payload: &'a [u8]) -> Res
         let supported = format!("{FORMAT} and, for requests, {FORMAT_WITH_CONSISTENCY}");
         return Err(bad_request(format!("cache message: unsupported format {format}; supported: {supported}")));
     }
+
     decode_body(body)
 }
 
@@ -177,6 +181,7 @@ fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ServiceError
             trailing.len()
         )));
     }
+
     Ok(message)
 }
 
@@ -196,6 +201,7 @@ mod tests {
         let set = Command::Set { value: b"\"Alice\"", content_type: b"text/html", ttl_ms: Some(1500), condition };
         let bytes = encode(&set, 7).unwrap();
         assert_eq!(decode::<Command<'_>>(&bytes).unwrap(), set);
+
         let got = CacheResponse::Got(Some(FoundEntry {
             value: b"1",
             content_type: b"",
@@ -203,6 +209,7 @@ mod tests {
             age_ms: 7,
             remaining_ttl_ms: None,
         }));
+
         let bytes = encode(&got, 1).unwrap();
         assert_eq!(decode::<CacheResponse<'_>>(&bytes).unwrap(), got);
     }
@@ -216,9 +223,11 @@ mod tests {
         ] {
             let unmarked = encode(&command, 0).unwrap();
             assert_eq!(decode_command(&unmarked).unwrap(), (None, command.clone()));
+
             for (level, prefix_len) in [(None, 1), (Some(Consistency::Quorum), 2)] {
                 let payload = encode_command(&command, level, 0).unwrap();
                 assert_eq!(payload[prefix_len], 127);
+
                 let error = decode_body::<Command<'_>>(&payload[prefix_len..]).unwrap_err();
                 assert!(error.message.contains(UNKNOWN_COMMAND), "{error}");
                 assert_eq!(decode_command(&payload).unwrap(), (level, command.clone()));
@@ -236,6 +245,7 @@ mod tests {
             assert_eq!((without_ttl_mark(&marked), without_ttl_mark(&plain)), (Some(plain.clone()), None));
             assert!(wants_ttl(&marked) && !wants_ttl(&plain));
             assert_eq!((decode_command(&marked).unwrap(), body(&marked)), ((level, command.clone()), body(&plain)));
+
             let error = decode_body::<Command<'_>>(split_prefix(&marked).1).unwrap_err();
             assert!(error.message.contains(UNKNOWN_COMMAND), "{error}");
         }
@@ -246,6 +256,7 @@ mod tests {
         let set = Command::Set { value: b"12", content_type: b"", ttl_ms: None, condition: Condition::NONE };
         let set = encode(&set, 2).unwrap();
         let mut padded = set.to_vec();
+
         padded.push(0);
         let cases: [(&[u8], &str); 5] = [
             (b"", "empty"),
@@ -254,6 +265,7 @@ mod tests {
             (&set[..4], "malformed"),
             (&padded, "trailing bytes"),
         ];
+
         for (payload, fragment) in cases {
             let error = decode::<Command<'_>>(payload).unwrap_err();
             assert_eq!(error.code, "bad_request");

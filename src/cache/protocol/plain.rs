@@ -171,6 +171,7 @@ pub fn found(entry: &CacheEntry, node: &NodeName) -> Bytes {
     let content_type = entry.content_type.stored();
     let version = entry.version;
     let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
+
     encode_response(&Command::Get, &CacheResponse::Got(Some(found)), node)
 }
 
@@ -219,6 +220,7 @@ pub fn inspected(
         age_ms: milliseconds(entry.age),
         remaining_ttl_ms: entry.remaining_ttl.map(milliseconds),
     });
+
     json::render_response(
         &Command::Inspect,
         &CacheResponse::Inspected(metadata),

@@ -32,6 +32,7 @@ impl EntrySummary {
         hash.update(item.content_type);
         hash.update(&[0]);
         hash.update(item.value);
+
         Self { key: key_hash(item.key), version: item.version, checksum: hash.digest() as u32 }
     }
 
@@ -40,6 +41,7 @@ impl EntrySummary {
         let numbers = [self.key, self.version.epoch.get(), self.version.sequence, u64::from(self.checksum)];
         let mut bytes = [0; 32];
         bytes.chunks_exact_mut(8).zip(numbers).for_each(|(slot, number)| slot.copy_from_slice(&number.to_le_bytes()));
+
         xxh3_64(&bytes)
     }
 }
@@ -89,6 +91,7 @@ mod tests {
                 assert_eq!(groups.count(), 1, "{bits} {key:x}");
             }
         }
+
         assert_eq!([0, 1023, 1024, 5000, 1 << 30].map(group_bits_for), [0, 0, 0, 2, BITS_MAX]);
     }
 }

@@ -376,28 +376,34 @@ impl Spec {
     #[inline(always)] // Most checks disappear for a request without options.
     pub(crate) fn command<'a>(&self, input: CommandInput<'a>) -> Result<Command<'a>, ServiceError> {
         let name = self.name;
+
         if self.takes == Takes::Value && input.value.is_none() {
             return Err(bad_request(format!("{name}: field \"value\" is missing; it can be any JSON value")));
         }
+
         if self.ttl == TakesTtl::Required && input.ttl.is_none() {
             return Err(bad_request(format!(
                 "{name}: field \"ttl\" is missing or 0; specify a positive number of seconds, or use persist to \
                  remove the TTL"
             )));
         }
+
         if input.ttl.is_some() && input.new_ttl.is_some() {
             return Err(bad_request(format!(
                 "{name}: specify either \"ttl\" (always applied) or \"new_ttl\" (new entries only), not both"
             )));
         }
+
         if !self.condition && !self.is_read_only && !input.condition.is_none() {
             return Err(bad_request(format!(
                 "{name}: conditions are not supported; remove \"if_version\" and \"if_absent\""
             )));
         }
+
         if self.needs_permit && input.condition.if_none_match.is_some() {
             return Err(bad_request(format!("{name}: the only condition that applies is the permit")));
         }
+
         Ok((self.build)(input))
     }
 }
@@ -422,6 +428,7 @@ mod tests {
             assert_eq!(command.ttls_ms()[0].is_some(), spec.ttl != TakesTtl::No, "{}", spec.name);
             assert!(!spec.about.is_empty() && !spec.examples.is_empty(), "{}", spec.name);
         }
+
         assert!(find("fly").is_err_and(|error| error.message.contains("get-or-set")));
     }
 
@@ -430,6 +437,7 @@ mod tests {
         let rejected = |name: &str, input: CommandInput<'_>| find(name).unwrap().command(input).unwrap_err().message;
         assert!(rejected("append", CommandInput::default()).contains("\"value\" is missing"));
         assert!(rejected("get-and-touch", CommandInput::default()).contains("\"ttl\" is missing"));
+
         let condition = Condition::if_absent();
         assert!(
             rejected("incr", CommandInput { condition, ..CommandInput::default() })

@@ -126,6 +126,7 @@ impl CacheService {
             let limit = max_entries - removed;
             let swept = self.store.sweep(now, limit);
             removed += swept.removed;
+
             if swept.examined < limit || removed == max_entries {
                 return removed;
             }
@@ -258,6 +259,7 @@ impl CacheService {
         let flusher = self.flusher();
         let loading = async { while run_catching_panic("loader", loader.load_loop(client.clone())).await {} };
         let flushing = async { while run_catching_panic("flusher", flusher.write_loop(&client)).await {} };
+
         tokio::join!(loading, flushing);
     }
 

@@ -43,10 +43,12 @@ pub(super) async fn serve_comparison(
         Command::Fetch { keys } => Comparison::Fetch { keys: keys.iter().map(|key| key.0.to_vec()).collect() },
         _ => return None,
     };
+
     let partition = match store.owned(grant) {
         Ok(partition) => partition,
         Err(error) => return Some(Err(error)),
     };
+
     // Twice the value limit leaves room for the largest entry with its key and metadata.
     let clock = store.clock().clone();
     let max_bytes = 2 * limits.max_value_bytes;
@@ -72,6 +74,7 @@ pub(super) async fn serve_comparison(
             encode_entries(SnapshotWriter::for_entries(partition, digests, max_bytes, clock))
         }
     };
+
     // The scan is linear in the number of entries, so keep it off the async runtime.
     Some(process.run_blocking(scan).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
 }

@@ -22,6 +22,7 @@ pub(crate) fn export_entries(
         let chunk = chunk?;
         let now = cache.now();
         let mut entries = Vec::new();
+
         if !snapshot::each_pending(&chunk, |_| {})? {
             snapshot::each_entry(&chunk, now, Duration::ZERO, |item| {
                 let [key, value, content_type] = [item.key, item.value, item.content_type].map(Bytes::copy_from_slice);
@@ -30,9 +31,11 @@ pub(crate) fn export_entries(
                     ContentType::from_stored(content_type)
                         .map(|content_type| (key, NewEntry { value, content_type, ttl })),
                 );
+
                 Ok(())
             })?;
         }
+
         Ok(entries.into_iter().collect::<Result<_, _>>()?)
     })
 }

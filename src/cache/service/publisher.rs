@@ -55,23 +55,28 @@ struct ChangePublisher<'a> {
 pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, ring: RingName) {
     let subject = node_changes_subject(&ring, node);
     let incarnation = store.random_u64();
+
     // A watcher may be waiting already, and the node can own partitions before that watcher's next announcement.
     store.feed.is_watched.store(true, Ordering::Relaxed);
+
     // Number 1 tells watchers that no change precedes the message.
     let sequence = u64::from(store.feed.has_ever_owned());
     let watched_until = store.now() + WATCH_TTL;
     let mut publisher = ChangePublisher { store, node, bus, subject, incarnation, sequence, watched_until };
     let mut is_starting = true;
+
     loop {
         match publisher.bus.subscribe(&interest_subject(&ring), None, SUBSCRIPTION_CAPACITY).await {
             Ok(announcements) => {
                 if std::mem::take(&mut is_starting) {
                     publisher.discover_watchers().await;
                 }
+
                 run_catching_panic("change publisher", publisher.run(announcements)).await;
             }
             Err(error) => tracing::debug!(%error, "cannot subscribe to watch requests; retrying"),
         }
+
         publisher.stop_collecting();
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -83,6 +88,7 @@ impl ChangePublisher<'_> {
         let is_idle = !self.store.feed.has_ever_owned();
         let payload = self.next_payload("", false, is_idle);
         let response = self.bus.request(&self.subject, Default::default(), payload, DISCOVERY_TIMEOUT).await;
+
         if matches!(response, Err(RequestError::NoResponders(_))) {
             self.watched_until = Time::ZERO;
         }
@@ -96,6 +102,7 @@ impl ChangePublisher<'_> {
             if feed.is_watched.swap(is_watched, Ordering::Relaxed) && !is_watched {
                 self.stop_collecting();
             }
+
             tokio::select! {
                 biased;
                 message = announcements.next() => {
@@ -108,6 +115,7 @@ impl ChangePublisher<'_> {
                 () = feed.wake.notified(), if is_watched => tokio::time::sleep(LINGER).await,
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL), if is_watched => {}
             }
+
             // Publish even without changes, so that watchers learn the current number.
             if let Err(error) = self.publish(feed.take()).await {
                 tracing::debug!(%error, "cannot publish changes to watchers");
@@ -134,16 +142,20 @@ impl ChangePublisher<'_> {
                 body.push_str(if body.is_empty() { "" } else { "," });
                 body.push_str(&change);
             }
+
             let is_last = changes.peek().is_none();
             let payload = self.next_payload(&body, std::mem::take(&mut missed), is_idle && is_last);
             self.bus.publish(Message { subject: self.subject.clone(), payload, ..Message::default() }).await?;
+
             if is_last {
                 break;
             }
         }
+
         if flush_waiters.is_empty() {
             return Ok(());
         }
+
         tokio::time::timeout(FLUSH_TIMEOUT, self.bus.flush()).await.unwrap_or(Ok(()))
     }
 
@@ -153,6 +165,7 @@ impl ChangePublisher<'_> {
         let id = self.incarnation;
         let sequence = self.sequence;
         let head = format_args!(r#""node":"{node}","life":"{id:016x}","number":{sequence},"missed":{missed}"#);
+
         Bytes::from(format!(r#"{{{head},"changes":[{changes}],"idle":{is_idle}}}"#))
     }
 }

@@ -80,10 +80,12 @@ impl RepairHandler<'_> {
     /// Keeps the in-sync replicas' entries in line with their owners'. Never returns.
     pub(super) async fn run(&self, client: CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
         let client = client.with_consistency(Consistency::Eventual);
+
         // The mutex lets the loops share a callback that is not `Sync`.
         let replicas = Mutex::new(replicas);
         let replicas = || replicas.lock().unwrap_or_else(PoisonError::into_inner)();
         let retaining = retention::run(self.store, &client, replicas);
+
         join3(self.compare_replicas(&client, replicas), self.refill_promptly(&client, replicas), retaining).await;
     }
 
@@ -95,12 +97,15 @@ impl RepairHandler<'_> {
                 tokio::time::sleep(IDLE_DELAY).await;
                 continue;
             }
+
             let spacing = ROUND_DURATION / u32::try_from(partitions.len()).unwrap_or(u32::MAX);
+
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {
                 tokio::time::sleep(spacing * number).await;
                 run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
             });
+
             join_all(comparisons).await;
         }
     }
@@ -115,9 +120,11 @@ impl RepairHandler<'_> {
             if evictions == refilled_evictions || !self.store.has_spare_memory() {
                 continue;
             }
+
             for id in replicas() {
                 run_catching_panic("replica refill", self.refill_replica(client, id)).await;
             }
+
             if self.store.has_spare_memory() {
                 refilled_evictions = evictions;
             }
@@ -127,6 +134,7 @@ impl RepairHandler<'_> {
     async fn refill_replica(&self, client: &CacheClient, id: PartitionId) {
         let is_due = |partition: &Arc<Partition>| self.store.has_spare_memory() && partition.read().map.has_evicted();
         let Some(partition) = self.store.partition(id).filter(is_due) else { return };
+
         let refill = async { self.refill(client, &partition, &self.differing_groups(client, &partition).await?).await };
         if let Err(error) = refill.await {
             tracing::debug!(partition = %id, %error, "cannot fetch a replica's evicted entries");
@@ -149,23 +157,29 @@ impl RepairHandler<'_> {
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
             return Ok(0);
         };
+
         let groups = self.differing_groups(client, &partition).await?;
         add(&self.store.repairs.compared, partition.read().map.len() as u64);
+
         if partition.read().map.has_evicted() {
             self.refill(client, &partition, &groups).await?;
         }
+
         let first_seen = self.differences(client, &partition, &groups).await?;
         if first_seen.is_empty() {
             return Ok(0);
         }
+
         tokio::time::sleep(RECHECK_DELAY).await;
         let mut confirmed = self.differences(client, &partition, &groups).await?;
         let is_replaced = self.store.partition(id).is_none_or(|current| !Arc::ptr_eq(&current, &partition));
         let owner_version = first_seen.values().filter_map(|difference| Some(difference.remote?.version)).max();
+
         if is_replaced || owner_version > Some(partition.read().last_version()) {
             // A full sync or replication itself will bring the replica up to date.
             return Ok(0);
         }
+
         confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
         self.repair_entries(client, &partition, confirmed).await
     }
@@ -179,6 +193,7 @@ impl RepairHandler<'_> {
         let bits = group_bits_for(partition.read().map.len());
         let reply = client.call_partition(partition.id, &Command::Digests { bits }).await?;
         let CacheResponse::Digests(remote) = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
         let local = self.scan(partition, move |partition, now| partition.digests(bits, now)).await?;
         let groups = (0..).zip(local.iter().zip(&remote)).filter(|(_, (local, remote))| local != remote);
         Ok(groups.map(|(number, _)| KeyGroup { bits, number }).collect())
@@ -197,22 +212,27 @@ impl RepairHandler<'_> {
             if !self.store.has_spare_memory() {
                 break;
             }
+
             while missing.is_empty() {
                 let Some(group) = groups.next() else { return Ok(()) };
                 let differences = self.compare_group(client, partition, group, true).await?;
                 missing.extend(differences.iter().filter(|(_, sides)| sides.local.is_none()).map(|(hash, _)| *hash));
             }
+
             let keys = missing[..missing.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
             let requested = keys.len();
             let command = Command::Entries { keys };
+
             let on_done = |key: &[u8]| {
                 let done = key_hash(key);
                 missing.retain(|hash| *hash != done);
             };
+
             if retention::fetch_evicted(self.store, client, partition, &command, on_done).await? == 0 {
                 missing.drain(..requested);
             }
         }
+
         Ok(())
     }
 
@@ -225,6 +245,7 @@ impl RepairHandler<'_> {
         let partition = Arc::clone(partition);
         let now = self.store.now();
         let result = self.process.run_blocking(move || scan_fn(&partition, now)).await;
+
         result.map_err(|error| CallError::Service(ServiceError::internal(error)))
     }
 
@@ -239,6 +260,7 @@ impl RepairHandler<'_> {
         for group in groups.iter().copied() {
             differences.extend(self.compare_group(client, partition, group, false).await?);
         }
+
         Ok(differences)
     }
 
@@ -254,6 +276,7 @@ impl RepairHandler<'_> {
         let CacheResponse::Summaries { entries, is_complete } = decode_response(&reply)? else {
             return Err(unexpected(&reply));
         };
+
         let (local, is_local_complete) =
             self.scan(partition, move |partition, now| partition.summaries(group, now)).await?;
         Ok(unexplained_differences(local, is_local_complete || with_evicted, entries, is_complete))
@@ -270,21 +293,26 @@ impl RepairHandler<'_> {
             differences.iter().partition(|(_, difference)| difference.remote.is_some());
         let mut repaired = 0;
         let mut to_fetch: Vec<u64> = on_owner.into_iter().map(|(key, _)| *key).collect();
+
         for _ in 0..to_fetch.len().div_ceil(MAX_ENTRIES_PER_FETCH) + FETCH_RETRIES {
             if to_fetch.is_empty() {
                 break;
             }
+
             let version_before_fetch = partition.write().begin_fetch(self.store.now());
             let keys = to_fetch[..to_fetch.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
             let reply = client.call_partition(partition.id, &Command::Entries { keys }).await?;
             let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
             let chunk = reply.payload.slice_ref(chunk);
             add(&self.store.repairs.fetched_bytes, chunk.len() as u64);
             repaired += self.install_entries(partition, version_before_fetch, &chunk, &differences, &mut to_fetch)?;
         }
+
         for (_, Difference { local, .. }) in extra {
             repaired += usize::from(local.is_some_and(|local| self.remove_extra(partition, local)));
         }
+
         add(&self.store.repairs.repaired, repaired as u64);
         Ok(repaired)
     }
@@ -307,8 +335,10 @@ impl RepairHandler<'_> {
             let compared_version =
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
             let mut data = self.store.lock_with_room(partition, item.key, item.weight(), now);
+
             if data.is_replica() && data.is_unchanged_since(item.key, version_before_fetch) {
                 to_fetch.retain(|hash| *hash != key);
+
                 if live_version(&data, item.key, now) == compared_version {
                     match self.store.insert(&mut data, &item, now) {
                         Ok(()) => installed += 1,
@@ -316,8 +346,10 @@ impl RepairHandler<'_> {
                     }
                 }
             }
+
             Ok(())
         });
+
         result
             .map(|()| installed)
             .map_err(|error| CallError::Service(ServiceError::new(ErrorCode::Internal, error.to_string())))
@@ -344,11 +376,13 @@ fn unexplained_differences(
     for summary in remote {
         differences.entry(summary.key).or_default().remote = Some(summary);
     }
+
     differences.retain(|_, difference| match (&difference.local, &difference.remote) {
         // The owner's summaries were read first, so a newer local version is only a later write.
         (Some(local), Some(remote)) => local != remote && local.version <= remote.version,
         (None, _) => is_local_complete,
         (Some(_), None) => is_remote_complete,
     });
+
     differences
 }

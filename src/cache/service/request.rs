@@ -93,6 +93,7 @@ impl AppliedCommand {
                 if self.is_throttled && level == Consistency::Eventual {
                     consistency::throttle_for_replicas(grant, version).await?;
                 }
+
                 consistency::await_replication(grant, level, version).await.map(|()| (response, version))
             }
             // This reports an earlier attempt's success, so it needs the same confirmation.
@@ -170,6 +171,7 @@ impl CacheService {
         let observes_entry = command.observes_entry();
         if let Some(turns) = turns.filter(|_| turn.is_none()) {
             let is_unconfirmed = observes_entry && matches!(need, KeyNeed::WriteOutcome(_));
+
             // A retry of an executed write adds no pending write, so it delays no other command.
             let would_overtake =
                 || command.needs_backing_write() && turns.is_contended(&request.key, now) && !was_executed();
@@ -204,15 +206,19 @@ impl CacheService {
         loop {
             let executed = self.execute(grant, request).await;
             let Err(error) = &executed else { return executed };
+
             if error.code != NOT_LOADED {
                 return executed;
             }
+
             let deadline = *deadline.get_or_insert_with(|| self.now() + RELOAD_TIMEOUT);
             let time_left = deadline.since(self.now());
             let timed_out = || ServiceError::new(ErrorCode::Unavailable, error.message.clone());
+
             if time_left.is_zero() {
                 return Err(timed_out());
             }
+
             match self.prepare_backing(grant, request) {
                 Some(prepared) => tokio::time::timeout(time_left, prepared).await.map_err(|_| timed_out())??,
                 None => tokio::time::sleep(RELOAD_PAUSE).await,
@@ -231,38 +237,49 @@ impl CacheService {
         if self.backing.backs(&request.key) {
             return Ok(None);
         }
+
         let fields = self.parse_fields(request)?;
         let decoded = self.decode(request, &fields)?;
         let command = &decoded.command;
+
         if command.targets_partition() {
             return Ok(None);
         }
+
         if is_throttled(command) && consistency::await_admission(grant, request).is_some() {
             return Ok(None);
         }
+
         check_key(&request.key)?;
         let start = out.len();
         let out = RefCell::new(out);
+
         let encode = |response: &CacheResponse<'_>| {
             let out = &mut **out.borrow_mut();
+
             // If the engine encodes several responses, the last one counts.
             out.truncate(start);
+
             match request.form {
                 Form::Native => native::append_response(out, command, native::wants_ttl(&request.payload), response)?,
                 Form::Plain if start == 0 => *out = self.render_plain(grant, command, response)?.into(),
                 Form::Plain => out.extend_from_slice(&self.render_plain(grant, command, response)?),
             }
+
             Ok(Bytes::new())
         };
+
         let applied = self.apply(grant, request, &decoded, &encode);
         if applied.as_ref().is_ok_and(|applied| load::is_loading(&applied.result)) {
             return Ok(None);
         }
+
         self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());
         let applied = applied?;
         if applied.is_final(grant) {
             return Ok(Some(ExecutedNow::Finished(applied.result.map(drop).map_err(|rejected| rejected.error))));
         }
+
         let grant = grant.clone();
         let store = Arc::clone(&self.store);
         Ok(Some(ExecutedNow::Waiting(Box::pin(async move {
@@ -278,6 +295,7 @@ impl CacheService {
         let fields = self.parse_fields(request)?;
         let decoded = self.decode(request, &fields)?;
         let command = &decoded.command;
+
         // Rare paths are boxed, because this future is created and moved for each request.
         if command.is_anti_entropy()
             && let Some(result) =
@@ -285,27 +303,34 @@ impl CacheService {
         {
             return result.map(|response| (response, None));
         }
+
         if let Command::Backlog { upto } = *command {
             return Ok((self.flusher().encode_backlog(grant, upto)?, None));
         }
+
         if !command.targets_partition() {
             check_key(&request.key)?;
             self.store.hot_keys.record_request(grant.partition, &request.key, || self.now());
         }
+
         let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode_response(command, native::wants_ttl(&request.payload), response),
             Form::Plain => self.render_plain(grant, command, response),
         };
+
         let mut applied = self.apply(grant, request, &decoded, &encode)?;
         drop(turn);
+
         // Another caller is loading the key: wait briefly for that load, and try once more.
         if load::is_loading(&applied.result) {
             Box::pin(load::wait_for_load(&self.store, &CommandContext::new(grant, &request.key))).await;
             applied = self.apply(grant, request, &decoded, &encode)?;
         }
+
         let based_on = applied.result.as_ref().err().and_then(|rejected| rejected.based_on);
         let is_queued_for_database = applied.is_queued_for_database;
         let result = applied.confirm(grant).await;
+
         // The earlier attempt has succeeded only once a write-through has reached the database.
         if let (Err(error), Some(version)) = (&result, based_on)
             && error.code == ErrorCode::AnswerGone.as_str()
@@ -313,6 +338,7 @@ impl CacheService {
         {
             verdict.await?;
         }
+
         result.map(|(response, version)| (response, is_queued_for_database.then_some(version)))
     }
 
@@ -325,6 +351,7 @@ impl CacheService {
         let replicas = consistency::replica_status(grant);
         let origin = ResponseOrigin { node: &self.node, partition: grant.partition, replicas };
         let text = json::render_response(command, response, &origin);
+
         self.limits.check_response(&text).map(|()| text)
     }
 
@@ -340,12 +367,15 @@ impl CacheService {
         let source = self.backing.source_of(&request.key);
         let is_written_through = source.is_some_and(|source| source.is_written_through());
         let backing_prefix_len = self.backing.writer_prefix_len(&request.key).filter(|_| command.needs_backing_write());
+
         if command.needs_upgraded_members() {
             require_capability(grant, Capability::Tags, "tags and invalidation")?;
         }
+
         if backing_prefix_len.is_some() {
             require_capability(grant, Capability::DatabaseWrites, "database writes")?;
         }
+
         let dedup_key = dedup.map(|dedup| DedupKey::of(request, dedup, body));
         let context = CommandContext {
             grant,
@@ -359,8 +389,10 @@ impl CacheService {
                 && command.needs_backing_write()
                 && require_capability(grant, Capability::Tags, "tags").is_ok(),
         };
+
         let level = self.effective_level(&context, consistency)?;
         let mut result = execute::execute(&self.store, &context, command, &self.limits, encode);
+
         // An earlier attempt may have reached an owner of release 0.1, in the older form of the command.
         if result.as_ref().is_err_and(|rejected| rejected.error.code == REQUEST_ID_REUSED)
             && let (Some(dedup), Some(legacy)) = (dedup, command.legacy_equivalent())
@@ -369,6 +401,7 @@ impl CacheService {
             let context = CommandContext { dedup_key: Some(&legacy_key), ..context };
             result = execute::execute(&self.store, &context, command, &self.limits, encode);
         }
+
         // A loaded value was rejected. If its load permit is still held, release it so that the next caller can reload.
         if let Err(RejectedRequest { error, .. }) = &result
             && error.code == PRECONDITION_FAILED
@@ -377,6 +410,7 @@ impl CacheService {
         {
             load::release_rejected_permit(&self.store, &context, command.condition());
         }
+
         let is_throttled = is_throttled(command);
         let is_queued_for_database = backing_prefix_len.is_some();
         Ok(AppliedCommand { result, level, is_throttled, is_queued_for_database })
@@ -406,6 +440,7 @@ impl CacheService {
                         "operation '{operation}' does not match its message, which is for '{actual}'"
                     )));
                 }
+
                 let is_json_checked = false;
                 command.check(&self.limits, is_json_checked)?;
                 Ok(DecodedRequest { command, consistency, dedup: *dedup, body: native::body(payload) })
@@ -417,6 +452,7 @@ impl CacheService {
                     let id = id.map_err(|error| bad_request(format!("field \"request_id\": {error}")))?;
                     Ok::<_, ServiceError>(DedupInfo { id, first_sent: self.now(), again: false })
                 };
+
                 // Deduplication details that came with the message take precedence over a `request_id` field in the
                 // body.
                 let dedup =
@@ -449,7 +485,9 @@ impl CacheService {
     pub(crate) fn wants_nearest_read(request: &Request) -> bool {
         /// Name of the read preference field in a plain request.
         const READ_FROM: &[u8] = b"read_from";
+
         let payload = &request.payload;
+
         // Few requests have the field, so a byte search avoids parsing most of them twice.
         payload.windows(READ_FROM.len()).any(|part| part == READ_FROM)
             && RequestFields::read_without_key("get", payload)
@@ -460,24 +498,29 @@ impl CacheService {
     /// because a plain client's requests go to different nodes, so it could read a value older than its own write.
     pub(crate) fn read_via_near_cache(&self, request: &Request) -> Option<ReadThrough> {
         let near = self.near.get()?.upgrade().filter(|_| request.operation == "get" && request.form == Form::Plain)?;
+
         if !Self::wants_nearest_read(request) {
             return None;
         }
+
         // Malformed requests are left for the owner to reject.
         let fields = RequestFields::read_without_key("get", &request.payload).ok()?;
         let level = fields.parse_command(table::find("get").ok()?, &self.limits).ok()?.consistency;
         let client = near.reader(level, request.remaining)?;
         let key = request.key.clone();
         let limits = self.limits();
+
         let read = async move {
             let (reply, staleness) = client.read(key).await?;
             let text = match &reply.found {
                 Some(entry) => plain::found(entry, &reply.node),
                 None => plain::not_found(&reply.node),
             };
+
             limits.check_response(&text)?;
             Ok((text, staleness))
         };
+
         Some(read.boxed())
     }
 }

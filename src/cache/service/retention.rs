@@ -55,6 +55,7 @@ pub(super) async fn run(store: &CacheStore, client: &CacheClient, replicas: impl
             tokio::time::sleep(ROUND_DURATION).await;
             continue;
         }
+
         let periods = 1 + store.stats().entries / ENTRIES_PER_ROUND_DURATION;
         let spacing = ROUND_DURATION.mul_f64(periods as f64 / ids.len() as f64);
         let polls = ids.into_iter().zip(1_u32..).map(|(id, number)| {
@@ -65,6 +66,7 @@ pub(super) async fn run(store: &CacheStore, client: &CacheClient, replicas: impl
                 (id, state)
             }
         });
+
         states = join_all(polls).await.into_iter().collect();
     }
 }
@@ -89,22 +91,27 @@ async fn poll(
 ) -> Result<ReadCursor, CallError> {
     let reply = client.call_partition(partition.id, &Command::Reads { since }).await?;
     let CacheResponse::Reads { mut keys, next } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
     let count_read = |key: &[u8]| partition.read().map.get(key, store.now()).is_some();
     keys.retain(|key| !count_read(key.0));
+
     for _ in 0..MAX_FETCHES_PER_POLL {
         let requested = keys.len().min(MAX_KEYS_PER_FETCH);
         if requested == 0 {
             break;
         }
+
         let command = Command::Fetch { keys: keys[..requested].to_vec() };
         let on_done = |done: &[u8]| {
             count_read(done);
             keys.retain(|key| key.0 != done);
         };
+
         if fetch_evicted(store, client, partition, &command, on_done).await? == 0 {
             keys.drain(..requested);
         }
     }
+
     Ok(next)
 }
 
@@ -121,14 +128,18 @@ pub(super) async fn fetch_evicted(
     let version_before_fetch = partition.write().begin_fetch(store.now());
     let reply = client.call_partition(partition.id, command).await?;
     let CacheResponse::Entries { chunk } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
+
     let mut received = 0;
     let result = snapshot::each_entry(&reply.payload.slice_ref(chunk), store.now(), Duration::ZERO, |item| {
         received += 1;
+
         if restore_evicted(store, partition, &item, version_before_fetch) {
             on_done(item.key);
         }
+
         Ok(())
     });
+
     result.map(|()| received).map_err(|error| CallError::Service(ServiceError::internal(error)))
 }
 
@@ -140,26 +151,32 @@ pub(super) fn resend_newly_read(store: &CacheStore, grant: &Grant) {
     // An older replica would give the entries new versions.
     let log = grant.log().filter(|log| log.member_without(Capability::Renewals).is_none());
     let (Some(log), Ok(partition)) = (log, store.owned(grant)) else { return };
+
     let followers = log.copies().in_sync.saturating_sub(1);
     if followers == 0 {
         return;
     }
+
     // Each poll starts a read period, and a replica may still be fetching the keys of its previous poll.
     let periods = u8::try_from(2 * followers + 1).unwrap_or(u8::MAX);
     let mut data = partition.write();
     let now = store.now();
     let mut bytes = 0;
+
     if !data.serves(grant.epoch()) {
         return;
     }
+
     let renewal = |item: Item<'_>| {
         let Item { key, value, content_type, version, written, .. } = item;
         let ttl_ns = item.remaining(now).map(nanos);
         let age_ns = nanos(written.age(now));
         let body = Effect::Set { key, value, content_type, ttl_ns, age_ns }.encode_renewal(version);
+
         bytes += body.len();
         (bytes <= RESEND_MAX_BYTES).then_some(body)
     };
+
     let bodies: Vec<_> = data.map.newly_read(periods, now).map_while(renewal).collect();
     for body in bodies {
         let version = data.next_version(grant.epoch());

@@ -44,6 +44,7 @@ impl Service for CacheService {
         for grant in grants {
             self.store.own(grant);
         }
+
         self.store.feed.own(grants).await;
         Ok(())
     }
@@ -57,11 +58,14 @@ impl Service for CacheService {
             join_all(grants.iter().map(|grant| flusher.write_before_release(grant))).await;
             grants.iter().for_each(|grant| retention::resend_newly_read(&self.store, grant));
         }
+
         self.store.feed.release(grants, reason).await;
+
         if reason == Release::Lost {
             let unreplicated = grants.iter().filter(|grant| grant.log().is_none());
             self.drop_partitions(unreplicated.map(|grant| grant.partition).collect()).await;
         }
+
         Ok(())
     }
 
@@ -88,6 +92,7 @@ impl Service for CacheService {
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         let executed = self.execute_loaded(grant, &request).await;
         add(&self.store.counters.failures, u64::from(executed.is_err()));
+
         match executed {
             Ok((response, version)) => {
                 let write_through = version
@@ -104,6 +109,7 @@ impl Service for CacheService {
         if let Some(ExecutedNow::Finished(Err(_))) = executed {
             add(&self.store.counters.failures, 1);
         }
+
         executed
     }
 
@@ -160,6 +166,7 @@ impl Service for CacheService {
         if writes > 0 {
             tracing::warn!(partition = %grant.partition, writes, "the handoff omits writes that the database lacks");
         }
+
         Ok(chunk_stream(self.snapshot_writer(grant, max_bytes)?.for_handoff()))
     }
 
@@ -170,6 +177,7 @@ impl Service for CacheService {
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, chunk_age: Duration) -> Result<(), BoxError> {
         let store = self.store.clone();
         let grant = grant.clone();
+
         // Read the clock here: on a busy machine the blocking thread starts late, and that must not extend any TTL.
         let received_at = store.now();
         Ok(self.process.run_blocking(move || restore(&store, &grant, &chunks, received_at, chunk_age)).await??)
@@ -187,6 +195,7 @@ impl Service for CacheService {
         if let Some(data) = self.store.take(partition) {
             let process = self.process.clone();
             let store = Arc::clone(&self.store);
+
             // Freeing millions of entries is slow.
             self.process.spawn(async move { process.run_blocking(move || store.free(partition, Some(data))).await });
         }
@@ -213,16 +222,20 @@ impl Service for CacheService {
         check_key(&request.key)?;
         let fields = self.parse_fields(request)?;
         let DecodedRequest { command, consistency, .. } = self.decode(request, &fields)?;
+
         if consistency.unwrap_or(default_level) > Consistency::Eventual {
             return Err(ServiceError::new(UNAVAILABLE, "only the owner can serve reads at this consistency level"));
         }
+
         let origin = ResponseOrigin { node: &self.node, partition, replicas: ReplicationState::ONE };
+
         if self.backing.backs(&request.key) && self.store.local_version(partition, &request.key).is_none() {
             return Err(ServiceError::new(
                 UNAVAILABLE,
                 "the key is not in this replica, and only the owner can load it",
             ));
         }
+
         let is_written_through = self.backing.source_of(&request.key).is_some_and(|source| source.is_written_through());
         let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode(&response.without_tags(), response.value_len()),
@@ -232,6 +245,7 @@ impl Service for CacheService {
             }
             Form::Plain => Ok(json::render_response(&command, response, &origin)),
         };
+
         replica::read_replica(&self.store, partition, &request.key, is_written_through, &command, &encode)
     }
 
@@ -240,6 +254,7 @@ impl Service for CacheService {
         if !is_renewal_due(&partition.read(), &request.key, ttl, self.now()) {
             return None;
         }
+
         Some((Command::Exists.name(), native::encode_command(&Command::Exists, Some(Consistency::Eventual), 0).ok()?))
     }
 
@@ -258,6 +273,7 @@ impl Service for CacheService {
 
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let partition = self.store.partition(partition)?;
+
         // Twice the value limit leaves room for the largest entry with its key and metadata.
         let max_bytes = chunk_bytes.max(2 * self.limits.max_value_bytes);
         let writer = snapshot::SnapshotWriter::new(partition, max_bytes, self.store.clock().clone());
@@ -284,6 +300,7 @@ impl Service for CacheService {
         let CacheStats { entries, bytes, hits, misses, evicted, owned, capacity_bytes, .. } = self.stats();
         let hot_keys = self.store.hot_keys.hottest_keys(self.now());
         let database_trouble = self.flusher().database_problem();
+
         Vitals {
             entries,
             bytes,
@@ -319,6 +336,7 @@ impl CacheService {
         let store = self.store.clone();
         let discard = move || partitions.into_iter().for_each(|id| store.discard(id));
         let result = self.process.run_blocking(discard).await;
+
         if let Err(error) = result {
             tracing::error!(%error, "the task that discards cache partitions failed");
         }
@@ -344,15 +362,19 @@ fn restore(
 ) -> Result<(), SnapshotError> {
     let mut verified = snapshot::verify(chunks)?;
     let partition = store.begin_restore(grant);
+
     if let Some(records) = verified.dedup_records(received_at, chunk_age) {
         records.merge_into(&mut partition.write());
     }
+
     verified.for_each(received_at, chunk_age, |item, uses| {
         // An entry that does not fit in memory counts as evicted.
         if !item.is_expired(received_at) && store.insert_versioned(&partition, &item, uses).is_err() {
             add(&store.counters.evicted, 1);
         }
+
         Ok(())
     })?;
+
     Ok(())
 }

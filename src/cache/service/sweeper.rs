@@ -16,12 +16,15 @@ const MAX_SLICES_PER_TICK: usize = 64;
 pub(super) async fn run(store: &CacheStore) {
     let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         ticks.tick().await;
+
         for _ in 0..MAX_SLICES_PER_TICK {
             if store.sweep(store.now(), ENTRIES_PER_SLICE).examined < ENTRIES_PER_SLICE {
                 break;
             }
+
             tokio::task::yield_now().await;
         }
     }

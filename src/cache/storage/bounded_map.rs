@@ -202,6 +202,7 @@ impl BoundedMap {
                 (item.key == key).then_some((index, item))
             },
         );
+
         (key_digest, found)
     }
 
@@ -300,10 +301,12 @@ impl BoundedMap {
         if self.invalidations.is_empty() || now < self.sweep_not_before {
             return 0;
         }
+
         let mut pass = self
             .sweep_pass
             .take()
             .unwrap_or_else(|| InvalidationPass { unscanned: self.digests(), upto: self.invalidations.newest() });
+
         let scanned = max_scanned.min(pass.unscanned.len());
         for digest in pass.unscanned.split_off(pass.unscanned.len() - scanned) {
             if let Some((index, location)) = self.entries.find(digest)
@@ -312,11 +315,13 @@ impl BoundedMap {
                 self.remove_at(index, now);
             }
         }
+
         if pass.unscanned.is_empty() {
             self.invalidations.retire(pass.upto);
         } else {
             self.sweep_pass = Some(pass);
         }
+
         self.compact();
         scanned
     }
@@ -336,20 +341,25 @@ impl BoundedMap {
     ) -> (RemovalCounts, bool) {
         let KeyLookup { key_digest, index, .. } = *lookup;
         debug_assert_eq!(index, self.look_up(item.key, now).index, "the lookup is out of date");
+
         let Some(index) = index.filter(|index| self.entries.location(*index).fits(item)) else {
             return self.append(key_digest, index, item, now);
         };
+
         let location = self.entries.location(index);
         let previous = location.has_deadline().then(|| self.log.read(location));
         let was_expired = previous.is_some_and(|previous| previous.is_expired(now));
         let expires_sooner = previous.is_some_and(|previous| item.deadline < previous.deadline);
+
         self.entries.count_use(index);
         self.log.overwrite(location, item);
+
         if expires_sooner {
             self.deadlines.mark_one_stale();
             self.deadlines.add(item.deadline, self.entries.digest(index));
             self.compact();
         }
+
         (RemovalCounts { evicted: 0, expired: was_expired.into() }, true)
     }
 
@@ -363,13 +373,16 @@ impl BoundedMap {
         now: Time,
     ) -> (RemovalCounts, bool) {
         let mut removals = RemovalCounts::default();
+
         if item.weight() > self.capacity {
             return (removals, false);
         }
+
         let location = self.log.append(item);
         let digest = if let Some(index) = index {
             self.entries.count_use(index);
             let previous = self.entries.relocate(index, location);
+
             // A live entry that is replaced does not count as evicted.
             removals.expired += u64::from(self.release_entry(previous, now) == Liveness::Expired);
             self.entries.digest(index)
@@ -382,9 +395,11 @@ impl BoundedMap {
 
             digest
         };
+
         if item.deadline != NEVER {
             self.deadlines.add(item.deadline, digest);
         }
+
         (self.evict_excess(removals, Some(digest), now), true)
     }
 
@@ -404,6 +419,7 @@ impl BoundedMap {
         let (index, _) = self.find(key).1?;
         let liveness = self.remove_at(index, now);
         self.compact();
+
         Some(liveness)
     }
 
@@ -415,6 +431,7 @@ impl BoundedMap {
         let Some((index, _)) = found.and_then(|digest| self.entries.find(digest)) else {
             return false;
         };
+
         self.remove_at(index, now);
         self.compact();
         true
@@ -432,16 +449,20 @@ impl BoundedMap {
         let Some((index, _)) = self.find(key).1.filter(|(_, item)| !self.is_dead(item, now)) else {
             return RemovalCounts::default();
         };
+
         let digest = self.entries.digest(index);
         let location = self.entries.location(index);
         if location.has_deadline() {
             self.deadlines.mark_one_stale();
         }
+
         self.entries.count_use(index);
         self.entries.relocate(index, self.log.rewrite_expiry(location, version, deadline));
+
         if deadline != NEVER {
             self.deadlines.add(deadline, digest);
         }
+
         self.evict_excess(RemovalCounts::default(), Some(digest), now)
     }
 
@@ -451,7 +472,9 @@ impl BoundedMap {
         let mut swept = SweepCounts::default();
         while swept.examined < max_deadlines {
             let Some((_, digest)) = self.deadlines.pop_due(now) else { break };
+
             swept.examined += 1;
+
             // The index keeps the deadlines of entries that have since been removed or changed, so check that this one
             // is current.
             let Some((index, location)) = self.entries.find(digest) else { continue };
@@ -464,6 +487,7 @@ impl BoundedMap {
                 }
             }
         }
+
         self.compact();
         swept
     }
@@ -472,6 +496,7 @@ impl BoundedMap {
     pub(in crate::cache) fn resize(&mut self, capacity: u64, now: Time) -> RemovalCounts {
         self.capacity = capacity;
         self.log.size_for(capacity);
+
         let removals = self.evict_excess(RemovalCounts::default(), None, now);
         self.shrink_table();
         removals
@@ -558,9 +583,11 @@ impl BoundedMap {
             item if self.invalidations.covers(&item) => Liveness::Invalidated,
             _ => Liveness::Live,
         };
+
         if location.has_deadline() {
             self.deadlines.mark_one_stale();
         }
+
         self.log.release(location);
         liveness
     }
@@ -572,6 +599,7 @@ impl BoundedMap {
             let log = &self.log;
             self.deadlines.retain(|digest| Some(log.read(entries.find(digest)?.1).deadline).filter(|at| *at != NEVER));
         }
+
         while let Some(segment) = self.log.take_sparse() {
             for (location, item) in segment.records() {
                 let hash = KeyDigest::of(item.key, self.seed).hash;
@@ -579,6 +607,7 @@ impl BoundedMap {
                     self.entries.relocate(index, self.log.append(&item));
                 }
             }
+
             self.log.free(segment);
         }
     }
@@ -609,11 +638,14 @@ mod tests {
     #[test]
     fn keys_with_the_same_hash_behave_as_in_a_plain_map() {
         assert_eq!(KeyDigest::of(&colliding_key(1), 0), KeyDigest::of(&colliding_key(4), 0));
+
         for seed in 0..4 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut map = BoundedMap::new(0);
             let mut model = BTreeMap::<Vec<u8>, (Vec<u8>, Version, Time)>::new();
+
             map.resize(200_000, Time::ZERO);
+
             for step in 1..1000 {
                 let now = Time::from_nanos(step);
                 let key = colliding_key(rng.random_range(0..40));
@@ -623,8 +655,10 @@ mod tests {
                 let written = WrittenAt::before(now, Duration::ZERO);
                 let item = Item { key: &key, value: &value, content_type: b"", version, deadline, written };
                 let len_before = model.len();
+
                 model.retain(|_, (_, _, deadline)| *deadline > now);
                 assert_eq!(map.sweep(now, usize::MAX).removed, len_before - model.len(), "seed {seed}, step {step}");
+
                 match rng.random_range(0..6) {
                     0 => assert_eq!(map.remove(&key, now).is_some(), model.remove(&key).is_some()),
                     1 => {
@@ -635,14 +669,17 @@ mod tests {
                         let lookup = map.look_up(&key, now);
                         assert_eq!(lookup.live_version, model.get(&key).map(|entry| entry.1));
                         assert_eq!(map.insert_at(&lookup, &item, now), (RemovalCounts::default(), true));
+
                         model.insert(key, (value, version, deadline));
                     }
                 }
+
                 let scanned = map.digests().into_iter().map(|digest| {
                     let item = map.peek(digest, now).unwrap();
                     assert_eq!((map.get(item.key, now), map.digest_of(item.key)), (Some(item), Some(digest)));
                     (item.key.to_vec(), (item.value.to_vec(), item.version, item.deadline))
                 });
+
                 assert_eq!((BTreeMap::from_iter(scanned), map.len()), (model.clone(), model.len()), "seed {seed}");
             }
         }
@@ -654,11 +691,13 @@ mod tests {
         for deadlines in [&[10, 20, 30][..], &[30, 10], &[10, 30, 20], &zigzag] {
             let mut map = BoundedMap::new(0);
             map.resize(10_000, Time::ZERO);
+
             let version = Version::default();
             let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
             for deadline in deadlines.iter().copied().map(Time::from_nanos) {
                 map.insert(&Item { key: b"k", value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
             }
+
             let swept_at = (0..100).find(|now| map.sweep(Time::from_nanos(*now), usize::MAX).removed == 1);
             assert_eq!((swept_at.as_ref(), map.deadline_count()), (deadlines.last(), 0));
         }
@@ -668,6 +707,7 @@ mod tests {
     fn extended_deadlines_count_against_the_limit_of_a_sweep() {
         let mut map = BoundedMap::new(0);
         map.resize(10_000, Time::ZERO);
+
         let version = Version::default();
         let written = WrittenAt::before(Time::ZERO, Duration::ZERO);
         for number in 0..20_u8 {
@@ -675,6 +715,7 @@ mod tests {
             let deadline = Time::from_nanos(if number < 10 { 5 } else { 50 });
             map.insert(&Item { key, value: b"1", content_type: b"", version, deadline, written }, Time::ZERO);
         }
+
         for (now, examined, removed) in [(5, 7, 0), (5, 3, 0), (49, 0, 0), (50, 7, 7), (50, 3, 3)] {
             assert_eq!(map.sweep(Time::from_nanos(now), 7), SweepCounts { examined, removed });
         }

@@ -119,6 +119,7 @@ impl<'a> Effect<'a> {
             Some(no_op @ ExecutedWrite { outcome: DedupOutcome::Nothing { .. }, .. }) => (None, Some(no_op)),
             other => (other.as_ref(), None),
         };
+
         let mut tail = [0; TAIL_MAX_BYTES];
         let mut rest = match self {
             Self::Requeued { write, is_latest } => return Self::encode_requeue(write, *is_latest),
@@ -126,6 +127,7 @@ impl<'a> Effect<'a> {
             Self::Set { ttl_ns: None, .. } => put(&mut tail, &[0]),
             _ => &mut tail[..],
         };
+
         rest = put_record(rest, legacy_record);
         rest = match *self {
             Self::Set { age_ns, .. } if age_ns > 0 || backing_prefix_len.is_some() => varint::put(rest, age_ns.into()),
@@ -133,9 +135,11 @@ impl<'a> Effect<'a> {
             _ if no_op_record.is_some() || backing_prefix_len.is_some() => put_record(rest, no_op_record),
             _ => rest,
         };
+
         if let Some(prefix_len) = backing_prefix_len {
             rest = varint::put(rest, prefix_len.into());
         }
+
         let tail_len = TAIL_MAX_BYTES - rest.len();
         let tail = &tail[..tail_len];
         match *self {
@@ -151,7 +155,9 @@ impl<'a> Effect<'a> {
         let effect_len = postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default()).unwrap_or(0);
         let mut out = Vec::with_capacity(1 + effect_len + tail.len());
         out.push(FORMAT);
+
         let Ok(mut out) = postcard::to_io(self, out) else { return Bytes::new() };
+
         out.extend_from_slice(tail);
         out.into()
     }
@@ -163,6 +169,7 @@ impl<'a> Effect<'a> {
         } else {
             Self::Delete { key }
         };
+
         let legacy_prefix_len = u16::try_from(prefix.len()).ok().filter(|_| is_latest).unwrap_or(SUPERSEDED_MARKER);
         let out = [&effect.encode(None, Some(legacy_prefix_len))[..], REQUEUE_TAG].concat();
         postcard::to_extend(&(prefix.len(), since, version), out).unwrap_or_default().into()
@@ -176,6 +183,7 @@ impl<'a> Effect<'a> {
             Self::Delete { key } => (key, false, &b""[..], &b""[..]),
             _ => return None,
         };
+
         let write = PendingWrite { prefix: key.get(..prefix_len)?, version, since, key, exists, value, content_type };
         Some(Self::Requeued { write, is_latest })
     }
@@ -205,17 +213,22 @@ impl<'a> Effect<'a> {
         let Some((format, rest)) = body.split_first() else {
             return Err(ChangeDecodeError("the change is empty".to_owned()));
         };
+
         if *format != FORMAT {
             return Err(ChangeDecodeError(format!("unsupported format {format}; supported: {FORMAT}")));
         }
+
         let decode_error = |error: postcard::Error| ChangeDecodeError(error.to_string());
         let malformed_record = || ChangeDecodeError("malformed deduplication record".to_owned());
         let (mut effect, rest) = postcard::take_from_bytes(rest).map_err(decode_error)?;
+
         let (mut dedup, rest) = match rest {
             [] => (Err(DedupUnsupported), rest),
             _ => take_record(rest).map(|(dedup, rest)| (Ok(dedup), rest)).ok_or_else(malformed_record)?,
         };
+
         let mut tail = rest;
+
         if !rest.is_empty() {
             if let Self::Set { age_ns, .. } = &mut effect {
                 (*age_ns, tail) = postcard::take_from_bytes(rest).map_err(decode_error)?;
@@ -225,18 +238,22 @@ impl<'a> Effect<'a> {
                 tail = after_record;
             }
         }
+
         let (backing_prefix_len, tail) = match tail {
             [] => (None, tail),
             _ => postcard::take_from_bytes::<u16>(tail).map(|(len, tail)| (Some(len), tail)).map_err(decode_error)?,
         };
+
         if let Self::Set { content_type: content_type @ [_, ..], .. } = effect {
             content_type::check_stored(content_type).map_err(|error| ChangeDecodeError(error.message))?;
         }
+
         // A renewal's version may start with the same bytes as the tag.
         if let Some(values) = tail.strip_prefix(REQUEUE_TAG).filter(|_| backing_prefix_len != Some(RENEWAL_MARKER)) {
             let requeue = effect.decode_requeue(backing_prefix_len != Some(SUPERSEDED_MARKER), values);
             return Ok((requeue.ok_or_else(|| ChangeDecodeError("malformed requeue".to_owned()))?, dedup, None));
         }
+
         Ok((effect, dedup, backing_prefix_len))
     }
 }
@@ -245,6 +262,7 @@ impl<'a> Effect<'a> {
 #[inline(always)]
 fn encode_set(key: &[u8], value: &[u8], content_type: &[u8], tail: &[u8]) -> Bytes {
     let encoded_len = |field: &[u8]| varint::len(field.len() as u64) + field.len();
+
     // With the exact capacity, `Bytes` needs no second allocation.
     let mut out =
         Vec::with_capacity(2 + encoded_len(key) + encoded_len(value) + encoded_len(content_type) + tail.len());
@@ -253,6 +271,7 @@ fn encode_set(key: &[u8], value: &[u8], content_type: &[u8], tail: &[u8]) -> Byt
     push_field(&mut out, value);
     push_field(&mut out, content_type);
     out.extend_from_slice(tail);
+
     out.into_boxed_slice().into()
 }
 
@@ -263,7 +282,9 @@ fn push_field(out: &mut Vec<u8>, field: &[u8]) {
         out.push(len as u8 | 0x80);
         len >>= 7;
     }
+
     out.push(len as u8);
+
     if !field.is_empty() {
         out.extend_from_slice(field);
     }
@@ -274,7 +295,9 @@ fn push_field(out: &mut Vec<u8>, field: &[u8]) {
 fn put_record<'o>(out: &'o mut [u8], executed: Option<&ExecutedWrite>) -> &'o mut [u8] {
     let out = put(out, &[executed.is_some().into()]);
     let Some(ExecutedWrite { id, fingerprint, outcome }) = executed else { return out };
+
     let out = varint::put(varint::put(out, id.get()), (*fingerprint).into());
+
     // `TAIL_MAX_BYTES` leaves room for the longest outcome.
     let outcome_len = postcard::to_slice(outcome, out).map_or(0, |written| written.len());
     &mut out[outcome_len..]
@@ -288,6 +311,7 @@ fn take_record(bytes: &[u8]) -> Option<(Option<ExecutedWrite>, &[u8])> {
         [1, rest @ ..] => varint::take(rest)?,
         _ => return None,
     };
+
     let (fingerprint, rest) = varint::take(rest)?;
     let (outcome, rest) = postcard::take_from_bytes(rest).ok()?;
     Some((
@@ -322,10 +346,13 @@ mod tests {
         let increment = record(DedupOutcome::Incremented(i64::MIN));
         let expected = postcard::to_stdvec(&(FORMAT, &set, increment, max, u16::MAX)).unwrap();
         assert_eq!(set.encode(increment, Some(u16::MAX)), expected);
+
         let no_op = record(DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(max), sequence: max }) });
         let expected = postcard::to_stdvec(&(FORMAT, Effect::NOTHING, None::<ExecutedWrite>, no_op, u16::MAX)).unwrap();
         assert_eq!(Effect::NOTHING.encode(no_op, Some(u16::MAX)), expected);
+
         let body = Effect::NOTHING.encode(no_op, None);
+
         // The first five bytes end with the tag of the record.
         assert!((5..body.len()).all(|len| Effect::decode(&body[..len]).is_err()));
     }
@@ -348,20 +375,25 @@ mod tests {
                     let body = effect.encode(executed, backing_prefix_len);
                     assert_eq!(Effect::decode(&body).unwrap(), (effect.clone(), Ok(executed), backing_prefix_len));
                 }
+
                 let body = effect.encode(executed, None);
+
                 // The previous release ignores everything after the effect, and writes only the effect.
                 assert_eq!(postcard::from_bytes::<Effect<'_>>(&body[1..]).unwrap(), effect);
                 let legacy = postcard::to_extend(&effect, vec![FORMAT]).unwrap();
                 assert_eq!(Effect::decode(&legacy).unwrap(), (effect.clone(), Err(DedupUnsupported), None));
             }
         }
+
         let outcome = DedupOutcome::Nothing { entry: Some(Version { epoch: Epoch::new(7), sequence: u64::MAX }) };
         let no_op = ExecutedWrite { id: RequestId::named(b"n", "touch", b"k").unwrap(), fingerprint: 7, outcome };
         let body = Effect::NOTHING.encode(Some(no_op), None);
         assert_eq!(Effect::decode(&body).unwrap(), (Effect::NOTHING, Ok(Some(no_op)), None));
+
         // Decode as the previous release does.
         let legacy: (Effect<'_>, Option<ExecutedWrite>) = postcard::from_bytes(&body[1..]).unwrap();
         assert_eq!(legacy, (Effect::NOTHING, None));
+
         let set = Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns: 0 };
         let set = set.encode(None, None);
         for bad in [&b""[..], &[9, 0], &[FORMAT, 77], &set[..4]] {
@@ -378,11 +410,13 @@ mod tests {
         let set = PendingWrite { prefix, version: at(9), since: at(3), key, exists: true, value: b"1", content_type };
         let delete = PendingWrite { exists: false, value: b"", ..set.clone() };
         let expired = Effect::Set { key, value: b"1", content_type, ttl_ns: Some(0), age_ns: 0 };
+
         for (write, legacy) in [(set, expired), (delete, Effect::Delete { key })] {
             for (is_latest, prefix_len) in [(true, 1), (false, SUPERSEDED_MARKER)] {
                 let requeue = Effect::Requeued { write: write.clone(), is_latest };
                 let body = requeue.encode(None, None);
                 assert_eq!(Effect::decode(&body).unwrap(), (requeue, Ok(None), None));
+
                 // Release 0.2 ignores everything after the fourth value.
                 assert_eq!(body, [&legacy.encode(None, Some(prefix_len))[..], b"RQ", &[1, 2, 3, 2, 9]].concat());
                 assert!(Effect::decode(&body[..body.len() - 1]).is_err());
@@ -398,10 +432,12 @@ mod tests {
             fingerprint: 7,
             outcome: DedupOutcome::Lifetime,
         };
+
         let set = |age_ns| Effect::Set { key: b"k", value: b"[1]", content_type: b"", ttl_ns: Some(7), age_ns };
         for executed in [None, Some(executed)] {
             let body = set(u64::MAX).encode(executed, None);
             assert_eq!(Effect::decode(&body).unwrap(), (set(u64::MAX), Ok(executed), None));
+
             let (effect, rest) = postcard::take_from_bytes::<Effect<'_>>(&body[1..]).unwrap();
             assert_eq!((effect, postcard::from_bytes::<Option<ExecutedWrite>>(rest).unwrap()), (set(0), executed));
         }

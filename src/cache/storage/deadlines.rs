@@ -48,6 +48,7 @@ impl Deadlines {
         if *deadline > now {
             return None;
         }
+
         self.heap.pop().map(|Reverse(earliest)| earliest)
     }
 
@@ -61,6 +62,7 @@ impl Deadlines {
         let mut deadlines = std::mem::take(&mut self.heap).into_vec();
         deadlines
             .retain_mut(|Reverse((deadline, digest))| current(*digest).map(|current| *deadline = current).is_some());
+
         // An entry may have had several deadlines. If kept, they would trigger another compaction at once.
         deadlines.sort_unstable();
         deadlines.dedup();
@@ -78,11 +80,14 @@ mod tests {
         let mut deadlines = Deadlines::default();
         let deadline = Time::from_nanos(7);
         let digest = KeyDigest::default();
+
         for _ in 0..1000 {
             deadlines.add(deadline, digest);
         }
+
         (0..999).for_each(|_| deadlines.mark_one_stale());
         assert!(deadlines.is_mostly_stale());
+
         deadlines.retain(|_| Some(deadline));
         assert!(!deadlines.is_mostly_stale());
         assert_eq!((deadlines.pop_due(deadline), deadlines.pop_due(deadline)), (Some((deadline, digest)), None));

@@ -34,6 +34,7 @@ impl Partition {
                     bytes += item.value.len();
                     visit(*digest, &item);
                 }
+
                 if bytes > SCAN_BATCH_BYTES {
                     break;
                 }
@@ -47,9 +48,11 @@ impl Partition {
         self.for_each_live(now, |_, item| {
             let summary = EntrySummary::of(item);
             let group = &mut digests[KeyGroup::of(bits, summary.key) as usize];
+
             // Addition makes the digest independent of order.
             *group = group.wrapping_add(summary.digest());
         });
+
         digests
     }
 
@@ -62,6 +65,7 @@ impl Partition {
                 summaries.push(EntrySummary::of(item));
             }
         });
+
         (summaries, !self.read().map.has_evicted())
     }
 
@@ -74,6 +78,7 @@ impl Partition {
                 found.push(digest);
             }
         });
+
         found
     }
 
@@ -88,23 +93,29 @@ impl Partition {
         let data = self.read();
         let next_period = data.map.start_read_period();
         let len = data.map.len();
+
         drop(data);
+
         // Start at a different position each time, so that the limit does not always cut off the same keys.
         let start = (key_hash(&next_period.to_le_bytes()) % len.max(1) as u64) as usize;
         let mut keys = Vec::new();
         let mut bytes = 0;
+
         for part in [start..len, 0..start] {
             for from in part.clone().step_by(READS_BATCH_ENTRIES) {
                 let data = self.read();
                 for item in data.map.read_since(period, from..part.end.min(from + READS_BATCH_ENTRIES), now) {
                     bytes += item.key.len() + KEY_LENGTH_BYTES;
+
                     if bytes > max_bytes {
                         return (keys, next_period);
                     }
+
                     keys.push(item.key.to_vec());
                 }
             }
         }
+
         (keys, next_period)
     }
 }

@@ -132,6 +132,7 @@ impl EntryTable {
             {
                 return Some(found);
             }
+
             index = slot.chain;
         }
     }
@@ -180,6 +181,7 @@ impl EntryTable {
     pub(super) fn count_read(&self, index: SlotIndex) {
         let slot = &self.slots[index as usize];
         slot.count_use();
+
         let period = self.period.load(Relaxed);
         let previous = slot.read_in.load(Relaxed);
         if previous != period {
@@ -196,19 +198,24 @@ impl EntryTable {
         let kind = if self.was_evicted_recently(key_digest) { QueueKind::Protected } else { QueueKind::Probation };
         let mut candidates = (0..=u16::MAX).map(|bits| KeyDigest { tag: key_digest.tag ^ bits, ..key_digest });
         let digest @ KeyDigest { hash, tag } = candidates.find(|free| self.find(*free).is_none()).unwrap_or(key_digest);
+
         if self.len() == self.slots.capacity() {
             // Doubling would exceed the overhead that an entry's weight allows for.
             self.slots.reserve_exact(self.len() / 4 + MIN_SLOTS);
         }
+
         let index = self.len() as u32;
         let bucket = self.bucket(hash);
         let chain = std::mem::replace(&mut self.buckets[bucket], index);
         let (read_in, periods_read, state) = Default::default();
+
         self.slots.push(Slot { hash, tag, location, chain, older: NONE, newer: NONE, read_in, periods_read, state });
         self.enqueue(index, kind);
+
         if self.len() > self.buckets.len() {
             self.rehash();
         }
+
         digest
     }
 
@@ -269,6 +276,7 @@ impl EntryTable {
         if self.slots.capacity() > len + len / 2 + 2 * MIN_SLOTS {
             self.slots.shrink_to(len + len / 8);
         }
+
         if self.buckets.len() > 3 * len.max(MIN_SLOTS) {
             self.rehash();
         }
@@ -289,6 +297,7 @@ impl EntryTable {
                 index = slot.older;
             }
         }
+
         by_uses.concat()
     }
 
@@ -306,6 +315,7 @@ impl EntryTable {
         let period = period.max(1);
         let end = if self.last_read_in.load(Relaxed) < period { 0 } else { positions.end.min(self.len()) };
         let slots = self.slots.get(positions.start..end).unwrap_or_default();
+
         slots.iter().filter(move |slot| slot.read_in.load(Relaxed) >= period).map(|slot| slot.location)
     }
 
@@ -317,6 +327,7 @@ impl EntryTable {
         let slots = if current == 1 || self.last_read_in.load(Relaxed) < first { &[] } else { &self.slots[..] };
         let is_new =
             move |slot: &&Slot| slot.read_in.load(Relaxed) >= first && slot.periods_read.load(Relaxed) <= periods;
+
         slots.iter().filter(is_new).map(|slot| slot.location)
     }
 
@@ -329,20 +340,24 @@ impl EntryTable {
         let slot = &mut self.slots[index as usize];
         let queue = &mut self.queues[slot.kind() as usize];
         queue.weight = queue.weight - slot.location.weight() + location.weight();
+
         std::mem::replace(&mut slot.location, location)
     }
 
     pub(super) fn remove(&mut self, index: SlotIndex) -> RecordLocation {
         self.dequeue(index);
         self.redirect_chain(index, self.slots[index as usize].chain);
+
         let last = self.len() as u32 - 1;
         if index != last {
             self.redirect_chain(last, index);
             let Slot { older, newer, .. } = self.slots[last as usize];
             let kind = self.slots[last as usize].kind();
+
             self.join(kind, older, index);
             self.join(kind, index, newer);
         }
+
         self.slots.swap_remove(index as usize).location
     }
 
@@ -354,6 +369,7 @@ impl EntryTable {
             let next = *link as usize;
             link = &mut self.slots[next].chain;
         }
+
         *link = to;
     }
 
@@ -367,6 +383,7 @@ impl EntryTable {
     fn enqueue(&mut self, index: u32, kind: QueueKind) {
         self.join(kind, self.queues[kind as usize].newest, index);
         self.join(kind, index, NONE);
+
         let slot = &mut self.slots[index as usize];
         *slot.state.get_mut() = slot.uses() | if kind == QueueKind::Protected { IS_PROTECTED } else { 0 };
         self.queues[kind as usize].weight += slot.location.weight();
@@ -383,6 +400,7 @@ impl EntryTable {
     fn rehash(&mut self) {
         self.buckets = vec![NONE; self.len().max(MIN_SLOTS).next_power_of_two()];
         self.ghosts = Vec::new();
+
         for index in 0..self.len() {
             let bucket = self.bucket(self.slots[index].hash);
             self.slots[index].chain = std::mem::replace(&mut self.buckets[bucket], index as u32);
@@ -392,6 +410,7 @@ impl EntryTable {
     fn remember_evicted(&mut self, digest: KeyDigest) {
         self.ghosts.resize(self.buckets.len(), Ghost::default());
         self.evictions = self.evictions.wrapping_add(1);
+
         let bucket = self.bucket(digest.hash);
         self.ghosts[bucket] = Ghost { fingerprint: digest.fingerprint(), evicted_at: self.evictions };
     }

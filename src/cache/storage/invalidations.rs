@@ -48,10 +48,13 @@ impl Invalidations {
             Selector::Prefix(prefix) => (&mut self.prefixes, prefix),
             Selector::Tag(tag) => (&mut self.tags, tag),
         };
+
         let latest = invalidations.entry(pattern.into()).or_default();
         *latest = version.max(*latest);
+
         if let Selector::All | Selector::Prefix(_) = selector {
             self.prefix_lengths.insert(pattern.len());
+
             // Drop older, longer prefixes that this one subsumes.
             self.prefixes.retain(|prefix, prefix_version| {
                 *prefix_version >= version || prefix.len() == pattern.len() || !prefix.starts_with(pattern)
@@ -143,8 +146,10 @@ mod tests {
         invalidations.add(Selector::Prefix(b"a"), version(3));
         invalidations.add(Selector::All, version(5));
         assert!(invalidations.covers(&item(b"b", b"", 4)) && !invalidations.covers(&item(b"b", b"", 5)));
+
         invalidations.retire(version(4));
         assert!(invalidations.covers(&item(b"a", b"", 1)));
+
         invalidations.retire(version(5));
         assert!(invalidations.is_empty() && !invalidations.covers(&item(b"a", b"", 1)));
     }

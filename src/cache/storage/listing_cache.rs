@@ -34,9 +34,11 @@ impl ListingCache {
     pub(in crate::cache) fn find(&self, id: u64, grant: &Grant, now: Time) -> Option<ListingEntries> {
         let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         listings.retain(|listing| now.since(listing.last_used) < LISTING_TTL);
+
         let listing = listings
             .iter_mut()
             .find(|listing| (listing.id, listing.partition, &listing.token) == (id, grant.partition, &grant.token))?;
+
         listing.last_used = now;
         Some(Arc::clone(&listing.entries))
     }
@@ -44,6 +46,7 @@ impl ListingCache {
     pub(in crate::cache) fn insert(&self, listing: CachedListing) {
         let mut listings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         listings.push_back(listing);
+
         if listings.len() > MAX_CACHED_LISTINGS {
             listings.pop_front();
         }

@@ -69,6 +69,7 @@ impl PendingWrites {
             if !scheduled.is_empty() {
                 return scheduled;
             }
+
             self.flush_wanted.notified().await;
         }
     }
@@ -228,10 +229,12 @@ impl PrefixQueue {
             if let Ok(index) = writes.binary_search_by_key(&write.since, |(since, _)| *since) {
                 writes.remove(index);
             }
+
             if writes.is_empty() {
                 self.by_key.remove(&write.key);
             }
         }
+
         Some(write)
     }
 }
@@ -268,6 +271,7 @@ impl Outbox {
         for queue in self.queues.values_mut() {
             (queue.rejected, queue.held, queue.to_requeue) = (None, HeldKeys::new(), Keys::new());
         }
+
         if !self.is_empty() {
             self.node_totals.schedule_flush(self.partition);
         }
@@ -285,9 +289,11 @@ impl Outbox {
     /// Queues a write at the owner and schedules a flush.
     pub(in crate::cache) fn add(&mut self, prefix: &[u8], version: Version, key: &[u8], entry: OutboxEntry<'_>) {
         self.enqueue(prefix, version, version, key, entry);
+
         if let Some(queue) = self.queues.get(prefix) {
             queue.added.notify_one();
         }
+
         self.node_totals.schedule_flush(self.partition);
     }
 
@@ -310,24 +316,30 @@ impl Outbox {
                 PrefixQueue { prefix_bytes: self.node_totals.prefix_counter(prefix), ..PrefixQueue::default() },
             );
         }
+
         let Some(queue) = self.queues.get_mut(prefix) else { return };
+
         let previous = queue.by_key.get(key).and_then(|writes| {
             let index = writes.binary_search_by_key(&since, |(since, _)| *since).ok()?;
             Some(writes[index].1)
         });
+
         // The position is taken if the same write also arrives from release 0.2, merged with earlier ones.
         let is_taken = queue.pending.get(&position).is_some_and(|queued| queued.since >= since);
         if position <= queue.flushed || previous >= Some(position) || is_taken {
             return;
         }
+
         let replaced = previous.into_iter().chain([position]).filter_map(|position| queue.remove(position));
         let replaced_bytes: u64 = replaced.map(|write| write.bytes()).sum();
         let entry = entry.map(|(value, content_type)| (value.into(), content_type.into()));
         let pending = QueuedWrite { key: key.into(), since, entry };
+
         for total in [&queue.prefix_bytes, &self.node_totals.bytes as &AtomicU64] {
             total.fetch_add(pending.bytes(), Ordering::Relaxed);
             total.fetch_sub(replaced_bytes, Ordering::Relaxed);
         }
+
         let writes = queue.by_key.entry(key.into()).or_insert_with(|| VecDeque::with_capacity(1));
         writes.insert(writes.partition_point(|(earlier, _)| *earlier < since), (since, position));
         queue.pending.insert(position, pending);
@@ -362,12 +374,14 @@ impl Outbox {
     /// The first pending writes, in order. Once they are flushed, the watermark can advance to the last of them.
     pub(in crate::cache) fn next_batch(&self, prefix: &[u8], max_writes: usize, max_bytes: u64) -> Vec<DueWrite> {
         let Some(queue) = self.queues.get(prefix) else { return Vec::new() };
+
         let mut bytes = 0;
         let fits = |(_, pending): &(&Version, &QueuedWrite)| {
             let is_first = bytes == 0;
             bytes += pending.bytes();
             is_first || bytes <= max_bytes
         };
+
         let due = queue.pending.iter().take(max_writes).take_while(fits);
         due.map(|(position, pending)| DueWrite::new(*position, pending)).collect()
     }
@@ -417,6 +431,7 @@ impl Outbox {
             .get(prefix)
             .filter(|queue| queue.held.contains_key(key))
             .and_then(|queue| queue.by_key.get(key));
+
         writes.is_some_and(|writes| writes.len() >= HELD_KEY_MAX_WRITES)
     }
 
@@ -450,11 +465,13 @@ impl Outbox {
         let Some(queue) = self.queues.get_mut(prefix).filter(|queue| !queue.to_requeue.is_empty()) else {
             return Vec::new();
         };
+
         let keys = std::mem::take(&mut queue.to_requeue);
         let positions = keys.iter().filter_map(|key| queue.by_key.get(key)).flatten();
         let mut writes: Vec<_> = positions
             .filter_map(|(_, position)| Some(DueWrite::new(*position, queue.pending.get(position)?)))
             .collect();
+
         writes.sort_unstable_by_key(|write| write.version);
         self.settled.notify_waiters();
         writes
@@ -465,11 +482,13 @@ impl Outbox {
         let node_totals = &self.node_totals;
         let new_queue = || PrefixQueue { prefix_bytes: node_totals.prefix_counter(prefix), ..PrefixQueue::default() };
         let queue = self.queues.entry(prefix.into()).or_insert_with(new_queue);
+
         queue.flushed = queue.flushed.max(upto);
         let mut bytes = 0;
         while let Some(position) = queue.pending.keys().next().copied().filter(|position| *position <= upto) {
             bytes += queue.remove(position).map_or(0, |write| write.bytes());
         }
+
         self.node_totals.release(&queue.prefix_bytes, bytes);
         self.settled.notify_waiters();
     }
@@ -488,6 +507,7 @@ impl Outbox {
             let (version, reason) = queue.rejected.as_ref()?;
             let key = queue.pending.get(version)?.key.clone();
             let is_superseded = queue.by_key.get(&key).is_some_and(|writes| writes.len() > 1);
+
             Some(DatabaseRejection {
                 prefix: prefix.clone(),
                 key,
@@ -512,6 +532,7 @@ impl Outbox {
     /// Records that the database rejected the writes with these versions.
     pub(super) fn add_earlier_rejections(&mut self, versions: impl IntoIterator<Item = Version>) {
         self.earlier_rejections.extend(versions);
+
         while self.earlier_rejections.len() > DEDUP_RECORDS_MAX {
             self.earlier_rejections.pop_first();
         }
@@ -520,9 +541,11 @@ impl Outbox {
     /// Removes a write that the database has rejected, and records the reason.
     pub(in crate::cache) fn mark_rejected(&mut self, prefix: &[u8], version: Version, reason: &str) {
         let Some(queue) = self.queues.get_mut(prefix) else { return };
+
         if let Some(pending) = queue.remove(version) {
             let next = queue.by_key.get(&pending.key).and_then(VecDeque::front).map(|(since, _)| *since);
             self.node_totals.release(&queue.prefix_bytes, pending.bytes());
+
             let is_full = queue.recent_rejections.len() >= REJECTIONS_MAX;
             let oldest = if is_full { queue.recent_rejections.pop_back() } else { None };
             queue.recent_rejections.push_front(RecentRejection {
@@ -532,9 +555,11 @@ impl Outbox {
                 next,
                 reason: reason.to_owned(),
             });
+
             self.add_earlier_rejections(oldest.map(|rejection| rejection.since));
             self.displaced += 1;
         }
+
         self.settled.notify_waiters();
     }
 
@@ -543,11 +568,14 @@ impl Outbox {
         if self.earlier_rejections.contains(&version) {
             return WriteStatus::Rejected("the reason was reported to an earlier attempt".to_owned());
         }
+
         let Some(queue) = self.queues.get(prefix) else { return WriteStatus::Flushed };
+
         let rejected = queue.recent_rejections.iter().find(|rejection| rejection.covers(key, version));
         if let Some(RecentRejection { reason, .. }) = rejected {
             return WriteStatus::Rejected(reason.clone());
         }
+
         if queue.by_key.get(key).and_then(VecDeque::front).is_some_and(|(oldest, _)| *oldest <= version) {
             WriteStatus::Pending
         } else {
@@ -563,6 +591,7 @@ impl Outbox {
                 PendingWrite::new(prefix, *position, write.since, &write.key, &write.entry)
             })
         });
+
         writes.filter_map(|write| postcard::to_stdvec(&write).ok()).collect()
     }
 
@@ -578,6 +607,7 @@ impl Drop for Outbox {
         for queue in self.queues.values() {
             self.node_totals.release(&queue.prefix_bytes, queue.pending.values().map(QueuedWrite::bytes).sum());
         }
+
         // Wake the waiters, which then find that the partition is gone.
         self.settled.notify_waiters();
     }
@@ -606,6 +636,7 @@ mod tests {
         for (sequence, key) in (1..).zip(keys) {
             outbox.add(b"", version(sequence), key.as_bytes(), value(&sequence.to_string()));
         }
+
         outbox
     }
 
@@ -613,20 +644,26 @@ mod tests {
     fn a_requeued_write_outlives_the_watermark_and_keeps_its_own_status() {
         let mut outbox = outbox_of(&["a", "a", "b"]);
         outbox.request_requeue(b"", Keys::from([b"a"[..].into()]));
+
         let writes = outbox.take_requeue(b"");
         assert_eq!(outbox.displaced(), 0);
+
         outbox.add_synced(&PendingWrite::moved(b"", &writes[0], version(4)));
         assert_eq!((outbox.misordered_keys(b"").len(), outbox.pending(b"a")), (1, Some(value("2"))));
+
         outbox.add_synced(&PendingWrite::moved(b"", &writes[1], version(5)));
         outbox.add_replicated(b"", version(1), b"a", value("1"));
         assert_eq!(keys(&outbox.next_batch(b"", 9, 9999)), [(3, "b"), (1, "a"), (2, "a")]);
         assert!(outbox.misordered_keys(b"").is_empty());
+
         outbox.mark_flushed(b"", version(3));
         assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Pending);
         assert_eq!(outbox.displaced(), 2);
+
         outbox.mark_rejected(b"", version(4), "no");
         assert_eq!(outbox.status(b"", b"a", version(1)), WriteStatus::Rejected("no".into()));
         assert_eq!(outbox.status(b"", b"a", version(2)), WriteStatus::Pending);
+
         outbox.mark_flushed(b"", version(5));
         assert_eq!(outbox.displaced(), 3);
         assert_eq!((outbox.status(b"", b"a", version(2)), outbox.node_totals.bytes()), (WriteStatus::Flushed, 0));
@@ -651,24 +688,30 @@ mod tests {
         for (sequence, key) in [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")] {
             outbox.add(b"p:", version(sequence), key.as_bytes(), value(key));
         }
+
         let status = |outbox: &Outbox, key: &str, sequence| outbox.status(b"p:", key.as_bytes(), version(sequence));
         assert_eq!(keys(&outbox.next_batch(b"p:", 9, 9999)), [(1, "p:a"), (2, "p:b"), (3, "p:a"), (4, "p:c")]);
         assert_eq!(keys(&outbox.next_batch(b"p:", 9, 1)), [(1, "p:a")], "at least one write is due");
+
         outbox.mark_flushed(b"p:", version(2));
         assert_eq!(
             (status(&outbox, "p:b", 2), status(&outbox, "p:a", 3)),
             (WriteStatus::Flushed, WriteStatus::Pending)
         );
+
         outbox.mark_rejected(b"p:", version(3), "no");
         assert_eq!(
             (status(&outbox, "p:a", 1), status(&outbox, "p:a", 3)),
             (WriteStatus::Flushed, WriteStatus::Rejected("no".into()))
         );
         assert_eq!((outbox.pending(b"p:a"), outbox.pending(b"p:c")), (None, Some(value("p:c"))));
+
         outbox.add(b"p:", version(4), b"p:c", None);
         assert_eq!(outbox.pending(b"p:c"), Some(value("p:c")), "a duplicate write is ignored");
+
         outbox.mark_flushed(b"p:", version(9));
         assert!(outbox.is_empty() && node_totals.bytes() == 0);
+
         outbox.add(b"p:", version(8), b"p:d", None);
         assert!(outbox.is_empty(), "a write below the watermark is ignored");
     }
@@ -680,12 +723,15 @@ mod tests {
         outbox.add(b"", version(1), b"a", value("1"));
         outbox.add(b"", version(2), b"a", value("2"));
         outbox.add(b"b:", version(3), b"b:1", None);
+
         let mut replica = Outbox::new(PartitionId::new(0), Arc::clone(&node_totals));
         for write in outbox.for_full_sync() {
             replica.add_synced(&postcard::from_bytes(&write).unwrap());
         }
+
         assert_eq!((replica.pending(b"a"), replica.pending(b"b:1")), (Some(value("2")), Some(None)));
         assert_eq!(replica.status(b"", b"a", version(1)), WriteStatus::Pending);
+
         drop(replica);
         drop(outbox);
         assert_eq!(node_totals.bytes(), 0);

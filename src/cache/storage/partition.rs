@@ -46,6 +46,7 @@ impl PartitionRole {
                 let same_history = owned.ring == token.ring
                     && owned.generation == token.generation
                     && owned.incarnation == token.incarnation;
+
                 same_history && (owned.epoch == token.epoch || owned.epoch.next() == token.epoch)
             }
         }
@@ -112,6 +113,7 @@ impl PartitionData {
         if !self.role.carries_over_to(&grant.token) {
             return false;
         }
+
         let is_same_grant = self.role == PartitionRole::Owned(grant.token.clone());
         if !is_same_grant {
             self.permits.revoke_all();
@@ -120,6 +122,7 @@ impl PartitionData {
             self.owned_since = now;
             self.outbox.begin();
         }
+
         self.dedup.mark_ids_from(now);
         true
     }
@@ -141,10 +144,12 @@ impl PartitionData {
         let Some(log) = self.log.as_ref()?.upgrade() else {
             return Some(std::future::ready(Err(NotCommitted)).boxed());
         };
+
         let displaced = self.outbox.displaced();
         let synced_displaced = &self.synced_displaced;
         let needs_sync = displaced > synced_displaced.load(Ordering::Relaxed);
         let Some(synced) = needs_sync.then(|| log.synced()).flatten() else { return Some(log.committed(upto)) };
+
         let synced_displaced = Arc::clone(synced_displaced);
         Some(Box::pin(async move {
             synced.await?;
@@ -201,6 +206,7 @@ impl PartitionData {
     /// Records that a replica is about to apply this change.
     pub(in crate::cache) fn record_replicated(&mut self, version: Version, effect: &Effect<'_>) {
         self.record_write(version);
+
         match *effect {
             Effect::Flushed { .. } | Effect::Requeued { .. } => {}
             // `Effect::NOTHING`.
@@ -248,10 +254,12 @@ impl Partition {
         } else {
             DedupTable::with_unknown_history(seed, now)
         };
+
         let map = BoundedMap::new(seed);
         let last_version = Version::default();
         let (permits, recent) = Default::default();
         let outbox = Outbox::new(id, Arc::clone(pending_writes));
+
         let data = PartitionData {
             map,
             eviction_bounds: None,
@@ -266,6 +274,7 @@ impl Partition {
             synced_displaced: Arc::default(),
             log: None,
         };
+
         Self { id, data: RwLock::new(data) }
     }
 
@@ -332,16 +341,20 @@ mod tests {
         let log = Arc::new(CountingLog::default());
         let partition = Partition::new(PartitionId::new(0), PartitionRole::Replica, 0, Time::ZERO, &Arc::default());
         let mut data = partition.write();
+
         data.log = Some(Arc::downgrade(&(Arc::clone(&log) as Arc<dyn ChangeLog>)));
         let syncs_after_flush = |data: &PartitionData| {
             assert!(data.replicated(at(2)).and_then(FutureExt::now_or_never).is_some());
             log.0.swap(0, Ordering::Relaxed)
         };
+
         data.outbox.add(b"", at(1), b"a", None);
         assert_eq!(syncs_after_flush(&data), 0);
+
         let due = data.outbox.next_batch(b"", 1, 1);
         data.outbox.add_synced(&PendingWrite::moved(b"", &due[0], at(2)));
         assert_eq!([syncs_after_flush(&data), syncs_after_flush(&data)], [1, 0]);
+
         data.outbox.mark_rejected(b"", at(2), "no");
         drop(data.replicated(at(2)));
         assert_eq!(syncs_after_flush(&data), 2, "an abandoned sync does not count");

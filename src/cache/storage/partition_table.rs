@@ -29,6 +29,7 @@ impl PartitionTable {
         for stripe in self.0.iter() {
             partitions.extend(stripe.read().unwrap_or_else(PoisonError::into_inner).values().cloned());
         }
+
         partitions.sort_unstable_by_key(|partition| partition.id);
         partitions
     }

@@ -89,15 +89,19 @@ impl Permits {
             let is_retry = permit.holder.is_some() && permit.holder == request.request_id;
             return Ok(is_retry.then_some(permit.version));
         }
+
         self.revoke(request.key);
+
         if self.outstanding.len() >= PERMITS_MAX {
             self.outstanding.retain(|_, permit| permit.expires_at > now);
         }
+
         if self.outstanding.len() >= PERMITS_MAX {
             let message =
                 format!("not executed: {PERMITS_MAX} keys of this partition are already being loaded; retry later");
             return Err(ServiceError::new(ErrorCode::Overloaded, message));
         }
+
         let version = Version { epoch: request.epoch, sequence: request.nonce | PERMIT_BIT };
         let permit = Permit {
             version,
@@ -106,6 +110,7 @@ impl Permits {
             first_tag_sequence: self.tag_sequence,
             ended: Arc::default(),
         };
+
         self.outstanding.insert(request.key.into(), permit);
         Ok(Some(version))
     }
@@ -120,9 +125,11 @@ impl Permits {
         if self.missing.len() >= MISSING_MAX {
             self.missing.retain(|_, expires_at| *expires_at > now);
         }
+
         while self.missing.len() >= MISSING_MAX {
             self.missing.pop_first();
         }
+
         self.missing.insert(key.into(), expires_at);
     }
 
@@ -152,9 +159,11 @@ impl Permits {
             Selector::Prefix(prefix) => self.missing.retain(|key, _| !key.starts_with(prefix)),
             Selector::All | Selector::Tag(_) => self.missing.clear(),
         }
+
         if self.outstanding.is_empty() {
             return;
         }
+
         match selector {
             Selector::Tag(tag) if self.invalidated_tags.len() < TAGS_MAX => {
                 self.invalidated_tags.push_back((self.tag_sequence, tag.into()));
@@ -178,6 +187,7 @@ impl Permits {
     pub(in crate::cache) fn expire(&mut self, now: Time) {
         self.outstanding.retain(|_, permit| permit.is_valid(now));
         self.missing.retain(|_, expires_at| *expires_at > now);
+
         let oldest = self.outstanding.values().map(|permit| permit.first_tag_sequence).min().unwrap_or(u64::MAX);
         while self.invalidated_tags.front().is_some_and(|(sequence, _)| *sequence < oldest) {
             self.invalidated_tags.pop_front();
@@ -189,6 +199,7 @@ impl Permits {
         if !self.missing.is_empty() {
             self.missing.remove(key);
         }
+
         if !self.outstanding.is_empty()
             && let Some(permit) = self.outstanding.remove(key)
         {
@@ -235,14 +246,18 @@ mod tests {
             (None, Some(first))
         );
         assert!(acquire(&mut permits, "b", 2, None).is_some());
+
         let condition = |permit| Condition::if_version(permit);
         assert!(permits.is_held(&condition(first), b"a", at(5)) && !permits.is_held(&condition(first), b"b", at(5)));
         assert!(permits.is_held(&condition(first), b"a", at(11)), "expired, but no other permit was issued");
         assert!(!permits.is_held(&condition(first), b"a", at(71)));
+
         let second = acquire(&mut permits, "a", 11, None).unwrap();
         assert!(!permits.is_held(&condition(first), b"a", at(12)) && permits.is_held(&condition(second), b"a", at(12)));
+
         permits.expire(at(80));
         assert!(permits.is_held(&condition(second), b"a", at(80)) && permits.outstanding.len() == 1);
+
         permits.revoke(b"a");
         assert!(!permits.is_held(&condition(second), b"a", at(80)));
     }
@@ -255,13 +270,17 @@ mod tests {
         assert!(
             permits.is_missing(b"a", at(4)) && !permits.is_missing(b"a", at(5)) && !permits.is_missing(b"c", at(1))
         );
+
         permits.revoke(b"a");
         assert!(!permits.is_missing(b"a", at(2)) && permits.is_missing(b"b", at(2)));
+
         permits.invalidate(Selector::Prefix(b"b"));
         assert!(!permits.is_missing(b"b", at(2)));
+
         for number in 0..MISSING_MAX as u64 + 5 {
             permits.mark_missing(&number.to_be_bytes(), at(1), at(5));
         }
+
         assert_eq!(permits.missing.len(), MISSING_MAX);
     }
 
@@ -272,12 +291,14 @@ mod tests {
             ["shop:1", "shop:2", "page:1"].map(|key| acquire(&mut permits, key, 1, None).unwrap()).into();
         permits.invalidate(Selector::Prefix(b"shop:2"));
         permits.invalidate(Selector::Tag(b"red"));
+
         let tagged = crate::cache::model::tags::suffix(["red"]).unwrap();
         let other = crate::cache::model::tags::suffix(["blue"]).unwrap();
         let allows_store = |permits: &Permits, number: usize, key: &str, content_type: &[u8]| {
             let loaded = LoadedValue { key: key.as_bytes(), content_type, now: at(2) };
             permits.allows(&Condition::if_version(issued[number]), loaded)
         };
+
         assert_eq!(
             [
                 allows_store(&permits, 0, "shop:1", &tagged),
@@ -287,9 +308,11 @@ mod tests {
             [false, true, true]
         );
         assert!(!allows_store(&permits, 1, "shop:2", b"") && allows_store(&permits, 2, "page:1", b""));
+
         let later = acquire(&mut permits, "shop:3", 1, None).unwrap();
         let loaded = LoadedValue { key: b"shop:3", content_type: &tagged, now: at(2) };
         assert!(permits.allows(&Condition::if_version(later), loaded), "invalidated before it began to load");
+
         permits.invalidate(Selector::All);
         assert!(!allows_store(&permits, 2, "page:1", b"") && permits.invalidated_tags.is_empty());
     }

@@ -20,23 +20,29 @@ pub(in crate::cache) fn prefetch<'k>(mut upcoming: impl Iterator<Item = (Arc<Par
     loop {
         keys.clear();
         keys.extend(upcoming.by_ref().take(KEYS_PER_PASS));
+
         if keys.len() < 2 {
             return;
         }
+
         let mut lookups = Vec::with_capacity(KEYS_PER_PASS);
+
         // All locks are taken first, because taking one waits for the reads before it.
         lookups.extend(keys.iter().filter_map(|(partition, upcoming)| {
             let data = partition.try_read()?;
             Some((data.map.hash_of(upcoming.key), 0, data, &upcoming.request_id))
         }));
+
         for (hash, slot, data, _) in &mut lookups {
             *slot = data.map.table().chain_start(*hash);
         }
+
         for _ in 0..CHAIN_STEPS {
             for (hash, slot, data, _) in &mut lookups {
                 *slot = data.map.table().chain_step(*slot, *hash);
             }
         }
+
         black_box(lookups.iter().fold(0, |bits, (.., data, id)| bits ^ id.map_or(0, |id| data.dedup.sample(id))));
         black_box(lookups.iter().fold(0, |bits, (_, slot, data, _)| bits ^ data.map.sample_record(*slot)));
     }
@@ -59,7 +65,9 @@ mod tests {
             [0, 1, 2].map(|seed| Arc::new(Partition::new(id, PartitionRole::Replica, seed, now, &Arc::default())));
         let [filled, locked, _empty] = &partitions;
         let keys = Vec::from_iter((0..100_u8).map(|number| [number]));
+
         filled.write().map.resize(100_000, now);
+
         for key in &keys[..50] {
             let version = Version::default();
             let written = WrittenAt::before(now, Duration::ZERO);
@@ -68,9 +76,11 @@ mod tests {
                 .map
                 .insert(&Item { key, value: b"", content_type: b"", version, deadline: NEVER, written }, now);
         }
+
         let _writer = locked.write();
         let request_id = Some(RequestId::from_u128(1));
         let upcoming = keys.iter().map(|key| UpcomingKey { partition: id, key, request_id });
+
         prefetch(partitions.iter().cycle().cloned().zip(upcoming));
         assert_eq!(filled.read().map.read_since(0, 0..50, now).count(), 0);
     }

@@ -32,6 +32,7 @@ impl RecentWrites {
     /// Records a write. An empty key stands for a write that may affect any key, such as an invalidation.
     pub(in crate::cache) fn record_write(&mut self, version: Version, key: &[u8]) {
         let Some(recent) = &mut self.0 else { return };
+
         if key.is_empty() {
             recent.writes.clear();
             recent.after = version;
@@ -41,6 +42,7 @@ impl RecentWrites {
             {
                 recent.after = oldest;
             }
+
             recent.writes.push_back((version, key_hash(key)));
         }
     }
@@ -72,6 +74,7 @@ impl RecentWrites {
             self.0 = Some(TrackedWrites { after: last_version, writes: VecDeque::new(), track_until });
             return None;
         };
+
         recent.track_until = track_until;
         let position = position?;
         let start = match recent.writes.binary_search_by_key(&position, |(version, _)| *version) {
@@ -84,9 +87,11 @@ impl RecentWrites {
             // Too old, or a write that was lost with the previous owner.
             Err(_) => return None,
         };
+
         let mut keys: Vec<u64> = recent.writes.range(start..).map(|(_, hash)| *hash).collect();
         keys.sort_unstable();
         keys.dedup();
+
         Some(keys)
     }
 }
@@ -107,9 +112,11 @@ mod tests {
         let mut recent = RecentWrites::default();
         recent.record_write(version(4, 1), b"a");
         assert_eq!(recent.since(None, version(4, 1), NOW), None);
+
         for (sequence, key) in [(2, b"b"), (3, b"c"), (4, b"b")] {
             recent.record_write(version(4, sequence), key);
         }
+
         let mut both = vec![key_hash(b"b"), key_hash(b"c")];
         both.sort_unstable();
         assert_eq!(recent.since(Some(version(4, 1)), version(4, 4), NOW), Some(both));
@@ -123,9 +130,11 @@ mod tests {
         let mut recent = RecentWrites::default();
         recent.since(None, version(4, 9), NOW);
         recent.record_write(version(5, 1), b"a");
+
         // 4.10 was written by the previous owner, and lost with it.
         assert_eq!(recent.since(Some(version(4, 10)), version(5, 1), NOW), None);
         assert_eq!(recent.since(Some(version(4, 9)), version(5, 1), NOW), Some(vec![key_hash(b"a")]));
+
         recent.record_write(version(5, 2), b"");
         assert_eq!(recent.since(Some(version(5, 1)), version(5, 2), NOW), None, "the write affected all keys");
         assert_eq!(recent.since(Some(version(5, 2)), version(5, 2), NOW), Some(vec![]));
@@ -137,6 +146,7 @@ mod tests {
         recent.since(None, version(4, 2), NOW);
         recent.record_write(version(4, 4), b"a");
         recent.record_write(version(4, 6), b"b");
+
         let mut count_since = |sequence| Some(recent.since(Some(version(4, sequence)), version(4, 7), NOW)?.len());
         assert_eq!([3, 5, 7].map(&mut count_since), [Some(2), Some(1), Some(0)]);
         assert_eq!([1, 8].map(count_since), [None, None], "before tracking began, and after the last write");
@@ -146,10 +156,12 @@ mod tests {
     fn a_key_is_unchanged_only_if_all_later_writes_are_known_to_spare_it() {
         let mut recent = RecentWrites::default();
         assert!(!recent.is_unchanged_since(b"a", version(1, 1)));
+
         recent.since(None, version(1, 1), NOW);
         recent.record_write(version(1, 2), b"a");
         recent.record_write(version(1, 3), b"b");
         assert_eq!([0, 1, 2].map(|at| recent.is_unchanged_since(b"a", version(1, at))), [false, false, true]);
+
         recent.record_write(version(1, 4), b"");
         assert!(!recent.is_unchanged_since(b"a", version(1, 3)), "the write affected all keys");
     }
@@ -158,11 +170,14 @@ mod tests {
     fn tracking_is_bounded_and_stops_without_polls() {
         let mut recent = RecentWrites::default();
         recent.since(None, version(1, 0), NOW);
+
         let last_version = 2 + WRITES_MAX as u64;
         (1..=last_version).for_each(|sequence| recent.record_write(version(1, sequence), &sequence.to_le_bytes()));
         assert_eq!(recent.since(Some(version(1, 1)), version(1, last_version), NOW), None);
+
         let keys = recent.since(Some(version(1, 2)), version(1, last_version), NOW);
         assert_eq!(keys.map(|keys| keys.len()), Some(WRITES_MAX));
+
         let later = NOW + TRACK_AFTER_POLL + Duration::from_secs(1);
         recent.expire(later);
         assert!(recent.0.is_none());

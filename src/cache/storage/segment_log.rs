@@ -40,6 +40,7 @@ impl RecordLocation {
         let len = item.record_len() as u64;
         let start = if len >> LEN_BITS == 0 { (offset as u64) << LEN_BITS } else { IS_LONG };
         let deadline = if item.deadline == NEVER { 0 } else { HAS_DEADLINE };
+
         Self(u64::from(segment) << SEGMENT_SHIFT | deadline | start | len)
     }
 
@@ -106,9 +107,11 @@ impl SegmentLog {
         let index = self.segment_for(len);
         let segment = &mut self.segments[index as usize];
         let offset = segment.bytes.len();
+
         item.write(&mut segment.bytes);
         segment.live_bytes += len;
         self.live_bytes += len as u64;
+
         RecordLocation::of(item, index, offset)
     }
 
@@ -141,6 +144,7 @@ impl SegmentLog {
         if rewrite_expiry(record, version, deadline) {
             return location;
         }
+
         // The header's length changes, so the record cannot be rewritten in place.
         let record = record.to_vec();
         self.release(location);
@@ -153,6 +157,7 @@ impl SegmentLog {
         segment.live_bytes -= location.len() as usize;
         self.live_bytes -= location.len();
         self.dead_bytes += location.len();
+
         if segment.live_bytes == 0 {
             self.take_bytes(location.segment());
             self.vacant.push(location.segment());
@@ -167,12 +172,15 @@ impl SegmentLog {
         if self.dead_bytes <= (self.live_bytes / DEAD_BYTES_DIVISOR).max(self.segment_bytes as u64) {
             return None;
         }
+
         let index = (0..self.segments.len() as u32)
             .filter(|index| Some(*index) != self.open && self.dead_bytes_in(*index) > 0)
             .max_by_key(|index| self.dead_bytes_in(*index))?;
+
         let live_bytes = self.segments[index as usize].live_bytes as u64;
         let bytes = self.take_bytes(index);
         self.live_bytes -= live_bytes;
+
         Some(DetachedSegment { segment: index, bytes })
     }
 
@@ -190,9 +198,11 @@ impl SegmentLog {
     fn take_bytes(&mut self, index: u32) -> Vec<u8> {
         self.dead_bytes -= self.dead_bytes_in(index) as u64;
         let segment = std::mem::take(&mut self.segments[index as usize]);
+
         if self.open == Some(index) {
             self.open = None;
         }
+
         segment.bytes
     }
 
@@ -201,12 +211,14 @@ impl SegmentLog {
         if len >= self.segment_bytes / OWN_SEGMENT_DIVISOR {
             return self.add_segment(len);
         }
+
         if let Some(open) = self.open {
             let bytes = &self.segments[open as usize].bytes;
             if bytes.capacity() - bytes.len() >= len {
                 return open;
             }
         }
+
         let index = self.add_segment(self.segment_bytes);
         self.open = Some(index);
         index
@@ -214,10 +226,12 @@ impl SegmentLog {
 
     fn add_segment(&mut self, bytes: usize) -> u32 {
         let segment = Segment { bytes: Vec::with_capacity(bytes), live_bytes: 0 };
+
         if let Some(index) = self.vacant.pop() {
             self.segments[index as usize] = segment;
             return index;
         }
+
         self.segments.push(segment);
         (self.segments.len() - 1) as u32
     }
@@ -239,9 +253,11 @@ impl DetachedSegment {
             if rest.is_empty() {
                 return None;
             }
+
             let item = Item::read(rest);
             let location = RecordLocation::of(&item, self.segment, offset);
             offset += location.len() as usize;
+
             Some((location, item))
         })
     }
@@ -271,6 +287,7 @@ mod tests {
                     *current = log.append(&item);
                 }
             }
+
             log.free(segment);
         }
     }
@@ -280,12 +297,15 @@ mod tests {
         let mut log = SegmentLog::default();
         let bytes = vec![7; 1 << 20];
         log.size_for(u64::MAX);
+
         let header_and_key_len = item(b"k", b"").record_len();
+
         // The first nine records fill the largest segment almost to its last offset.
         let lens = [[32_767; 7].as_slice(), &[32_753, 22, 22, 32_768, 32_769, 1 << 20]].concat();
         let items: Vec<_> = lens.iter().map(|len| item(b"k", &bytes[..len - header_and_key_len])).collect();
         let locations: Vec<_> = items.iter().map(|item| log.append(item)).collect();
         assert_eq!(locations[8].range().end as u64, MAX_SEGMENT_BYTES);
+
         for (item, location) in items.iter().zip(locations) {
             assert!(log.read(location) == *item && location.fits(item) && location.weight() == item.weight());
         }

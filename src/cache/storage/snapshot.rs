@@ -185,6 +185,7 @@ impl SnapshotWriter {
         let for_replica = false;
         let pending = None;
         let dedup = None;
+
         Self {
             partition,
             unwritten,
@@ -234,6 +235,7 @@ impl SnapshotWriter {
         let mut out = start_chunk(ENTRIES, &SnapshotChunkHeader { number: self.chunks, age_ns: self.age_ns(now) });
         let empty_len = out.len();
         let mut marked_uses = 0;
+
         // The lock is held for one chunk at a time.
         let data = self.partition.read();
         let is_abandoned = |item: &Item<'_>| self.for_handoff && data.outbox.pending(item.key).is_some();
@@ -259,12 +261,16 @@ impl SnapshotWriter {
                 out = append(out, &SnapshotEntry::of(&item, now));
                 self.entries += 1;
             }
+
             self.unwritten.pop();
         }
+
         drop(data);
+
         if out.len() == empty_len {
             return Ok(self.next_pending_chunk().unwrap_or_else(|| self.next_trailer(now)));
         }
+
         self.chunks += 1;
         self.hash.update(&out);
         Ok(out.into())
@@ -275,12 +281,15 @@ impl SnapshotWriter {
         let partition = &self.partition;
         let remaining_writes = self.pending.get_or_insert_with(|| partition.read().outbox.for_full_sync().into());
         let mut out = vec![FORMAT, PENDING];
+
         while let Some(write) = remaining_writes.front() {
             if out.len() > CHUNK_PREFIX_BYTES && out.len() + write.len() > self.max_bytes.min(TARGET_CHUNK_BYTES) {
                 break;
             }
+
             out.extend(remaining_writes.pop_front()?);
         }
+
         (out.len() > CHUNK_PREFIX_BYTES).then(|| out.into())
     }
 
@@ -288,12 +297,15 @@ impl SnapshotWriter {
         let trailer = Trailer { chunks: self.chunks, entries: self.entries, age_ns: self.age_ns(now) };
         let records = self.next_records(now);
         let mut out = append(start_chunk(TRAILER, &trailer), &records);
+
         if !records.no_ops.is_empty() || !records.rejected.is_empty() {
             out = append(out, &records.no_ops);
         }
+
         if !records.rejected.is_empty() {
             out = append(out, &records.rejected);
         }
+
         self.hash.update(&out);
         out.extend_from_slice(&self.hash.digest().to_le_bytes());
         out.into()
@@ -305,12 +317,14 @@ impl SnapshotWriter {
         let (mut remaining_records, dropped_until) = self.dedup.take().unwrap_or_else(|| {
             let data = self.partition.read();
             let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
+
             // A flush in progress may still deliver an abandoned write, so the outcome of its retry must be unknown.
             let abandoned_from = data.outbox.oldest_unflushed().filter(|_| self.for_handoff);
             let (kept, dropped): (VecDeque<_>, VecDeque<_>) =
                 newest.partition(|record| abandoned_from.is_none_or(|from| record.version < from));
             (kept, dropped.iter().map(|record| record.at).chain(dropped_until).max())
         });
+
         let batch = remaining_records.drain(..remaining_records.len().min(max_records.max(1)));
         let batch = batch.map(|record| (record.version, nanos(now.since(record.at)), record.executed));
         let rejected_versions = self.partition.read().outbox.rejected_versions();
@@ -318,6 +332,7 @@ impl SnapshotWriter {
             batch.partition(|(version, _, _)| rejected_versions.contains(version));
         let (no_ops, writes) =
             others.into_iter().partition(|(_, _, executed)| matches!(executed.outcome, DedupOutcome::Nothing { .. }));
+
         self.done = remaining_records.is_empty();
         self.dedup = Some((remaining_records, dropped_until));
         WireDedupRecords {
@@ -337,6 +352,7 @@ impl WireDedupRecords {
         let rejected = self.rejected.iter().map(|(version, _, _)| *version).collect();
         let mut records: Vec<_> =
             self.writes.into_iter().chain(self.no_ops).chain(self.rejected).map(to_record).collect();
+
         records.sort_unstable_by_key(|record| record.version);
         ReceivedDedupRecords { records, rejected, dropped_until: self.dropped_age_ns.map(ago) }
     }
@@ -356,6 +372,7 @@ impl Iterator for SnapshotWriter {
         if self.done {
             return None;
         }
+
         let chunk = self.next_chunk();
         self.done |= chunk.is_err();
         Some(chunk)
@@ -398,13 +415,16 @@ pub(in crate::cache) struct VerifiedSnapshot<'a> {
 /// Verifies all chunks first, so that no part of an incomplete snapshot is installed.
 pub(in crate::cache) fn verify(chunks: &[Bytes]) -> Result<VerifiedSnapshot<'_>, SnapshotError> {
     let Some((last_chunk, preceding)) = chunks.split_last() else { return Err(SnapshotError::Missing { expected: 0 }) };
+
     let (trailer, records) = check_trailer(last_chunk, preceding)?;
     let verified = VerifiedSnapshot { chunks: preceding, age_ns: trailer.age_ns, records };
     let entries = verified.for_each(Time::ZERO, Duration::ZERO, |_, _| Ok(()))?;
+
     if entries != trailer.entries {
         let what = format!("read {entries} entries, expected {}", trailer.entries);
         return Err(SnapshotError::Damaged { position: preceding.len(), what });
     }
+
     Ok(verified)
 }
 
@@ -414,17 +434,21 @@ fn check_trailer(
 ) -> Result<(Trailer, Option<WireDedupRecords>), SnapshotError> {
     let position = preceding.len();
     let damaged = |what: &str| SnapshotError::Damaged { position, what: what.to_owned() };
+
     // If the snapshot is truncated, the last chunk holds entries and this fails.
     let TrailerChunk { trailer, records, checksum } = read_trailer(last_chunk, position)?;
     if trailer.chunks as usize != position {
         return Err(SnapshotError::Missing { expected: position.min(trailer.chunks as usize) });
     }
+
     let mut hash = Xxh3::new();
     preceding.iter().for_each(|chunk| hash.update(chunk));
     hash.update(&last_chunk[..last_chunk.len() - CHECKSUM_BYTES]);
+
     if hash.digest().to_le_bytes() != checksum {
         return Err(damaged("the snapshot checksum does not match"));
     }
+
     Ok((trailer, records))
 }
 
@@ -442,11 +466,14 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
     let split = body.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| damaged("the chunk is too short".to_owned()))?;
     let (body, checksum) = body.split_at(split);
     let (trailer, rest) = postcard::take_from_bytes(body).map_err(|error| damaged(error.to_string()))?;
+
     if rest.is_empty() {
         return Ok(TrailerChunk { trailer, records: None, checksum });
     }
+
     let (mut records, rest): (WireDedupRecords, _) =
         postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
+
     // Any bytes after these lists are fields of a later release, and are ignored.
     let mut rest = rest;
     for list in [&mut records.no_ops, &mut records.rejected] {
@@ -454,6 +481,7 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
             (*list, rest) = postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
         }
     }
+
     Ok(TrailerChunk { trailer, records: Some(records), checksum })
 }
 
@@ -474,6 +502,7 @@ pub(in crate::cache) fn each_pending(
     mut visit: impl FnMut(PendingWrite<'_>),
 ) -> Result<bool, SnapshotError> {
     let [FORMAT, PENDING, rest @ ..] = chunk.as_ref() else { return Ok(false) };
+
     let mut rest = rest;
     while !rest.is_empty() {
         let (write, tail) = postcard::take_from_bytes(rest)
@@ -481,6 +510,7 @@ pub(in crate::cache) fn each_pending(
         visit(write);
         rest = tail;
     }
+
     Ok(true)
 }
 
@@ -514,6 +544,7 @@ impl VerifiedSnapshot<'_> {
             let waited_ns = self.age_ns.saturating_sub(header.age_ns).saturating_add(nanos(waited));
             count += decode_entries(body, position, now, waited_ns, &mut visit)?;
         }
+
         Ok(count)
     }
 }
@@ -526,6 +557,7 @@ fn chunk_header(chunk: &Bytes, position: usize) -> Result<(SnapshotChunkHeader, 
     if header.number as usize != position {
         return Err(SnapshotError::Missing { expected: position });
     }
+
     Ok((header, rest))
 }
 
@@ -541,6 +573,7 @@ fn decode_entries(
     let mut count = 0;
     let mut uses = 0;
     let damaged = |what: String| SnapshotError::Damaged { position, what };
+
     while !rest.is_empty() {
         let (entry, tail): (SnapshotEntry<'_>, _) =
             postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
@@ -559,6 +592,7 @@ fn decode_entries(
         let SnapshotEntry { key, value, content_type, version, .. } = entry;
         visit(Item { key, value, content_type, version, deadline, written }, uses)?;
     }
+
     Ok(count)
 }
 
@@ -583,6 +617,7 @@ pub(in crate::cache) fn each_entry_with_uses(
     if let [FORMAT, TRAILER, ..] = chunk.as_ref() {
         return Ok(());
     }
+
     let body = chunk_body(chunk, ENTRIES, 0)?;
     let (header, rest): (SnapshotChunkHeader, _) = postcard::take_from_bytes(body)
         .map_err(|error| SnapshotError::Damaged { position: 0, what: error.to_string() })?;

@@ -29,6 +29,7 @@ impl Caller for DirectCaller {
         let grant = grant(4, 9);
         let response = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
         let payload = self.substitute.clone().unwrap_or(response);
+
         Ok(Reply { partition: grant.partition, node: NodeName::new("node-1").unwrap(), epoch: grant.epoch(), payload })
     }
 }
@@ -36,6 +37,7 @@ impl Caller for DirectCaller {
 pub(super) async fn client(substitute: Option<Bytes>) -> (CacheClient, Arc<DirectCaller>) {
     let node = node();
     node.own(&grant(4, 9)).await;
+
     let caller = Arc::new(DirectCaller { node, calls: Mutex::default(), substitute });
     (CacheClient::new(caller.clone(), Limits { max_value_bytes: 100 }), caller)
 }
@@ -45,9 +47,11 @@ async fn responses_are_typed_and_carry_node_version_and_remaining_ttl() {
     let (client, caller) = client(None).await;
     let key = Bytes::from_static(b"user:1");
     assert_eq!(client.get(key.clone()).await.unwrap().found, None);
+
     let ttl = Some(Duration::from_millis(1500));
     let stored = client.set(key.clone(), Bytes::from_static(b"[1]"), ttl).await.unwrap();
     assert_eq!((stored.node.as_str(), stored.version, stored.created), ("node-1", version(9, 1), true));
+
     caller.node.clock.advance(Duration::from_millis(500));
     let reply = client.get(key.clone()).await.unwrap();
     let remaining_ttl = Some(Duration::from_secs(1));
@@ -56,8 +60,10 @@ async fn responses_are_typed_and_carry_node_version_and_remaining_ttl() {
     let value = Bytes::from_static(b"[1]");
     let entry = CacheEntry { value, content_type, version: version(9, 1), age, remaining_ttl };
     assert_eq!((reply.node.as_str(), reply.found), ("node-1", Some(entry)));
+
     let deleted = client.delete(key).await.unwrap();
     assert_eq!((deleted.existed, deleted.version), (true, version(9, 2)));
+
     let read = Duration::from_secs(5);
     let write = Duration::from_secs(5);
     let expected = [("get", read), ("set", write), ("get", read), ("delete", write)];
@@ -71,15 +77,19 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
     let key = Bytes::from_static(b"image");
     let content_type = ContentType::new("image/png").unwrap();
     let entry = NewEntry { value: Bytes::from_static(b"\xff\0"), content_type: content_type.clone(), ttl: None };
+
     client.put(key.clone(), entry.clone(), Condition::if_absent()).await.unwrap();
     let rejected = client.put(key.clone(), entry.clone(), Condition::if_absent()).await.unwrap_err();
     assert_eq!(rejected.code(), "precondition_failed");
+
     caller.node.clock.advance(Duration::from_secs(2));
     let reply = client.get(key.clone()).await.unwrap().found.unwrap();
     assert_eq!((reply.value, reply.content_type, reply.remaining_ttl), (entry.value, content_type.clone(), None));
+
     let ttl = Duration::from_secs(60);
     let touched = client.touch(key.clone(), ttl, Condition::if_version(version(9, 1))).await.unwrap();
     assert_eq!(touched.version, Some(version(9, 2)));
+
     let inspected = client.inspect(key.clone()).await.unwrap();
     let expected = EntryInfo {
         bytes: 2,
@@ -88,6 +98,7 @@ async fn bytes_of_any_type_come_back_and_are_touched_persisted_inspected_and_del
         age: Duration::from_secs(2),
         remaining_ttl: Some(ttl),
     };
+
     assert_eq!((inspected.partition, inspected.found), (PartitionId::new(4), Some(expected)));
     let stale = client.persist(key.clone(), Condition::if_version(version(9, 1))).await.unwrap_err();
     assert_eq!(stale.code(), "precondition_failed");
@@ -104,14 +115,17 @@ async fn a_request_over_a_limit_is_rejected_before_it_is_sent() {
     let key = Bytes::from_static(b"k");
     let value = Bytes::from_static(b"1");
     let excessive_ttl = Some(Duration::from_secs(u64::MAX / 4));
+
     let rejected = [
         (client.get(Bytes::new()).await.unwrap_err(), "bad_request"),
         (client.set(key.clone(), json_string(101).into(), None).await.unwrap_err(), "too_large"),
         (client.set(key, value, excessive_ttl).await.unwrap_err(), "bad_request"),
     ];
+
     for (error, code) in rejected {
         assert_eq!(error.code(), code, "{error}");
     }
+
     assert!(caller.calls.lock().unwrap().is_empty());
 }
 

@@ -24,12 +24,14 @@ async fn the_limit_holds_and_evictions_are_counted() {
     let node = node_with_memory(BOUND_BYTES);
     let grants: Vec<_> = (0..4).map(|partition| grant(partition, 1)).collect();
     node.cache.on_own(&grants).await.unwrap();
+
     let mut written = 0;
     for (round, value_len) in [100, 5000, 300, 60_000, 1000].into_iter().enumerate() {
         for number in 0..600 {
             let grant = &grants[(number + round) % 4];
             node.set(grant, format!("{round}:{number}").as_bytes(), &json_string(value_len), None).await;
             written += 1;
+
             let stats = node.cache.stats();
             assert!(stats.bytes <= BOUND_BYTES, "{} bytes", stats.bytes);
             assert_eq!(stats.entries + stats.evicted, written);
@@ -42,13 +44,16 @@ fn an_entry_whose_successor_was_not_admitted_stays() {
     let now = Time::ZERO;
     let mut map = BoundedMap::new(1);
     map.resize(2000, now);
+
     let mut put = |len| {
         let value = json_string(len);
         let written = WrittenAt::before(now, Duration::ZERO);
         let item =
             Item { key: b"k", value: &value, content_type: b"", version: version(1, 1), deadline: NEVER, written };
+
         map.insert(&item, now)
     };
+
     assert_eq!(put(100), (RemovalCounts::default(), true));
     assert_eq!(put(5000), (RemovalCounts::default(), false));
     assert_eq!(map.peek_key(b"k", now).unwrap().value.len(), 100);
@@ -59,9 +64,11 @@ async fn a_new_write_is_readable_however_full_the_cache_is() {
     let node = node_with_memory(BOUND_BYTES);
     let grants: Vec<_> = (0..16).map(|partition| grant(partition, 1)).collect();
     node.cache.on_own(&grants).await.unwrap();
+
     for number in 0..2000_usize {
         let grant = &grants[number * 7 % 16];
         let key = format!("key:{}", number % 90);
+
         // Rewrite the same keys with other lengths, so that existing entries grow.
         let value = json_string(100 + number * 7919 % 60_000);
         node.set(grant, key.as_bytes(), &value, None).await;
@@ -76,9 +83,11 @@ async fn a_busy_partition_uses_what_idle_ones_leave_and_yields_when_they_become_
     node.cache.on_own(&grants).await.unwrap();
     fill(&node, &grants[0], 2000, 1000).await;
     assert!(node.cache.stats().bytes > BOUND_BYTES * 3 / 4, "{:?}", node.cache.stats());
+
     for grant in &grants[1..] {
         fill(&node, grant, 2000, 1000).await;
     }
+
     // Every partition, including the first, now has about an equal share.
     node.cache.discard(PartitionId::new(0)).await;
     let remaining_bytes = node.cache.stats().bytes;
@@ -94,15 +103,20 @@ async fn memory_of_expired_and_of_discarded_entries_is_used_by_others() {
     let first = grant(1, 1);
     let second = grant(2, 1);
     let third = grant(3, 1);
+
     node.cache.on_own(&[first.clone(), second.clone(), third.clone()]).await.unwrap();
+
     for number in 0..700 {
         node.set(&first, format!("key:{number}").as_bytes(), &json_string(1000), Some(1)).await;
     }
+
     assert_eq!(node.cache.stats().evicted, 0);
     node.clock.advance(Duration::from_secs(1));
+
     while node.sweep(100) == 100 {}
     fill(&node, &second, 650, 1000).await;
     assert_eq!(node.cache.stats().evicted, 0);
+
     node.cache.discard(PartitionId::new(2)).await;
     fill(&node, &third, 650, 1000).await;
     assert_eq!(node.cache.stats().evicted, 0);
@@ -114,10 +128,12 @@ async fn an_entry_that_can_never_fit_is_rejected_and_the_old_one_stays() {
     let grant = grant(0, 1);
     node.own(&grant).await;
     node.set(&grant, b"k", b"1", None).await;
+
     let rejected = node.try_set(&grant, b"k", &json_string(60_000), None).await.unwrap_err();
     assert_eq!(rejected.code, "too_large");
     assert!(rejected.message.contains("60000 bytes") && rejected.message.contains("limit of 50000"), "{rejected}");
     assert_eq!(node.get(&grant, b"k").await.unwrap().value, b"1");
+
     node.set(&grant, b"k", &json_string(35_000), None).await;
     assert_eq!(node.get(&grant, b"k").await.unwrap().value.len(), 35_000);
 }
@@ -127,16 +143,19 @@ async fn entries_read_again_outlive_a_scan_of_entries_written_once() {
     let node = node_with_memory(BOUND_BYTES);
     let grant = grant(0, 1);
     node.own(&grant).await;
+
     for number in 0..100 {
         let key = format!("hot:{number}");
         node.set(&grant, key.as_bytes(), &json_string(1000), None).await;
         node.get(&grant, key.as_bytes()).await;
     }
+
     fill(&node, &grant, 5000, 1000).await;
     let mut survivors = 0;
     for number in 0..100 {
         survivors += usize::from(node.get(&grant, format!("hot:{number}").as_bytes()).await.is_some());
     }
+
     assert!(survivors >= 95, "{survivors} of 100 survived");
 }
 
@@ -152,14 +171,17 @@ async fn unread_entries_are_evicted_oldest_first_even_while_the_capacity_changes
     let node = node_with_memory(BOUND_BYTES);
     let grants: Vec<_> = (0..4).map(|partition| grant(partition, 1)).collect();
     node.cache.on_own(&grants).await.unwrap();
+
     for number in 0..2100 {
         node.set(&grants[number % 4], format!("key:{number}").as_bytes(), &json_string(500), None).await;
+
         if number == 2050 {
             assert!(node.cache.stats().evicted > 0);
             node.cache.share_memory(BOUND_BYTES / 8);
             node.sweep(10);
         }
     }
+
     assert_eq!(stored(&node, 2000..2100, &grants).len(), 100, "the last 5% are all there");
     let all = stored(&node, 0..2100, &grants);
     for partition in 0..4 {
@@ -174,13 +196,16 @@ async fn new_entries_have_room_when_all_old_ones_were_read() {
     let node = node_with_memory(BOUND_BYTES);
     let grants = [grant(0, 1)];
     node.own(&grants[0]).await;
+
     for number in 0..1040 {
         let key = format!("key:{number}");
         node.set(&grants[0], key.as_bytes(), &json_string(1000), None).await;
+
         if number < 1000 {
             node.get(&grants[0], key.as_bytes()).await;
         }
     }
+
     node.cache.share_memory(BOUND_BYTES / 8);
     node.sweep(10);
     assert_eq!(stored(&node, 1000..1040, &grants).len(), 40);
@@ -192,12 +217,15 @@ async fn a_smaller_node_keeps_the_read_and_the_newest_entries_of_a_snapshot() {
     let epoch_1 = grant(0, 1);
     owner.own(&epoch_1).await;
     fill(&owner, &epoch_1, 400, 1000).await;
+
     for number in 200..220 {
         owner.get(&epoch_1, format!("key:{number}").as_bytes()).await;
     }
+
     let chunks = owner.cache.snapshot(&epoch_1, 100_000).await.unwrap().try_collect().await.unwrap();
     let successor = node_with_memory(100_000);
     let epoch_2 = [grant(0, 2)];
+
     successor.cache.restore(&epoch_2[0], chunks, Duration::ZERO).await.unwrap();
     let kept = stored(&successor, 0..400, &epoch_2);
     assert!((60..100).contains(&kept.len()), "{kept:?}");
@@ -285,6 +313,7 @@ async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
         let command = Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] };
         let response = owner.native(&epoch_1, b"", &command).await.unwrap();
         let CacheResponse::Entries { chunk } = decode(&response).unwrap() else { panic!("not a response to fetch") };
+
         (response.slice_ref(chunk), version_before)
     };
     let restore = |(chunk, version_before): (Bytes, Version)| {
@@ -293,6 +322,7 @@ async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
             Ok(())
         })
         .unwrap();
+
         store.local_version(id, b"k")
     };
 

@@ -20,6 +20,7 @@ fn golden_lines(kind: &str) -> Vec<(&'static str, Vec<u8>)> {
     let words = GOLDEN.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
     let found: Vec<_> = words.map(|(name, hex)| (name, unhex(hex))).collect();
     assert!(!found.is_empty(), "no line of kind {kind}");
+
     found
 }
 
@@ -67,6 +68,7 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
     let found = FoundEntry { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
     let metadata = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
     let backlog = WriteBacklog { upto: version, uncommitted: 300, tried_within_ms: Some(1200), has_superseded: true };
+
     vec![
         ("answer.got", CacheResponse::Got(Some(found))),
         ("answer.none", CacheResponse::Got(None)),
@@ -109,9 +111,11 @@ async fn snapshot() -> Vec<Bytes> {
     let node = node();
     let epoch_1 = grant(0, 1);
     node.own(&epoch_1).await;
+
     let set = Command::Set { value: b"x", content_type: b"text/plain", ttl_ms: Some(1500), condition: Condition::NONE };
     node.native(&epoch_1, b"user:1", &set).await.unwrap();
     node.clock.advance(Duration::from_millis(300));
+
     node.cache.snapshot(&epoch_1, 4096).await.unwrap().try_collect().await.unwrap()
 }
 
@@ -121,6 +125,7 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
     for command in commands() {
         written.push(format!("{} {}", command.name(), hex(&encode(&command, 0).unwrap())));
     }
+
     let selector = crate::cache::model::selector::Selector::Tag(b"t");
     for command in [
         Command::List { selector, after: None, limit: 9 },
@@ -138,16 +143,21 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
         assert_eq!(decode::<Command<'_>>(&bytes).unwrap(), command);
         written.push(format!("{} {}", command.name(), hex(&bytes)));
     }
+
     let add = Command::Add { by: "-2.5".parse().unwrap(), ttl_ms: None, new_ttl_ms: Some(1500) };
     written.push(format!("add {}", hex(&encode(&add, 0).unwrap())));
     assert_eq!(decode::<Command<'_>>(&encode(&add, 0).unwrap()).unwrap(), add);
+
     written.push(format!("inspect-with-tags {}", hex(&encode(&Command::InspectWithTags, 0).unwrap())));
+
     for (name, response) in responses() {
         written.push(format!("{name} {}", hex(&encode(&response, 0).unwrap())));
     }
+
     for chunk in snapshot().await {
         written.push(format!("snapshot {}", hex(&chunk)));
     }
+
     for (name, entry, is_latest) in
         [("requeue", Some((b"1"[..].into(), b""[..].into())), true), ("requeue-superseded", None, false)]
     {
@@ -155,8 +165,10 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
         let requeue = Effect::Requeued { write: PendingWrite::moved(b"p", &write, version(2, 9)), is_latest };
         written.push(format!("change.{name} {}", hex(&requeue.encode(None, None))));
     }
+
     let renewed = Effect::Set { key: b"pk", value: b"1", content_type: b"", ttl_ns: Some(7), age_ns: 0 };
     written.push(format!("change.renewal {}", hex(&renewed.encode_renewal(version(2, 3)))));
+
     let golden: Vec<_> = golden_lines("today").iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect();
     assert_eq!(
         written,
@@ -173,17 +185,21 @@ async fn messages_and_snapshots_decode_from_the_golden_lines() {
     for command in commands() {
         assert_eq!(decode::<Command<'_>>(golden_bytes(command.name())).unwrap(), command);
     }
+
     for (name, response) in responses() {
         assert_eq!(decode::<CacheResponse<'_>>(golden_bytes(name)).unwrap(), response);
     }
+
     for release in ["today", "before"] {
         let lines = golden_lines(release);
         let chunks = lines.iter().filter(|(name, _)| *name == "snapshot");
         let chunks: Vec<Bytes> = chunks.map(|(_, bytes)| Bytes::copy_from_slice(bytes)).collect();
         let node = node();
         let epoch_2 = grant(0, 2);
+
         node.cache.restore(&epoch_2, chunks, Duration::ZERO).await.unwrap();
         node.own(&epoch_2).await;
+
         let expected =
             ReadEntry { value: b"x".to_vec(), version: version(1, 1), age_ms: 300, remaining_ttl_ms: Some(1200) };
         assert_eq!(node.get(&epoch_2, b"user:1").await, Some(expected), "{release}");
@@ -201,11 +217,13 @@ async fn newer_formats_and_trailing_bytes_are_rejected_with_the_reason() {
             response if response.starts_with("answer.") => decode::<CacheResponse<'_>>(&bytes).unwrap_err().message,
             _ => decode::<Command<'_>>(&bytes).unwrap_err().message,
         };
+
         let expected_reason = match bytes[0] {
             1 if name == "later" => "unknown operation",
             1 => "trailing bytes",
             _ => "unsupported format 2; supported: 1",
         };
+
         assert!(message.contains(expected_reason), "{name}: {message}");
     }
 }

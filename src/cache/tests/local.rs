@@ -41,6 +41,7 @@ impl Clock for TrippingClock {
         if self.is_armed.load(Ordering::SeqCst) {
             self.gate.close();
         }
+
         Time::ZERO
     }
 }
@@ -68,6 +69,7 @@ impl Owner {
         let gate = Gate::with_suspension(Arc::clone(&ring_clock), Duration::from_secs(60));
         let log = FakeChangeLog::new(1, 1);
         let token = grant(0, 1).token;
+
         log.commit(version(1, u64::MAX));
         let clock = Arc::new(TrippingClock { gate: Arc::clone(&gate), is_armed: AtomicBool::new(false) });
         let me = NodeId { node: NodeName::new("node-1").unwrap(), incarnation: token.incarnation };
@@ -76,11 +78,13 @@ impl Owner {
         let shared_log = wrap_log(Arc::clone(&gate), log.clone());
         let new_grant = |id| Grant::new(PartitionId::new(id), grant(id, 1).token, Validity::new(Arc::clone(&gate)));
         let grants: Vec<_> = (0..count).map(|id| new_grant(id).with_log(Arc::clone(&shared_log))).collect();
+
         service.on_own(&grants).await.unwrap();
         let partitions = PartitionCount::new(count).unwrap();
         let bus = Arc::new(MemSwitch::new(1).bus());
         let table = RouteTable::new(RingName::new("r").unwrap(), partitions);
         let notices = Arc::<Notices>::default();
+
         let server = Server::new(ServerParts {
             me,
             partitions,
@@ -94,15 +98,19 @@ impl Owner {
             notices: Arc::clone(&notices),
             observer: Arc::new(Unobserved),
         });
+
         for grant in grants {
             server.serve_partition(grant);
         }
+
         let chance = RandomSource::seeded(1);
         let key_hash = KeyHash::Xxh3;
         let router = Router::new(RouterParts { bus, table, clock: ring_clock, chance, key_hash, partitions });
+
         router.set_server(Some(Arc::clone(&server)));
         let owner = Self { client: CacheClient::new(Arc::new(router), service.limits()), server, notices, clock, log };
         owner.renew_lease();
+
         owner
     }
 
@@ -126,6 +134,7 @@ impl Owner {
         let response = batch::run(&self.client, commands.to_string().as_bytes(), 1 << 20).await.unwrap();
         let response: Value = serde_json::from_slice(&response).unwrap();
         let summary = |answer: &Value| answer.get("value").unwrap_or(&answer["error"]["code"]).clone();
+
         response["answers"].as_array().unwrap().iter().map(summary).collect()
     }
 }
@@ -141,6 +150,7 @@ async fn a_local_write_has_a_request_id_only_if_its_caller_gives_one_or_it_waits
     for client in [cache(), cache().with_request_id("mine"), cache().with_consistency(Consistency::Quorum)] {
         client.increment("k".into(), 1, None).await.unwrap();
     }
+
     assert_eq!(owner.recorded_writes(), [false, true, true]);
 }
 
@@ -157,6 +167,7 @@ async fn a_batch_keeps_its_order_when_only_some_commands_can_take_the_short_path
 #[tokio::test(start_paused = true)]
 async fn a_local_put_has_no_effect_if_it_is_declined_and_is_then_routed() {
     use crate::cache::{Condition, ContentType, NewEntry, after_local_attempt, put_local};
+
     let owner = Owner::start().await;
     let entry = |value: &'static [u8]| NewEntry { value: value.into(), content_type: ContentType::JSON, ttl: None };
     let put = async |value| put_local(&owner.client, b"k", &entry(value), &Condition::NONE).await;
@@ -180,12 +191,16 @@ async fn no_result_is_returned_if_the_lease_ends_during_the_execution() {
     let owner = Owner::start().await;
     owner.lose_lease_in_next_command();
     assert_eq!(owner.client.set("k".into(), "1".into(), None).await.unwrap_err().code(), "unknown");
+
     owner.lose_lease_in_next_command();
     assert_eq!(owner.client.get("k".into()).await.unwrap_err().code(), "unavailable");
+
     owner.lose_lease_in_next_command();
     assert_eq!(owner.batch(json!([command("get")])).await, ["unavailable"]);
+
     owner.lose_lease_in_next_command();
     assert_eq!(owner.batch(json!([command("incr"), command("get")])).await, ["unknown", "unknown"]);
+
     owner.renew_lease();
     assert_eq!(owner.batch(json!([command("get")])).await, [2], "each write was executed once");
 }
@@ -218,6 +233,7 @@ impl ChangeLog for SuspendingLog {
 async fn the_partitions_of_a_batch_are_confirmed_at_the_same_time() {
     let owner = Owner::with_partitions(8, |gate, _| Arc::new(SuspendingLog(gate))).await;
     tokio::time::advance(Duration::from_secs(1)).await;
+
     let reads = (0..40).map(|number| json!({ "command": "get", "key": format!("key:{number}") }));
     let started_at = Instant::now();
     let values = owner.batch(reads.chain([command("incr")]).collect()).await;
@@ -233,10 +249,12 @@ async fn a_command_with_a_duplicate_field_fails_alone_and_a_syntax_error_fails_t
     let response: Value = serde_json::from_slice(&run(body).await.unwrap()).unwrap();
     assert!(response["answers"][0]["error"]["message"].as_str().unwrap().contains("duplicate field `by`"));
     assert_eq!((&response["answers"][1]["value"], owner.log.take().len()), (&json!(1), 1));
+
     for rest in [&b",]"[..], b"]]", b",{\"key\":\"\xff\"}]", b",{\"value\":01}]"] {
         let body = [br#"[{"command":"incr","key":"k"}"#, rest].concat();
         assert_eq!(run(&body).await.unwrap_err().code, "bad_request", "{}", body.escape_ascii());
     }
+
     assert_eq!(owner.log.take(), []);
 }
 
@@ -246,6 +264,7 @@ async fn a_handoff_waits_for_a_local_execution_and_admits_no_other() {
     let execution = LocalExecution::begin(&owner.server, PARTITION).unwrap();
     owner.server.park_partition(PARTITION, Epoch::new(1));
     assert!(LocalExecution::begin(&owner.server, PARTITION).is_none() && owner.notices.next().now_or_never().is_none());
+
     drop(execution);
     assert_eq!(owner.notices.next().now_or_never(), Some(vec![Notice::Idle(PARTITION, Epoch::new(1))]));
 }
@@ -254,9 +273,11 @@ async fn a_handoff_waits_for_a_local_execution_and_admits_no_other() {
 async fn a_loop_of_local_commands_lets_other_tasks_run() {
     let owner = Owner::start().await;
     let other_task = tokio::spawn(async {});
+
     for _ in 0..1000 {
         owner.client.get("k".into()).await.unwrap();
     }
+
     assert!(other_task.is_finished());
 }
 
@@ -274,18 +295,23 @@ async fn a_batch_gives_the_same_responses_on_the_short_path_as_on_the_routed_one
             { "command": "exists" },
             { "command": "append", "value": "a" },
         ]);
+
         for command in commands.as_array_mut().unwrap() {
             (command["key"], command["consistency"]) = ("k".into(), level.into());
         }
+
         let owner = Owner::start().await;
         let response = batch::run(&owner.client, commands.to_string().as_bytes(), 1 << 20).await.unwrap();
+
         // A routed `get-or-set` that finds the entry uses up a version, and the short path's does not.
         let mut response: Value = serde_json::from_slice(&response).unwrap();
         for answer in response["answers"].as_array_mut().unwrap() {
             answer.as_object_mut().unwrap().remove("version");
         }
+
         assert_eq!(owner.recorded_writes().last(), Some(&true), "an append is always routed");
         responses.push(response);
     }
+
     assert_eq!(responses[0], responses[1]);
 }

@@ -23,19 +23,24 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
     let node = node_with_memory(BOUND_BYTES);
     let grant = grant(0, 1);
     assert_eq!(node.cache.share_memory(0), Some(BOUND_BYTES / 8), "free memory is unknown before the first partition");
+
     node.own(&grant).await;
     node.sweep(10);
     assert!(node.cache.share_memory(0) > Some(BOUND_BYTES), "an empty cache offers all its memory");
+
     fill(&node, &grant).await;
     assert!(node.cache.stats().bytes > BOUND_BYTES * 8 / 10);
+
     // The ring uses more than its share. It gets a lower allowance, and no entry is evicted for the excess.
     let allowance = node.cache.share_memory(BOUND_BYTES / 2).unwrap();
     assert!((BOUND_BYTES / 8..BOUND_BYTES / 6).contains(&allowance), "{allowance}");
+
     node.sweep(10);
     let used_bytes = node.cache.stats().bytes;
     let bound = BOUND_BYTES * 7 / 8;
     assert!(used_bytes <= bound && used_bytes > bound * 8 / 10, "{used_bytes}");
     assert_eq!(node.cache.stats().capacity_bytes, bound);
+
     node.cache.share_memory(0);
     node.sweep(10);
     fill(&node, &grant).await;
@@ -48,9 +53,11 @@ async fn entries_yield_to_replication_logs_that_cannot_shrink() {
     let grant = grant(0, 1);
     node.own(&grant).await;
     fill(&node, &grant).await;
+
     for (required_mib, capacity_mib) in [(8, 8), (11, 5), (100, 4), (0, 8)] {
         node.cache.require_memory(required_mib << 20);
         node.sweep(10);
+
         let stats = node.cache.stats();
         assert_eq!(stats.capacity_bytes, capacity_mib << 20, "{required_mib} MiB required");
         assert!(stats.bytes <= stats.capacity_bytes, "{required_mib} MiB required");
@@ -87,15 +94,20 @@ async fn lagging_replicas_delay_a_write_briefly_and_never_a_read() {
     let log = Arc::new(LaggingLog { inner: FakeChangeLog::new(2, 2), is_lagging: AtomicBool::new(false) });
     let node = node();
     let grant = grant(0, 1).with_log(log.clone());
+
     node.own(&grant).await;
     assert!(node.set(&grant, b"k", b"1", None).now_or_never().is_some(), "an eventual write does not wait");
+
     log.is_lagging.store(true, Ordering::Relaxed);
     assert!(node.get(&grant, b"k").now_or_never().is_some());
+
     let write = node.set(&grant, b"k", b"2", None);
     pin_mut!(write);
     assert!((&mut write).now_or_never().is_none());
+
     log.inner.commit(version(1, 2));
     assert_eq!((&mut write).now_or_never(), Some(version(1, 2)));
+
     // The write gets its response even though no replica acknowledges it.
     let limit = Duration::from_secs(2);
     assert_eq!(tokio::time::timeout(limit, node.set(&grant, b"k", b"3", None)).await, Ok(version(1, 3)));

@@ -49,6 +49,7 @@ fn node_with_memory(memory_bytes: u64) -> Node {
     let clock = Arc::new(ManualClock::default());
     let node = NodeName::new("node-1").unwrap();
     let config = CacheConfig { memory_bytes, max_value_bytes: 100_000, node };
+
     Node { cache: CacheService::new(config, clock.clone()), clock }
 }
 
@@ -63,6 +64,7 @@ pub(super) fn grant(partition: u16, epoch: u64) -> Grant {
         epoch: Epoch::new(epoch),
         incarnation: Incarnation { start: 1, id: Uuid::from_u128(2) },
     };
+
     let gate = Gate::closed(Arc::new(ManualClock::default()));
     Grant::new(PartitionId::new(partition), token, Validity::new(gate))
 }
@@ -132,6 +134,7 @@ impl Node {
             Some(ttl_ms) => Command::Touch { ttl_ms, condition },
             None => Command::Persist { condition },
         };
+
         let response = self.native(grant, key, &command).await.unwrap();
         let CacheResponse::Changed(version) = decode(&response).unwrap() else { panic!("not a response to touch") };
         version
@@ -142,6 +145,7 @@ impl Node {
         let CacheResponse::Deleted { existed, version } = decode(&response).unwrap() else {
             panic!("not a response to delete")
         };
+
         (existed, version)
     }
 }

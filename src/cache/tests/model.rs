@@ -27,6 +27,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0usize..10).prop_map(|max_entries| Step::Sweep { max_entries }),
         1 => Just(Step::Handoff),
     ];
+
     prop::collection::vec(step, 1..120)
 }
 
@@ -57,6 +58,7 @@ impl Model {
         let Expected { len, version, written_ms, deadline_ms } = *self.entries.get(&key)?;
         let remaining_ttl_ms = deadline_ms.map(|deadline| deadline.saturating_sub(self.now_ms));
         let alive = remaining_ttl_ms != Some(0);
+
         alive.then(|| ReadEntry {
             value: json_string(len),
             version,
@@ -71,9 +73,11 @@ impl Model {
         if ttl_ms.is_none() && current.remaining_ttl_ms.is_none() {
             return Some(current.version);
         }
+
         let version = self.next_version();
         let now_ms = self.now_ms;
         let entry = self.entries.get_mut(&key)?;
+
         (entry.version, entry.deadline_ms) = (version, ttl_ms.map(|ttl| now_ms + ttl));
         Some(version)
     }
@@ -83,13 +87,16 @@ async fn run(steps: Vec<Step>) {
     let mut node = node();
     let mut model = Model { epoch: 1, ..Model::default() };
     let mut grant = super::grant(0, 1);
+
     node.own(&grant).await;
+
     for step in steps {
         match step {
             Step::Set { key, len, ttl_ms } => {
                 let version = model.next_version();
                 let written_ms = model.now_ms;
                 let deadline_ms = ttl_ms.map(|ttl| model.now_ms + ttl);
+
                 model.entries.insert(key, Expected { len, version, written_ms, deadline_ms });
                 assert_eq!(node.set(&grant, &[key], &json_string(len), ttl_ms).await, version);
             }
@@ -112,6 +119,7 @@ async fn run(steps: Vec<Step>) {
                 let next = super::node();
                 let chunks = node.cache.snapshot(&grant, 16_384).await.unwrap();
                 let chunks = futures::TryStreamExt::try_collect(chunks).await.unwrap();
+
                 grant = super::grant(0, model.epoch);
                 next.cache.restore(&grant, chunks, Duration::ZERO).await.unwrap();
                 next.own(&grant).await;
@@ -119,6 +127,7 @@ async fn run(steps: Vec<Step>) {
             }
         }
     }
+
     node.sweep(usize::MAX);
     let alive = (0..20).filter(|key| model.get(*key).is_some()).count();
     assert_eq!(node.cache.stats().entries, alive as u64);

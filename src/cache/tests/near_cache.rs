@@ -28,6 +28,7 @@ impl Caller for FakeOwner {
         let delay = *self.request_delay.lock().unwrap();
         tokio::time::sleep(delay).await;
         self.calls.lock().unwrap().push(operation.to_owned());
+
         let grant = grant(0, 9);
         let payload = self.node.cache.handle(&grant, request(operation, &key, payload, Form::Native)).await?;
         Ok(Reply { partition: grant.partition, node: NodeName::new("node-1").unwrap(), epoch: grant.epoch(), payload })
@@ -46,6 +47,7 @@ impl Caller for FakeOwner {
         for OneCall { key, operation, payload, .. } in calls {
             replies.push(self.call(key, &operation, payload, timeout).await);
         }
+
         let delay = *self.response_delay.lock().unwrap();
         tokio::time::sleep(delay).await;
         replies
@@ -63,6 +65,7 @@ impl TwoClients {
     async fn new(max_bytes: u64) -> Self {
         let node = node();
         node.own(&grant(0, 9)).await;
+
         let clock = Arc::clone(&node.clock);
         let owner = Arc::new(FakeOwner {
             node,
@@ -70,6 +73,7 @@ impl TwoClients {
             response_delay: Mutex::default(),
             request_delay: Mutex::default(),
         });
+
         let direct = CacheClient::new(owner.clone(), Limits { max_value_bytes: 4096 });
         let near = direct.clone().with_near_cache_in((max_bytes, MAX_STALENESS), clock, Process::real());
         Self { near, direct, owner }
@@ -112,19 +116,25 @@ async fn repeated_reads_are_local_and_other_writes_are_seen_within_the_bound() {
     let clients = TwoClients::new(1 << 20).await;
     clients.direct.set(KEY, json("1"), None).await.unwrap();
     clients.warm().await;
+
     for _ in 0..100 {
         assert_eq!(clients.read().await.as_deref(), Some(&b"1"[..]));
     }
+
     assert_eq!(clients.take_owner_reads(), 0);
     clients.direct.set(KEY, json("2"), None).await.unwrap();
+
     let (reply, staleness) = clients.near.read(KEY).await.unwrap();
     assert_eq!(reply.found.unwrap().value, json("1"), "no poll has run since the write");
     assert!(staleness.is_some_and(|staleness| staleness < MAX_STALENESS), "{staleness:?}");
+
     clients.advance(MAX_STALENESS / 2).await;
     assert_eq!(clients.read().await.as_deref(), Some(&b"2"[..]));
+
     clients.direct.invalidate(&Selection::All).await.unwrap();
     clients.advance(MAX_STALENESS / 2).await;
     assert_eq!(clients.read().await, None);
+
     clients.take_owner_reads();
     assert_eq!((clients.read().await, clients.take_owner_reads()), (None, 0), "the absence of an entry is cached too");
 }
@@ -136,9 +146,11 @@ async fn a_client_reads_its_own_writes_of_every_kind() {
     clients.warm().await;
     clients.near.increment(KEY, 4, None).await.unwrap();
     assert_eq!(clients.read().await.as_deref(), Some(&b"5"[..]));
+
     let entry = crate::cache::NewEntry { value: json("6"), content_type: crate::cache::ContentType::JSON, ttl: None };
     clients.near.set_many(vec![(KEY, entry)]).await[0].as_ref().unwrap();
     assert_eq!(clients.read().await.as_deref(), Some(&b"6"[..]));
+
     clients.near.invalidate(&Selection::Prefix(json("user:"))).await.unwrap();
     assert_eq!(clients.read().await, None);
 }
@@ -151,8 +163,10 @@ async fn a_read_is_never_older_than_an_earlier_read_or_notification() {
     clients.direct.set(KEY, json("2"), None).await.unwrap();
     clients.near.clone().with_consistency(Consistency::Quorum).get(KEY).await.unwrap();
     assert_eq!(clients.read().await.as_deref(), Some(&b"2"[..]));
+
     clients.warm().await;
     clients.direct.set(KEY, json("3"), None).await.unwrap();
+
     let change = r#"{"event":"set","key":"user:1","version":"9.3","partition":0}"#;
     clients.near.near_listener().unwrap().on_change(&serde_json::from_str(change).unwrap());
     assert_eq!(clients.read().await.as_deref(), Some(&b"3"[..]));
@@ -165,6 +179,7 @@ async fn concurrent_misses_send_one_read_to_the_owner() {
     clients.warm().await;
     clients.near.set(KEY, json("2"), None).await.unwrap();
     *clients.owner.request_delay.lock().unwrap() = Duration::from_millis(5);
+
     let all = futures::future::join_all((0..100).map(|_| clients.read())).await;
     assert!(all.iter().all(|value| value.as_deref() == Some(b"2")));
     assert_eq!(clients.take_owner_reads(), 1);
@@ -176,12 +191,15 @@ async fn a_key_in_use_is_refreshed_in_the_background() {
     clients.direct.set(KEY, json("1"), None).await.unwrap();
     clients.warm().await;
     *clients.owner.request_delay.lock().unwrap() = Duration::from_millis(100);
+
     for _ in 0..300 {
         let started = clients.owner.node.clock.now();
         clients.read().await;
         assert_eq!(clients.owner.node.clock.now(), started, "the read did not wait for the owner");
+
         clients.advance(Duration::from_millis(100)).await;
     }
+
     assert!((2..=3).contains(&clients.take_owner_reads()), "refetches in 30 s");
 }
 
@@ -191,11 +209,13 @@ async fn a_cached_entry_ages_and_expires_on_time() {
     clients.direct.set(KEY, json("1"), Some(Duration::from_millis(700))).await.unwrap();
     clients.warm().await;
     clients.advance(Duration::from_millis(300)).await;
+
     let GetReply { found, .. } = clients.near.get(KEY).await.unwrap();
     let entry = found.unwrap();
     assert_eq!(clients.take_owner_reads(), 0);
     assert!(entry.age >= Duration::from_millis(350), "{:?}", entry.age);
     assert!(entry.remaining_ttl.unwrap() <= Duration::from_millis(350), "{:?}", entry.remaining_ttl);
+
     clients.advance(Duration::from_millis(400)).await;
     assert_eq!(clients.read().await, None);
 }
@@ -208,13 +228,17 @@ async fn reported_staleness_after_overwrite(poll_delay: Duration) -> Duration {
     clients.warm().await;
     *clients.owner.response_delay.lock().unwrap() = poll_delay;
     clients.owner.calls.lock().unwrap().clear();
+
     while clients.owner.calls.lock().unwrap().is_empty() {
         clients.advance(Duration::from_millis(10)).await;
     }
+
     clients.direct.set(KEY, json("2"), None).await.unwrap();
     clients.advance(poll_delay + Duration::from_millis(20)).await;
+
     let (reply, staleness) = clients.near.read(KEY).await.unwrap();
     assert_eq!(reply.found.unwrap().value, json("1"));
+
     staleness.unwrap()
 }
 
@@ -222,6 +246,7 @@ async fn reported_staleness_after_overwrite(poll_delay: Duration) -> Duration {
 async fn a_late_poll_response_does_not_understate_staleness() {
     let poll_delay = Duration::from_millis(400);
     assert!(reported_staleness_after_overwrite(poll_delay).await >= poll_delay);
+
     let _guard_disabled = without(&[Guard::NearSent]);
     assert!(
         reported_staleness_after_overwrite(poll_delay).await < poll_delay,
@@ -236,6 +261,7 @@ async fn reads_at_a_higher_level_or_from_the_owner_bypass_the_near_cache() {
     clients.warm().await;
     clients.near.clone().with_reads_from(crate::types::ReadFrom::Owner).get(KEY).await.unwrap();
     assert_eq!(clients.take_owner_reads(), 1);
+
     clients.near.clone().with_consistency(Consistency::Quorum).get(KEY).await.unwrap();
     assert_eq!(clients.take_owner_reads(), 1);
 }
@@ -250,9 +276,11 @@ async fn the_size_limit_holds_and_polling_stops_without_reads() {
         clients.advance(Duration::from_millis(10)).await;
         clients.near.get(key).await.unwrap();
     }
+
     clients.owner.node.cache.register_near_cache(&clients.near);
     let stats = clients.owner.node.cache.near_stats().unwrap();
     assert!(stats.entries > 20 && stats.bytes <= 64 << 10, "{stats:?}");
+
     clients.advance(Duration::from_secs(12)).await;
     clients.owner.calls.lock().unwrap().clear();
     clients.advance(Duration::from_secs(5)).await;
@@ -266,6 +294,7 @@ async fn a_batch_combines_cached_and_fetched_keys() {
     clients.direct.set(KEY, json("1"), None).await.unwrap();
     clients.direct.set(other.clone(), json("2"), None).await.unwrap();
     clients.warm().await;
+
     let found = clients.near.get_many(vec![other.clone(), KEY, other]).await;
     let values: Vec<_> = found.into_iter().map(|reply| reply.unwrap().found.unwrap().value).collect();
     assert_eq!(values, [json("2"), json("1"), json("2")]);

@@ -12,14 +12,18 @@ async fn the_rejection_of_a_write_is_reported_even_if_the_key_has_no_entry() {
         let owner = node();
         let epoch_1 = grant(0, 1);
         owner.own(&epoch_1).await;
+
         let store = &owner.cache.store;
         let written = owner.set(&epoch_1, b"other", b"1", None).await;
         store.feed.is_watched.store(true, Ordering::Relaxed);
+
         let partition = store.partition(epoch_1.partition).unwrap();
         partition.write().outbox.add(b"", written, b"k", entry);
         partition.write().outbox.note_rejection(b"", written, "no");
+
         let evict = || writes::delete(store, &CommandContext::new(&epoch_1, b"k"), &Condition::if_version(written));
         assert!(evict().is_ok() && evict().is_ok());
+
         let changes = store.feed.take().changes;
         assert!(
             matches!(&changes[..], [change] if change.starts_with(r#"{"event":"delete","key":"k""#)),

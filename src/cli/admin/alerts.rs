@@ -44,6 +44,7 @@ pub(in crate::cli) async fn alerts(args: AlertsArgs) -> CommandResult {
         [] => output.line("no alerts in the last hour"),
         alerts => alerts.iter().try_for_each(|alert| write_alert(alert, &mut output)),
     }?;
+
     match health.alerts.iter().find(|alert| args.check && alert.is_active()) {
         Some(alert) => Err(CliError::new(Code::NotSafe, format!("{} is active: {}", alert.name, alert.hint)).into()),
         None => Ok(()),
@@ -54,6 +55,7 @@ fn write_alert(alert: &Alert, output: &mut Output) -> CommandResult {
     if !alert.is_active() {
         return output.line(&output.paint(Style::new().dimmed(), &line(alert)));
     }
+
     output.line(&output.paint(AnsiColor::Yellow.on_default(), &line(alert)))?;
     output.line(&one_line(&format!("  {}", alert.hint)))
 }
@@ -65,6 +67,7 @@ pub(super) fn line(alert: &Alert) -> String {
         None => format!("active for {}", format_seconds(alert.raised_seconds_ago)),
         Some(seconds) => format!("resolved {} ago", format_seconds(seconds)),
     };
+
     let subject = alert.node.as_ref().map_or("the ring", NodeName::as_str);
     one_line(&format!("{}, {subject}, {when}: {}", alert.name, alert.detail))
 }

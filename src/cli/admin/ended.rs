@@ -52,6 +52,7 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
             )
             .into());
         };
+
         file.read().map_err(read_error)?
     } else {
         None
@@ -70,6 +71,7 @@ pub(in crate::cli) async fn ended(args: EndedArgs) -> CommandResult {
                 false => error.into(),
             })?;
         }
+
         report.node = Some(incarnation.node.node);
     }
     let mut output = args.client.output();

@@ -56,11 +56,13 @@ impl JournalArgs {
     async fn query(&self) -> Result<JournalQuery, CliError> {
         let mut key_hash = KeyHash::default();
         let mut partitions = PartitionCount::DEFAULT;
+
         if self.key.is_some() {
             // Read the settings from the bucket, which works even if no node is running.
             let overview = self.client.admin().await?.overview(Duration::ZERO).await?;
             (key_hash, partitions) = (overview.key_hash.parse().unwrap_or_default(), overview.partition_count);
         }
+
         let Self { since, until, kind, node, partition, key, .. } = self;
         let flags = [
             ("since", since),
@@ -70,6 +72,7 @@ impl JournalArgs {
             ("partition", partition),
             ("key", key),
         ];
+
         let filters = flags.into_iter().filter_map(|(name, text)| Some((name.to_owned(), text.clone()?)));
         JournalQuery::parse(filters, |key| key_hash.partition(key.as_bytes(), partitions))
             .map_err(|error| CliError::new(Code::Usage, error.describe("--")))
@@ -81,6 +84,7 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
     let mut query = args.query().await?;
     let mut output = args.client.output();
     let journal = Journal::of(&args.client.connect().await?, &args.client.platform);
+
     let print_entries = async {
         if write_all(&journal, &mut query, &mut output).await? == 0 && !output.json {
             eprintln!(
@@ -88,11 +92,14 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
                  --partition, --key)"
             );
         }
+
         if !args.follow {
             return Ok(());
         }
+
         loop {
             tokio::time::sleep(FOLLOW_INTERVAL).await;
+
             match write_all(&journal, &mut query, &mut output).await {
                 // NATS may restart, or the stream may be recreated, while following.
                 Err(Stop::Failed(CliError { code: Code::Nats | Code::NotFound, .. })) => {}
@@ -100,6 +107,7 @@ pub(in crate::cli) async fn journal(args: JournalArgs) -> CommandResult {
             }
         }
     };
+
     tokio::select! {
         result = print_entries => result,
         _ = signals.next() => Ok(()),
@@ -116,9 +124,11 @@ async fn write_all(journal: &Journal, query: &mut JournalQuery, output: &mut Out
         for entry in &page.entries {
             if output.json { output.document(entry) } else { output.line(&one_line(&line(entry))) }?;
         }
+
         if let Some(scanned_until) = page.scanned_until {
             *query = query.clone().since(scanned_until + Duration::from_nanos(1));
         }
+
         written += page.entries.len();
         let Some(cursor) = page.cursor else { return Ok(written) };
         next = next.after(cursor);
@@ -157,6 +167,7 @@ fn field(kind: &str, name: &str, value: &Value) -> String {
         ("detected_by", "its supervisor") => "the node's supervisor",
         (_, other) => other,
     };
+
     if name == "why" { format!("reason: {text}") } else { format!("{} {text}", name.replace('_', " ")) }
 }
 

@@ -30,9 +30,11 @@ impl StreamLag {
         let reports = BTreeMap::from_iter(
             loads.iter().filter(is_live).filter_map(|load| Some((&load.node, load.consumer.as_ref()?))),
         );
+
         let partitions = BTreeMap::from_iter(overview.partitions.iter().filter_map(|entry| {
             Some((entry.partition, *reports.get(entry.owner.as_ref()?)?.partitions.get(&entry.partition)?))
         }));
+
         Some(Self {
             stream: reports.values().next()?.stream.clone(),
             lag: reports.values().map(|report| report.lag).sum(),
@@ -52,8 +54,10 @@ impl StreamLag {
                 summary += &format!(", {label}: {count}");
             }
         }
+
         let mut behind = Vec::from_iter(self.partitions.iter().filter(|(_, lag)| **lag > 0));
         behind.sort_by_key(|(_, lag)| Reverse(**lag));
+
         let listed =
             behind.iter().take(LISTED_MAX).map(|(partition, lag)| ("", format!("partition {partition}: lag {lag}")));
         let more =

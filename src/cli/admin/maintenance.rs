@@ -110,14 +110,17 @@ pub(in crate::cli) async fn uncordon(args: CordonArgs) -> CommandResult {
 pub(in crate::cli) async fn safe_to_stop(args: NodeArgs) -> CommandResult {
     let mut output = args.client.output();
     let safety = args.client.admin().await?.safe_to_stop(&args.node).await?;
+
     if output.json {
         output.document(&safety)?;
     }
+
     if !safety.safe {
         let reasons: Vec<&str> = safety.reasons.iter().map(|reason| reason.message.as_str()).collect();
         let message = format!("{} is not safe to stop now: {}", args.node, reasons.join("; "));
         return Err(CliError::new(Code::NotSafe, message).into());
     }
+
     if output.json { Ok(()) } else { output.line(&format!("{} can be stopped", args.node)) }
 }
 
@@ -127,6 +130,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     let admin = args.client.admin().await?;
     let steps =
         admin.drain(&args.node, DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good }).await?;
+
     tokio::select! {
         result = follow(steps, &args.node, &args.client.platform, &mut output) => result,
         _ = signals.next() => {
@@ -141,7 +145,9 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output:
     let started = BootClock.now();
     let mut progress = DrainProgressLine { node, remaining: 0, total: 0 };
     let mut redraw = tokio::time::interval(REDRAW_INTERVAL);
+
     redraw.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let step = tokio::select! {
             step = steps.next() => step,
@@ -150,10 +156,12 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output:
                 continue;
             }
         };
+
         let elapsed = BootClock.now().since(started);
         let Some(step) = step.transpose()? else {
             return Err(CliError::internal("cannot follow the drain", "progress updates stopped").into());
         };
+
         if output.json {
             output.document(&TimedStep { step: &step, elapsed_seconds: elapsed.as_secs_f64() })?;
         } else {
@@ -164,10 +172,12 @@ async fn follow(mut steps: DrainSteps, node: &NodeName, ring: &RingName, output:
                     output.line(&format!("{node} has left after {} (ring '{ring}')", format_elapsed(elapsed)))?;
                 }
             }
+
             if !matches!(step, DrainStep::Left { .. }) {
                 output.progress(&progress.text(elapsed))?;
             }
         }
+
         if matches!(step, DrainStep::Left { .. }) {
             return Ok(());
         }
@@ -212,6 +222,7 @@ mod tests {
         let captured = CapturedOutput::default();
         let ring = RingName::new("shop").unwrap();
         let result = follow(steps, &NodeName::new("a").unwrap(), &ring, &mut captured.output(mode)).await;
+
         (result, captured.text())
     }
 
@@ -250,6 +261,7 @@ mod tests {
         let (result, _) =
             follow_and_capture(steps(Err(AdminError::DrainBroken { node, how: "evicted" })), OutputMode::default())
                 .await;
+
         assert!(matches!(result, Err(Stop::Failed(CliError { code: Code::DrainIncomplete, .. }))), "{result:?}");
     }
 }

@@ -260,6 +260,7 @@ fn describe_partitions(summary: &StatusReport<'_>) -> String {
             text.push_str(&format!(", {count} {label}"));
         }
     }
+
     text
 }
 
@@ -267,9 +268,11 @@ fn describe_partitions(summary: &StatusReport<'_>) -> String {
 fn describe_replicas(summary: &StatusReport<'_>) -> String {
     let ConfigView { replicas, consistency, on_loss, .. } = summary.config;
     let mut text = format!("{} per partition", summary.target_replicas);
+
     if summary.target_replicas < replicas.get() {
         text.push_str(&format!(" ({replicas} configured, too few nodes)"));
     }
+
     // If no node is live, nothing is syncing: `copying` then counts replicas that are only planned.
     let syncing = if summary.nodes.iter().any(|node| node.state.is_live()) { summary.copying } else { 0 };
     for (count, label) in [(summary.under_replicated, "under-replicated"), (syncing, "syncing")] {
@@ -277,6 +280,7 @@ fn describe_replicas(summary: &StatusReport<'_>) -> String {
             text.push_str(&format!(", {count} {label}"));
         }
     }
+
     format!("{text}; consistency {consistency}, on-loss {on_loss}")
 }
 
@@ -298,38 +302,47 @@ fn describe_node_counts(nodes: &[NodeOverview]) -> String {
             None => states.push((name, 1)),
         }
     }
+
     if states.is_empty() {
         return "none alive".to_owned();
     }
+
     if let evicted @ 1.. = nodes.iter().filter(|node| node.state == NodeState::Evicted).count() {
         states.push((NodeState::Evicted.as_str(), evicted));
     }
+
     let states: Vec<String> = states.into_iter().map(|(state, count)| format!("{count} {state}")).collect();
     let mut zones: Vec<&str> = live.iter().filter_map(|node| node.zone.as_deref()).collect();
     zones.sort_unstable();
     zones.dedup();
+
     let zones = match zones.as_slice() {
         [] => String::new(),
         [zone] => format!(" in zone {zone}"),
         zones => format!(" in zones {}", zones.join(", ")),
     };
+
     format!("{}{zones}", states.join(", "))
 }
 
 /// Table rows for the operator overrides in force: pause, cordons and pins.
 fn operator_overrides(config: &ConfigView) -> Vec<(&'static str, String)> {
     let mut rows = Vec::new();
+
     if config.paused {
         rows.push(("paused", "no rebalancing until 'nats-ring resume'".to_owned()));
     }
+
     if !config.cordoned.is_empty() {
         let nodes: Vec<&str> = config.cordoned.iter().map(NodeName::as_str).collect();
         rows.push(("cordoned", nodes.join(", ")));
     }
+
     if !config.pins.is_empty() {
         let pins: Vec<String> = config.pins.iter().map(|(partition, node)| format!("{partition} to {node}")).collect();
         rows.push(("pinned", pins.join(", ")));
     }
+
     rows
 }
 
@@ -361,17 +374,20 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLo
         let percent = |share: Option<f64>| {
             TableCell::number(share.map_or_else(|| "-".to_owned(), |share| format!("{:.0}%", share * 100.0)))
         };
+
         let notes = [
             (node.coordinator, "coordinator"),
             (node.cordoned, "cordoned"),
             (load.is_some_and(|load| load.degraded.is_some()), "degraded"),
             (!node.excluded.is_empty(), "could not start some partitions"),
         ];
+
         let notes: Vec<&str> = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
         let owned = match node.planned == node.owned {
             true => node.owned.to_string(),
             false => format!("{} -> {}", node.owned, node.planned),
         };
+
         table.row(vec![
             node.node.as_str().into(),
             TableCell::from(node.state.as_str()).styled(state_style(node.state)),
@@ -385,6 +401,7 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLo
             notes.join(", ").into(),
         ]);
     }
+
     table
 }
 
@@ -413,6 +430,7 @@ fn partitions_table(partitions: &[PartitionOverview]) -> Table {
         [] => "-".to_owned(),
         names => names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(" "),
     };
+
     for partition in partitions {
         table.row(vec![
             TableCell::number(partition.partition),
@@ -423,6 +441,7 @@ fn partitions_table(partitions: &[PartitionOverview]) -> Table {
             if partition.under_replicated { "under-replicated" } else { "" }.into(),
         ]);
     }
+
     table
 }
 
@@ -432,19 +451,24 @@ fn write_ring(overview: &Overview, output: &mut Output) -> CommandResult {
     let node_index = |owner: &NodeName| shown.iter().position(|node| node.node == *owner);
     let owners: Vec<Option<usize>> =
         overview.partitions.iter().map(|partition| partition.owner.as_ref().and_then(node_index)).collect();
+
     for row in partition_map::rows(&owners, output) {
         output.line(&row)?;
     }
+
     output.line("")?;
     write_legend(&shown, output)?;
+
     if !overview.unowned.is_empty() {
         let text = format!("        .  {} without an owner", overview.unowned.len());
         output.line(&output.paint(partition_map::alarm(), &text))?;
     }
+
     if !overview.under_replicated.is_empty() {
         let text = format!("        {} under-replicated: see --partitions", overview.under_replicated.len());
         output.line(&output.paint(AnsiColor::Yellow.on_default(), &text))?;
     }
+
     write_moves(&overview.moves, output)
 }
 
@@ -463,14 +487,17 @@ fn write_legend(nodes: &[&NodeOverview], output: &mut Output) -> CommandResult {
             TableCell::from(state).styled(state_style(node.state)),
         ]);
     }
+
     output.table(&table)
 }
 
 fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
     let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
+
     if !moves.is_empty() {
         output.line("")?;
     }
+
     for partition_move in moves.iter().take(LISTED_MAX) {
         output.line(&format!(
             "{:>6}  {} -> {}",
@@ -479,6 +506,7 @@ fn write_moves(moves: &[PartitionMove], output: &mut Output) -> CommandResult {
             name(&partition_move.to)
         ))?;
     }
+
     match moves.len().saturating_sub(LISTED_MAX) {
         0 => Ok(()),
         more => output.line(&format!("        and {more} more moves")),
@@ -533,6 +561,7 @@ mod tests {
             learners: if number == 2 { vec![name("c")] } else { Vec::new() },
             under_replicated: number > 1,
         };
+
         Overview {
             ring: RingName::new("r").unwrap(),
             partition_count: PartitionCount::new(4).unwrap(),
@@ -580,6 +609,7 @@ mod tests {
     fn status_shows_problems_and_operator_overrides() {
         let captured = CapturedOutput::default();
         write_status(&StatusReport::new(&survey()), &mut captured.plain_output()).unwrap();
+
         let expected = "r: unavailable: 1 of 4 partitions have no serving owner; 2 of 4 partitions are missing replicas; \
                         waiting for d to return; rebalancing is paused\n\
                         partitions  3 of 4 have a live owner, 1 without an owner, 1 moving\n\
@@ -593,6 +623,7 @@ mod tests {
                         cordoned    b\n\
                         pinned      1 to a\n\
                         warning: a pin is not in force\n";
+
         assert_eq!(captured.text(), expected);
     }
 
@@ -621,6 +652,7 @@ mod tests {
     fn partitions_table_lists_replicas() {
         let captured = CapturedOutput::default();
         captured.plain_output().table(&partitions_table(&overview().partitions)).unwrap();
+
         let text = captured.text();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], "partition  owner  epoch  in sync  learners");
@@ -634,6 +666,7 @@ mod tests {
         let usage = crate::health::Usage { cpu: 0.97, memory: 0.5 };
         let load = [NodeLoad::new(NodeName::new("a").unwrap(), usage, Some("busy".to_owned()))];
         let captured = CapturedOutput::default();
+
         captured.plain_output().table(&nodes_table(overview().nodes.iter(), &load)).unwrap();
         let text = captured.text();
         let lines: Vec<&str> = text.lines().collect();
@@ -649,12 +682,14 @@ mod tests {
     fn ring_map_shows_owners_moves_and_unowned_partitions_but_not_departed_nodes() {
         let captured = CapturedOutput::default();
         write_ring(&overview(), &mut captured.plain_output()).unwrap();
+
         let expected = "     0  A B A .\n\
                         \n        A  a  zone zone-a  2  ##\
                         \n        B  b  zone zone-b  1  #\
                         \n        .  1 without an owner\
                         \n        2 under-replicated: see --partitions\n\
                         \n     1  b -> a\n";
+
         assert_eq!(captured.text(), expected);
     }
 }

@@ -28,14 +28,17 @@ pub(in crate::cli) struct OwnerArgs {
 pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> CommandResult {
     let mut output = client.output();
     let response = client.request("owner", json!({ "key": key }).to_string()).await?;
+
     if output.json {
         return output.line(response.get());
     }
+
     let field_text =
         |name: &str| Ok::<_, CliError>(field(&response, name)?.map_or_else(|| "?".to_owned(), display_text));
     let partition = field_text("partition")?;
     let epoch = field_text("epoch")?;
     let loss_wait = optional_field::<LossWait>(&response, "waits")?;
+
     match field_text("owner")?.as_str() {
         owner if loss_wait.is_some() && owner != "null" => {
             output.line(&format!("{owner} owned partition {partition} at epoch {epoch}, but is down"))?;
@@ -46,9 +49,11 @@ pub(in crate::cli) async fn owner(OwnerArgs { key, client }: OwnerArgs) -> Comma
             output.line(&format!("{owner} owns partition {partition} at epoch {epoch}{}", followers(&response)?))?;
         }
     }
+
     if let Some(loss_wait) = loss_wait {
         output.line(&status_text::loss_wait(&loss_wait))?;
     }
+
     match optional_field::<Suspended>(&response, "suspended")? {
         Some(suspended) => {
             let node = field_text("node")?;
@@ -69,5 +74,6 @@ fn followers(response: &RawValue) -> Result<String, CliError> {
     let owner = field(response, "owner")?.map(display_text);
     let others: Vec<&str> =
         replicas.iter().map(String::as_str).filter(|name| owner.as_deref() != Some(*name)).collect();
+
     Ok(if others.is_empty() { String::new() } else { format!(", in sync with {}", others.join(", ")) })
 }

@@ -62,15 +62,18 @@ fn columns(partitions: usize) -> usize {
 /// owner.
 pub(super) fn rows(owners: &[Option<usize>], output: &Output) -> Vec<String> {
     let columns = columns(owners.len());
+
     // Two characters per cell make the map roughly square. The widest layout uses one, to fit a terminal.
     let cell = |owner: &Option<usize>| {
         let (symbol, style) = owner.map_or((UNOWNED_SYMBOL, alarm()), |node| (symbol(node), style(node)));
         output.paint(style, &if columns < 64 { format!("{symbol} ") } else { symbol.to_string() })
     };
+
     let row = |(number, row): (usize, &[Option<usize>])| {
         let cells: String = row.iter().map(cell).collect();
         format!("{:>6}  {cells}", number * columns).trim_end().to_owned()
     };
+
     owners.chunks(columns).enumerate().map(row).collect()
 }
 
@@ -84,6 +87,7 @@ mod tests {
     fn each_cell_shows_its_owners_letter() {
         let mut owners: Vec<Option<usize>> = (0..20).map(|p| Some(p % 3)).collect();
         owners[17] = None;
+
         let plain = CapturedOutput::default().plain_output();
         assert_eq!(rows(&owners, &plain), ["     0  A B C A B C A B C A B C A B C A", "    16  B . A B"]);
     }

@@ -80,6 +80,7 @@ pub(in crate::cli) async fn pin(args: MoveArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let change = admin.pin(PartitionId::new(args.partition), &args.node).await?;
     args.change.report(&admin, &change, &format!("partition {} is pinned to {}", args.partition, args.node)).await?;
+
     // A ring also settles while the target is excluded for failing to start the partition. Notes explain other delays.
     if args.change.wait.is_some() && change.notes.is_empty() {
         let overview = admin.overview(Duration::ZERO).await?;
@@ -90,6 +91,7 @@ pub(in crate::cli) async fn pin(args: MoveArgs) -> CommandResult {
             return Err(CliError::new(Code::Unknown, message).into());
         }
     }
+
     Ok(())
 }
 
@@ -110,5 +112,6 @@ pub(in crate::cli) async fn forget(args: ForgetArgs) -> CommandResult {
         ),
         error => error.into(),
     })?;
+
     args.change.report(&admin, &change, &format!("{} is forgotten", args.node)).await
 }

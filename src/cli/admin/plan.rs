@@ -40,6 +40,7 @@ fn parse_added_node(text: &str) -> Result<(NodeName, Option<String>), String> {
     if zone == Some("") {
         return Err("the zone after ':' is empty: expected NAME or NAME:ZONE".to_owned());
     }
+
     let name = NodeName::new(name).map_err(|error| error.to_string())?;
     Ok((name, zone.map(str::to_owned)))
 }
@@ -53,19 +54,23 @@ pub(in crate::cli) async fn plan(args: PlanArgs) -> CommandResult {
         // Unreachable: clap requires one of the two flags.
         (None, None) => return Ok(()),
     };
+
     if output.json { output.document(&preview) } else { write_preview(&preview, &mut output) }
 }
 
 fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {
     let count = preview.moves.len();
     output.line(&format!("{count} partition{} would move", if count == 1 { "" } else { "s" }))?;
+
     if preview.paused {
         output.line("note: rebalancing is paused, so only required moves are shown")?;
     }
+
     if !preview.stranded.is_empty() {
         let text = format!("{} partitions would have no owner", preview.stranded.len());
         output.line(&output.paint(partition_map::alarm(), &text))?;
     }
+
     let mut by_route: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     let name = |node: &Option<NodeName>| node.as_ref().map_or_else(|| "(none)".to_owned(), NodeName::to_string);
     for partition_move in &preview.moves {
@@ -74,6 +79,7 @@ fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {
             .or_default()
             .push(partition_move.partition.to_string());
     }
+
     let mut table = Table::titled(&["from", "to", "count", "partitions"]);
     for ((from, to), partitions) in &by_route {
         table.row(vec![
@@ -83,14 +89,17 @@ fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {
             partitions.join(" ").into(),
         ]);
     }
+
     if !by_route.is_empty() {
         output.table(&table)?;
     }
+
     output.line("")?;
     let mut shares = Table::titled(&["node", "before", "after"]);
     for share in &preview.nodes {
         shares.row(vec![share.node.as_str().into(), TableCell::number(share.before), TableCell::number(share.after)]);
     }
+
     output.table(&shares)
 }
 
@@ -119,6 +128,7 @@ mod tests {
             from: from.map(node),
             to: Some(node(to)),
         };
+
         let preview = Preview {
             moves: vec![
                 partition_move(1, Some("a"), "b"),
@@ -129,8 +139,10 @@ mod tests {
             stranded: vec![],
             paused: false,
         };
+
         let captured = CapturedOutput::default();
         write_preview(&preview, &mut captured.plain_output()).unwrap();
+
         let expected = "3 partitions would move\n\
                         from    to  count  partitions\n\
                         (none)  b       1  2\n\
@@ -138,6 +150,7 @@ mod tests {
                         \n\
                         node  before  after\n\
             a          2      0\n";
+
         assert_eq!(captured.text(), expected);
     }
 }

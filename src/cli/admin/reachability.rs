@@ -16,11 +16,13 @@ const MAX_CONCURRENT_QUERIES: usize = 256;
 /// self-probe fails. Returns none if this user may not query nodes.
 pub(super) async fn unreachable_nodes(client: &ClientArgs, overview: &Overview) -> Vec<String> {
     let Ok(connection) = client.connect().await else { return Vec::new() };
+
     let bus = NatsBus::new(connection.clone());
     let owners = overview.nodes.iter().filter(|node| node.state == NodeState::Active && node.owned > 0);
     let queries: Vec<_> = owners.map(|node| describe_if_unreachable(&bus, client, node)).collect();
     let problems = futures::stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES).filter_map(std::future::ready);
     let node_subjects = format!("{}.node.", client.platform);
+
     tokio::select! {
         problems = problems.collect() => problems,
         () = connection.wait_for_denial(&node_subjects) => Vec::new(),
@@ -37,5 +39,6 @@ async fn describe_if_unreachable(bus: &NatsBus, client: &ClientArgs, node: &Node
         Err(RequestError::Timeout(_, waited)) => format!("no response within {waited:?}"),
         Err(RequestError::NotSent(_)) => return None,
     };
+
     Some(format!("node {} is {UNREACHABLE_PREFIX}{reason}", node.node))
 }

@@ -88,22 +88,27 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         if share.is_empty() {
             continue;
         }
+
         let task_files = Arc::clone(&files);
         let task_cache = Arc::clone(&cache);
         let task_share = share.clone();
         let salvaged = tokio::task::spawn_blocking(move || task_files.load(&*task_cache, task_share)).await;
         let salvaged = salvaged.map_err(|error| CliError::internal("cannot load the files", error))?;
         let salvaged = salvaged.map_err(read_error)?;
+
         // Every pass reads all logs, so this is known before the first write.
         if salvaged.is_log_damaged && !args.force {
             let message = "the write-ahead log is damaged or truncated, so writes may be missing and deleted keys may \
                            come back; to restore what can be read, repeat with --force";
             return Err(CliError::new(Code::NotSafe, message).into());
         }
+
         report.damaged.extend(salvaged.damaged);
+
         for partition in salvaged.loaded {
             write_partition(&cache, partition, &client, &mut report).await?;
         }
+
         share.into_iter().for_each(|partition| cache.clear(partition));
     }
 
@@ -144,9 +149,11 @@ async fn write_partition(
                 )),
             }
         });
+
         for was_stored in writes.buffer_unordered(MAX_CONCURRENT_WRITES).try_collect::<Vec<_>>().await? {
             *(if was_stored { &mut report.restored } else { &mut report.existing }) += 1;
         }
     }
+
     Ok(())
 }

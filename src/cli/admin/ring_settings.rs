@@ -116,12 +116,14 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
         Some(ttl) => format!("entries written without a TTL expire after {}", humantime::format_duration(ttl)),
         None => "entries written without a TTL never expire".to_owned(),
     };
+
     let new_ttl = match args.ttl.as_deref() {
         None => {
             let admin = args.change.admin().await?;
             let ttl = admin.default_ttl().await?;
             let sliding = admin.is_ttl_sliding().await?;
             let seconds = ttl.map(|ttl| ttl.as_secs_f64());
+
             return args
                 .change
                 .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &describe(ttl, sliding));
@@ -131,11 +133,13 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
             parse_ttl(text).map_err(|reason| CliError::new(Code::Usage, format!("invalid TTL '{text}': {reason}")))?,
         ),
     };
+
     let admin = args.change.admin().await?;
     let change = match new_ttl {
         Some(ttl) if args.sliding => admin.set_sliding_ttl(ttl).await?,
         _ => admin.set_default_ttl(new_ttl).await?,
     };
+
     args.change.report(&admin, &change, &describe(new_ttl, args.sliding)).await
 }
 
@@ -146,6 +150,7 @@ pub(in crate::cli) async fn read_from(args: ReadFromArgs) -> CommandResult {
         let from = admin.reads_from().await?;
         return args.change.show(&serde_json::json!({ "read_from": from }), &describe(from));
     };
+
     let change = admin.set_reads_from(from).await?;
     args.change.report(&admin, &change, &describe(from)).await
 }
@@ -185,6 +190,7 @@ pub(in crate::cli) async fn on_loss(args: OnLossArgs) -> CommandResult {
             OnLoss::Accept => "restarts empty",
             OnLoss::Wait => "is unavailable until you accept the loss",
         };
+
         format!("on-loss {policy}: a partition that loses all its replicas {effect}")
     };
     let admin = args.change.admin().await?;

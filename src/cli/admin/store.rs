@@ -126,14 +126,17 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
     let mut output = selection.client.output();
     let mut table = Table::titled(&["key", "value", "rejected at", "reason"]);
     let mut count = 0;
+
     for store in selection.writable_stores().await? {
         for row in own_table_query(store.writer()?.refused()).await? {
             count += 1;
             let RefusedRow { key, value, reason, at } = row;
+
             if output.json {
                 output.document(&json!({ "key": key, "value": value, "reason": reason, "refused_at": at }))?;
                 continue;
             }
+
             let value = value.map_or("(deleted)".to_owned(), |value| truncated_line(&value));
             table.row(vec![
                 truncated_line(&key).into(),
@@ -143,6 +146,7 @@ async fn list_rejected(selection: StoreSelectionArgs) -> CommandResult {
             ]);
         }
     }
+
     match (output.json, count) {
         (true, _) => Ok(()),
         (false, 0) => output.line("no rejected writes"),
@@ -158,12 +162,15 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
         let rejected = own_table_query(writer.rejected_writes()).await?;
         pending.extend(rejected.into_iter().map(|rejected| (writer.clone(), rejected)));
     }
+
     let RetryReport { written, superseded, failures } = if pending.is_empty() {
         RetryReport::default()
     } else {
         Retrier::connect(&selection.client).await?.retry_all(&pending).await
     };
+
     let failed = failures.len();
+
     if output.json {
         let failures: Vec<_> = failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect();
         output.document(
@@ -173,11 +180,13 @@ async fn retry(selection: StoreSelectionArgs) -> CommandResult {
         for (key, reason) in &failures {
             output.line(&format!("'{}': {}", printable(key), printable(reason)))?;
         }
+
         let ring = &selection.client.platform;
         output.line(&format!(
             "{written} written, {failed} failed again, {superseded} superseded by later writes (ring '{ring}')"
         ))?;
     }
+
     if failed == 0 {
         Ok(())
     } else {
@@ -217,6 +226,7 @@ impl Retrier {
             ClientError::Connect(error) => error.into(),
             error => CliError::new(Code::NoRing, error.to_string()),
         })?;
+
         let timeout = args.timeout();
         let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };
         Ok(Self { ring, cache: CacheClient::new(Arc::new(client), limits).with_timeouts(timeout, timeout), timeout })
@@ -243,10 +253,12 @@ impl Retrier {
                     Err(reason) => report.failures.push((rejected.row.key.clone(), reason)),
                 }
             }
+
             if still_pending.len() == pending.len() {
                 report.failures.extend(rejections);
                 return report;
             }
+
             pending = still_pending;
         }
     }
@@ -254,6 +266,7 @@ impl Retrier {
     /// After an error, the row may or may not have been written.
     async fn retry(&self, writer: &RowWriter, rejected: &RejectedWrite) -> Result<RetryVerdict, String> {
         let write = rejected.written()?;
+
         // This also shows, before the row changes, that the key's owner responds.
         let partition = self.cache.inspect(write.key.clone()).await.map_err(|error| error.to_string())?.partition;
         let evict_advice = "evict the key, because the cache may still have its old value";
@@ -271,8 +284,10 @@ impl Retrier {
                 return Err(format!("the database did not respond; if the write is no longer listed, {evict_advice}"));
             }
         }
+
         let evicted = self.cache.evict(write.key.clone()).await;
         evicted.map_err(|error| format!("the row was written, but: {error}; {evict_advice}"))?;
+
         // Best effort: the cache now agrees with the table, as after any eviction.
         let _ = self.cache_as_sent(writer, &write).await;
         Ok(RetryVerdict::Written)
@@ -296,24 +311,29 @@ async fn warm(WarmArgs { selection, query }: WarmArgs) -> CommandResult {
     let [store] = &stores[..] else {
         return Err(CliError::new(Code::Usage, "several stores are configured: select one with --prefix").into());
     };
+
     let keys = store.database.first_column(&query).await.map_err(database_error)?;
     let started = Instant::now();
     let mut last_progress = Instant::now();
     let mut stats = WarmStats::default();
     let key_count = keys.len();
+
     let load_batch = |batch_keys: &[String]| {
         let get = |key: &String| json!({ "command": "get", "key": format!("{}{key}", store.prefix) });
         warm_batch(&selection.client, batch_keys.iter().map(get).collect())
     };
+
     let mut batches =
         futures::stream::iter(keys.chunks(WARM_BATCH_SIZE).map(load_batch)).buffer_unordered(MAX_CONCURRENT_BATCHES);
     while let Some(batch_stats) = batches.next().await {
         stats.add(batch_stats?);
+
         if last_progress.elapsed() > PROGRESS_INTERVAL && !output.json {
             last_progress = Instant::now();
             output.progress(&format!("{} of {key_count} keys", stats.requested))?;
         }
     }
+
     report_warm_stats(&mut output, &stats, started.elapsed())
 }
 
@@ -340,16 +360,19 @@ async fn warm_batch(client: &ClientArgs, commands: Vec<serde_json::Value>) -> Re
     let mut stats = WarmStats { requested: responses.len(), ..WarmStats::default() };
     for response in &responses {
         stats.found += usize::from(field_is(response, "found", "true")?);
+
         if let Some(error) = field(response, "error")? {
             stats.failed += 1;
             stats.first_error = stats.first_error.or(field(error, "message")?.map(display_text));
         }
     }
+
     Ok(stats)
 }
 
 fn report_warm_stats(output: &mut Output, stats: &WarmStats, elapsed: Duration) -> CommandResult {
     let WarmStats { requested, found, failed, first_error } = stats;
+
     if output.json {
         output.document(
             &json!({ "found": found, "keys": requested, "failed": failed, "seconds": elapsed.as_secs_f64() }),
@@ -357,6 +380,7 @@ fn report_warm_stats(output: &mut Output, stats: &WarmStats, elapsed: Duration) 
     } else {
         output.line(&format!("{found} of {requested} keys are in the cache, after {:.1} s", elapsed.as_secs_f64()))?;
     }
+
     match first_error {
         Some(error) => {
             Err(CliError::new(Code::TryAgain, format!("{failed} keys could not be loaded; first error: {error}"))
@@ -370,19 +394,24 @@ async fn adopt(selection: StoreSelectionArgs) -> CommandResult {
     let mut output = selection.client.output();
     let stores = selection.writable_stores().await?;
     let ring = selection.client.admin().await?.ring_id().await?;
+
     for store in stores {
         let adopted = own_table_query(store.writer()?.adopt(ring)).await?;
+
         if output.json {
             let database = store.database.to_string();
             output.document(&json!({ "database": database, "prefix": store.prefix, "partitions": adopted }))?;
             continue;
         }
+
         let outcome = if adopted == 0 {
             "nothing to adopt: no other ring has written to it".to_owned()
         } else {
             format!("adopted by ring '{}'; pending writes resume within seconds", selection.client.platform)
         };
+
         output.line(&format!("{} (key prefix '{}'): {outcome}", store.database, printable(&store.prefix)))?;
     }
+
     Ok(())
 }

@@ -67,6 +67,7 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
             None => std::future::pending().await,
         }
     };
+
     if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() {
         warn_if_pattern(args.key.as_deref().or(args.prefix.as_deref()), args.tag.as_deref());
 
@@ -83,6 +84,7 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
             _ = signals.next() => Ok(()),
         };
     }
+
     let events = args.client.admin().await?.watch().await?;
     tokio::select! {
         result = follow_ring(events, args.count, &mut output) => result,
@@ -111,10 +113,12 @@ async fn follow_entries(
             EntryEvent::Watching => ("watching".to_owned(), None),
             EntryEvent::Missed => ("missed".to_owned(), None),
         };
+
         if output.json {
             let change = change.as_ref().map(serde_json::to_value).transpose();
             let mut document = change.map_err(|error| CliError::internal("cannot encode an event", error))?;
             let document = document.get_or_insert_with(|| serde_json::json!({ "event": name }));
+
             document["at"] = serde_json::json!(at);
             output.document(document)?;
         } else {
@@ -122,11 +126,14 @@ async fn follow_entries(
             let text = if name == "missed" { " some changes: re-read the keys you depend on".to_owned() } else { text };
             output.line(&format!("{at}  {name}{text}"))?;
         }
+
         printed += u64::from(change.is_some());
+
         if count.is_some_and(|count| printed >= count) {
             return Ok(());
         }
     }
+
     Err(CliError::new(Code::Nats, "the NATS connection was closed: run watch again").into())
 }
 
@@ -138,6 +145,7 @@ fn describe_change(change: &EntryChange) -> String {
         EntryChange { tag: Some(tag), .. } => format!("all entries with the tag '{}'", printable(tag)),
         _ => "all entries".to_owned(),
     };
+
     let version = if change.key.is_some() { format!(" version {}", change.version) } else { String::new() };
     format!(" {target}{version}")
 }
@@ -146,17 +154,21 @@ async fn follow_ring(mut events: RingEvents, count: Option<u64>, output: &mut Ou
     let mut printed = 0;
     while let Some(event) = events.next().await {
         let at = timestamp(OffsetDateTime::now_utc());
+
         if output.json {
             output.document(&TimestampedEvent { at: &at, event: &event })?;
         } else {
             let (style, text) = describe_event(&event);
             output.line(&format!("{at}  {}", output.paint(style, &text)))?;
         }
+
         printed += u64::from(!matches!(event, RingEvent::Watching { .. }));
+
         if count.is_some_and(|count| printed >= count) {
             return Ok(());
         }
     }
+
     let message = "the ring's bucket was reset or the NATS connection was closed: run watch again";
     Err(CliError::new(Code::Nats, message).into())
 }
@@ -194,12 +206,14 @@ fn describe_event(event: &RingEvent) -> (Style, String) {
             let cordoned: Vec<NodeName> = config.cordoned.iter().cloned().collect();
             let paused = if config.paused { "paused" } else { "not paused" };
             let ConfigView { replicas, consistency, on_loss, .. } = config;
+
             let text = format!(
                 "configuration: {paused}, cordoned {}, {} pinned, {replicas} replicas, consistency {consistency}, \
                  on-loss {on_loss}",
                 names(&cordoned),
                 config.pins.len()
             );
+
             (AnsiColor::Cyan.on_default(), text)
         }
         RingEvent::Unreadable { key, reason } => {
@@ -228,6 +242,7 @@ mod tests {
             RingEvent::MemberDraining { node: node.clone(), start: 2 },
             RingEvent::MemberLeft { node, start: 2 },
         ];
+
         futures::stream::iter(events).boxed()
     }
 
@@ -235,6 +250,7 @@ mod tests {
     async fn stops_after_count_events_excluding_the_initial_one() {
         let captured = CapturedOutput::default();
         follow_ring(events(), Some(1), &mut captured.plain_output()).await.unwrap();
+
         let text = captured.text();
         let lines: Vec<&str> = text.lines().map(|line| line.split_once("Z  ").unwrap().1).collect();
         assert_eq!(lines, ["watching: plan 3, members a", "a is draining"]);
@@ -244,6 +260,7 @@ mod tests {
     async fn json_events_have_a_timestamp_and_a_type() {
         let captured = CapturedOutput::default();
         follow_ring(events(), Some(2), &mut captured.json_output()).await.unwrap();
+
         let lines: Vec<serde_json::Value> =
             captured.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let types: Vec<&str> = lines.iter().map(|line| line["type"].as_str().unwrap()).collect();

@@ -53,6 +53,7 @@ impl BenchClient {
                     ClientError::Connect(error) => error.into(),
                     error => CliError::new(Code::NoRing, error.to_string()),
                 })?;
+
                 let cache =
                     CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(REQUEST_TIMEOUT, REQUEST_TIMEOUT);
                 Self::Library(match consistency {
@@ -68,14 +69,17 @@ impl BenchClient {
                     [] => advertised_addresses(client).await?,
                     addresses => addresses.to_vec(),
                 };
+
                 let token = token.map(|token| ("authorization", format!("Bearer {token}")));
                 let level = consistency.map(|level| ("consistency", level.to_string()));
                 let headers = token.into_iter().chain(level);
                 let http = headers
                     .fold(NodeHttpClient::new(REQUEST_TIMEOUT), |http, (name, value)| http.with_header(name, value));
+
                 for node in &nodes {
                     check_address(&http, node, client).await?;
                 }
+
                 Self::Http { http, nodes, next_node: AtomicUsize::new(0) }
             }
         })
@@ -111,9 +115,11 @@ impl BenchClient {
                             ("set", body)
                         }
                     };
+
                     let subject = subject::entry(ring, operation);
                     let body = body.to_string().into();
                     let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
+
                     parse_nats_response(&response.map_err(|error| error.to_string())?.payload)
                 })
                 .await
@@ -128,6 +134,7 @@ impl BenchClient {
                             http.put(node, &path, value.clone()).await
                         }
                     }?;
+
                     match response.status {
                         200..=299 => Ok(BenchOutcome::Success),
                         404 => Ok(BenchOutcome::NotFound),
@@ -147,6 +154,7 @@ async fn advertised_addresses(client: &ClientArgs) -> Result<Vec<String>, CliErr
     if nodes.is_empty() {
         return Err(CliError::new(Code::NoRing, "no node of the ring serves HTTP: start one with --http"));
     }
+
     Ok(nodes)
 }
 
@@ -157,11 +165,13 @@ async fn check_address(http: &NodeHttpClient, address: &str, client: &ClientArgs
     if stats.is_some_and(|stats| stats["ring"]["name"].as_str() == Some(client.platform.as_str())) {
         return Ok(());
     }
+
     let ring = &client.platform;
     let message = format!(
         "no node of the ring '{ring}' responds at http://{address}: pass addresses that are reachable from here with \
          --http-at, and the token with --http-token or --http-token-file if the nodes require one"
     );
+
     Err(CliError::new(Code::NoRing, message))
 }
 

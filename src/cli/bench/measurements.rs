@@ -62,6 +62,7 @@ impl Measurements {
         let not_found = 0;
         let errors = BTreeMap::new();
         let elapsed = Duration::ZERO;
+
         Ok(Self { reads: histogram()?, writes: histogram()?, not_found, errors, elapsed })
     }
 
@@ -75,6 +76,7 @@ impl Measurements {
             BenchOperation::Read => &mut self.reads,
             BenchOperation::Write => &mut self.writes,
         };
+
         match outcome {
             Ok(outcome) => {
                 histogram.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
@@ -109,6 +111,7 @@ impl Measurements {
                 max_ms: histogram.max() as f64 / 1000.0,
             })
         };
+
         let reads = latencies(&self.reads);
         let writes = latencies(&self.writes);
         BenchReport { seconds, reads, writes, not_found: self.not_found, errors: self.errors.clone() }
@@ -125,14 +128,17 @@ mod tests {
         let read = BenchOperation::Read;
         let write = BenchOperation::Write;
         let mut measurements = Measurements::new().unwrap();
+
         for client in 0..10 {
             for ms in 1..=100 {
                 measurements.record(read, Duration::from_millis(ms), Ok(BenchOutcome::Success));
             }
+
             measurements.record(write, Duration::from_secs(7), Ok(BenchOutcome::Success));
             measurements.record(read, Duration::from_secs(9), Err(format!("error {client}")));
             measurements.record(read, Duration::from_millis(1), Ok(BenchOutcome::NotFound));
         }
+
         measurements.elapsed = Duration::from_secs(2);
         let results = measurements.results();
         let reads = results.reads.unwrap();
@@ -149,6 +155,7 @@ mod tests {
         for number in 0..100 {
             measurements.record(BenchOperation::Read, Duration::ZERO, Err(format!("error {number}")));
         }
+
         assert_eq!((measurements.errors.len(), measurements.errors["other errors"]), (DISTINCT_ERRORS_MAX + 1, 80));
     }
 }

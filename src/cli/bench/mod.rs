@@ -105,36 +105,46 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
     if !args.http_at.is_empty() && args.by != BenchClientKind::Http {
         return Err(CliError::new(Code::Usage, "--http-at requires --by http").into());
     }
+
     let token = args.token()?;
     let mut output = args.client.output();
     retain_freed_pages();
+
     let mut signals = Signals::listen()?;
     let workload = Arc::new(Workload::new(args.keys, args.value_size as usize, args.writes, args.zipf));
     let client = BenchClient::open(args.by, &args.client, args.consistency, &args.http_at, token.as_deref()).await?;
+
     if let Some(notice) = BUILD_NOTICE {
         eprintln!("{notice}");
     }
+
     let pace = runner::BenchPace { in_flight: args.in_flight, rate: args.rate, duration: args.duration };
     let mut progress = |text: &str| if output.redraws() { output.progress(text) } else { Ok(()) };
     let benchmark = async {
         runner::fill(&client, &workload, args.duration, &mut progress).await?;
         runner::measure(client, Arc::clone(&workload), pace, &mut progress).await
     };
+
     let measurements = tokio::select! {
         measurements = benchmark => measurements?,
         _ = signals.next() => {
             return Err(CliError::new(Code::Interrupted, "interrupted; the benchmark's keys will expire").into());
         }
     };
+
     if let (0, Some(error)) = (measurements.succeeded(), measurements.errors.keys().next()) {
         return Err(CliError::new(Code::TryAgain, format!("all requests failed: {error}")).into());
     }
+
     let results = measurements.results();
+
     if output.json {
         return output.document(&results);
     }
+
     output.table(&table(&results))?;
     let achieved_rate = measurements.succeeded() as f64 / results.seconds;
+
     // Warn if the run fell more than 5% short of the requested rate.
     if let Some(rate) = args.rate.filter(|rate| achieved_rate < 0.95 * f64::from(*rate)) {
         output.line(&format!(
@@ -142,6 +152,7 @@ pub(super) async fn bench(args: BenchArgs) -> CommandResult {
              waited to be sent"
         ))?;
     }
+
     report_misses_and_errors(&mut output, &results)
 }
 
@@ -149,10 +160,12 @@ fn table(results: &BenchReport) -> Table {
     let mut table = Table::titled(&["", "requests/s", "p50", "p90", "p99", "p99.9", "max"]);
     for (name, latencies) in [("reads", &results.reads), ("writes", &results.writes)] {
         let Some(Latencies { per_second, p50_ms, p90_ms, p99_ms, p999_ms, max_ms, .. }) = latencies else { continue };
+
         let times = [p50_ms, p90_ms, p99_ms, p999_ms, max_ms].map(|ms| TableCell::number(format!("{ms:.2} ms")));
         let leading_cells = [name.into(), TableCell::number(format!("{per_second:.0}"))];
         table.row(leading_cells.into_iter().chain(times).collect());
     }
+
     table
 }
 
@@ -164,9 +177,11 @@ fn report_misses_and_errors(output: &mut Output, results: &BenchReport) -> Comma
             results.not_found
         ))?;
     }
+
     for (error, count) in &results.errors {
         output.line(&format!("{count} failed: {error}"))?;
     }
+
     Ok(())
 }
 
@@ -180,11 +195,13 @@ mod tests {
     fn the_token_file_is_read_only_for_http() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "secret\n").unwrap();
+
         let token = |client| {
             let arguments = ["bench", "--by", client, "--http-token-file", file.path().to_str().unwrap()];
             let command = BenchArgs::augment_args(clap::Command::new("bench")).mut_args(|arg| arg.env(None));
             BenchArgs::from_arg_matches(&command.try_get_matches_from(arguments).unwrap()).unwrap().token().unwrap()
         };
+
         assert_eq!((token("http").as_deref(), token("library")), (Some("secret"), None));
     }
 }

@@ -54,6 +54,7 @@ pub(super) async fn fill(
             Ok::<(), String>(())
         }
     });
+
     let progress_text = || format!("stored {} of {} keys", stored.load(Ordering::Relaxed), workload.keys);
     let filled = with_progress(filling, progress, progress_text).await?;
     filled.map_err(|error| CliError::new(Code::TryAgain, format!("cannot store the benchmark's keys: {error}")).into())
@@ -88,6 +89,7 @@ pub(super) async fn measure(
     let measurements = Mutex::new(new_measurements()?);
     let run =
         Arc::new(BenchRun { client, workload, pace, started: Instant::now(), sent: AtomicU64::new(0), measurements });
+
     // With a task for each caller, as in a server, the connection sends while other callers are still running.
     let callers: JoinSet<()> = (0..pace.in_flight).map(|_| send_until_end(Arc::clone(&run))).collect();
     let progress_text = || {
@@ -95,8 +97,10 @@ pub(super) async fn measure(
         let succeeded = run.measurements().succeeded();
         format!("{seconds:.0} s  {:.0} requests/s", succeeded as f64 / seconds)
     };
+
     with_progress(callers.join_all(), progress, progress_text).await?;
     run.measurements().elapsed = run.started.elapsed();
+
     let empty = new_measurements()?;
     Ok(std::mem::replace(&mut run.measurements(), empty))
 }
@@ -108,20 +112,24 @@ async fn send_until_end(run: Arc<BenchRun>) {
     let end = *started + pace.duration;
     let ttl = pace.duration + TTL_MARGIN;
     let mut now = Instant::now();
+
     loop {
         let due = match pace.rate {
             Some(rate) => {
                 let number = sent.fetch_add(1, Ordering::Relaxed);
                 let due = *started + Duration::from_secs_f64(number as f64 / f64::from(rate));
+
                 // `now` keeps its value, so that a late timer delays a scheduled request instead of dropping it.
                 tokio::time::sleep_until(due.min(end)).await;
                 due
             }
             None => now,
         };
+
         if due >= end || now >= end {
             return;
         }
+
         let (operation, key) = workload.next_request(&mut rng);
         let outcome = client.send(operation, key, &workload.value, ttl).await;
         now = Instant::now();
@@ -137,6 +145,7 @@ async fn with_progress<T>(
 ) -> CommandResult<T> {
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     tokio::pin!(work);
+
     loop {
         tokio::select! {
             biased;

@@ -28,6 +28,7 @@ impl Workload {
         let value = format!("\"{}\"", "x".repeat(value_bytes.saturating_sub(2))).into();
         let zipf = if exponent > 0.0 { Zipf::new(keys as f64, exponent).ok() } else { None };
         let prefix = format!("bench:{:08x}:", rand::random::<u32>());
+
         Self { prefix, keys, value, write_percent, zipf }
     }
 
@@ -46,6 +47,7 @@ impl Workload {
             Some(zipf) => zipf.sample(rng) as u64 - 1,
             None => rng.random_range(0..self.keys),
         };
+
         let key = self.key(index.min(self.keys - 1));
         let is_write = rng.random_range(0..100) < self.write_percent;
         (if is_write { BenchOperation::Write } else { BenchOperation::Read }, key)
@@ -71,12 +73,15 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(1);
         let mut keys = BTreeMap::new();
         let mut writes = 0;
+
         for _ in 0..count {
             *keys.entry(workload.next_request(&mut rng).1).or_default() += 1;
         }
+
         for _ in 0..count {
             writes += usize::from(workload.next_request(&mut rng).0 == BenchOperation::Write);
         }
+
         (keys, writes)
     }
 

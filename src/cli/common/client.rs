@@ -141,13 +141,16 @@ impl ClientArgs {
         let bus = NatsBus::new(self.connect_core().await?);
         let timeout = self.timeout();
         let node_timeout = timeout.saturating_sub(TIMEOUT_MARGIN).max(timeout / 2);
+
         let headers = vec![
             (TIMEOUT_HEADER.to_owned(), node_timeout.as_millis().max(1).to_string()),
             // All attempts share one request ID, so a write is executed once.
             (REQUEST_ID_HEADER.to_owned(), RequestId::generate(&RandomSource::real()).to_string()),
         ];
+
         let request = Message { subject: subject::entry(&self.platform, operation), headers, ..Message::default() };
         let request = Message { payload: Bytes::from(body), ..request };
+
         // A command on a key is cheap, and should reach the next owner soon. A query can be slow on a healthy ring.
         let backoff_factor = if find(operation).is_ok() { 1 } else { 2 };
         let mut response = send_with_retries(&bus, request.clone(), timeout, backoff_factor).await;
@@ -159,8 +162,10 @@ impl ClientArgs {
                     response = send_with_retries(&bus, request.clone(), timeout, backoff_factor).await;
                 }
             };
+
             let _ = tokio::time::timeout(timeout, poll_until_loaded).await;
         }
+
         let is_read_only = matches!(operation, "keys" | "count" | "hot" | "stats")
             || find(operation).is_ok_and(|spec| spec.is_read_only);
         parse_response(operation, response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
@@ -173,17 +178,21 @@ impl ClientArgs {
         struct NodeStatsResponse {
             node: NodeStatusFields,
         }
+
         #[derive(Deserialize)]
         struct NodeStatusFields {
             name: NodeName,
             phase: String,
             suspended: Option<Suspended>,
         }
+
         if failure.code != Code::Nats {
             return failure;
         }
+
         let Ok(response) = self.request("stats", String::new()).await else { return failure };
         let Ok(NodeStatsResponse { node }) = serde_json::from_str(response.get()) else { return failure };
+
         let serving = node.suspended.map_or(String::new(), |suspended| format!(", {}", while_suspended(suspended)));
         CliError::new(
             failure.code,
@@ -230,14 +239,18 @@ async fn send_with_retries(
     let mut resend_after = RESEND_AFTER;
     let mut remaining = timeout;
     let mut best: Option<Result<Message, RequestError>> = None;
+
     loop {
         let Message { subject, mut headers, payload, .. } = request.clone();
+
         if remaining < timeout {
             headers.push((RETRY_AGE_HEADER.to_owned(), timeout.saturating_sub(remaining).as_millis().to_string()));
         }
+
         attempts.push(async move { bus.request(&subject, headers, payload, remaining).await });
         let resend_timer = tokio::time::sleep(resend_after.min(remaining));
         tokio::pin!(resend_timer);
+
         loop {
             tokio::select! {
                 Some(response) = attempts.next() => {
@@ -253,6 +266,7 @@ async fn send_with_retries(
                 () = &mut resend_timer, if remaining > resend_after => break,
             }
         }
+
         remaining = remaining.saturating_sub(resend_after);
         resend_after *= backoff_factor;
     }
@@ -304,6 +318,7 @@ fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, C
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&response.payload) {
         return Err(failure_from_error(operation, &error));
     }
+
     serde_json::from_slice(&response.payload).map_err(|error| {
         CliError::internal("the response is not JSON (another service may be using the ring's subjects)", error)
     })
@@ -323,8 +338,10 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
             (Code::Unknown, Some("may have been executed"), "retry only if executing it twice is harmless")
         }
     };
+
     let has_verdict =
         |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
+
     // In a message, any clause after the first "; " that is not a verdict counts as advice.
     let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
         || message.split("; ").skip(1).any(|clause| !has_verdict(clause));
@@ -334,9 +351,11 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
         let hint = "the invalidation may have been applied to some partitions and should be repeated";
         return CliError::new(exit_code, format!("{} ({code}): {hint}", error_cause(message)));
     }
+
     let hints = [verdict.filter(|_| !has_verdict(message)), Some(advice).filter(|_| !has_advice)];
     let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let separator = if hint.is_empty() { "" } else { ": " };
+
     CliError::new(exit_code, format!("{message} ({code}){separator}{hint}"))
 }
 
@@ -394,6 +413,7 @@ mod tests {
             assert_eq!(failure.code, exit, "{code}");
             assert_eq!(failure.to_string().lines().count(), 1, "{failure}");
         }
+
         assert_eq!(read("hello").unwrap_err().code, Code::Internal);
     }
 

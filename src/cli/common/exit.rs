@@ -93,6 +93,7 @@ impl From<ConnectError> for CliError {
             | ConnectError::JetStreamNotReady { .. }
             | ConnectError::Client(_) => Code::Nats,
         };
+
         Self::new(code, error.to_string())
     }
 }
@@ -123,6 +124,7 @@ impl From<AdminError> for CliError {
             AdminError::DrainBroken { .. } | AdminError::DrainSlow { .. } => Code::DrainIncomplete,
             AdminError::Plan(_) => Code::Internal,
         };
+
         Self::new(code, error.to_string())
     }
 }
@@ -157,6 +159,7 @@ impl From<NodeError> for CliError {
             NodeError::DrainIncomplete => Code::DrainIncomplete,
             NodeError::HookHung | NodeError::GaveUp(_) => Code::GaveUp,
         };
+
         let hint = match &error {
             NodeError::Meta(MetaError::Unreadable(_)) => ": upgrade nats-ring, or choose another ring with --platform",
             NodeError::Meta(MetaError::Store(_) | MetaError::Refused(_)) => {
@@ -165,6 +168,7 @@ impl From<NodeError> for CliError {
             NodeError::HookHung | NodeError::GaveUp(_) => ": find the first failure in the log, then restart the node",
             _ => "",
         };
+
         Self::new(code, format!("{error}{hint}"))
     }
 }

@@ -74,12 +74,15 @@ impl NodeHttpClient {
         let request = self.headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
         let request = request.header("content-type", "application/json").body(Full::new(body));
         let request = request.map_err(|error| error.to_string())?;
+
         let exchange = async {
             let response = self.client.request(request).await.map_err(|error| error.to_string())?;
             let status = response.status().as_u16();
             let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect().await;
+
             Ok(HttpResponse { status, body: body.map_err(|error| error.to_string())?.to_bytes() })
         };
+
         let result = tokio::time::timeout(self.timeout, exchange).await;
         result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout)))
     }

@@ -52,8 +52,10 @@ impl IncarnationFile {
             if let Some(locked) = Self::try_open_locked(path, true)? {
                 return Ok(locked);
             }
+
             tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
         }
+
         let message =
             format!("life file '{}' is locked by another running node: use one file per node", path.display());
         Err(CliError::new(Code::NameLive, message))
@@ -83,6 +85,7 @@ impl IncarnationFile {
         let text = stored.as_ref().map(serde_json::to_string).transpose()?.unwrap_or_default();
         self.0.rewind()?;
         self.0.set_len(0)?;
+
         self.0.write_all(text.as_bytes())
     }
 
@@ -109,6 +112,7 @@ impl IncarnationFile {
         let mut text = String::new();
         self.0.rewind()?;
         self.0.read_to_string(&mut text)?;
+
         if text.trim().is_empty() { Ok(None) } else { Ok(Some(serde_json::from_str(&text)?)) }
     }
 }
@@ -126,16 +130,20 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("life");
         assert!(IncarnationFile::open_if_exited(&path).is_err(), "the file does not exist yet");
+
         let mut locked = IncarnationFile::acquire(&path).await.unwrap();
         let incarnation = Incarnation { start: 7, id: Uuid::nil() };
         let node = NodeId { node: NodeName::new("a").unwrap(), incarnation };
         let record = IncarnationRecord { ring: RingName::new("r").unwrap(), node };
+
         locked.write(Some(&record)).unwrap();
         assert!(
             IncarnationFile::open_if_exited(&path).unwrap().is_none() && IncarnationFile::acquire(&path).await.is_err()
         );
+
         drop(locked);
         assert_eq!(IncarnationFile::open_if_exited(&path).unwrap().unwrap().read().unwrap(), Some(record));
+
         IncarnationFile::acquire(&path).await.unwrap().write(None).unwrap();
         assert_eq!(IncarnationFile::open_if_exited(&path).unwrap().unwrap().read().unwrap(), None);
     }

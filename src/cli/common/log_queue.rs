@@ -39,6 +39,7 @@ impl LogQueue {
         let queue = Arc::new(Self::default());
         let writer = Arc::clone(&queue);
         std::thread::Builder::new().name("log".to_owned()).spawn(move || writer.run(output, report_dropped))?;
+
         Ok(queue)
     }
 
@@ -52,11 +53,14 @@ impl LogQueue {
                 let waited = self.added.wait_while(self.lines(), |lines| lines.bytes.is_empty());
                 let mut lines = waited.unwrap_or_else(PoisonError::into_inner);
                 lines.is_writing = true;
+
                 (std::mem::take(&mut lines.bytes), std::mem::take(&mut lines.dropped))
             };
+
             if dropped > 0 {
                 report_dropped(dropped);
             }
+
             let mut rest = &bytes[..];
             while !rest.is_empty() {
                 let limit = rest.len().min(ATOMIC_WRITE_BYTES);
@@ -66,8 +70,10 @@ impl LogQueue {
                     DROPPED_LOG_LINES
                         .fetch_add(memchr::memchr_iter(b'\n', whole_lines).count() as u64, Ordering::Relaxed);
                 }
+
                 rest = later;
             }
+
             self.lines().is_writing = false;
             self.written.notify_all();
         }
@@ -96,6 +102,7 @@ impl Write for &LogQueue {
             lines.dropped += 1;
             DROPPED_LOG_LINES.fetch_add(1, Ordering::Relaxed);
         }
+
         Ok(line.len())
     }
 
@@ -115,12 +122,15 @@ mod tests {
     #[test]
     fn each_line_is_written_whole_and_in_order_or_reported_as_dropped() {
         const LINES: u64 = 5000;
+
         let (reader, writer) = io::pipe().unwrap();
         let (reports, reported) = sync_channel(16);
         let queue = LogQueue::start(writer, move |dropped| reports.send(dropped).unwrap()).unwrap();
+
         for number in 0..LINES {
             (&*queue).write_all(format!("{number:0999}\n").as_bytes()).unwrap();
         }
+
         queue.push_last("end\n");
         let lines = BufReader::new(reader).lines().map(Result::unwrap).take_while(|line| line != "end");
         let numbers: Vec<u64> = lines.map(|line| line.parse().unwrap()).collect();

@@ -43,10 +43,12 @@ fn normalise_levels(directives: &str) -> String {
         }
         .to_owned()
     };
+
     let normalise_directive = |directive: &str| match directive.rsplit_once('=') {
         Some((target, level)) => format!("{target}={}", standard_level(level)),
         None => standard_level(directive),
     };
+
     directives.split(',').map(normalise_directive).collect::<Vec<_>>().join(",")
 }
 
@@ -68,6 +70,7 @@ pub(in crate::cli) fn start(format: LogFormat) -> Result<(), CliError> {
     let queue =
         LogQueue::start(io::stderr(), report).map_err(|error| CliError::internal("cannot start logging", error))?;
     let queue = Arc::clone(QUEUE.get_or_init(|| queue));
+
     install(format, Arc::clone(&queue))?;
     let main_thread = std::thread::current().id();
     std::panic::set_hook(Box::new(move |panic| {
@@ -77,11 +80,13 @@ pub(in crate::cli) fn start(format: LogFormat) -> Result<(), CliError> {
             if backtrace.status() == BacktraceStatus::Captured { backtrace.to_string() } else { String::new() };
         let name = thread.name().unwrap_or("<unnamed>");
         let _ = (&*queue).write_all(format!("thread '{name}' {panic}\n{frames}").as_bytes());
+
         // A panic on the main thread ends the process without `finish`.
         if thread.id() == main_thread {
             queue.wait_until_written(FLUSH_TIMEOUT);
         }
     }));
+
     Ok(())
 }
 
@@ -105,6 +110,7 @@ where
     let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.trim().is_empty());
     let directives = directives.as_deref().map_or_else(|| DEFAULT_LEVEL.to_owned(), normalise_levels);
     let nats_client_filter = if QUIETER_LEVELS.contains(&directives.trim()) { &directives } else { NATS_CLIENT_FILTER };
+
     let filter = EnvFilter::try_new(format!("{CONNECT_ATTEMPTS_FILTER},{nats_client_filter},{directives}")).map_err(
         |error| {
             CliError::new(
@@ -113,14 +119,17 @@ where
             )
         },
     )?;
+
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(colour);
+
     // By default, a failed write to stderr is reported on stderr, which fails again and ends the program.
     let subscriber = subscriber.log_internal_errors(false);
     let result = match format {
         LogFormat::Text => subscriber.try_init(),
         LogFormat::Json => subscriber.json().flatten_event(true).try_init(),
     };
+
     result.map_err(|error| CliError::internal("cannot start logging", error))
 }
 

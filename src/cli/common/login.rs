@@ -21,6 +21,7 @@ pub(in crate::cli) fn connect_options(nats: &NatsConfig, wait: Duration) -> Resu
         ca_file: nats.tls.ca_file.clone(),
         client_certificate: nats.tls.client_certificate.clone(),
     };
+
     Ok(ConnectOptions {
         credentials: credentials(&nats.login)?,
         tls,
@@ -47,8 +48,10 @@ fn read_seed(file: &Path) -> Result<String, CliError> {
         let message = format!("cannot read NKey seed file '{}' ({error}): check --nats-nkey", text_file::name(file));
         CliError::new(Code::Usage, message)
     })?;
+
     // The file may also contain comments and BEGIN/END marker lines.
     let line = text.lines().map(str::trim).find(|line| line.starts_with('S') && line.len() >= SEED_CHARS_MIN);
+
     // Validate here, because the NATS client reports a malformed seed as a rejection by the server.
     line.filter(|seed| KeyPair::from_seed(seed).is_ok()).map(str::to_owned).ok_or_else(|| {
         let file = text_file::name(file);

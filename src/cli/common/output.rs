@@ -70,6 +70,7 @@ pub(in crate::cli) fn one_line(text: &str) -> String {
         |c: char| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let is_harmless = |c: char| !c.is_control() && !is_bidi_control(c) && !matches!(c, '\u{2028}' | '\u{2029}');
     let escape = |c: char| if is_harmless(c) { c.to_string() } else { c.escape_default().to_string() };
+
     text.chars().map(escape).collect()
 }
 
@@ -108,6 +109,7 @@ impl Output {
                 terminal && !is_set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
             }
         };
+
         Self::new(Box::new(io::stdout()), OutputMode { json, colour, redraw: terminal })
     }
 
@@ -122,6 +124,7 @@ impl Output {
             self.progress_line.clear();
             write!(self.writer, "{ERASE_LINE}")?;
         }
+
         writeln!(self.writer, "{text}")?;
         Ok(self.writer.flush()?)
     }
@@ -149,11 +152,13 @@ impl Output {
         if !self.redraw {
             return self.line(text);
         }
+
         if self.progress_line != text {
             text.clone_into(&mut self.progress_line);
             write!(self.writer, "{ERASE_LINE}{text}")?;
             self.writer.flush()?;
         }
+
         Ok(())
     }
 
@@ -172,6 +177,7 @@ impl Output {
         for line in table.lines(self.colour) {
             self.line(&line)?;
         }
+
         Ok(())
     }
 }
@@ -233,6 +239,7 @@ impl Table {
         let widths: Vec<usize> =
             (0..columns).map(|c| cells(c).map(|cell| cell.text.chars().count()).max().unwrap_or(0)).collect();
         let right_aligned: Vec<bool> = (0..columns).map(|c| cells(c).any(|cell| cell.right_aligned)).collect();
+
         let line = |row: &Vec<TableCell>| {
             let mut line = String::new();
             for (column, cell) in row.iter().enumerate() {
@@ -240,10 +247,13 @@ impl Table {
                 let style = cell.style;
                 let text = if colour { format!("{style}{}{style:#}", cell.text) } else { cell.text.clone() };
                 let (before, after) = if right_aligned[column] { (padding, 0) } else { (0, padding) };
+
                 line.push_str(&format!("{:before$}{text}{:after$}  ", "", ""));
             }
+
             line.trim_end().to_owned()
         };
+
         self.rows.iter().map(line).collect()
     }
 }
@@ -307,6 +317,7 @@ pub(in crate::cli) mod tests {
         let mut table = Table::titled(&["node", "held"]);
         table.row(vec![TableCell::from("a").styled(AnsiColor::Green.on_default()), TableCell::number(7)]);
         table.row(vec!["longer".into(), TableCell::number(21)]);
+
         table
     }
 
@@ -319,6 +330,7 @@ pub(in crate::cli) mod tests {
     fn colour_changes_no_column() {
         let coloured = table().lines(true);
         assert!(coloured[1].contains("\u{1b}[32ma\u{1b}[0m"), "{coloured:?}");
+
         let mut plain = String::new();
         let mut escaped = false;
         for c in coloured[1].chars() {
@@ -329,6 +341,7 @@ pub(in crate::cli) mod tests {
                 _ => {}
             }
         }
+
         assert_eq!(plain, "a          7");
     }
 
@@ -348,6 +361,7 @@ pub(in crate::cli) mod tests {
             output.progress("1 left").unwrap();
             output.line("done").unwrap();
         }
+
         assert_eq!(lines.text(), "2 left\n1 left\ndone\n");
         assert_eq!(redrawn.text(), "\r\u{1b}[2K2 left\r\u{1b}[2K1 left\r\u{1b}[2Kdone\n");
     }
@@ -363,6 +377,7 @@ pub(in crate::cli) mod tests {
     fn a_closed_pipe_is_not_a_failure() {
         let mut output = Output::new(Box::new(ClosedPipe), OutputMode::default());
         assert!(matches!(output.line("x"), Err(Stop::PipeClosed)));
+
         let full: Stop = io::Error::from(io::ErrorKind::StorageFull).into();
         assert!(matches!(full, Stop::Failed(_)));
     }

@@ -11,6 +11,7 @@ pub(in crate::cli) fn field<'a>(response: &'a RawValue, name: &str) -> Result<Op
     let fields: std::collections::HashMap<std::borrow::Cow<'a, str>, &'a RawValue> =
         serde_json::from_str(response.get())
             .map_err(|error| CliError::internal("the response is not a JSON object", error))?;
+
     Ok(fields.get(name).copied())
 }
 

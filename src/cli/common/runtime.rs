@@ -8,6 +8,7 @@ pub(in crate::cli) fn block_on<T, E: From<CliError>>(work: impl Future<Output = 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::internal("cannot start the async runtime", error))?;
     let result = runtime.block_on(work);
+
     runtime.shutdown_background();
     result
 }

@@ -29,6 +29,7 @@ impl Signals {
         let hang_up = if ignores_hang_up() { None } else { Some(install(SignalKind::hangup())?) };
         let interrupt = install(SignalKind::interrupt())?;
         let terminate = install(SignalKind::terminate())?;
+
         Ok(Self { last_signal_at: None, interrupt, terminate, hang_up })
     }
 
@@ -40,6 +41,7 @@ impl Signals {
                 _ = self.terminate.recv() => "TERM",
                 Some(()) = recv_optional(&mut self.hang_up) => "HUP",
             };
+
             let now = Instant::now();
             if self.last_signal_at.is_none_or(|last_signal_at| now - last_signal_at >= DEBOUNCE) {
                 self.last_signal_at = Some(now);

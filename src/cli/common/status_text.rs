@@ -39,6 +39,7 @@ fn format_progress(
     ] {
         text.push_str(&part.unwrap_or_default());
     }
+
     text
 }
 
@@ -46,6 +47,7 @@ fn format_progress(
 pub(in crate::cli) fn sync_summary(syncs: &CatchUpProgress) -> Option<String> {
     let CatchUpProgress { learners, copied_bytes, total_bytes, bytes_per_second, remaining_seconds, .. } = *syncs;
     let rate = Some(bytes_per_second).filter(|rate| *rate > 0);
+
     // The size of a sync is unknown until it starts.
     let caveat =
         if syncs.listed.iter().any(|sync| sync.learner.total_bytes.is_none()) { " (started syncs only)" } else { "" };
@@ -89,6 +91,7 @@ pub(in crate::cli) fn loss_wait(wait: &LossWait) -> String {
         (LossWaitKind::EmptyStart, Some(seconds)) => format!("waiting another {}", format_seconds(seconds)),
         _ => "waiting until the loss is accepted".to_owned(),
     };
+
     format!("all replicas lost ({lost_nodes}); {until}; {}", wait.hint)
 }
 
@@ -98,12 +101,14 @@ pub(in crate::cli) fn waiting_lines(reports: &NodeReports) -> Vec<String> {
     for waiting in &reports.waiting {
         let mut lost: Vec<&NodeName> = waiting.waits.lost.iter().collect();
         lost.sort_unstable();
+
         let key = (waiting.waits.what, lost);
         match groups.iter_mut().find(|(group_key, _)| *group_key == key) {
             Some((_, partitions)) => partitions.push(waiting),
             None => groups.push((key, vec![waiting])),
         }
     }
+
     let line = |(_, partitions): &(_, Vec<&WaitingPartition>)| {
         // Partitions in a group started waiting at almost the same time, so show only the longest remaining wait.
         let remaining = |waiting: &WaitingPartition| waiting.waits.remaining_seconds.unwrap_or_default();
@@ -114,8 +119,10 @@ pub(in crate::cli) fn waiting_lines(reports: &NodeReports) -> Vec<String> {
         let more = partitions.len().saturating_sub(PARTITIONS_LISTED_MAX);
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
+
         format!("{noun} {}{more}: {text}", numbers.join(" "))
     };
+
     let more = reports.waiting_partitions.saturating_sub(reports.waiting.len());
     groups.iter().map(line).chain((more > 0).then(|| format!("and {more} more partitions"))).collect()
 }
@@ -158,6 +165,7 @@ mod tests {
             bytes_per_second: total_bytes.map(|_| 900_000),
             remaining_seconds: total_bytes.map(|_| 3.62),
         };
+
         PartitionLearner { partition: PartitionId::new(partition), from: name("node-1"), learner }
     }
 
@@ -169,6 +177,7 @@ mod tests {
             sync_summary(&syncs).unwrap(),
             "3 in progress: 1.2 MB of 4.5 MB, 900.0 kB/s, 3.7 s left (started syncs only)"
         );
+
         let first = "17: node-1 -> node-3  1.2 MB of 4.5 MB, 900.0 kB/s, 3.6 s left";
         assert_eq!(sync_lines(&syncs, 2), [first, "18: node-1 -> node-3  not started", "and 1 more"]);
         assert_eq!((sync_summary(&CatchUpProgress::default()), sync_lines(&syncs, 0)), (None, Vec::new()));
@@ -188,6 +197,7 @@ mod tests {
             ],
             ..NodeReports::default()
         };
+
         let lines = waiting_lines(&reports);
         assert!(
             lines[0]
@@ -207,6 +217,7 @@ mod tests {
             node: name("a"),
             suspended: Suspended { serves_with_copies, remaining_seconds },
         });
+
         let text = suspended_nodes(&nodes).unwrap();
         assert_eq!(text, "a (serves requests that all replicas confirm, for another 21 s), a (serves no requests)");
         assert_eq!(suspended_nodes(&[]), None);

@@ -68,6 +68,7 @@ pub(in crate::cli) async fn send_batch<C: Serialize>(
     let response = client.request("batch", request).await?;
     let body: BatchResponseBody = serde_json::from_str(response.get())
         .map_err(|error| CliError::internal("unexpected response format", error))?;
+
     Ok(body.responses)
 }
 
@@ -85,6 +86,7 @@ fn show(
             print(output, key, response)?;
         }
     }
+
     batch_failure(keys, responses)?.map_or(Ok(()), |failure| Err(failure.into()))
 }
 
@@ -95,15 +97,18 @@ fn batch_failure(keys: &[&str], responses: &[Box<RawValue>]) -> Result<Option<Cl
     let mut temporary = None;
     for (key, response) in keys.iter().zip(responses) {
         let Some(error) = field(response, "error")? else { continue };
+
         let text = |name| field(error, name).map(|value| value.map(display_text).unwrap_or_default());
         let message = format!("some keys failed, including '{}': {}", printable(key), text("message")?);
         let executed = ErrorCode::named(&text("code")?).map_or(Executed::Perhaps, ErrorCode::executed);
+
         match executed {
             Executed::Perhaps | Executed::Before => return Ok(Some(CliError::new(Code::Unknown, message))),
             Executed::No => permanent.get_or_insert(CliError::new(Code::Usage, message)),
             Executed::NotNow => temporary.get_or_insert(CliError::new(Code::TryAgain, message)),
         };
     }
+
     Ok(permanent.or(temporary))
 }
 
@@ -111,6 +116,7 @@ pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> 
     let commands = keys.iter().map(|key| json!({ "command": "get", "key": key })).collect();
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+
     show(&mut client.output(), &keys, &responses, print_entry)?;
     let missing =
         keys.iter().zip(&responses).find(|(_, response)| field_is(response, "found", "false").unwrap_or(false));
@@ -123,14 +129,18 @@ pub(in crate::cli) async fn get(MultiKeyArgs { keys, client }: MultiKeyArgs) -> 
 /// Prints the key, a tab and the value, if the key exists.
 fn print_entry(output: &mut Output, key: &str, response: &RawValue) -> CommandResult {
     let Some(value) = field(response, "value")? else { return Ok(()) };
+
     if field_is(response, "encoding", "\"base64\"")? {
         let bytes = decode_base64(value)?;
+
         // A terminal gets escaped text, as for any other value.
         if output.redraws() {
             return output.value(&format!("{key}\t{}", String::from_utf8_lossy(&bytes)));
         }
+
         return output.bytes(&[key.as_bytes(), b"\t", &bytes, b"\n"].concat());
     }
+
     output.value(&format!("{key}\t{}", display_text(value)))
 }
 
@@ -152,10 +162,12 @@ pub(in crate::cli) async fn set(PairsArgs { pairs, ttl, client }: PairsArgs) -> 
         )
         .into());
     }
+
     let mut commands = Vec::new();
     for ([key, _], value) in pairs.iter().zip(parse_values(pairs, std::io::stdin())?) {
         commands.push(SetCommand { command: "set", key, value, ttl: ttl.map(|ttl| ttl.as_secs_f64()) });
     }
+
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = pairs.iter().map(|[key, _]| key.as_str()).collect();
     show(&mut client.output(), &keys, &responses, |output, key, _| output.value(&format!("stored '{key}'")))
@@ -166,6 +178,7 @@ fn parse_values(pairs: &[[String; 2]], mut stdin: impl std::io::Read) -> Result<
     if pairs.iter().filter(|[_, value]| value == "-").count() > 1 {
         return Err(CliError::new(Code::Usage, "only one value can be '-', which reads stdin"));
     }
+
     let must_be_json = false;
     pairs.iter().map(|[_, value]| parse_value(value, &mut stdin, must_be_json)).collect()
 }
@@ -174,6 +187,7 @@ pub(in crate::cli) async fn delete(MultiKeyArgs { keys, client }: MultiKeyArgs) 
     let commands = keys.iter().map(|key| json!({ "command": "delete", "key": key })).collect();
     let responses = send_batch(&client, commands).await?;
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+
     show(&mut client.output(), &keys, &responses, |output, key, response| {
         let deleted = field_is(response, "deleted", "true")?;
         let outcome = if deleted { format!("deleted '{key}'") } else { format!("'{key}' did not exist") };
@@ -193,6 +207,7 @@ mod tests {
             let responses = codes.map(|code| serde_json::value::to_raw_value(&response(code)).unwrap());
             batch_failure(&["a", "b"], &responses).unwrap().map(|failure| failure.code)
         };
+
         assert_eq!(exit_code([None, None]), None);
         assert_eq!(exit_code([None, Some("unavailable")]), Some(Code::TryAgain));
         assert_eq!(exit_code([Some("unavailable"), Some("unknown")]), Some(Code::Unknown));
@@ -215,6 +230,7 @@ mod tests {
             let response = serde_json::value::to_raw_value(&response).unwrap();
             print_entry(&mut captured.plain_output(), "k", &response).unwrap();
         }
+
         assert_eq!(captured.text(), "k\t\0\u{1}\nk\tAAE=\n");
     }
 }

@@ -107,11 +107,13 @@ impl FromArgMatches for EntryCommand {
         let missing = || clap::Error::new(clap::error::ErrorKind::MissingSubcommand);
         let (name, arguments) = matches.subcommand().ok_or_else(missing)?;
         let (spec, shorthand) = entry_args::find(name).ok_or_else(missing)?;
+
         // Arguments that the command does not define are read as absent.
         let text = |name: &str| arguments.try_get_one::<String>(name).ok().flatten().cloned();
         let duration = |name: &str| arguments.try_get_one::<Duration>(name).ok().flatten().copied();
         let is_set = |name: &str| arguments.try_get_one::<bool>(name).ok().flatten().copied().unwrap_or(false);
         let default_by = (shorthand == Some(Shorthand::Decr)).then(|| Decimal::from(-1));
+
         Ok(Self {
             spec,
             shorthand,
@@ -145,6 +147,7 @@ pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
         (Some(text), None) => (Some(parse_value(text, std::io::stdin(), args.must_be_json)?), None),
         (Some(text), Some(_)) => (None, Some(STANDARD.encode(parse_bytes(text, std::io::stdin())?))),
     };
+
     let by = args.by.map(|by| RawValue::from_string(by.to_string())).transpose();
     let body = EntryRequestBody {
         key: &args.key,
@@ -160,6 +163,7 @@ pub(in crate::cli) async fn run(args: EntryCommand) -> CommandResult {
         value_base64,
         content_type: args.content_type.as_deref(),
     };
+
     let response = args.client.request(args.spec.name, serde_json::to_string(&body).map_err(encode_failure)?).await?;
     show(&args, &response, &mut output)
 }
@@ -189,9 +193,11 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
         let seconds = seconds.unwrap_or_default();
         let permit_hint =
             format!("you hold the load permit for {seconds} s: nats-ring set '{key}' VALUE --if-version {permit}");
+
         if field(response, "version")?.is_none() {
             return Err(CliError::new(Code::NotFound, format!("key '{key}' not found; {permit_hint}")).into());
         }
+
         eprintln!("nats-ring: key '{key}' expires soon; {permit_hint} --ttl DURATION (repeat any --tag)");
     }
     if is_absent {
@@ -249,6 +255,7 @@ fn node_and_version(response: &RawValue) -> Result<String, CliError> {
             text.push_str(&format!(" {word} {}", display_text(value)));
         }
     }
+
     Ok(text)
 }
 
@@ -257,6 +264,7 @@ fn details(fields: &Map<String, Value>) -> Table {
     let mut table = Table::default();
     let known = SHOWN_FIRST.iter().filter_map(|name| fields.get_key_value(*name));
     let others = fields.iter().filter(|(name, _)| !SHOWN_FIRST.contains(&name.as_str()));
+
     for (name, value) in known.chain(others) {
         let text = match (name.as_str(), value) {
             ("ttl", Value::Null) => "none".to_owned(),
@@ -264,8 +272,10 @@ fn details(fields: &Map<String, Value>) -> Table {
             (_, Value::String(text)) => text.clone(),
             (_, other) => other.to_string(),
         };
+
         table.row(vec![name.replace('_', " ").into(), text.into()]);
     }
+
     table
 }
 

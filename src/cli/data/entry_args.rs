@@ -56,6 +56,7 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
     let shorthands = SHORTHANDS.into_iter().filter_map(|(shorthand, name, target_command)| {
         Some(adapt(shorthand, table_command(table::find(target_command).ok()?).name(name)))
     });
+
     COMMANDS.iter().map(table_command).chain(shorthands)
 }
 
@@ -67,6 +68,7 @@ fn adapt(shorthand: Shorthand, command: Command) -> Command {
         }),
         Shorthand::Expire => {
             let expiry = Arg::new("expiry").value_name("TTL").allow_negative_numbers(true).value_parser(parse_ttl);
+
             // A conflict takes precedence over `required`, so `--ttl` alone is accepted.
             let expiry = expiry.required(true).conflicts_with("ttl");
             command
@@ -84,14 +86,18 @@ fn table_command(spec: &'static Spec) -> Command {
     for example in spec.examples {
         examples.push_str(&format!("\n  nats-ring {} {example}", spec.name));
     }
+
     let details = if spec.details.is_empty() { String::new() } else { format!("{}\n\n", spec.details) };
     let mut command = Command::new(spec.name).about(spec.about).after_help(details + &examples);
+
     if spec.name == "delete" {
         command = command.visible_alias("del").alias("rm");
     }
+
     let key = Arg::new("key").value_name("KEY").required(true).help("Key, 1 to 1024 bytes");
     let level = flag("consistency", "LEVEL", "eventual, quorum or strong [default: the ring's setting]");
     let command = command.arg(key).args(operands(spec.takes)).args(flags(spec));
+
     ClientArgs::augment_args(command.arg(level.value_parser(value_parser!(Consistency))))
 }
 
@@ -115,35 +121,43 @@ fn operands(takes: Takes) -> Vec<Arg> {
 
 fn flags(spec: &Spec) -> Vec<Arg> {
     let mut flags = Vec::new();
+
     if spec.ttl != TakesTtl::No {
         let help = match spec.name {
             "get-or-load" => "How long the load permit is valid, up to 5m [default: 10s]",
             "give-up" => "Cache \"not found\" for this long, such as 90 (seconds), 5m or 1h30m",
             _ => "Expire the key after this time, such as 90 (seconds), 5m or 1h30m",
         };
+
         flags.push(flag("ttl", "DURATION", help).value_parser(parse_ttl).required(spec.ttl == TakesTtl::Required));
     }
+
     if spec.refresh {
         let help = "Within this time of expiry, give one caller a load permit along with the value";
         flags.push(flag("refresh", "DURATION", help).value_parser(parse_ttl));
     }
+
     if spec.new_ttl {
         let help = "Set this TTL only if the command creates the key";
         flags.push(flag("new-ttl", "DURATION", help).value_parser(parse_ttl).conflicts_with("ttl"));
     }
+
     if spec.condition {
         flags.push(match spec.name {
             "give-up" => flag("if-version", "PERMIT", "The load permit that get-or-load returned"),
             _ => flag("if-version", "VERSION", "Execute only if the entry has this version, such as 4.17"),
         });
     }
+
     if spec.condition && spec.takes == Takes::Value {
         flags.push(boolean_flag("if-absent", "Execute only if the key does not exist"));
     }
+
     if spec.takes == Takes::Value {
         let help = "Tag the entry for listing and invalidation; repeat for up to 16 tags";
         flags.push(flag("tag", "TAG", help).action(ArgAction::Append).value_delimiter(','));
     }
+
     flags
 }
 

@@ -17,37 +17,45 @@ pub(in crate::cli) fn parse_ttl(text: &str) -> Result<Duration, String> {
     if text.trim_end().ends_with('M') {
         return Err("the unit M is ambiguous: use 5m for minutes or 5months for months".to_owned());
     }
+
     let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+
     // On the wire 0 means no expiry, so an entry meant to expire at once would never expire.
     let ttl = seconds.or_else(|| crate::types::parse_duration(text).ok()).filter(|ttl| !ttl.is_zero());
     let ttl =
         ttl.ok_or_else(|| "expected a duration above 0, such as 90s, 5m or 1h30m, or a number of seconds".to_owned())?;
     let max_ttl = Duration::from_secs(MAX_TTL_SECONDS);
+
     // `humantime`'s years have 365.25 days, so `10y` is 2.5 days over the maximum. Accept up to three extra days, and
     // clamp the result.
     if ttl >= max_ttl + Duration::from_secs(3 * 24 * 3600) {
         return Err("expected at most 10 years (3650d)".to_owned());
     }
+
     Ok(ttl.min(max_ttl))
 }
 
 /// Returns the value as JSON: unchanged if it is valid JSON, otherwise as a JSON string. `-` reads stdin.
 pub(super) fn parse_value(argument: &str, stdin: impl Read, must_be_json: bool) -> Result<Box<RawValue>, CliError> {
     let text = if argument == "-" { read_stdin(stdin)? } else { argument.to_owned() };
+
     // A leading byte order mark is no part of a JSON value, but it is part of a text.
     let error = match serde_json::from_str(text.strip_prefix('\u{feff}').unwrap_or(&text)) {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
+
     if must_be_json {
         return Err(CliError::new(
             Code::Usage,
             format!("the value is not valid JSON ({error}): correct it or omit --value-json"),
         ));
     }
+
     if looks_like_json(&text) {
         eprintln!("nats-ring: the value is not valid JSON ({error}); treating it as text");
     }
+
     to_raw_value(&text).map_err(|error| CliError::internal("cannot encode the value", error))
 }
 
@@ -107,6 +115,7 @@ fn read_stdin_bytes(stdin: impl Read) -> Result<Vec<u8>, CliError> {
     if u64::try_from(read).is_ok_and(|read| read == STDIN_MAX_BYTES) {
         return Err(stdin_error(format!("the input must be smaller than {STDIN_MAX_BYTES} bytes")));
     }
+
     Ok(bytes)
 }
 
@@ -119,6 +128,7 @@ fn read_stdin(stdin: impl Read) -> Result<String, CliError> {
                 .map_or_else(|| "the input is not UTF-8; store bytes with --content-type".to_owned(), str::to_owned),
         )
     })?;
+
     let newline_len = if text.ends_with("\r\n") { 2 } else { usize::from(text.ends_with('\n')) };
     text.truncate(text.len() - newline_len);
     Ok(text)
@@ -148,6 +158,7 @@ mod tests {
         ] {
             assert_eq!(value_of(argument, ""), json);
         }
+
         assert!(parse_value("[1,]", &b""[..], true).unwrap_err().message.contains("column 4"));
     }
 
@@ -189,6 +200,7 @@ mod tests {
         assert_eq!(value_of("-", "line\r\n"), "\"line\"");
         assert_eq!(value_of("-", "two\n\n"), "\"two\\n\"");
         assert_eq!(value_of("-", "[1,\n2]\n"), "[1,\n2]");
+
         for (bytes, names) in [(&b"\xff"[..], "UTF-8"), (b"\xff\xfe1\0", "UTF-16")] {
             let error = parse_value("-", bytes, false).unwrap_err();
             assert!(error.code == Code::Usage && error.message.contains(names), "{error}");
@@ -203,6 +215,7 @@ mod tests {
         {
             assert_eq!(parse_ttl(text).unwrap(), Duration::from_secs_f64(seconds), "{text}");
         }
+
         for text in ["-1", "soon", "", "inf", "0", "0s", "5M", "36500d"] {
             assert!(parse_ttl(text).is_err(), "{text}");
         }

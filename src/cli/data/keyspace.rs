@@ -137,17 +137,21 @@ struct HotRow {
 pub(in crate::cli) async fn top(TopArgs { limit, client }: TopArgs) -> CommandResult {
     let mut output = client.output();
     let response = client.request("hot", json!({ "limit": limit }).to_string()).await?;
+
     if output.json {
         return output.line(response.get());
     }
+
     let keys = optional_field::<Vec<HotRow>>(&response, "keys")?.unwrap_or_default();
     if keys.is_empty() {
         return output.line("no hot keys");
     }
+
     let mut table = Table::titled(&["requests/s", "key", "owner"]);
     for HotRow { key, per_second, node } in keys {
         table.row(vec![TableCell::number(per_second), truncated_line(&key).into(), node.into()]);
     }
+
     output.table(&table)
 }
 
@@ -162,20 +166,26 @@ pub(in crate::cli) async fn keys(ListKeysArgs { selection, limit, client }: List
         let body = json!({ "prefix": selection.prefix, "tag": selection.tag, "limit": page_size, "cursor": cursor });
         let page = client.request("keys", body.to_string()).await?;
         let keys = optional_field::<Vec<String>>(&page, "keys")?.unwrap_or_default();
+
         remaining = remaining.saturating_sub(keys.len());
+
         for key in keys {
             if output.json { output.document(&key)? } else { output.value(&key)? }
         }
+
         cursor = optional_field::<String>(&page, "cursor")?;
+
         // Show progress only if stdout is redirected; on a terminal the keys themselves show progress.
         if io::stderr().is_terminal() && !io::stdout().is_terminal() {
             let end = if cursor.is_none() || remaining == 0 { "\n" } else { "" };
             let _ = write!(io::stderr(), "\r{} keys{end}", limit - remaining);
         }
+
         if cursor.is_none() {
             if remaining == limit {
                 selection.warn_if_pattern();
             }
+
             break;
         }
     }
@@ -204,6 +214,7 @@ pub(in crate::cli) async fn invalidate(
         let response = selection.request_count(&client).await?;
         let count = field(&response, "count")?.map_or_else(|| "?".to_owned(), display_text);
         let text = format!("would invalidate {count} {} in ring '{ring}'", if count == "1" { "key" } else { "keys" });
+
         return output.line(if output.json { response.get() } else { &text });
     }
 

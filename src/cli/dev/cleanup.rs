@@ -34,10 +34,12 @@ impl CleanupProcess {
     /// Starts the helper in its own process group, so that Ctrl-C does not reach it.
     pub(super) fn start(program: &Path) -> Result<Self, CliError> {
         let mut command = Command::new(program);
+
         // The hidden subcommand `dev keeper` calls `run`, below.
         command.args(["dev", "keeper"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.process_group(0).spawn();
         let process = process.map_err(|error| CliError::internal("cannot start the cleanup process", error))?;
+
         Ok(Self { process })
     }
 
@@ -106,11 +108,14 @@ pub(super) fn run() {
     for line in io::stdin().lock().lines().map_while(Result::ok) {
         state.apply(&line);
     }
+
     if state.done {
         return;
     }
+
     terminate(&state.nodes);
     terminate(&state.servers);
+
     if let Some(folder) = state.folder {
         let _ = fs::remove_dir_all(folder);
     }
@@ -124,6 +129,7 @@ fn terminate(pids: &BTreeSet<i32>) {
             // A stopped process does not handle SIGTERM until it is resumed.
             let _ = kill_process(pid, Signal::CONT);
         }
+
         let started = BootClock.now();
         while pids.iter().any(|pid| is_alive(*pid)) && BootClock.now().since(started) < timeout {
             // Blocking is fine: the helper has no async runtime.
@@ -147,9 +153,11 @@ mod tests {
         for line in ["node 12", "node 13", "server 14", "folder /tmp/a b", "ended 12", "ended 99", "nonsense"] {
             state.apply(line);
         }
+
         let expected =
             CleanupState { nodes: [13].into(), servers: [14].into(), folder: Some("/tmp/a b".into()), done: false };
         assert_eq!(state, expected);
+
         state.apply("done");
         assert!(state.done);
     }

@@ -49,18 +49,22 @@ impl ControlServer {
         let subscribe_error = |error: &dyn std::fmt::Display| {
             CliError::new(Code::Nats, format!("cannot subscribe to dev commands: {error}"))
         };
+
         let probe = bus.request(&command_subject(ring, "status"), Vec::new(), Bytes::new(), CONNECT_TIMEOUT).await;
         if probe.is_ok() {
             let message = format!(
                 "'nats-ring dev' is already running for ring '{ring}' on this NATS: use that one, or choose another \
                  ring name with --platform"
             );
+
             return Err(CliError::new(Code::NameLive, message));
         }
+
         let requests = bus
             .subscribe(&command_subject(ring, "*"), None, REQUESTS_MAX)
             .await
             .map_err(|error| subscribe_error(&error))?;
+
         bus.flush().await.map_err(|error| subscribe_error(&error))?;
         Ok(Self { bus, requests })
     }
@@ -74,7 +78,9 @@ impl ControlServer {
 
     pub(super) async fn respond(&self, reply: Option<String>, response: &Value) {
         let Some(subject) = reply else { return };
+
         let payload = Bytes::from(response.to_string());
+
         // If publishing fails, the client times out and can retry.
         let _ = self.bus.reply(Message { subject, payload, ..Message::default() }).await;
     }
@@ -115,13 +121,16 @@ pub(super) async fn send_command(
             "cannot reach 'nats-ring dev' for ring '{ring}' at {servers} ({reason}): start it, or pass the --nats and \
              --platform values that it printed"
         );
+
         CliError::new(Code::Nats, message)
     };
+
     let connection = Connection::open(&ConnectOptions { wait: CONNECT_TIMEOUT, ..options }).await;
     let connection = connection.map_err(|error| match error {
         crate::connect::ConnectError::Unreachable { reason, .. } => unreachable_error(&reason),
         other => other.into(),
     })?;
+
     let bus = NatsBus::new(connection);
     let response =
         bus.request(&command_subject(&ring, command.name()), Vec::new(), command.body().into(), RESPONSE_TIMEOUT).await;
@@ -135,6 +144,7 @@ pub(super) async fn send_command(
         ),
         RequestError::NotSent(error) => unreachable_error(&error.to_string()),
     })?;
+
     let response: Value = serde_json::from_slice(&response.payload)
         .map_err(|error| CliError::internal("cannot parse the response from 'dev'", error))?;
     print(&response, args.json, out)
@@ -150,6 +160,7 @@ fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), CliEr
     } else {
         status::text(response)
     };
+
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         // A closed pipe (`| head`) is not an error.
         Err(error) if error.kind() != BrokenPipe => {
@@ -157,7 +168,9 @@ fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), CliEr
         }
         _ => {}
     }
+
     let Some((code, message)) = error else { return Ok(()) };
+
     let code = match code {
         "bad_request" => Code::Usage,
         "not_found" => Code::NotFound,
@@ -165,5 +178,6 @@ fn print(response: &Value, json: bool, out: &mut impl Write) -> Result<(), CliEr
         "timeout" => Code::Unknown,
         _ => Code::Internal,
     };
+
     Err(CliError::new(code, message))
 }

@@ -102,18 +102,23 @@ impl Fleet {
         if self.members.len() >= MEMBERS_MAX {
             return Err(FleetError::Full);
         }
+
         let name = name.unwrap_or_else(|| self.next_name());
         NodeName::new(&name).map_err(|error| FleetError::BadName(error.to_string()))?;
+
         if self.members.iter().any(|member| member.name == name) {
             return Err(FleetError::Exists(name));
         }
+
         let log = self.logs.join(format!("{name}.log"));
         self.members.push(DevNode::new(name, self.next_zone(), self.next_port(), log));
+
         let index = self.members.len() - 1;
         let spawned = self.spawn_node(index);
         if spawned.is_err() {
             self.members.pop();
         }
+
         spawned.map(|line| (index, line))
     }
 
@@ -122,6 +127,7 @@ impl Fleet {
         self.signal(index, &[Signal::TERM, Signal::CONT])?;
         let member = &mut self.members[index];
         member.on_drain_requested();
+
         Ok(format!("{} stopping (SIGTERM): handing off its partitions", member.name))
     }
 
@@ -130,6 +136,7 @@ impl Fleet {
         self.signal(index, &[Signal::KILL])?;
         let member = &mut self.members[index];
         member.on_kill_requested();
+
         Ok(format!("{} killed (kill -9): other nodes take over when its lease expires", member.name))
     }
 
@@ -138,6 +145,7 @@ impl Fleet {
         if self.members[index].process.is_none() {
             return self.spawn_node(index);
         }
+
         let line = self.stop(index)?;
         self.members[index].restart_pending = true;
         Ok(line)
@@ -148,6 +156,7 @@ impl Fleet {
         self.signal(index, &[Signal::STOP])?;
         let member = &mut self.members[index];
         member.state = DevNodeState::Frozen;
+
         Ok(format!("{} frozen (SIGSTOP)", member.name))
     }
 
@@ -159,6 +168,7 @@ impl Fleet {
             // The next successful poll sets the actual state.
             member.state = DevNodeState::Unresponsive;
         }
+
         Ok(format!("{} thawed (SIGCONT)", member.name))
     }
 
@@ -173,22 +183,26 @@ impl Fleet {
         let member = &self.members[index];
         let process = member.process.as_ref().ok_or_else(|| FleetError::NotRunning(member.name.clone()))?;
         signals.iter().for_each(|signal| process.signal(*signal));
+
         Ok(())
     }
 
     fn spawn_node(&mut self, index: usize) -> Result<String, FleetError> {
         let member = &mut self.members[index];
         member.incarnation += 1;
+
         let sender = NodeEventSender {
             node: member.name.clone(),
             incarnation: member.incarnation,
             events: self.event_sender.clone(),
         };
+
         let process =
             DevNodeProcess::spawn(&self.launch, &member.zone, member.port, &member.log, self.http.clone(), sender);
         let process =
             process.map_err(|error| FleetError::NotStarted { node: member.name.clone(), reason: error.to_string() })?;
         self.cleanup.register_node(process.pid);
+
         Ok(member.on_started(process, BootClock.now()))
     }
 
@@ -204,17 +218,21 @@ impl Fleet {
         else {
             return Vec::new();
         };
+
         let member = &mut self.members[index];
         if let (NodeEventKind::Exited(_), Some(process)) = (&event.kind, &member.process) {
             self.cleanup.unregister(process.pid);
         }
+
         let log = member.log.clone();
         let mut lines: Vec<String> =
             member.handle_event(event.kind, || logs::last_line(&log), BootClock.now()).into_iter().collect();
+
         if member.process.is_none() && member.restart_pending {
             member.restart_pending = false;
             lines.push(self.spawn_node(index).unwrap_or_else(|error| error.to_string()));
         }
+
         lines
     }
 
@@ -230,15 +248,18 @@ impl Fleet {
             self.members[index].restart_pending = false;
             let _ = self.stop(index);
         }
+
         tokio::select! {
             _ = tokio::time::timeout(DRAIN_TIMEOUT, self.wait_until_all_exited(&mut report)) => {}
             () = force_kill => {}
         }
+
         for index in 0..self.members.len() {
             if self.kill(index).is_ok() {
                 report(format!("{} did not drain in time and was killed", self.members[index].name));
             }
         }
+
         let _ = tokio::time::timeout(KILL_TIMEOUT, self.wait_until_all_exited(&mut report)).await;
     }
 
@@ -260,6 +281,7 @@ impl Fleet {
         for member in self.members.iter().filter(|member| !matches!(member.state, DevNodeState::Exited(_))) {
             *nodes_per_zone.entry(member.zone.clone()).or_default() += 1;
         }
+
         nodes_per_zone.into_iter().min_by_key(|(_, nodes)| *nodes).map(|(zone, _)| zone).unwrap_or_default()
     }
 
@@ -268,6 +290,7 @@ impl Fleet {
         if self.http_from == 0 {
             return 0;
         }
+
         let is_assigned = |port: u16| self.members.iter().any(|member| member.port == port);
         (self.http_from..u16::MAX).find(|port| !is_assigned(*port) && is_free(*port)).unwrap_or(0)
     }

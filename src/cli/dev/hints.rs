@@ -23,30 +23,36 @@ const COMMAND_COLUMNS: usize = 38;
 /// Returns the suggested commands, or none if no node's address is known yet.
 pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
     let Some((first_node, _)) = context.nodes.first() else { return Vec::new() };
+
     // Each example uses a different node. With too few nodes, the last one is reused.
     let port = |index: usize| {
         let (_, address) = context.nodes[index.min(context.nodes.len() - 1)];
         address.port()
     };
+
     let ring = context.ring;
     let ring_flags = flags(context);
     let server = if is_default_url(context.nats) { String::new() } else { format!(" -s {}", context.nats) };
     let program = quoted(context.program);
     let with_comment = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
+
     let mut lines = vec![
         format!("curl localhost:{}/set -H 'content-type: application/json' -d '{EXAMPLE_ENTRY}'", port(0)),
         with_comment(format!("curl 'localhost:{}/get?key=user:1'", port(1)), "read from any node"),
         with_comment(format!("curl 'localhost:{}/owner?key=user:1'", port(2)), "find the key's owner"),
         with_comment(format!("{program} status{ring_flags}"), "check the ring's health"),
     ];
+
     if let Some(nats) = context.nats_cli {
         lines.push(format!("{nats}{server} req {ring}.get '{{\"key\":\"user:1\"}}'"));
         lines.push(format!("{nats}{server} micro ls"));
     }
+
     lines.push(with_comment(
         format!("{program} dev kill {first_node}{ring_flags}"),
         "crash a node and watch the failover",
     ));
+
     lines.push(with_comment(format!("{program} dev add{ring_flags}"), "add a node; see 'dev --help' for more"));
     lines
 }
@@ -89,6 +95,7 @@ mod tests {
             nats_cli: Some("nats"),
             nodes: &nodes,
         });
+
         assert!(lines[1].starts_with("curl 'localhost:8082/get?key=user:1' "), "{lines:#?}");
         assert!(lines[4].starts_with("nats req cache-platform.get "), "{lines:#?}");
         assert!(lines[6].starts_with("nats-ring dev kill node-1  "), "{lines:#?}");
@@ -110,6 +117,7 @@ mod tests {
         let (nats, program) = ("nats://127.0.0.1:4222", "my build/nats-ring");
         let lines = lines(&HintContext { ring: "cache-platform", nats, program, nats_cli: None, nodes: &nodes() });
         assert_eq!(lines.len(), 6, "{lines:#?}");
+
         let can_run = |line: &String| line.starts_with("curl ") || line.starts_with("'my build/nats-ring' ");
         assert!(lines.iter().all(can_run), "{lines:#?}");
     }

@@ -20,10 +20,12 @@ pub(super) fn read_from(file: &Path, offset: u64) -> String {
     let read = || {
         let mut reader = File::open(file)?;
         reader.seek(SeekFrom::Start(offset))?;
+
         let mut bytes = Vec::new();
         reader.take(READ_MAX_BYTES).read_to_end(&mut bytes)?;
         Ok::<_, std::io::Error>(String::from_utf8_lossy(&bytes).into_owned())
     };
+
     read().unwrap_or_default()
 }
 
@@ -54,6 +56,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("node.log");
         assert!(last_line(&file).contains("is empty"));
+
         std::fs::write(&file, "first\nnats-ring: port taken\n\n").unwrap();
         assert_eq!(last_line(&file), "port taken");
         assert_eq!(read_from(&file, 6), "nats-ring: port taken\n\n");

@@ -58,6 +58,7 @@ pub(super) async fn find() -> Result<ServerBinary, CliError> {
             Err(reason) => drop(write!(rejected, " ({}: {reason})", program.display())),
         }
     }
+
     // In a checkout, the install script is the simplest option.
     let advice = if Path::new(INSTALLER).is_file() {
         format!("run {INSTALLER}")
@@ -66,10 +67,12 @@ pub(super) async fn find() -> Result<ServerBinary, CliError> {
          github.com/nats-io/nats-server/v2@latest'"
             .to_owned()
     };
+
     let message = format!(
         "no usable {PROGRAM} on PATH, in ~/{GO_FOLDER} or in {INSTALL_FOLDER}{rejected}: {advice}; or set \
          {PATH_VARIABLE} to its path, or use an existing server with --nats"
     );
+
     Err(CliError::new(Code::Nats, message))
 }
 
@@ -77,9 +80,11 @@ fn candidates() -> Vec<PathBuf> {
     if let Some(configured) = env::var_os(PATH_VARIABLE).filter(|configured| !configured.is_empty()) {
         return vec![configured.into()];
     }
+
     let path = env::var_os("PATH").unwrap_or_default();
     let go_folder = env::home_dir().map(|home| home.join(GO_FOLDER));
     let folders = env::split_paths(&path).chain([PathBuf::from(INSTALL_FOLDER)]).chain(go_folder);
+
     folders.map(|folder| folder.join(PROGRAM)).filter(|program| program.is_file()).collect()
 }
 
@@ -90,6 +95,7 @@ async fn version(program: &Path) -> Result<String, String> {
     let output = output.map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = parse_version(&text).ok_or_else(|| format!("unexpected --version output '{}'", text.trim()))?;
+
     check_version(version).map_err(|error| error.to_string())?;
     Ok(version.to_owned())
 }
@@ -109,6 +115,7 @@ pub(super) fn choose_port(requested: u16) -> Result<u16, CliError> {
             "no free port for NATS: tried {requested} and higher ports in steps of {PORT_STEP}; choose one with \
              --nats-port"
         );
+
         CliError::new(Code::Nats, message)
     })
 }
@@ -138,6 +145,7 @@ impl PrivateServer {
         let start_error = |error: std::io::Error| CliError::internal("cannot start nats-server", error);
         let file = folder.join("nats.conf");
         fs::write(&file, configuration(port, &folder.join("jetstream"))).map_err(start_error)?;
+
         let output = File::create(&log).map_err(start_error)?;
         let mut command = Command::new(&binary.program);
         command
@@ -146,6 +154,7 @@ impl PrivateServer {
             .stdin(Stdio::null())
             .stdout(output.try_clone().map_err(start_error)?)
             .stderr(output);
+
         // In its own process group, the server does not receive Ctrl-C, and keeps running while the nodes drain.
         let child = command.process_group(0).kill_on_drop(true).spawn().map_err(start_error)?;
         let pid = child.id().unwrap_or_default();
@@ -161,9 +170,11 @@ impl PrivateServer {
                 if let (Some(port), true) = (listening_port(&text), text.contains("Server is ready")) {
                     return port;
                 }
+
                 sleep(POLL_INTERVAL).await;
             }
         };
+
         tokio::select! {
             exit = self.child.wait() => Err(CliError::new(Code::Nats, self.describe_exit(&exit))),
             port = timeout(READY_TIMEOUT, ready) => match port {
@@ -196,6 +207,7 @@ impl PrivateServer {
         if let Some(pid) = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::TERM);
         }
+
         if timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
             let _ = self.child.kill().await;
         }
@@ -234,6 +246,7 @@ mod tests {
         if let Ok(chosen) = choose_port(port) {
             assert!(chosen > port && (chosen - port).is_multiple_of(PORT_STEP), "{chosen} for {port}");
         }
+
         assert_eq!(choose_port(0).unwrap(), 0);
     }
 

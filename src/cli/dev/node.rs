@@ -111,6 +111,7 @@ impl DevNode {
         (self.requests_per_second, self.consecutive_poll_failures) = (0.0, 0);
         (self.restart_pending, self.stop_requested, self.failed) = (false, false, false);
         (self.started, self.last_poll) = (now, now);
+
         line
     }
 
@@ -158,22 +159,28 @@ impl DevNode {
             if has_responded && self.consecutive_poll_failures >= UNRESPONSIVE_AFTER_FAILURES {
                 self.requests_per_second = 0.0;
             }
+
             let became_unresponsive = has_responded
                 && self.consecutive_poll_failures == UNRESPONSIVE_AFTER_FAILURES
                 && matches!(self.state, DevNodeState::Ready | DevNodeState::NotReady(_));
+
             return became_unresponsive.then(|| {
                 self.state = DevNodeState::Unresponsive;
                 format!("{} is not responding", self.name)
             });
         };
+
         self.consecutive_poll_failures = 0;
+
         if let Some(previous) = &self.polled {
             let seconds = now.since(self.last_poll).as_secs_f64().max(0.001);
             self.requests_per_second = polled.requests.saturating_sub(previous.requests) as f64 / seconds;
         }
+
         self.last_poll = now;
         let next = self.next_state(&polled);
         self.polled = Some(polled);
+
         self.transition(next, now)
     }
 
@@ -181,6 +188,7 @@ impl DevNode {
         if self.stop_requested || polled.phase == "draining" || polled.phase == "left" {
             return DevNodeState::Draining;
         }
+
         match &polled.not_ready {
             // The response was already in flight when the node was frozen.
             _ if self.state == DevNodeState::Frozen => DevNodeState::Frozen,
@@ -194,6 +202,7 @@ impl DevNode {
         if next == self.state {
             return None;
         }
+
         let line = match (&self.state, &next) {
             (DevNodeState::Starting, DevNodeState::Ready) => {
                 let address = self.address.map(|address| format!(" on http://{address}")).unwrap_or_default();
@@ -205,6 +214,7 @@ impl DevNode {
             (_, DevNodeState::Draining) => Some(format!("{} is draining", self.name)),
             _ => None,
         };
+
         self.state = next;
         line
     }
@@ -217,14 +227,17 @@ impl DevNode {
             Some((None, Some(signal))) => format!("signal {signal}"),
             _ => "exit status unknown".to_owned(),
         };
+
         // Exit code 0 is always expected: it means that the node was drained, possibly by `nats-ring drain` rather than
         // by `dev`.
         let expected = cause == "exit code 0" || (self.stop_requested && cause == "killed");
         self.failed = !expected;
+
         let cause = if expected { cause } else { format!("{cause}: {}", last_log_line()) };
         let line = format!("{} ended ({cause})", self.name);
         (self.process, self.address, self.polled, self.requests_per_second) = (None, None, None, 0.0);
         self.state = DevNodeState::Exited(cause);
+
         line
     }
 }
@@ -266,6 +279,7 @@ mod tests {
         assert_eq!(handle_event(&mut node, NodeEventKind::Listening(([127, 0, 0, 1], 8081).into()), 10), None);
         assert_eq!(handle_event(&mut node, successful_poll("joining", Some("joining"), 0), 100), None);
         assert_eq!(node.state, DevNodeState::Starting);
+
         let line = handle_event(&mut node, successful_poll("active", None, 10), 1500).unwrap();
         assert_eq!(line, "node-1 ready on http://127.0.0.1:8081 after 1.5 s");
         assert_eq!(handle_event(&mut node, successful_poll("active", None, 60), 2000), None);
@@ -291,22 +305,28 @@ mod tests {
         let mut node = member();
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(5 << 8))), 0).unwrap();
         assert_eq!(line, "node-1 ended (exit code 5: HTTP address 127.0.0.1:8081 is taken)");
+
         let mut node = member();
         node.on_drain_requested();
         assert_eq!(node.state, DevNodeState::Draining);
+
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(0))), 0).unwrap();
         assert_eq!(line, "node-1 ended (exit code 0)");
+
         let mut node = member();
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(0))), 0).unwrap();
         assert_eq!((line.as_str(), node.failed), ("node-1 ended (exit code 0)", false), "drained from elsewhere");
+
         let mut node = member();
         node.on_kill_requested();
         assert_eq!(
             handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(9))), 0).unwrap(),
             "node-1 ended (killed)"
         );
+
         let mut node = member();
         node.on_drain_requested();
+
         let line = handle_event(&mut node, NodeEventKind::Exited(Some(ExitStatus::from_raw(8 << 8))), 0).unwrap();
         assert!(line.contains("exit code 8: HTTP address"), "an incomplete drain reports its cause: {line}");
     }

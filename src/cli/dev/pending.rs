@@ -34,6 +34,7 @@ impl PendingCommand {
         let elapsed = now.since(self.started);
         let succeed = |text: String| Some(protocol::success(name, &text, elapsed.as_secs_f64()));
         let detail = member.state.detail().unwrap_or_default();
+
         match (self.until, &member.state) {
             // Just thawed: the actual state is unknown until the next poll.
             (CompleteWhen::Immediately, DevNodeState::Unresponsive) => succeed(format!("{name} thawed")),
@@ -57,6 +58,7 @@ impl PendingCommand {
                     member.state.label(),
                     member.log.display()
                 );
+
                 Some(protocol::error_response("timeout", &text))
             }
             _ => None,
@@ -88,8 +90,10 @@ mod tests {
         let restart = pending(CompleteWhen::Ready, 2);
         assert_eq!(restart.outcome(&member(1, DevNodeState::Ready), Time::ZERO), None);
         assert_eq!(restart.outcome(&member(1, DevNodeState::Exited("exit code 0".into())), Time::ZERO), None);
+
         let response = restart.outcome(&member(2, DevNodeState::Ready), Time::ZERO).unwrap();
         assert_eq!(message(&response), "node-1 is ready");
+
         let response =
             restart.outcome(&member(2, DevNodeState::Exited("exit code 5: taken".into())), Time::ZERO).unwrap();
         assert_eq!(protocol::error_of(&response), Some(("internal", "node-1 ended: exit code 5: taken")));
@@ -100,10 +104,12 @@ mod tests {
         let stop = pending(CompleteWhen::Exited, 1);
         let limit = Time::ZERO + COMMAND_TIMEOUT;
         assert_eq!(stop.outcome(&member(1, DevNodeState::Draining), limit), None);
+
         let late = Time::from_nanos(limit.as_nanos() + 1);
         let response = stop.outcome(&member(1, DevNodeState::Draining), late).unwrap();
         let (code, text) = protocol::error_of(&response).unwrap();
         assert!(code == "timeout" && text.contains("draining") && text.contains("node-1.log"), "{text}");
+
         let ended = stop.outcome(&member(1, DevNodeState::Exited("exit code 0".into())), late).unwrap();
         assert_eq!(message(&ended), "node-1 ended (exit code 0)");
     }

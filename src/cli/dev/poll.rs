@@ -76,6 +76,7 @@ pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<Poll
     let metrics = http.get(node, "/metrics").await?;
     let requests = str::from_utf8(&metrics.body).map_or(0, count_requests);
     let PolledNodeStats { phase, not_ready, suspended } = node_stats;
+
     Ok(PolledStatus { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
 }
 
@@ -83,6 +84,7 @@ fn parse<'a, T: Deserialize<'a>>(response: &'a HttpResponse) -> Result<T, String
     if response.status != 200 {
         return Err(format!("HTTP {}", response.status));
     }
+
     serde_json::from_slice(&response.body).map_err(|error| error.to_string())
 }
 

@@ -91,10 +91,12 @@ impl DevNodeProcess {
         let pid = child.id().unwrap_or_default();
         let (signals, mut signal_receiver) = mpsc::channel(SIGNALS_MAX);
         let exit_sender = sender.clone();
+
         let reaper = tokio::spawn(async move {
             let status = wait_for_exit(&mut child, pid, &mut signal_receiver).await;
             exit_sender.send(NodeEventKind::Exited(status)).await;
         });
+
         let known_address = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         let poller = tokio::spawn(poll_node(http, known_address, log.to_owned(), log_offset, sender));
         Ok(Self { pid, signals, _reaper: AbortOnDropHandle::new(reaper), _poller: AbortOnDropHandle::new(poller) })
@@ -111,20 +113,26 @@ fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path)
     let output = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(&launch.program);
     command.args(["serve", "--node", node, "--zone", zone, "--http", &format!(":{port}")]);
+
     // A development ring has no token, so a web page must not reach it by DNS rebinding.
     command.args(["--default-allowed-host", "localhost"]);
     command.args(["--nats", &launch.nats, "--platform", &launch.ring]).args(&launch.flags);
+
     for variable in &launch.env_to_remove {
         command.env_remove(variable);
     }
+
     // Disable the supervising parent process, so that signals reach the node process itself. `NATS_RING_WATCHED` is the
     // old name of the same setting, and a different value there would be an error.
     command.env("NATS_RING_SUPERVISE", "false").env_remove("NATS_RING_WATCHED");
+
     if port == 0 {
         // A log filter could hide the line with the address.
         command.env_remove("RUST_LOG");
     }
+
     command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
+
     // In its own process group, the node does not receive Ctrl-C, so `dev` can shut down in order.
     command.process_group(0).kill_on_drop(true);
     Ok(command)
@@ -160,11 +168,14 @@ async fn poll_node(
         if let Some(address) = known_address.or_else(|| logs::listening_address(&logs::read_from(&log, log_offset))) {
             break address;
         }
+
         sleep(ADDRESS_POLL_INTERVAL).await;
     };
+
     sender.send(NodeEventKind::Listening(address)).await;
     let mut ticks = interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         ticks.tick().await;
         sender.send(NodeEventKind::Polled(Box::new(poll::poll(&http, address).await))).await;

@@ -55,6 +55,7 @@ impl ControlCommand {
             Self::OnNode(_, node) => Some(node.clone()),
             Self::Status => None,
         };
+
         serde_json::to_string(&ControlPayload { node }).unwrap_or_default()
     }
 
@@ -65,15 +66,18 @@ impl ControlCommand {
             if blank { Ok(ControlPayload::default()) } else { serde_json::from_slice::<ControlPayload>(payload) };
         let node =
             body.map_err(|error| format!("the payload must be JSON such as {{\"node\":\"node-2\"}}: {error}"))?.node;
+
         match name {
             "add" => return Ok(Self::Add(node)),
             "status" => return Ok(Self::Status),
             _ => {}
         }
+
         let Some((operation, _)) = OPERATION_NAMES.iter().find(|(_, candidate)| *candidate == name) else {
             let operations: Vec<&str> = OPERATION_NAMES.iter().map(|(_, name)| *name).collect();
             return Err(format!("unknown command '{name}': expected add, {} or status", operations.join(", ")));
         };
+
         let node = node.ok_or_else(|| format!("'{name}' needs a node name, such as {{\"node\":\"node-2\"}}"))?;
         Ok(Self::OnNode(*operation, node))
     }
@@ -112,6 +116,7 @@ mod tests {
         for command in operations.into_iter().chain(others) {
             assert_eq!(ControlCommand::parse(command.name(), command.body().as_bytes()), Ok(command));
         }
+
         assert_eq!(ControlCommand::parse("status", b" "), Ok(ControlCommand::Status));
     }
 

@@ -60,6 +60,7 @@ impl MergedRingState {
         if self.events.len() == EVENTS_MAX {
             self.events.pop_front();
         }
+
         self.events.push_back(TimedEvent { elapsed, text });
     }
 
@@ -83,12 +84,15 @@ impl MergedRingState {
         self.moves = moves_in_progress(statuses);
         self.syncs = syncs_in_progress(statuses);
         self.waiting = waiting(statuses);
+
         if next.is_empty() {
             return self.mark_all_unserved(now);
         }
+
         let mut lines = changes(&self.cells, &next);
         self.cells = next;
         lines.extend(self.track_outage(now));
+
         lines
     }
 
@@ -131,6 +135,7 @@ fn merge(statuses: &PolledStatuses<'_>) -> Vec<PartitionCell> {
             (polled_partition.epoch, polled_partition.owner.as_deref() == Some(*node))
         })
     };
+
     (0..count)
         .map(|index| {
             newest_view(index)
@@ -150,6 +155,7 @@ fn cell(polled_partition: &PolledPartition, statuses: &PolledStatuses<'_>) -> Pa
     let serves = |polled: &PolledStatus| polled.phase != "suspended" || serves_while_suspended(polled.suspended);
     let owner_can_serve = owner.is_some_and(|latest| latest.is_none_or(serves));
     let moving = polled_partition.state == "moving";
+
     PartitionCell {
         owner: polled_partition.owner.clone(),
         epoch: polled_partition.epoch,
@@ -173,10 +179,13 @@ fn syncs_in_progress(statuses: &PolledStatuses<'_>) -> CatchUpProgress {
             let to_sync = move |learner: &LearnerStatus| {
                 Some(PartitionLearner { partition, from: from.clone()?, learner: learner.clone() })
             };
+
             polled_partition.learners.iter().filter_map(to_sync)
         });
+
         CatchUpProgress::of(syncs, LISTED_MAX)
     };
+
     CatchUpProgress::merge(available_statuses(statuses).map(|(node, polled)| syncs_of_node(node, polled)), LISTED_MAX)
 }
 
@@ -190,10 +199,12 @@ fn waiting(statuses: &PolledStatuses<'_>) -> NodeReports {
             })
             .collect::<Vec<_>>()
     };
+
     let waiting = available_statuses(statuses)
         .map(|(_, polled)| waiting_partitions(polled))
         .max_by_key(Vec::len)
         .unwrap_or_default();
+
     NodeReports { waiting_partitions: waiting.len(), waiting, ..NodeReports::default() }
 }
 
@@ -214,10 +225,12 @@ fn changes(before: &[PartitionCell], after: &[PartitionCell]) -> Vec<String> {
             *moved.entry((old.owner.as_deref(), owner)).or_default() += 1;
         }
     }
+
     let line = |((from, to), count): ((Option<&str>, &str), usize)| {
         let partitions = if count == 1 { "1 partition".to_owned() } else { format!("{count} partitions") };
         from.map_or_else(|| format!("{to} owns {partitions}"), |from| format!("{partitions}: {from} → {to}"))
     };
+
     moved.into_iter().map(line).collect()
 }
 
@@ -238,8 +251,10 @@ mod tests {
             let owner = (!parts[0].is_empty()).then(|| parts[0].to_owned());
             let epoch = parts[1].parse().unwrap();
             let state = parts[2].to_owned();
+
             PolledPartition { owner, epoch, state, ..PolledPartition::default() }
         };
+
         let partitions = partitions.iter().map(parse).collect();
         PolledStatus { phase: "active".to_owned(), partitions, ..PolledStatus::default() }
     }
@@ -253,6 +268,7 @@ mod tests {
         let mut ring_state = MergedRingState::default();
         let a = polled(&["a:1:moving", "b:2:serving"]);
         let b = polled(&["a:1:serving", "a:1:orphaned"]);
+
         update(&mut ring_state, &[("a", a), ("b", b)], at(0));
         let owners: Vec<_> = ring_state.cells.iter().map(|cell| cell.owner.clone().unwrap()).collect();
         assert_eq!(owners, ["a", "b"]);
@@ -265,9 +281,11 @@ mod tests {
         let all_serving = || polled(&["a:1:serving", "b:1:serving", "b:1:serving"]);
         let lines = update(&mut ring_state, &[("a", all_serving()), ("b", all_serving())], at(1));
         assert_eq!(lines, ["a owns 1 partition", "b owns 2 partitions", "all 3 partitions are served"]);
+
         let lines = update(&mut ring_state, &[("a", all_serving())], at(2));
         assert_eq!(lines, ["2 of 3 partitions have no serving owner"]);
         assert_eq!((ring_state.served(), ring_state.owned_count("b")), (1, 2));
+
         let lines = update(&mut ring_state, &[("a", polled(&["a:1:serving", "a:2:serving", "a:2:serving"]))], at(5));
         assert_eq!(lines, ["2 partitions: b → a", "all 3 partitions are served again after 3.0 s"]);
     }
@@ -282,16 +300,20 @@ mod tests {
             bytes_per_second: None,
             remaining_seconds: None,
         };
+
         let mut a = polled(&["b:1:serving", "a:1:serving"]);
         a.partitions[1].learners = vec![learner];
         a.partitions[0].waits = Some(LossWait::until_accepted(Vec::new()));
         a.phase = "suspended".to_owned();
+
         let mut ring_state = MergedRingState::default();
         update(&mut ring_state, &[("a", a.clone()), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(0));
+
         let syncs = &ring_state.syncs;
         let listed: Vec<_> = syncs.listed.iter().map(|sync| (sync.partition.get(), sync.from.as_str())).collect();
         assert_eq!((syncs.learners, syncs.copied_bytes, listed), (1, 5, vec![(1, "a")]));
         assert_eq!((ring_state.waiting.waiting.len(), ring_state.served()), (1, 1));
+
         a.suspended = Some(Suspended { serves_with_copies: true, remaining_seconds: 3.0 });
         update(&mut ring_state, &[("a", a), ("b", polled(&["b:1:serving", "a:1:serving"]))], at(1));
         assert_eq!(ring_state.served(), 2);

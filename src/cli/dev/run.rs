@@ -65,28 +65,34 @@ pub(super) async fn run(args: RunArgs) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     let plain = args.plain || !Screen::is_available();
     let nodes = args.nodes;
+
     check_ports(&args)?;
     let (workspace, cleanup) = DevWorkspace::open(args.logs.clone())?;
     let mut dev = tokio::select! {
         dev = prepare_dev(&args, &workspace, cleanup) => dev?,
         _ = signals.next() => return Ok(()),
     };
+
     if !plain {
         let screen =
             Screen::open().map_err(|error| CliError::internal("cannot open the live view (try --plain)", error))?;
         dev.screen = Some(screen);
     }
+
     let result = dev.start_nodes(nodes);
     let result = match result {
         Ok(()) => dev.event_loop(&mut signals).await,
         Err(failure) => Err(failure),
     };
+
     dev.shut_down(&mut signals).await;
+
     if workspace.keeps_logs {
         print(&format!("ring stopped; logs are in {}", workspace.logs.display()));
     } else {
         print("ring stopped");
     }
+
     result
 }
 
@@ -94,9 +100,11 @@ fn check_ports(args: &RunArgs) -> Result<(), CliError> {
     let first = args.http_from;
     let mut ports = (0..args.nodes).filter_map(|index| first.checked_add(index));
     let Some(used_port) = ports.find(|port| first != 0 && !is_free(*port)) else { return Ok(()) };
+
     let message = format!(
         "port {used_port} is in use: stop the process that uses it, or choose other ports, such as --http-from 18081"
     );
+
     Err(CliError::new(Code::Http, message))
 }
 
@@ -108,6 +116,7 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
             format!("dev does not support {flag}, because it monitors its nodes over plain HTTP: remove the flag");
         return Err(CliError::new(Code::Usage, message));
     }
+
     let (ring, external_options) = control::target(&args.target)?;
     let (server, options) = if args.target.nats.is_some() {
         (None, external_options)
@@ -117,14 +126,18 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
             let requested = args.nats_port;
             print(&format!("port {requested} is in use; starting NATS on port {port} instead"));
         }
+
         let server = workspace.start_server(&binary, port, &mut cleanup).await?;
         print(&format!("NATS {} on {} (pid {}, {})", binary.version, server.url, server.pid, binary.program.display()));
+
         let options = ConnectOptions::new([server.url.clone()]);
         (Some(server), options)
     };
+
     let nats = options.servers_without_users();
     let control = ControlServer::open(Connection::open(&options).await?, &ring).await?;
     let env_to_remove = DevWorkspace::env_to_remove(server.is_some());
+
     let launch = LaunchConfig {
         program: workspace.program.clone(),
         nats: options.servers.join(","),
@@ -132,6 +145,7 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
         env_to_remove,
         flags,
     };
+
     let zones = args.zones.unwrap_or_else(|| args.nodes.min(ZONES_DEFAULT));
     let config = FleetConfig { launch, zones: zones.into(), http_from: args.http_from, logs: workspace.logs.clone() };
     Ok(Dev {
@@ -160,6 +174,7 @@ impl Dev {
         if self.screen.is_none() {
             print(&format!("{:>7.1} s  {text}", self.uptime().as_secs_f64()));
         }
+
         self.ring_state.record_event(self.uptime(), text);
     }
 
@@ -168,12 +183,14 @@ impl Dev {
             let (_, line) = self.fleet.add(None).map_err(|error| CliError::new(Code::Internal, error.to_string()))?;
             self.log(line);
         }
+
         Ok(())
     }
 
     async fn event_loop(&mut self, signals: &mut Signals) -> Result<(), CliError> {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 _ = signals.next() => return Ok(()),
@@ -189,6 +206,7 @@ impl Dev {
                 reason = wait_for_server_exit(&mut self.server) => return Err(CliError::new(Code::Nats, reason)),
                 _ = ticks.tick() => self.draw()?,
             }
+
             self.check_start()?;
             self.complete_pending().await;
         }
@@ -200,6 +218,7 @@ impl Dev {
         let running = members.filter(|member| {
             member.process.is_some() && !matches!(member.state, DevNodeState::Frozen | DevNodeState::Unresponsive)
         });
+
         let statuses: PolledStatuses<'_> =
             running.map(|member| (member.name.as_str(), member.polled.as_ref())).collect();
         lines.extend(self.ring_state.update(&statuses, BootClock.now()));
@@ -211,11 +230,13 @@ impl Dev {
         if self.startup_complete {
             return Ok(());
         }
+
         let members = &self.fleet.members;
         if let Some(failed) = members.iter().find(|member| member.failed) {
             let reason = failed.state.detail().unwrap_or_default();
             return Err(CliError::new(Code::Internal, format!("{} did not start ({reason})", failed.name)));
         }
+
         if members.iter().all(|member| member.state == DevNodeState::Ready) && self.ring_state.is_complete() {
             self.startup_complete = true;
             self.print_hints();
@@ -226,6 +247,7 @@ impl Dev {
                 format!("the ring was not ready within {START_TIMEOUT:?}: {}; see {}", states.join(", "), self.logs);
             return Err(CliError::new(Code::Internal, message));
         }
+
         Ok(())
     }
 
@@ -233,13 +255,16 @@ impl Dev {
         if self.screen.is_some() {
             return;
         }
+
         print(&format!("\nRing '{}' is ready, with NATS on {}. Logs: {}\n", self.ring, self.nats, self.logs));
         self.ui_url().into_iter().for_each(|url| print(&format!("See it in a browser: {url}\n")));
         print("Try these in another terminal, in this directory:");
         self.hints().iter().for_each(|line| print(&format!("  {line}")));
+
         if let Some(notice) = BUILD_NOTICE {
             print(&format!("\n{notice}"));
         }
+
         print("\nPress Ctrl-C to stop the ring.\n");
     }
 
@@ -256,6 +281,7 @@ impl Dev {
             self.fleet.members.iter().filter_map(|member| Some((member.name.as_str(), address(member)?))).collect();
         let nats_cli = find_nats_cli();
         let program = std::env::args().next().unwrap_or_else(|| "nats-ring".to_owned());
+
         hints::lines(&hints::HintContext {
             ring: &self.ring,
             nats: &self.nats,
@@ -270,6 +296,7 @@ impl Dev {
         let hints = self.hints();
         let ui_url = self.ui_url();
         let Some(screen) = &mut self.screen else { return Ok(()) };
+
         let seconds = uptime.as_secs_f64();
         let title = format!(" nats-ring dev · ring {} · NATS {} · {:.0} s", self.ring, self.nats, seconds);
         let view = ViewState {
@@ -282,6 +309,7 @@ impl Dev {
             hints: &hints,
             ui_url,
         };
+
         screen.draw(&view).map_err(|error| CliError::internal("cannot draw the live view", error))
     }
 
@@ -304,6 +332,7 @@ impl Dev {
                 )
             }
         };
+
         if let Err(error) = self.execute(command, None) {
             self.log(error.to_string());
         }
@@ -326,6 +355,7 @@ impl Dev {
                 Err(error) => protocol::error_response(error.code(), &error.to_string()),
             },
         };
+
         self.control.respond(reply, &response).await;
     }
 
@@ -346,17 +376,22 @@ impl Dev {
                     NodeOperation::Freeze => (self.fleet.freeze(index)?, CompleteWhen::Immediately),
                     NodeOperation::Thaw => (self.fleet.thaw(index)?, CompleteWhen::Immediately),
                 };
+
                 (index, line, until)
             }
         };
+
         let member = &self.fleet.members[index];
+
         // A restart completes with the node's next process, not the one that is still stopping.
         let incarnation = member.incarnation + u64::from(member.restart_pending);
         let pending = PendingCommand { reply, node: member.name.clone(), incarnation, until, started: BootClock.now() };
         self.log(line);
+
         if pending.reply.is_some() {
             self.pending.push(pending);
         }
+
         Ok(())
     }
 
@@ -370,6 +405,7 @@ impl Dev {
                 None => still_pending.push(pending),
             }
         }
+
         self.pending = still_pending;
     }
 
@@ -388,15 +424,19 @@ impl Dev {
     async fn shut_down(mut self, signals: &mut Signals) {
         // Restore the terminal first, so that the remaining output stays visible.
         drop(self.screen.take());
+
         if self.fleet.any_running() {
             print("draining and stopping the nodes …");
         }
+
         let started = self.started;
         let report = |line: String| print(&format!("{:>7.1} s  {line}", BootClock.now().since(started).as_secs_f64()));
         let force_kill = async {
             signals.next().await;
         };
+
         self.fleet.shut_down(force_kill, report).await;
+
         if let Some(server) = self.server.take() {
             server.stop().await;
         }
@@ -406,10 +446,12 @@ impl Dev {
 /// The command that runs the `nats` CLI, if it is on PATH or installed in this checkout.
 fn find_nats_cli() -> Option<&'static str> {
     const INSTALLED: &str = "nats/.bin/nats";
+
     let path = std::env::var_os("PATH").unwrap_or_default();
     if std::env::split_paths(&path).any(|folder| folder.join("nats").is_file()) {
         return Some("nats");
     }
+
     std::path::Path::new(INSTALLED).is_file().then_some(INSTALLED)
 }
 

@@ -30,6 +30,7 @@ pub(super) fn json(status: &DevStatus<'_>) -> Value {
     let skipped = ring_state.events.len().saturating_sub(EVENTS_SHOWN);
     let event =
         |event: &TimedEvent| json!({ "seconds": round_to_tenths(event.elapsed.as_secs_f64()), "text": event.text });
+
     json!({
         "ring": status.ring,
         "nats": status.nats,
@@ -88,6 +89,7 @@ fn table(response: &Value, nodes: &[Value]) -> String {
         "{:<12} {:<5} {:<10} {:<23} {:>8} {:>10} {:>7}",
         "node", "zone", "state", "http", "pid", "partitions", "req/s"
     );
+
     for node in nodes {
         let field_text = |field: &str| display_value(&node[field]);
         let _ = write!(
@@ -98,6 +100,7 @@ fn table(response: &Value, nodes: &[Value]) -> String {
             field_text("state"),
             field_text("http")
         );
+
         let _ = write!(
             out,
             "{:>8} {:>10} {:>7}",
@@ -105,9 +108,11 @@ fn table(response: &Value, nodes: &[Value]) -> String {
             field_text("partitions"),
             field_text("requests_per_second")
         );
+
         let detail = field_text("detail");
         let _ = if detail == "-" { writeln!(out) } else { writeln!(out, "  {detail}") };
     }
+
     let partitions = &response["partitions"];
     let _ = writeln!(
         out,
@@ -115,12 +120,15 @@ fn table(response: &Value, nodes: &[Value]) -> String {
         display_value(&partitions["served"]),
         display_value(&partitions["total"])
     );
+
     for line in response["lines"].as_array().into_iter().flatten() {
         let _ = writeln!(out, "{}", display_value(line));
     }
+
     for event in response["events"].as_array().into_iter().flatten() {
         let _ = writeln!(out, "{:>8.1} s  {}", event["seconds"].as_f64().unwrap_or(0.0), display_value(&event["text"]));
     }
+
     out
 }
 
@@ -141,6 +149,7 @@ mod tests {
         let ring_state = MergedRingState::default();
         let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 8081, "node-1.log".into());
         member.state = crate::cli::dev::node::DevNodeState::Exited("exit code 5: taken".to_owned());
+
         let status = DevStatus {
             ring: "r",
             nats: "nats://x:1",
@@ -148,6 +157,7 @@ mod tests {
             members: &[member],
             ring_state: &ring_state,
         };
+
         let text = text(&json(&status));
         assert!(text.starts_with("ring r on nats://x:1\nnode "), "{text}");
         assert!(text.contains("ended") && text.contains("exit code 5: taken"), "{text}");

@@ -58,6 +58,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
     let node_lines = to_u16(view.members.len()).saturating_add(3);
     let cell_lines = to_u16(row_count(&view.ring_state.cells)).saturating_add(2);
     let notice_lines = wrap_words(view.notice.unwrap_or_default(), frame.area().width.into());
+
     let sections = [
         Constraint::Length(1),
         Constraint::Length(to_u16(notice_lines.len())),
@@ -66,9 +67,11 @@ pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
         Constraint::Min(3),
         Constraint::Length(1),
     ];
+
     let [title, notice, nodes, partitions, rest, keys] = Layout::vertical(sections).areas(frame.area());
     frame.render_widget(Line::from(view.title.as_str()).bold(), title);
     frame.render_widget(Paragraph::new(notice_lines.join("\n")).fg(Color::Yellow), notice);
+
     if view.hints_only {
         draw_hints(frame, nodes.union(rest), view);
     } else {
@@ -76,6 +79,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, view: &ViewState<'_>) {
         draw_partitions(frame, partitions, view);
         draw_events_and_hints(frame, rest, view);
     }
+
     frame.render_widget(Line::from(KEY_BINDINGS).fg(Color::DarkGray), keys);
 }
 
@@ -88,6 +92,7 @@ fn wrap_words(text: &str, width: usize) -> Vec<String> {
             _ => lines.push(word.to_owned()),
         }
     }
+
     lines
 }
 
@@ -109,6 +114,7 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let header = Row::new(["", "#", "node", "zone", "state", "http", "pid", "partitions", "req/s"]).fg(Color::DarkGray);
     let rows = view.members.iter().zip(&owned).enumerate();
     let rows = rows.map(|(index, (member, owned))| node_row(index, member, *owned, max_owned, index == view.selected));
+
     let widths = [
         Constraint::Length(1),
         Constraint::Length(2),
@@ -120,6 +126,7 @@ fn draw_nodes(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
         Constraint::Length(to_u16(BAR_COLUMNS) + 5),
         Constraint::Min(5),
     ];
+
     frame.render_widget(Table::new(rows, widths).header(header).block(bordered_block(" nodes ")), area);
 }
 
@@ -131,11 +138,13 @@ fn node_row(index: usize, member: &DevNode, owned: usize, max_owned: usize, sele
         DevNodeState::Frozen => Color::LightBlue,
         DevNodeState::Unresponsive | DevNodeState::Exited(_) => Color::Red,
     };
+
     let http = member.address.map_or_else(String::new, |address| format!(":{}", address.port()));
     let pid = member.process.as_ref().map_or_else(String::new, |process| process.pid.to_string());
     let bar = "█".repeat((owned * BAR_COLUMNS).div_ceil(max_owned));
     let share = Line::from(vec![Span::raw(format!("{owned:>4} ")), Span::raw(bar).fg(colour(index))]);
     let rate = if member.process.is_some() { format!("{:.0}", member.requests_per_second) } else { String::new() };
+
     let cells = [
         TableCell::from(if selected { "▸" } else { " " }),
         TableCell::from((index + 1).to_string()).style(colour(index)),
@@ -147,6 +156,7 @@ fn node_row(index: usize, member: &DevNode, owned: usize, max_owned: usize, sele
         TableCell::from(share),
         TableCell::from(rate),
     ];
+
     Row::new(cells).style(if selected { Style::new().add_modifier(Modifier::BOLD) } else { Style::new() })
 }
 
@@ -162,18 +172,23 @@ fn draw_partitions(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let cells = &view.ring_state.cells;
     let total = cells.len();
     let served = view.ring_state.served();
+
     let title = match (total, total - served) {
         (0, _) => Line::from(" partitions ").fg(Color::DarkGray),
         (_, 0) => Line::from(format!(" {total} partitions, all served ")),
         (_, missing) => Line::from(format!(" {total} partitions, {missing} not served ")).fg(Color::Red),
     };
+
     let block = bordered_block(title);
     let inner = block.inner(area);
     frame.render_widget(block, area);
+
     let map_columns = LABEL_COLUMNS + CELL_COLUMNS * to_u16(CELLS_PER_ROW) + 2;
     let [left, right] = Layout::horizontal([Constraint::Length(map_columns), Constraint::Min(0)]).areas(inner);
     let wide_cells = cells_per_row(cells) == CELLS_PER_ROW;
+
     frame.render_widget(Paragraph::new(map_lines(view, wide_cells)), if wide_cells { left } else { inner });
+
     if wide_cells {
         frame.render_widget(Paragraph::new(move_lines(view, inner.height)), right);
     }
@@ -184,12 +199,14 @@ fn map_lines<'a>(view: &ViewState<'a>, wide_cells: bool) -> Vec<Line<'a>> {
     if cells.is_empty() {
         return vec![Line::from(" waiting for the first node").fg(Color::DarkGray)];
     }
+
     let row_length = cells_per_row(cells);
     let line = |(index, row_cells): (usize, &[PartitionCell])| {
         let label = Span::raw(format!("{:>4} ", index * row_length)).fg(Color::DarkGray);
         let cells = row_cells.iter().map(|cell| cell_span(view.members, cell, wide_cells));
         Line::from_iter(std::iter::once(label).chain(cells))
     };
+
     cells.chunks(row_length).enumerate().map(line).collect()
 }
 
@@ -204,9 +221,11 @@ fn cell_span(members: &[DevNode], cell: &PartitionCell, wide_cells: bool) -> Spa
     } else {
         number
     };
+
     let text = if wide_cells { format!("{symbol:^3}") } else { symbol.chars().last().unwrap_or('?').to_string() };
     let background = owner.map_or(Color::Gray, colour);
     let style = if cell.served { Style::new().fg(Color::Black).bg(background) } else { Style::new().fg(Color::Red) };
+
     Span::styled(text, style)
 }
 
@@ -215,14 +234,17 @@ fn move_lines(view: &ViewState<'_>, height: u16) -> Vec<Line<'static>> {
     let free_lines = usize::from(height).saturating_sub(1).max(1);
     let mut lines = vec![Line::from(format!("moves in progress: {}", moves.len())).fg(Color::DarkGray)];
     let syncs = &view.ring_state.syncs;
+
     // Leave half the space for replica syncs, if there are any.
     let moves_shown = if syncs.learners > 0 { free_lines / 2 } else { free_lines };
     lines.extend(moves.iter().take(moves_shown).map(|text| Line::from(text.clone())));
+
     if let Some(text) = status_text::sync_summary(syncs) {
         lines.push(Line::from(format!("replica syncs: {text}")).fg(Color::DarkGray));
         let free_lines = usize::from(height).saturating_sub(lines.len() + 1);
         lines.extend(status_text::sync_lines(syncs, free_lines).into_iter().map(Line::from));
     }
+
     lines
 }
 
@@ -233,10 +255,12 @@ fn draw_events_and_hints(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>
         wrapped_rows @ 2.. => wrapped_rows + 1,
         _ => 1,
     };
+
     let hint_lines = to_u16(view.hints.iter().map(rows).sum::<usize>()).saturating_add(1);
     if view.hints.is_empty() || area.height < hint_lines.saturating_add(EVENT_LINES_MIN) {
         return draw_events(frame, area, view);
     }
+
     let [events, hints] = Layout::vertical([Constraint::Min(0), Constraint::Length(hint_lines)]).areas(area);
     draw_events(frame, events, view);
     draw_hints(frame, hints, view);
@@ -247,10 +271,12 @@ fn draw_events(frame: &mut Frame<'_>, area: Rect, view: &ViewState<'_>) {
     let events = &view.ring_state.events;
     let waiting = status_text::waiting_lines(&view.ring_state.waiting);
     let free_lines = usize::from(area.height.saturating_sub(2)).saturating_sub(waiting.len());
+
     let shown = events.iter().skip(events.len().saturating_sub(free_lines)).map(|event| {
         let when = Span::raw(format!("{:>8.1} s  ", event.elapsed.as_secs_f64())).fg(Color::DarkGray);
         Line::from(vec![when, Span::raw(event.text.as_str())])
     });
+
     let waiting = waiting.iter().map(|text| Line::from(text.as_str()).fg(Color::Red));
     let link = Line::from_iter(view.ui_url.iter().map(|url| format!(" in a browser: {url} "))).right_aligned();
     frame.render_widget(
@@ -289,8 +315,10 @@ mod tests {
             let mut member = DevNode::new((*name).to_owned(), "a".to_owned(), 0, name.into());
             member.state = DevNodeState::Ready;
             member.address = Some(([127, 0, 0, 1], 8081).into());
+
             member
         };
+
         names.iter().map(member).collect()
     }
 
@@ -302,12 +330,14 @@ mod tests {
             state: if index == 0 { "moving" } else { "serving" }.to_owned(),
             ..PolledPartition::default()
         };
+
         let moves = vec![PolledMove { partition: 0, to: "node-2".to_owned() }];
         let partitions = (0..count).map(partition).collect();
         let polled = PolledStatus { phase: "active".to_owned(), partitions, moves, ..PolledStatus::default() };
         let mut ring_state = MergedRingState::default();
         let statuses: BTreeMap<_, _> =
             running.iter().map(|node| (*node, (*node == running[0]).then_some(&polled))).collect();
+
         ring_state.update(&statuses, Time::ZERO);
         ring_state
     }
@@ -331,6 +361,7 @@ mod tests {
             hints,
             ui_url: Some("http://localhost:8081/ui".to_owned()),
         };
+
         terminal.draw(|frame| draw(frame, &view)).unwrap();
         terminal.backend().buffer().clone()
     }
@@ -360,6 +391,7 @@ mod tests {
         let buffer = render(&members(&names), &ring_state(64, &names, &names), &[], false, HEIGHT);
         line_with(&buffer, " 64 partitions, all served ");
         assert!(line_with(&buffer, "moves in progress: 1").starts_with("│   0  >  2  1  2  1  2  1  2"));
+
         line_with(&buffer, "0: node-1 → node-2 ");
         let index = lines(&buffer).iter().position(|line| line.starts_with("│  16 ")).unwrap();
         let x = LABEL_COLUMNS + 2;
@@ -389,6 +421,7 @@ mod tests {
         let names = ["node-1", "node-2"];
         let members = members(&names);
         let mut ring_state = ring_state(64, &names, &names);
+
         (0..50).for_each(|n| ring_state.record_event(Duration::from_secs(n), format!("event {n}.")));
         let long = format!("curl {} end", "x".repeat(100));
         let hints = ["curl localhost:8081/ring".to_owned(), long];
@@ -396,10 +429,12 @@ mod tests {
         assert!(format!("{small:?}").contains("http://localhost:8081/ui"));
         assert!(line_with(&small, "event 49.").starts_with("│    49.0 s  event 49."));
         assert!(!lines(&small).join("").contains("event 1."));
+
         let instead = render(&members, &ring_state, &hints, true, 20);
         line_with(&instead, "curl localhost:8081/ring");
         assert!(line_with(&instead, "x end").starts_with('x'), "a long line wraps");
         assert!(!lines(&instead).join("").contains("event 49."));
+
         let tall = render(&members, &ring_state, &hints, false, 40);
         line_with(&tall, "event 49.");
         line_with(&tall, "curl localhost:8081/ring");
@@ -411,6 +446,7 @@ mod tests {
         let title = "nats-ring dev".to_owned();
         let ring_state = MergedRingState::default();
         let notice = Some(UNOPTIMISED);
+
         let view = ViewState {
             title,
             notice,
@@ -421,9 +457,11 @@ mod tests {
             hints: &[],
             ui_url: None,
         };
+
         for width in [40, WIDTH, 200] {
             let mut terminal = Terminal::new(TestBackend::new(width, HEIGHT)).unwrap();
             terminal.draw(|frame| draw(frame, &view)).unwrap();
+
             let lines = lines(terminal.backend().buffer());
             let shown: Vec<&str> =
                 lines[1..].iter().take_while(|line| !line.contains(" nodes ")).map(|line| line.trim()).collect();

@@ -38,9 +38,11 @@ impl DevWorkspace {
         let folder = tempfile::Builder::new().prefix("nats-ring-dev-").tempdir().map_err(directory_error)?;
         let keeps_logs = logs.is_some();
         let logs = logs.unwrap_or_else(|| folder.path().join("logs"));
+
         std::fs::create_dir_all(&logs).map_err(directory_error)?;
         let mut cleanup = CleanupProcess::start(&program)?;
         cleanup.register_folder(folder.path());
+
         Ok((Self { folder, logs, keeps_logs, program }, cleanup))
     }
 
@@ -53,6 +55,7 @@ impl DevWorkspace {
     ) -> Result<PrivateServer, CliError> {
         let mut server = PrivateServer::spawn(binary, port, self.folder.path(), self.logs.join("nats-server.log"))?;
         cleanup.register_server(server.pid);
+
         match server.wait_ready().await {
             Ok(()) => Ok(server),
             Err(failure) => {
@@ -67,11 +70,13 @@ impl DevWorkspace {
     pub(super) fn env_to_remove(on_private_server: bool) -> Vec<OsString> {
         let names = std::env::vars_os().map(|(name, _)| name);
         let prefixes: &[&str] = if on_private_server { &NATS_ENV_PREFIXES } else { &IGNORED_ENV_PREFIXES };
+
         // `dev` polls the nodes over plain HTTP, without credentials or certificates.
         let is_removed = |name: &OsString| {
             let name = name.to_string_lossy();
             name.starts_with(HTTP_ENV_PREFIX) || prefixes.iter().any(|prefix| name.starts_with(prefix))
         };
+
         names.filter(is_removed).collect()
     }
 }

@@ -36,6 +36,7 @@ const PURGE_EVERY_CHECKS: u64 = 50;
 pub fn configure_allocator() {
     // Fails only if jemalloc lacks the option. It then retains freed pages longer, which is not fatal.
     let _ = set_decays(0);
+
     // If huge pages are always on, each page in use pins 2 MiB. With many threads, that made the process exceed its
     // memory limit by a third.
     #[cfg(target_os = "linux")]
@@ -56,11 +57,13 @@ pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl F
         let previous_bytes = std::mem::replace(&mut last_bytes, entries_bytes());
         let is_filling = previous_bytes + FILLING_BYTES < last_bytes;
         let has_headroom = resident_bytes().is_some_and(|resident| resident + HEADROOM_BYTES < memory_bytes);
+
         // The first check of each cycle turns retention off, which purges the freed pages.
         let should_retain = has_headroom && !is_filling && check > 0;
         if std::mem::replace(&mut is_retaining, should_retain) != should_retain {
             let _ = set_decays(if should_retain { RETAIN_MS } else { 0 });
         }
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -75,11 +78,14 @@ fn set_decays(_dirty_ms: isize) -> Result<(), std::convert::Infallible> {
 #[cfg(feature = "jemalloc")]
 fn set_decays(dirty_ms: isize) -> Result<()> {
     let set = |name: String| name.name().write(if name.contains("dirty") { dirty_ms } else { 0 });
+
     // Set the default for future arenas, then each existing arena. Errors for arenas that do not exist yet are ignored.
     DECAY_OPTIONS.iter().try_for_each(|decay| set(format!("arenas.{decay}\0")))?;
+
     for arena in 0..arenas::narenas::read()? {
         DECAY_OPTIONS.iter().for_each(|decay| _ = set(format!("arena.{arena}.{decay}\0")));
     }
+
     Ok(())
 }
 
@@ -99,6 +105,7 @@ mod tests {
     #[cfg(feature = "jemalloc")]
     fn jemalloc_accepts_the_decay_options() {
         set_decays(0).unwrap();
+
         for decay in DECAY_OPTIONS {
             let read: isize = format!("arenas.{decay}\0").name().read().unwrap();
             assert_eq!(read, 0, "{decay}");

@@ -71,12 +71,15 @@ pub(super) fn browser_policy(extended: &ExtendedConfig) -> Result<BrowserPolicy,
         given: quoted(given),
         limit: error.to_string(),
     };
+
     let mut policy = BrowserPolicy::default();
     for origin in &extended.cors_origins {
         policy = policy.allow_origin(origin).map_err(|error| invalid("cors-origin", origin, error))?;
     }
+
     for name in &extended.allowed_hosts {
         policy = policy.allow_host(name).map_err(|error| invalid("allowed-host", name, error))?;
     }
+
     Ok(policy)
 }

@@ -45,11 +45,13 @@ impl CacheRole {
         memory_limit::log_limit(config.memory_bytes + extended.near_cache.map_or(0, |(max_bytes, _)| max_bytes));
         let metrics = Arc::new(Metrics::new(&CacheService::commands()));
         let nats = startup::connect(config).await?;
+
         let cache_config = CacheConfig {
             memory_bytes: config.memory_bytes - config.memory_bytes / OVERHEAD_DIVISOR,
             max_value_bytes: Limits::within_payload(nats.max_payload()).max_value_bytes,
             node: config.node.clone(),
         };
+
         let (backing, change_channels) = stores::open(&extended.stores).await?;
         let cache = Arc::new(CacheService::new(cache_config, Arc::new(BootClock)).backed_by(backing));
         let ring = startup::node_builder(nats, config, &extended, address, &metrics)
@@ -73,6 +75,7 @@ impl CacheRole {
             .queries(queries())
             .start(cache.clone())
             .await?;
+
         let ExtendedConfig { stores, near_cache, .. } = extended;
         let mut node = Self {
             ring,
@@ -83,6 +86,7 @@ impl CacheRole {
             has_data_dir: config.keep.is_some(),
             tasks: JoinSet::new(),
         };
+
         node.spawn_tasks(config, &change_channels);
         Ok(node)
     }
@@ -95,13 +99,16 @@ impl CacheRole {
         let client = self.client();
         let Self { ring, cache, metrics, tasks, .. } = self;
         let measured = Arc::clone(cache);
+
         tasks.spawn(allocator::tune_page_retention(config.memory_bytes, move || measured.stats().bytes));
         tasks.spawn(count_events(ring, Arc::clone(metrics)));
         tasks.spawn(Arc::clone(cache).run_sweeper());
         tasks.spawn(Arc::clone(cache).run_change_feed(ring.bus(), config.platform.clone()));
         tasks.spawn(Arc::clone(cache).run_backing_stores(client.clone()));
+
         let listeners = stores::listen(change_channels, &client);
         tasks.spawn(async { drop(futures::future::join_all(listeners).await) });
+
         // If no other node remains to take over, the cache flushes its pending database writes before releasing a
         // partition.
         let weak = ring.downgrade();
@@ -113,6 +120,7 @@ impl CacheRole {
             config.node.clone(),
             self.stores.clone(),
         ));
+
         // Repair compares this node's in-sync replicas of other nodes' partitions with their owners.
         let ring = ring.clone();
         tasks.spawn(Arc::clone(cache).run_repair(client, move || ring.copies_held()));
@@ -126,24 +134,29 @@ impl NodeRole for CacheRole {
 
     fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App {
         let mut client = self.client();
+
         if let Some((max_bytes, max_staleness)) = self.near_cache {
             tracing::info!(
                 max_bytes,
                 ?max_staleness,
                 "near cache enabled; reads through this node may be stale by up to max_staleness"
             );
+
             client = client.with_near_cache(max_bytes, max_staleness);
         }
+
         self.cache.register_near_cache(&client);
         let ring = self.ring.clone();
         let cache = Arc::clone(&self.cache);
         let metrics = Arc::clone(&self.metrics);
+
         ring.answer_queries(Arc::new(CacheQueries { cache: Arc::clone(&cache), metrics: Arc::clone(&metrics) }));
         let view = CacheNodeView { ring: ring.clone(), cache, metrics };
         let hub = WatchHub::new(ring.bus(), ring.status().ring);
         let state = AppState::new(client, Arc::new(view), RequestLimits::default()).with_watch_hub(hub);
         let has_databases = !self.stores.is_empty();
         let policy = browser_policy.reads_change_state_if(move || has_databases || ring.has_sliding_ttl());
+
         App::new(state.with_shutdown_token(leaving), access, policy)
     }
 

@@ -76,11 +76,13 @@ impl HttpFrontEnd {
         let shutdown = stop.clone().cancelled_owned();
         let server_task =
             tokio::spawn(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
+
         let access = match extended.http_login.clone() {
             HttpLogin::None => None,
             HttpLogin::Token(token) => Some(Access::Token(token)),
             HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
         };
+
         let browser_policy = browser_policy(extended)?;
         let drain_delay = extended.drain_delay;
         Ok(Self { server_task, app, access, browser_policy, serves_ui: extended.ui, leaving, stop, drain_delay })
@@ -95,15 +97,19 @@ pub(super) async fn serve<R: NodeRole>(
 ) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     memory_limit::configure_admission(config.memory_bytes);
+
     let (mut reporter, parent_exited) = Parent::split(Parent::find());
     let mut parent_exited = pin!(parent_exited);
+
     if let Some(file) = &extended.life_file {
         reporter.write_to(file, &config).await?;
     }
+
     let listener = startup::bind(config.http).await?;
     let address =
         listener.local_addr().map_err(|error| CliError::internal("cannot determine the HTTP address", error))?;
     warn_about_exposure(address, &extended);
+
     let front_end = HttpFrontEnd::open(listener, &extended)?;
     let mut node = tokio::select! {
         started = start(&config, extended, address) => started?,
@@ -113,11 +119,14 @@ pub(super) async fn serve<R: NodeRole>(
         }
         () = &mut parent_exited => return Ok(()),
     };
+
     let result = run_until_left(&mut node, front_end, address, signals, &mut reporter, parent_exited).await;
+
     // After an interrupted drain, the node still holds its lease, which the supervising parent must end.
     if result.as_ref().is_err_and(|failure| failure.code == Code::Interrupted) {
         return result;
     }
+
     reporter.report(None).await;
     result.and(node.finish().await)
 }
@@ -130,8 +139,10 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
             let port = address.port();
             tracing::warn!(%address, "HTTP is unreachable from outside this container: use --http 0.0.0.0:{port}");
         }
+
         return;
     }
+
     match (&extended.http_login, &extended.http_tls) {
         (HttpLogin::None, _) => tracing::warn!(
             %address,
@@ -147,9 +158,11 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
 
 fn http_tls(extended: &ExtendedConfig) -> Result<Option<Arc<TlsFiles>>, CliError> {
     let Some((certificate, key)) = extended.http_tls.clone() else { return Ok(None) };
+
     let tls_error = |reason| {
         CliError::new(Code::Usage, format!("cannot set up TLS for HTTP: {reason}; check --http-cert and --http-key"))
     };
+
     TlsFiles::open(certificate, key).map(Arc::new).map(Some).map_err(tls_error)
 }
 
@@ -165,10 +178,12 @@ async fn run_until_left(
     let ring = node.ring().clone();
     let leaving = &front_end.leaving;
     let drain_delay = front_end.drain_delay;
+
     tokio::spawn(cancel_on_drain(ring.events(), leaving.clone()));
     let app = node.app(front_end.access.clone(), front_end.browser_policy.clone(), leaving.clone());
     front_end.app.send_replace(Some(app.with_ui(front_end.serves_ui)));
     tracing::info!(%address, node = %ring.name(), "http listening");
+
     let result = tokio::select! {
         result = wait_until_left(&ring, &mut signals, parent_exited, leaving, drain_delay) => result,
         () = report_incarnations(&ring, reporter) => Ok(()),
@@ -178,6 +193,7 @@ async fn run_until_left(
             return Err(http_stopped_error(server_result, result.is_ok()));
         }
     };
+
     front_end.stop.cancel();
     tokio::select! {
         finished = tokio::time::timeout(HTTP_STOP_TIMEOUT, &mut front_end.server_task) => {
@@ -187,6 +203,7 @@ async fn run_until_left(
         }
         _ = signals.next() => {}
     }
+
     ring.flush_journal().await;
     result
 }
@@ -201,6 +218,7 @@ async fn report_incarnations(ring: &Ring, reporter: &mut IncarnationReporter) {
             reporter.report(incarnation.as_ref()).await;
             reported = incarnation;
         }
+
         if matches!(events.recv().await, Err(RecvError::Closed)) {
             std::future::pending::<()>().await;
         }
@@ -226,8 +244,10 @@ async fn wait_until_left(
             ORPHAN_DRAIN_TIMEOUT
         }
     };
+
     ring.announce_drain();
     leaving.cancel();
+
     // `drain_delay` applies only after a signal, which is the case with no drain timeout, and not after the parent's
     // exit.
     if drain_timeout == Duration::MAX {
@@ -237,6 +257,7 @@ async fn wait_until_left(
             _ = signals.next() => {}
         }
     }
+
     ring.drain();
     tokio::select! {
         result = ring.wait() => {

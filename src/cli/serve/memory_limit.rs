@@ -53,11 +53,13 @@ fn limit_warning(memory_bytes: u64, limit_bytes: u64) -> Option<String> {
     if needed_bytes <= limit_bytes {
         return None;
     }
+
     let memory_mib = memory_bytes / MIB;
     let limit_mib = limit_bytes / MIB;
     let needed_mib = needed_bytes.div_ceil(MIB);
     let fits_mib = memory_budget_within(limit_bytes) / MIB;
     let alternative = if fits_mib < MIN_MIB { String::new() } else { format!("use --memory {fits_mib}MiB, or ") };
+
     Some(format!(
         "--memory of {memory_mib} MiB does not fit the container's limit of {limit_mib} MiB and risks an out-of-memory \
          kill: {alternative}give the container {needed_mib} MiB"
@@ -87,6 +89,7 @@ mod tests {
         assert!(
             limit_warning(16 * MIB, 70 * MIB).is_some_and(|warning| warning.ends_with(": give the container 80 MiB"))
         );
+
         let default_for = |limit_mib: u64| default_for_limit(limit_mib * MIB, 0);
         assert_eq!(default_for_limit(256 * MIB, 64 * MIB).as_deref(), Some("128MiB"));
         assert_eq!((default_for(1229), default_for(4096)), (None, None), "the default fits");
@@ -102,6 +105,7 @@ mod tests {
     #[test]
     fn memory_budget_within_is_the_inverse_of_container_limit_for() {
         assert_eq!((container_limit_for(100 * MIB), container_limit_for(1000 * MIB)), (164 * MIB, 1200 * MIB));
+
         for limit in [0, 64 * MIB, 100 * MIB, 384 * MIB, 512 * MIB, 1200 * MIB, 7 << 30] {
             let memory = memory_budget_within(limit);
             assert!(memory == 0 || container_limit_for(memory) <= limit, "{limit}: {memory}");

@@ -58,16 +58,21 @@ pub(super) fn run_node<R: NodeRole>(
 ) -> Result<ExitCode, CliError> {
     let (config, extended) = node_config(settings)?;
     logging::start(config.log_format)?;
+
     let runtime_error = |error| CliError::internal("cannot start the async runtime", error);
+
     if extended.supervise && !supervisor::is_supervised() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_error)?;
         return runtime.block_on(supervisor::run(arguments, &config));
     }
+
     variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
+
     if let Some(threads) = R::THREADS.filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
         runtime.worker_threads(threads);
     }
+
     let runtime = runtime.enable_all().build().map_err(runtime_error)?;
     let result = {
         #[cfg(feature = "otlp")]
@@ -75,6 +80,7 @@ pub(super) fn run_node<R: NodeRole>(
             extended.otlp.as_deref().map(|url| otlp::SpanExport::start(url, &config, runtime.handle())).transpose()?;
         runtime.block_on(lifecycle::serve(config, extended, start))
     };
+
     // Do not let remaining tasks delay the exit.
     runtime.shutdown_background();
     result.map(|()| ExitCode::SUCCESS)

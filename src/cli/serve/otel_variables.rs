@@ -64,6 +64,7 @@ impl OtelVariables {
             }
             text => Ok(text.map(Into::into)),
         };
+
         let client_certificate = file("CLIENT_CERTIFICATE")?.zip(file("CLIENT_KEY")?);
         Ok(Tls { ca_file: file("CERTIFICATE")?, client_certificate, ..Tls::default() })
     }
@@ -73,14 +74,17 @@ impl OtelVariables {
         if let Some(name) = self.disabled_by() {
             return vec![format!("ignoring --otlp: {name} turns tracing off")];
         }
+
         let warning = |(name, value): (&String, &String)| {
             let problem = match name.strip_prefix(EXPORTER_PREFIX) {
                 _ if OTHER_SIGNALS.iter().any(|prefix| name.starts_with(prefix)) => None,
                 Some(option) => self.option_problem(option.trim_start_matches("TRACES_"), value, url),
                 None => sdk_problem(name, value),
             };
+
             problem.map(|problem| format!("ignoring {name}: {problem}"))
         };
+
         self.0.iter().filter_map(warning).collect()
     }
 
@@ -100,6 +104,7 @@ impl OtelVariables {
             "INSECURE" => (false, "the scheme of --otlp selects HTTP or HTTPS"),
             _ => (false, "it is not supported"),
         };
+
         (!is_followed).then_some(problem)
     }
 }
@@ -125,6 +130,7 @@ fn sdk_problem(name: &str, value: &str) -> Option<&'static str> {
         | "OTEL_SPAN_LINK_COUNT_LIMIT" => (value.parse::<u32>().is_ok(), "expected a whole number"),
         _ => (false, "it is not supported"),
     };
+
     (!is_followed).then_some(problem)
 }
 

@@ -42,19 +42,24 @@ impl SpanExport {
     pub(super) fn start(url: &str, config: &Config, runtime: &Handle) -> Result<Option<Self>, CliError> {
         let variables = OtelVariables::from_environment();
         variables.warnings(url).iter().for_each(|warning| tracing::warn!("{warning}"));
+
         if variables.disabled_by().is_some() {
             return Ok(None);
         }
+
         let client = CollectorClient::new(&variables, runtime.clone())?;
         let exporter = SpanExporter::builder().with_http().with_protocol(Protocol::HttpBinary).with_endpoint(url);
         let exporter = exporter.with_http_client(client).build().map_err(|error| export_error(error.to_string()))?;
+
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
             .with_resource(resource(config, &variables))
             .build();
+
         opentelemetry::global::set_tracer_provider(provider.clone());
         record_spans();
         tracing::info!(url, "exporting traces");
+
         Ok(Some(Self(provider)))
     }
 }
@@ -72,6 +77,7 @@ pub(in crate::cli) fn check(url: &str) -> Result<Vec<String>, CliError> {
     if variables.disabled_by().is_none() {
         tls_config(&variables)?;
     }
+
     Ok(variables.warnings(url))
 }
 
@@ -91,6 +97,7 @@ fn resource(config: &Config, variables: &OtelVariables) -> Resource {
         KeyValue::new("service.instance.id", config.node.to_string()),
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
     ];
+
     Resource::builder_empty()
         .with_attributes(node_attributes)
         .with_detectors(&[Box::new(TelemetryResourceDetector), Box::new(EnvResourceDetector::new())])
@@ -126,6 +133,7 @@ impl CollectorClient {
             let (head, body) = client.request(request.map(Full::new)).await?.into_parts();
             Ok(Response::from_parts(head, Limited::new(body, RESPONSE_MAX_BYTES).collect().await?.to_bytes()))
         };
+
         self.runtime.spawn(async move { tokio::time::timeout(timeout, exchange).await }).await??
     }
 
@@ -159,6 +167,7 @@ impl HttpClient for CollectorClient {
                 causes.last().map_or_else(|| error.to_string(), ToString::to_string)
             }
         };
+
         if self.warnings.pass(BootClock.now()).is_some() {
             tracing::warn!(
                 reason,
@@ -166,6 +175,7 @@ impl HttpClient for CollectorClient {
                  (usually port 4318), not its gRPC address"
             );
         }
+
         result
     }
 }

@@ -32,6 +32,7 @@ pub(super) async fn bind(address: SocketAddr) -> Result<TcpListener, CliError> {
             result => break result,
         }
     };
+
     result.map_err(|error| {
         let message = format!("{error}: choose another address with --http, or stop the process that uses this one");
         CliError::new(Code::Http, message)
@@ -45,6 +46,7 @@ pub(in crate::cli) async fn connect(config: &Config) -> Result<Connections, CliE
         reconnect_delay_max: Timing::for_lease(config.lease).beat(),
         ..login::connect_options(&config.nats, config.wait)?
     };
+
     Ok(Connections::open(&options).await?)
 }
 

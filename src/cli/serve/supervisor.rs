@@ -56,16 +56,20 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
     let spawn_error = |error: io::Error| CliError::internal("cannot run the node as a child process", error);
     let mut signals = Signals::listen()?;
     let (parent_end, child_end) = StdStream::pair().map_err(spawn_error)?;
+
     parent_end.set_nonblocking(true).map_err(spawn_error)?;
     let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
     command.args(arguments.iter().skip(1)).env(SUPERVISED_VARIABLE, "1").stdin(Stdio::from(OwnedFd::from(child_end)));
+
     let child = command.spawn().map_err(spawn_error)?;
+
     // `command` holds the child's end of the socket, which must close when the child exits.
     drop(command);
     let (status, incarnation) =
         wait_for_child(child, UnixStream::from_std(parent_end).map_err(spawn_error)?, &mut signals)
             .await
             .map_err(spawn_error)?;
+
     if let Some(incarnation) = incarnation {
         match timeout(NOTIFY_TIMEOUT, end_node_lease(config, &incarnation)).await {
             Ok(Ok(true)) => {
@@ -80,6 +84,7 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
             }
         }
     }
+
     let code = status.code().or_else(|| status.signal().map(|signal| SIGNAL_EXIT_BASE + signal)).unwrap_or(1);
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
@@ -95,6 +100,7 @@ async fn wait_for_child(
     let mut lines = BufReader::new(from_node).lines();
     let mut incarnation = None;
     let mut socket_open = true;
+
     let status = loop {
         tokio::select! {
             status = child.wait() => break status?,
@@ -111,9 +117,11 @@ async fn wait_for_child(
             },
         }
     };
+
     while let Ok(Ok(Some(line))) = timeout(READ_TIMEOUT, lines.next_line()).await {
         incarnation = serde_json::from_str(&line).unwrap_or_default();
     }
+
     Ok((status, incarnation))
 }
 
@@ -122,6 +130,7 @@ async fn end_node_lease(config: &Config, incarnation: &NodeId) -> Result<bool, C
     let name = format!("{} {} parent", config.platform, config.node);
     let options = ConnectOptions { name, ..login::connect_options(&config.nats, NOTIFY_TIMEOUT)? };
     let connection = Connection::open_core(&options).await?;
+
     match NatsStore::find(&connection, &config.platform).await? {
         Some(store) => Ok(end_lease(&store, incarnation, NOTIFY_TIMEOUT).await?),
         None => Ok(false),
@@ -138,6 +147,7 @@ impl Parent {
     /// Returns `None` if the node is not supervised.
     pub(super) fn find() -> Option<Self> {
         let stream = StdStream::from(io::stdin().as_fd().try_clone_to_owned().ok().filter(|_| is_supervised())?);
+
         // If the variable is set but stdin is not a socket, there is no parent.
         stream.peer_addr().and_then(|_| stream.set_nonblocking(true)).ok()?;
         let (reader, writer) = UnixStream::from_std(stream).ok()?.into_split();
@@ -155,6 +165,7 @@ impl Parent {
                 None => std::future::pending().await,
             }
         };
+
         (IncarnationReporter { parent: writer, file: None }, exited)
     }
 }
@@ -181,6 +192,7 @@ impl IncarnationReporter {
         {
             tracing::warn!(node = %dead.node.node, "the previous process was killed; other nodes were notified");
         }
+
         self.file = Some((Box::leak(Box::new(Mutex::new(file))), config.platform.clone()));
         Ok(())
     }
@@ -194,10 +206,12 @@ impl IncarnationReporter {
                 let mut file = file.lock().await;
                 tokio::task::spawn_blocking(move || file.write(incarnation.as_ref())).await?
             };
+
             if let Err(error) = timeout(FILE_WRITE_TIMEOUT, write).await.unwrap_or_else(|late| Err(late.into())) {
                 tracing::warn!(%error, "cannot write the --life-file");
             }
         }
+
         if let Some(parent) = &mut self.parent {
             let line = serde_json::to_string(&incarnation).unwrap_or_default() + "\n";
             // The parent may have exited.

@@ -50,31 +50,37 @@ impl SidecarRole {
         retain_freed_pages();
         let nats = startup::connect(config).await?;
         reject_cache_ring(&nats, &config.platform).await?;
+
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
         let worker = Worker::new(sidecar.worker.clone(), sidecar.worker_timeout, sidecar.consume.is_some());
         let service = Arc::new(WorkerService::new(worker, sidecar.hook_timeout, body_max_bytes));
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
+
         let mut supervisor = WorkerSupervisor {
             service: Arc::clone(&service),
             process,
             start_timeout: config.wait,
             drain_failure: None,
         };
+
         tracing::info!(worker = %sidecar.worker, "waiting for the worker");
         supervisor.start().await.map_err(|error| match error {
             ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
             ProbeError::Down(reason) => CliError::new(Code::GaveUp, format!("{reason}: check the worker and --worker")),
         })?;
+
         let metrics = Arc::new(Metrics::new(&service.operations()).with_open_operations());
         let node = startup::node_builder(nats, config, extended, address, &metrics)
             .initial_settings(InitialRingSettings { replicas: Factor::new(1).ok(), ..InitialRingSettings::default() })
             // The ring's limit covers `discard`, `restore` and `own` in a row, and would stop the node.
             .extend_hook_limit(sidecar.hook_timeout * 3)
             .queries(SidecarQueries::NAMES.into());
+
         let ring = match sidecar.consume {
             Some(consume) => consumer(consume, sidecar.worker_timeout, service).start(node).await?,
             None => node.start(service).await?,
         };
+
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
         Ok(Self { ring, supervisor, metrics, body_max_bytes })
@@ -108,6 +114,7 @@ impl NodeRole for SidecarRole {
             let message = format!(
                 "the drain did not finish, because {reason}: keep the worker running until its sidecar has exited"
             );
+
             CliError::new(Code::DrainIncomplete, message)
         })
     }
@@ -119,12 +126,15 @@ async fn reject_cache_ring(nats: &Connections, ring: &RingName) -> Result<(), Cl
     if !matches!(NatsStore::find(nats.data(), ring).await, Ok(Some(_))) {
         return Ok(());
     }
+
     let bus = NatsBus::new(nats.data().clone());
     let response = bus.request(&subject::entry(ring, "stats"), Vec::new(), Bytes::new(), CACHE_CHECK_TIMEOUT).await;
     let stats = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.payload).ok());
+
     if stats.is_some_and(|stats| stats["cache"].is_object()) {
         return Err(CliError::new(Code::RingDisagrees, format!("ring '{ring}' is a cache: choose another --platform")));
     }
+
     Ok(())
 }
 
@@ -133,6 +143,7 @@ fn own_url(mut address: SocketAddr, extended: &ExtendedConfig) -> String {
     if address.ip().is_unspecified() {
         address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
+
     format!("{}://{address}", if extended.http_tls.is_some() { "https" } else { "http" })
 }
 
@@ -142,6 +153,7 @@ fn worker_process(
     sidecar_url: &str,
 ) -> Result<Option<WorkerProcess>, CliError> {
     let Some((program, arguments)) = words.split_first() else { return Ok(None) };
+
     let mut command = Command::new(program);
     command.args(arguments).env("SIDECAR_URL", sidecar_url).env_remove(SUPERVISED_VARIABLE);
     WorkerProcess::new(command, sidecar.worker.clone())
@@ -158,5 +170,6 @@ fn consumer(consume: ConsumeConfig, worker_timeout: Duration, service: Arc<Worke
         .message_timeout(consume.message_timeout)
         .timeout_margin(consume.message_timeout.saturating_add(worker_timeout))
         .lag_alert(consume.lag_alert);
+
     consume.dead_letter.into_iter().fold(consumer, Consumer::dead_letter)
 }

@@ -32,6 +32,7 @@ impl ClientThread {
             }
             Err(error) => drop(started.send(Err::<_, io::Error>(error))),
         };
+
         std::thread::Builder::new().name("nats-client".to_owned()).spawn(run).map_err(thread_error)?;
         let runtime = runtime.await.map_err(thread_error)?.map_err(thread_error)?;
         Ok(Self { runtime, _stop_on_drop: Arc::new(stop) })
@@ -61,14 +62,18 @@ mod tests {
         let thread = ClientThread::start().await.unwrap();
         let clone = thread.clone();
         let (alive, ended) = oneshot::channel::<()>();
+
         let hold = async move {
             let _alive = alive;
             std::future::pending::<()>().await;
         };
+
         thread.run(async move { drop(tokio::spawn(hold)) }).await.unwrap();
         drop(thread);
+
         let name = clone.run(async { tokio::spawn(async { std::thread::current().name().map(str::to_owned) }).await });
         assert_eq!(name.await.unwrap().unwrap().as_deref(), Some("nats-client"));
+
         drop(clone);
         assert!(tokio::time::timeout(Duration::from_secs(30), ended).await.unwrap().is_err());
     }

@@ -46,10 +46,12 @@ pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &
     let weak = |connection: &Connection| std::sync::Arc::downgrade(&connection.inner);
     let heartbeat = weak(heartbeat);
     let data = weak(data);
+
     tokio::spawn(async move {
         let silence = SilenceTimer::default();
         let healthy_at = Instant::now();
         let mut monitor = FailoverMonitor { silence, silence_limit, tries: 0, healthy_at, missed_probes: 0 };
+
         while let Some((heartbeat, data)) = upgrade_both(&heartbeat, &data) {
             run_catching_panic("server selection", monitor.check(&heartbeat, &data)).await;
             drop((heartbeat, data));
@@ -77,14 +79,17 @@ struct FailoverMonitor {
 impl FailoverMonitor {
     async fn check(&mut self, heartbeat: &Connection, data: &Connection) {
         let (requests, responses) = heartbeat.inbox().counts();
+
         if !heartbeat.is_connected() {
             // The client is already reconnecting.
             self.silence = SilenceTimer { requests, responses, silent_since: None };
             return;
         }
+
         let has_responded = responses != self.silence.responses;
         let silent_for = self.silence.update(Instant::now(), requests, responses);
         let events = &heartbeat.inner.events;
+
         if has_responded {
             events.clear_last_error();
             let has_changed_server = std::mem::take(&mut self.tries) > 0;
@@ -94,9 +99,11 @@ impl FailoverMonitor {
         } else if silent_for >= self.current_silence_limit() && events.permissions_violation().is_none() {
             let reason = (self.tries == 0).then_some("JetStream is not responding through this server");
             self.tries += 1;
+
             // Heartbeats are being sent, so the data connection is not suspected.
             self.healthy_at = Instant::now();
             heartbeat.change_server(reason).await;
+
             // Only new requests count against the new server.
             let (requests, _) = heartbeat.inbox().counts();
             self.silence = SilenceTimer { requests, responses, silent_since: None };
@@ -136,11 +143,14 @@ impl FailoverMonitor {
             data.inbox().receives_from(heartbeat.client(), PROBE_TIMEOUT),
             data.inbox().round_trip(PROBE_TIMEOUT),
         );
+
         if probe_received || loopback.is_err() {
             (self.missed_probes, self.healthy_at) = (0, Instant::now());
             return;
         }
+
         self.missed_probes += 1;
+
         if self.missed_probes >= MISSED_PROBES_MAX {
             self.missed_probes = 0;
             data.change_server(Some("this server is isolated from the rest of its cluster")).await;
@@ -165,6 +175,7 @@ impl SilenceTimer {
         } else if requests > self.requests {
             self.silent_since.get_or_insert(now);
         }
+
         self.silent_since.map_or(Duration::ZERO, |silent_since| now - silent_since)
     }
 }
@@ -173,13 +184,16 @@ impl Connection {
     /// Reconnects, to another server of the cluster if there is one. Logs `reason` if given.
     pub(super) async fn change_server(&self, reason: Option<&str>) {
         let Ok(Ok(pool)) = tokio::time::timeout(CHANGE_TIMEOUT, self.client().server_pool()).await else { return };
+
         let events = &self.inner.events;
         let previous = self.client().server_info();
+
         // One address may front a whole cluster, as a Kubernetes service or load balancer does.
         let has_one_address = pool.len() < 2;
         if has_one_address && previous.cluster.is_none() {
             return;
         }
+
         if let Some(reason) = reason.filter(|_| !has_one_address) {
             tracing::warn!(
                 connection = events.connection(),
@@ -187,7 +201,9 @@ impl Connection {
                 "{reason}: trying another server"
             );
         }
+
         events.set_failing_over(true);
+
         for attempt in 0..RECONNECTS_MAX {
             // The client's own choice goes first, because it spreads the nodes and avoids servers that are down.
             if attempt > 0 {
@@ -199,9 +215,11 @@ impl Connection {
                 break;
             }
         }
+
         if has_one_address && self.client().server_info().server_id == previous.server_id {
             reason.iter().for_each(|reason| events.warn_no_other_server(&previous.server_name, reason));
         }
+
         events.set_failing_over(false);
     }
 
@@ -216,6 +234,7 @@ impl Connection {
         let mut connected = self.connected();
         connected.mark_unchanged();
         self.client().force_reconnect().await.ok()?;
+
         // The first change may be the disconnect or already the reconnect.
         connected.changed().await.ok()?;
         connected.wait_for(|connected| *connected).await.ok().map(drop)
@@ -238,6 +257,7 @@ mod tests {
             }
             .current_silence_limit()
         };
+
         assert_eq!(after(Duration::ZERO, 0), SILENCE_LIMIT_MIN);
         assert_eq!(after(Duration::from_secs(1), 0), Duration::from_secs(1));
         assert_eq!(after(Duration::from_secs(1), TRIES_PER_BACKOFF_STEP), Duration::from_secs(2));
@@ -251,6 +271,7 @@ mod tests {
         let mut silence_at = |ms: u64, requests, responses| {
             silence.update(started + Duration::from_millis(ms), requests, responses).as_millis()
         };
+
         assert_eq!(silence_at(0, 1, 1), 0);
         assert_eq!(silence_at(5000, 1, 1), 0, "nothing was requested");
         assert_eq!(silence_at(5100, 2, 1), 0);

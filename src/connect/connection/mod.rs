@@ -72,6 +72,7 @@ impl Connection {
         let started = Instant::now();
         let connection = Self::open_core(options).await?;
         connection.wait_for_jetstream(started).await?;
+
         Ok(connection)
     }
 
@@ -89,11 +90,13 @@ impl Connection {
             limit: payload_limit.clone(),
             outdated: Arc::clone(payload_limit_outdated),
         };
+
         let connected = connection.connected();
         let is_known = query.run_once().await.is_some();
         connection.spawn(async move {
             while run_catching_panic("max_payload query", query.follow(connected.clone(), is_known)).await {}
         });
+
         Ok(connection)
     }
 
@@ -102,6 +105,7 @@ impl Connection {
         let started = Instant::now();
         let (connection, _) = Self::connect(options).await?;
         connection.wait_for_jetstream(started).await?;
+
         Ok(connection)
     }
 
@@ -110,16 +114,19 @@ impl Connection {
         let events = ConnectionEvents::new(&options.name, options.inbox_prefix.as_deref());
         let thread =
             if resolved.client_reads_system_certificates() { Some(ClientThread::start().await?) } else { None };
+
         // The client may outlive this connection, so the client is what keeps its thread running.
         let client_options = events.install(resolved.client_options()?, thread.clone());
         let max_wait = options.wait;
         let target = Arc::clone(&resolved);
         let connecting =
             async move { connect_with_retry(max_wait, &target.credentials, &target.addresses, client_options).await };
+
         let client = match thread {
             Some(thread) => thread.run(connecting).await??,
             None => connecting.await?,
         };
+
         Ok((Self::start(client, events, Some(Arc::clone(&resolved))).await?, resolved))
     }
 
@@ -138,6 +145,7 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let server = client.server_info();
         check_version(&server.version)?;
+
         let payload_limit = PayloadLimit::new(client.clone());
         let inbox = Inbox::open(client.clone(), payload_limit.clone(), Arc::clone(&events)).await;
         let inner = ConnectionInner {
@@ -151,12 +159,15 @@ impl Connection {
             payload_limit_outdated: Arc::default(),
             tasks: Mutex::default(),
         };
+
         let connection = Self { inner: Arc::new(inner) };
         let weak = Arc::downgrade(&connection.inner);
         let events = Arc::clone(&connection.inner.events);
+
         connection.spawn(async move {
             while run_catching_panic("connection recovery", recovery::recover(&weak, &events)).await {}
         });
+
         Ok(connection)
     }
 
@@ -166,6 +177,7 @@ impl Connection {
             // A client does not reveal the address that it dialled.
             None => "the supplied client's address".to_owned(),
         };
+
         let domain = self.configured_domain();
         let max_wait = self.startup_timeout();
         check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started).await

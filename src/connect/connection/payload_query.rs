@@ -38,6 +38,7 @@ impl PayloadQuery {
         let dial = raw::dial_any(&self.client, &self.resolved, &name);
         let dialled = tokio::time::timeout(options.connection_timeout.saturating_mul(2), dial).await.ok()?;
         let dialled = dialled.inspect_err(|reason| tracing::debug!(reason, "cannot query max_payload")).ok()?;
+
         self.limit.set_announced(dialled.max_payload);
         let server = self.client.server_info();
         Some(dialled.server_id == server.server_id && dialled.max_payload > server.max_payload)
@@ -48,24 +49,31 @@ impl PayloadQuery {
         let mut current = self.limit.bytes();
         let mut interval = REPEAT_MIN;
         let mut highest = current;
+
         loop {
             let is_repeat = tokio::select! {
                 Ok(()) = connected.changed() => false,
                 () = self.outdated.notified() => false,
                 () = tokio::time::sleep(interval), if !is_known || current < highest => true,
             };
+
             interval = if is_repeat { (interval * 2).min(REPEAT_MAX) } else { REPEAT_MIN };
+
             if !*connected.borrow_and_update() {
                 continue;
             }
+
             let is_client_outdated = self.run_once().await;
             is_known = is_client_outdated.is_some();
+
             if is_repeat && is_client_outdated == Some(true) {
                 // The library reads the server's limit only when it connects.
                 let _ = tokio::time::timeout(REPEAT_MIN, self.client.force_reconnect()).await;
             }
+
             let previous = std::mem::replace(&mut current, self.limit.bytes());
             highest = highest.max(current);
+
             if current != previous {
                 tracing::warn!(connection = self.resolved.options.name, previous, current, "max_payload has changed");
             }

@@ -19,13 +19,17 @@ pub(super) async fn recover(connection: &Weak<ConnectionInner>, events: &Arc<Con
             () = events.next_notice() => {}
             () = tokio::time::sleep(CHECK_INTERVAL), if has_lost_subscriptions => {}
         }
+
         let Some(connection) = connection.upgrade().map(|inner| Connection { inner }) else { return };
+
         if !connection.is_connected() {
             continue;
         }
+
         if events.take_lame_duck_notice() {
             connection.change_server(Some("this server is about to shut down")).await;
         }
+
         let due = events.lost_subscriptions().take_due(Instant::now());
         if due.contains(&Resubscribe::All) {
             connection.reconnect_quietly().await;

@@ -28,30 +28,38 @@ pub(super) async fn connect_with_retry(
     let servers = format_addresses(addresses);
     let started = Instant::now();
     let mut log = WaitLog::new(format!("waiting for NATS at {servers}"));
+
     loop {
         let error = match client_options.clone().connect(addresses).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
+
         let servers = servers.clone();
         let mut reason = error.to_string();
+
         if is_auth_failure(&error) {
             return Err(ConnectError::Authorization { servers, kind: format!("{credentials:?}") });
         }
+
         if let Some(reason) = tls_failure(&error) {
             return Err(ConnectError::Tls { servers, reason });
         }
+
         if error.kind() == ConnectErrorKind::Tls {
             return Err(ConnectError::Tls { servers, reason });
         }
+
         if error.kind() == ConnectErrorKind::TimedOut || reason.contains("got nothing") {
             // A TLS-first server waits for the client's handshake, so it appears to hang until it closes the
             // connection.
             reason.push_str("; a server with handshake_first needs --nats-tls-first");
         }
+
         if started.elapsed() >= max_wait {
             return Err(ConnectError::Unreachable { servers, waited: max_wait, reason });
         }
+
         log.progress(&reason);
         pause(started + max_wait).await;
     }
@@ -62,7 +70,9 @@ fn is_auth_failure(error: &async_nats::ConnectError) -> bool {
     if matches!(error.kind(), ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication) {
         return true;
     }
+
     let server_error = error.source().and_then(|source| source.downcast_ref::<async_nats::ServerError>());
+
     // Matches errors such as "user authentication revoked". An authentication timeout only means that the server is
     // slow.
     server_error
@@ -95,11 +105,14 @@ pub(super) async fn check_jetstream(
             Ok(_) => return Ok(()),
             Err(error) => error,
         };
+
         let servers = servers.to_owned();
+
         // Permission violations are reported asynchronously, not in the response.
         if let Some(reason) = events.permissions_violation() {
             return Err(ConnectError::Forbidden { servers, reason });
         }
+
         // The request may arrive before the servers of a cluster, or a leaf node and its hub, have found each other.
         let server = client.server_info();
         let may_be_starting = server.jetstream || server.cluster.is_some() || domain.is_some();
@@ -118,6 +131,7 @@ pub(super) async fn check_jetstream(
             }
             _ => log.progress(&error.to_string()),
         }
+
         pause(started + max_wait).await;
     }
 }

@@ -103,6 +103,7 @@ impl ConnectionEvents {
                         "NATS reported an error"
                     );
                 }
+
                 let error = error.to_string();
                 match SubscriptionError::parse(&error) {
                     Some(SubscriptionError::Denied(subject)) if !subject.starts_with(&self.inbox_prefix) => {
@@ -111,11 +112,13 @@ impl ConnectionEvents {
                     Some(_) => self.on_lost(Resubscribe::All, error.clone()),
                     None => {}
                 }
+
                 // Other subjects may be reply subjects, which clients choose.
                 if let Some(subject) = denied_publish(&error).filter(|name| name.split('.').nth(1) == Some("node")) {
                     *self.denied_publish.lock().unwrap_or_else(PoisonError::into_inner) =
                         Some((subject.to_owned(), Instant::now()));
                 }
+
                 self.set_last_error(error);
             }
             Event::ClientError(error) => self.set_last_error(error.to_string()),
@@ -127,6 +130,7 @@ impl ConnectionEvents {
             Event::Disconnected => self.is_lame_duck.store(false, Ordering::Relaxed),
             _ => {}
         }
+
         self.changed.notify_one();
     }
 
@@ -154,6 +158,7 @@ impl ConnectionEvents {
                     *counts.entry(subject.clone()).or_default() += 1;
                 }
             }
+
             !due.is_empty()
         });
     }

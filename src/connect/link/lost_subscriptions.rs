@@ -44,6 +44,7 @@ impl LostSubscriptions {
         let first = LostSubscription { reason: String::new(), since: now, is_retried: true, deadline: now };
         let loss = self.0.entry(lost).or_insert(first);
         loss.reason = reason;
+
         if std::mem::take(&mut loss.is_retried) {
             loss.deadline = now + resubscribe_delay(now - loss.since);
         }
@@ -74,6 +75,7 @@ impl LostSubscriptions {
             Resubscribe::All => true,
             Resubscribe::Subject(subject) => subject.starts_with(prefix),
         };
+
         self.0.iter().find(|(lost, _)| affects(lost)).map(|(_, loss)| loss.reason.clone())
     }
 }
@@ -87,20 +89,25 @@ mod tests {
         let mut lost = LostSubscriptions::default();
         let start = Instant::now();
         let subject = || Resubscribe::Subject("ring.get".to_owned());
+
         lost.add(start, subject(), "denied".to_owned());
         assert_eq!((lost.reason_under("ring.").as_deref(), lost.reason_under("other.")), (Some("denied"), None));
+
         let mut retries = Vec::new();
         let mut restored_at = None;
         for second in 0..30 {
             let now = start + Duration::from_secs(second);
             if lost.take_due(now) == [subject()] {
                 retries.push(second);
+
                 if second < 12 {
                     lost.add(now, subject(), "denied".to_owned());
                 }
             }
+
             restored_at = restored_at.or(lost.is_empty().then_some(second));
         }
+
         assert_eq!((retries, restored_at), (vec![1, 2, 3, 4, 5, 7, 9, 12], Some(14)));
     }
 }

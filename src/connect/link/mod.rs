@@ -63,24 +63,30 @@ async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bo
     let mut connects = statistics.connects.load(Ordering::Relaxed);
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     let mut log = OutageLog { events: Arc::clone(&events), outage: None };
+
     loop {
         tokio::select! {
             () = events.changed() => {}
             _ = poll.tick() => {}
         }
+
         let connected = is_connected(&client);
         let current_connects = statistics.connects.load(Ordering::Relaxed);
+
         // Notify even if the connection dropped and recovered between two checks, because watches on the ring's bucket
         // must reread it after every reconnect.
         let changed = connected != *tx.borrow() || current_connects != connects;
+
         if !events.is_failing_over() {
             log.update(connected, changed);
         }
+
         if changed && connected {
             // The client reports a connection before it updates `server_info`, which watchers read. It handles
             // commands only after both.
             let _ = tokio::time::timeout(POLL_INTERVAL, client.server_pool()).await;
         }
+
         if changed {
             connects = current_connects;
             tx.send_replace(connected);

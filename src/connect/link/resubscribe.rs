@@ -25,6 +25,7 @@ impl ResubscribeRequests {
         let Self { counts, subject, seen } = self;
         let counts = counts.wait_for(|counts| counts.get(subject.as_str()) != seen.as_ref()).await.ok()?;
         *seen = counts.get(subject.as_str()).copied();
+
         Some(())
     }
 }

@@ -27,6 +27,7 @@ pub(super) fn admit(message: RawMessage) -> (RawMessage, Option<BudgetPermit>) {
             let subject = copy(&message.subject);
             let reply = message.reply.as_ref().map(copy);
             let headers = format!("NATS/1.0\r\n{OVERLOADED_HEADER}: 1\r\n\r\n").into();
+
             (RawMessage { subject, reply, headers, payload: Bytes::new() }, Some(permit))
         }
     }

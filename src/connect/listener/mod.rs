@@ -93,6 +93,7 @@ impl Listener {
         let dropped = AtomicU64::new(0);
         let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
         let is_rejected = watch::Sender::new(false);
+
         let shared = Arc::new(ListenerShared {
             name,
             resolved: Arc::clone(data.resolved_options()?),
@@ -104,6 +105,7 @@ impl Listener {
             dial_error_log,
             server_error_log,
         });
+
         Some(Self { shared, task: Arc::default() })
     }
 
@@ -126,6 +128,7 @@ impl Listener {
     pub(crate) async fn flush(&self, timeout: Duration) -> bool {
         let (waiter, flushed) = oneshot::channel();
         self.shared.update(|subscriptions| subscriptions.flush(waiter));
+
         let mut rejected = self.rejected();
         tokio::select! {
             biased;
@@ -142,6 +145,7 @@ impl Listener {
         let _subscriptions: Vec<_> = (0..count).map(|_| self.subscribe(&subject, None, 1)).collect();
         let is_flushed = self.flush(CHECK_TIMEOUT).await;
         let lost = self.shared.subscriptions().lost().filter(|(lost, _)| *lost == subject).count();
+
         is_flushed.then_some(count - lost)
     }
 
@@ -153,6 +157,7 @@ impl Listener {
             let is_over_limit = SubscriptionError::parse(error) == Some(SubscriptionError::TooMany);
             subject.starts_with(prefix) && !(is_over_limit && is_optional(subject))
         });
+
         lost.filter(|_| subscriptions.is_connected()).map(|(_, error)| error.to_owned())
     }
 
@@ -162,6 +167,7 @@ impl Listener {
         let head = protocol::encode_publish_head(subject, headers, payload.len());
         let is_queued = head.is_some_and(|head| self.shared.subscriptions().publish(&head, payload));
         self.shared.wake_writer.notify_one();
+
         is_queued
     }
 
@@ -241,10 +247,12 @@ async fn run(shared: Arc<ListenerShared>) {
     let mut data_connected = shared.data.connected();
     let mut attempt = 0;
     let reconnect_delay_max = shared.resolved.options.reconnect_delay_max;
+
     loop {
         if data_connected.wait_for(|connected| *connected).await.is_err() {
             return;
         }
+
         let data_server_id = server_of(&shared.data);
         let dialled = dial_beside(shared.data.client(), &shared.resolved, &shared.name).await;
         match dialled {
@@ -254,14 +262,17 @@ async fn run(shared: Arc<ListenerShared>) {
                 shared.subscriptions().age_bound = AgeBound::new(BootClock.now());
                 shared.subscriptions().connected();
                 shared.is_rejected.send_if_modified(std::mem::take);
+
                 let reason = listen(&shared, dialled, &data_server_id).await;
                 shared.subscriptions().disconnected();
                 tracing::debug!(connection = shared.name, ended = reason, "listener connection closed");
+
                 // Back off if the server closes the connection soon after accepting it.
                 attempt = if connected_at.elapsed() > reconnect_delay_max { 0 } else { attempt + 1 };
             }
             Err(reason) => {
                 attempt += 1;
+
                 // The data connection may not have noticed yet that its server is down.
                 if shared.data.inbox().round_trip(CHECK_TIMEOUT).await.is_ok() {
                     shared.is_rejected.send_if_modified(|rejected| !std::mem::replace(rejected, true));
@@ -269,6 +280,7 @@ async fn run(shared: Arc<ListenerShared>) {
                 }
             }
         }
+
         tokio::time::sleep(options::reconnect_delay(attempt, reconnect_delay_max)).await;
     }
 }
@@ -300,19 +312,24 @@ async fn listen(
         if let Err(reason) = process_input(shared, &mut buffer) {
             return reason;
         }
+
         let (unsent, has_lost) = {
             let mut subscriptions = shared.subscriptions();
             (subscriptions.take_unsent(), subscriptions.lost().next().is_some())
         };
+
         retry = has_lost.then(|| retry.unwrap_or_else(|| SubscriptionRetry::after(Instant::now())));
+
         if !unsent.is_empty()
             && let Err(reason) = send(&mut socket, &unsent).await
         {
             return reason;
         }
+
         if buffer.capacity() - buffer.len() < READ_BYTES_MIN {
             buffer.reserve(READ_BYTES);
         }
+
         tokio::select! {
             read = socket.read_buf(&mut buffer) => match read {
                 Ok(0) => return "the server closed the connection".to_owned(),
@@ -382,5 +399,6 @@ fn process_input(shared: &ListenerShared, buffer: &mut BytesMut) -> Result<(), S
             ServerOp::Info(_) | ServerOp::Ok => {}
         }
     }
+
     Ok(())
 }

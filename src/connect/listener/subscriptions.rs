@@ -97,6 +97,7 @@ impl ListenerSubscriptions {
         let queue = queue.map(str::to_owned);
         let subscription =
             SubscriptionState { subject, queue, sender, received: 0, is_pending: false, auto_unsubscribe: None };
+
         self.by_sid.insert(self.last_sid, subscription);
         self.send_sub(self.last_sid);
         (self.last_sid, messages)
@@ -104,6 +105,7 @@ impl ListenerSubscriptions {
 
     fn send_sub(&mut self, sid: u64) {
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
+
         (subscription.received, subscription.is_pending) = (0, true);
         let line = subscription.sub_line(sid);
         self.queue_line(&line);
@@ -119,6 +121,7 @@ impl ListenerSubscriptions {
             (Some(SubscriptionError::TooMany), Some(PingPurpose::Subscribe(sid))) => vec![*sid],
             _ => return,
         };
+
         for sid in sids {
             match self.by_sid.get_mut(&sid) {
                 Some(subscription) if subscription.auto_unsubscribe.is_none() => {
@@ -149,12 +152,14 @@ impl ListenerSubscriptions {
         if is_queued {
             [head.as_bytes(), payload, b"\r\n"].iter().for_each(|part| self.unsent.extend_from_slice(part));
         }
+
         is_queued
     }
 
     /// Unsubscribes immediately.
     pub(super) fn remove(&mut self, sid: u64) {
         self.lost.remove(&sid);
+
         if self.by_sid.remove(&sid).is_some() {
             self.queue_line(&format!("UNSUB {sid}\r\n"));
         }
@@ -166,13 +171,16 @@ impl ListenerSubscriptions {
         if self.lost.contains_key(&sid) {
             return self.remove(sid);
         }
+
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
+
         let final_count = subscription.received + extra_messages;
         let (final_count, line) = match final_count <= UNSUB_COUNT_MAX {
             true => (final_count, format!("UNSUB {sid} {final_count}\r\n")),
             // The server cannot count that far, so unsubscribe now. In-flight messages still arrive before the PONG.
             false => (subscription.received, format!("UNSUB {sid}\r\n")),
         };
+
         subscription.auto_unsubscribe = Some(AutoUnsubscribe { final_count, is_confirmed: false });
         self.queue_line(&line);
         self.round_trip(PingPurpose::Unsubscribe(sid));
@@ -182,11 +190,13 @@ impl ListenerSubscriptions {
     pub(super) fn deliver(&mut self, sid: u64, message: RawMessage) -> bool {
         // The subscription may have just been removed.
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return true };
+
         subscription.received += 1;
         let (message, memory) = if self.is_pulled { (message, None) } else { admit(message) };
         let sent_after = self.age_bound.sent_after(|| BootClock.now());
         let message = BufferedMessage { message, sent_after, _memory: memory };
         let delivered = !matches!(subscription.sender.try_send(message), Err(TrySendError::Full(_)));
+
         self.remove_if_ended(sid);
         delivered
     }
@@ -197,6 +207,7 @@ impl ListenerSubscriptions {
                 auto_unsubscribe.is_confirmed && subscription.received >= auto_unsubscribe.final_count
             })
         };
+
         if self.by_sid.get(&sid).is_some_and(has_ended) {
             self.by_sid.remove(&sid);
         }
@@ -211,17 +222,22 @@ impl ListenerSubscriptions {
                 .as_ref()
                 .is_none_or(|auto_unsubscribe| subscription.received < auto_unsubscribe.final_count)
         });
+
         let mut sids: Vec<u64> = self.by_sid.keys().copied().collect();
         sids.sort_unstable();
+
         for sid in sids {
             let Some(subscription) = self.by_sid.get_mut(&sid) else { continue };
+
             let ending = subscription.auto_unsubscribe.take();
             let extra_messages = ending.map(|ending| ending.final_count - subscription.received);
             self.send_sub(sid);
+
             if let Some(extra_messages) = extra_messages {
                 self.end_after(sid, extra_messages);
             }
         }
+
         for waiter in std::mem::take(&mut self.deferred_flushes) {
             self.round_trip(PingPurpose::Flush(waiter));
         }
@@ -231,12 +247,14 @@ impl ListenerSubscriptions {
     pub(super) fn disconnected(&mut self) {
         self.connected = false;
         self.unsent.clear();
+
         let unconfirmed = self.round_trips.drain(..).filter_map(|purpose| match purpose {
             PingPurpose::Flush(waiter) => Some(waiter),
             PingPurpose::Keepalive | PingPurpose::Age(_) | PingPurpose::Subscribe(_) | PingPurpose::Unsubscribe(_) => {
                 None
             }
         });
+
         self.deferred_flushes.extend(unconfirmed);
     }
 
@@ -290,6 +308,7 @@ impl ListenerSubscriptions {
                 {
                     auto_unsubscribe.is_confirmed = true;
                 }
+
                 self.remove_if_ended(sid);
             }
             Some(PingPurpose::Age(queued_at)) => self.age_bound.record_reply(queued_at, now),
@@ -362,9 +381,11 @@ mod tests {
         subscriptions.connected();
         subscriptions.on_pong(Time::ZERO);
         subscriptions.end_after(sid, 1);
+
         for _ in 0..4 {
             assert!(subscriptions.deliver(sid, message()));
         }
+
         subscriptions.on_pong(Time::ZERO);
         assert_eq!(std::iter::from_fn(|| messages.try_recv().ok()).count(), 4);
         assert!(messages.is_closed());
@@ -379,6 +400,7 @@ mod tests {
         subscriptions.end_after(sid, UNSUB_COUNT_MAX + 1);
         assert!(sent(&mut subscriptions).ends_with("UNSUB 1\r\nPING\r\n"));
         assert!(subscriptions.deliver(sid, message()));
+
         subscriptions.on_pong(Time::ZERO);
         assert!(messages.try_recv().is_ok() && messages.try_recv().is_err() && messages.is_closed());
     }
@@ -429,10 +451,13 @@ mod tests {
         subscriptions.connected();
         subscriptions.send_keepalive();
         assert_eq!((sent(&mut subscriptions).as_str(), subscriptions.pending_keepalives()), ("PING\r\nPING\r\n", 1));
+
         subscriptions.disconnected();
         assert!(flushed.try_recv().is_err());
+
         subscriptions.connected();
         assert_eq!((sent(&mut subscriptions).as_str(), subscriptions.pending_keepalives()), ("PING\r\n", 0));
+
         subscriptions.on_pong(Time::ZERO);
         assert!(flushed.try_recv().is_ok());
     }

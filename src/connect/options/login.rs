@@ -62,6 +62,7 @@ impl Login {
                 return Ok(Self::CredsFile { file: file.clone(), last_valid: Mutex::new(user) });
             }
         }
+
         Ok(Self::Fixed(Box::new(auth)))
     }
 
@@ -87,6 +88,7 @@ impl Login {
                         "cannot read the credentials file again; using its previous contents"
                     ),
                 }
+
                 signed(&user.seed, Some(user.jwt.clone()), nonce)
             }
         }
@@ -101,6 +103,7 @@ fn signed(seed: &str, jwt: Option<String>, nonce: &[u8]) -> Result<Auth, String>
     auth.signature = Some(pair.sign(nonce).map_err(|error| error.to_string())?);
     auth.nkey = jwt.is_none().then(|| pair.public_key());
     auth.jwt = jwt;
+
     Ok(auth)
 }
 
@@ -110,6 +113,7 @@ impl UserJwt {
         let file = file.to_owned();
         let text = tokio::task::spawn_blocking(move || text_file::read(&file)).await;
         let text = text.map_err(|error| error.to_string())??;
+
         Self::parse(&text).ok_or_else(|| "the file does not contain a JWT and a valid seed".to_owned())
     }
 
@@ -123,6 +127,7 @@ impl UserJwt {
             lines.windows(3).filter(|block| is_delimiter(block[0]) && is_word(block[1]) && is_delimiter(block[2]));
         let jwt = blocks.next()?[1];
         let seed = blocks.next()?[1];
+
         nkeys::KeyPair::from_seed(seed).ok().map(|_| Self { jwt: jwt.to_owned(), seed: seed.to_owned() })
     }
 }
@@ -161,9 +166,11 @@ mod tests {
         let file = folder.path().join("user.creds");
         let old = KeyPair::new_user();
         let new = KeyPair::new_user();
+
         std::fs::write(&file, creds("eyJ0.old.x_-", &old)).unwrap();
         let login = Login::new(&Credentials::CredsFile(file.clone())).await.unwrap();
         let renewed = creds("eyJ0.new.x_-", &new);
+
         for (text, jwt, pair) in [(&renewed[..150], "eyJ0.old.x_-", &old), (&renewed[..], "eyJ0.new.x_-", &new)] {
             std::fs::write(&file, text).unwrap();
             let auth = login.auth(b"nonce").await.unwrap();

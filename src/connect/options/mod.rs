@@ -143,6 +143,7 @@ impl ConnectOptions {
             (None, Some((_, host))) => host.to_owned(),
             (_, None) => text.to_owned(),
         });
+
         stripped.collect::<Vec<_>>().join(",")
     }
 
@@ -161,6 +162,7 @@ impl ConnectOptions {
             let reason = "no server was given".to_owned();
             return Err(ConnectError::BadUrl { url: self.servers.join(","), reason });
         }
+
         Ok(addresses)
     }
 
@@ -171,15 +173,18 @@ impl ConnectOptions {
         let addresses = self.addresses()?;
         let mut from_urls: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();
         from_urls.dedup();
+
         if let (Credentials::None, [_, _, ..]) = (&self.credentials, &from_urls[..]) {
             let reason =
                 "the server URLs name different users: give one set of credentials separately from the URLs".to_owned();
             return Err(ConnectError::BadUrl { url: format_addresses(&addresses), reason });
         }
+
         let credentials = match (&self.credentials, from_urls.pop()) {
             (Credentials::None, Some(from_urls)) => from_urls,
             (explicit, _) => explicit.clone(),
         };
+
         let addresses = addresses.iter().map(without_user).collect::<Result<_, _>>()?;
         Ok((addresses, credentials))
     }
@@ -191,6 +196,7 @@ impl ConnectOptions {
         let is_name = |name: &&str| {
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
+
         let mut domain = None;
         for (_, query) in addresses.iter().filter_map(|address| address.as_url_str().split_once('?')) {
             let name = query.strip_prefix("domain=").filter(is_name);
@@ -199,6 +205,7 @@ impl ConnectOptions {
                 return Err(bad_url("the server URLs name different JetStream domains"));
             }
         }
+
         Ok(domain.map(str::to_owned))
     }
 }
@@ -206,11 +213,13 @@ impl ConnectOptions {
 fn parse_address(text: &str) -> Result<ServerAddr, ConnectError> {
     let bad_url = |reason: String| ConnectError::BadUrl { url: redacted(text), reason };
     let address = text.parse::<ServerAddr>().map_err(|error| bad_url(error.to_string()))?;
+
     // The client would treat such a URL as `nats://`, and so send the credentials of a `wss://` URL unencrypted.
     if address.is_websocket() {
         let reason = "WebSocket URLs are not supported: use the server's client port, with tls:// for encryption";
         return Err(bad_url(reason.to_owned()));
     }
+
     Ok(address)
 }
 
@@ -234,6 +243,7 @@ fn without_user(address: &ServerAddr) -> Result<ServerAddr, ConnectError> {
     if address.username().is_none() && address.password().is_none() {
         return Ok(address.clone());
     }
+
     let host = if address.host().contains(':') { format!("[{}]", address.host()) } else { address.host().to_owned() };
     let url = format!("{}://{host}:{}", address.scheme(), address.port());
     url.parse().map_err(|error: std::io::Error| ConnectError::BadUrl { url, reason: error.to_string() })
@@ -253,6 +263,7 @@ pub(super) fn reconnect_delay(attempt: usize, max_delay: Duration) -> Duration {
     if attempt <= 1 {
         return Duration::ZERO;
     }
+
     let doublings = u32::try_from(attempt - 2).unwrap_or(u32::MAX).min(10);
     let delay = Duration::from_millis(10 << doublings).min(max_delay);
     delay.mul_f64(rand::random_range(0.5..=1.0))
@@ -297,6 +308,7 @@ mod tests {
         let domain = |urls: &str| ConnectOptions::new([urls]).domain();
         assert_eq!(domain("nats://me:a%3Fb@a"), Ok(None));
         assert_eq!(domain("nats://me:pw@a:1?domain=hub,b,c?domain=hub"), Ok(Some("hub".to_owned())));
+
         for invalid in ["a?domain=hub,b?domain=edge", "a?domain=", "a?domain=a.b", "a?domian=hub"] {
             assert!(matches!(domain(invalid), Err(ConnectError::BadUrl { .. })), "{invalid}");
         }
@@ -309,8 +321,10 @@ mod tests {
         let urls: Vec<_> = addresses.iter().map(ServerAddr::as_url_str).collect();
         assert_eq!(urls, ["tls://[::1]:4333", "nats://b:4222", "nats://c"]);
         assert!(credentials == Credentials::UserPassword { user: "me".to_owned(), password: "p@ss".to_owned() });
+
         let token = ConnectOptions::new(["nats://secret@a"]);
         assert!(token.resolve().unwrap().1 == Credentials::Token("secret".to_owned()));
+
         let explicit = Credentials::Token("given".to_owned());
         let options = ConnectOptions { credentials: explicit.clone(), ..ConnectOptions::new([url]) };
         assert!(options.resolve().unwrap().1 == explicit);

@@ -27,10 +27,12 @@ impl ResolvedOptions {
     pub(in crate::connect) async fn new(options: &ConnectOptions) -> Result<Self, ConnectError> {
         let (addresses, credentials) = options.resolve()?;
         let domain = options.domain()?;
+
         // If one URL requires TLS, require it for all servers, including those discovered through that one.
         let required = options.tls.required || addresses.iter().any(ServerAddr::tls_required);
         let tls = Tls { required, ..options.tls.clone() };
         let tls = TlsContext::new(tls, &addresses);
+
         let client_uses_tls_context = if tls.settings().files().next().is_some() {
             let tls = Arc::clone(&tls);
             let check = move || tls.settings().check_files().map(|()| client_needs_tls_context(&tls));
@@ -38,6 +40,7 @@ impl ResolvedOptions {
         } else {
             client_needs_tls_context(&tls)
         };
+
         tls.load().await.map_err(ConnectError::Client)?;
         let login = Arc::new(Login::new(&credentials).await?);
         Ok(Self { options: options.clone(), addresses, credentials, domain, login, tls, client_uses_tls_context })
@@ -58,6 +61,7 @@ impl ResolvedOptions {
             let login = Arc::clone(&login);
             async move { login.auth(&nonce).await.map_err(AuthError::new) }
         };
+
         let reconnect_delay_max = options.reconnect_delay_max;
         let mut client_options = async_nats::ConnectOptions::with_auth_callback(authenticate)
             .name(&options.name)
@@ -65,14 +69,19 @@ impl ResolvedOptions {
             .ping_interval(options.ping_interval)
             .subscription_capacity(options.subscription_capacity)
             .reconnect_delay_callback(move |attempt| reconnect_delay(attempt, reconnect_delay_max));
+
         if let Some(prefix) = &options.inbox_prefix {
             client_options = client_options.custom_inbox_prefix(prefix);
         }
+
         let client_options = self.tls.settings().apply_to(client_options);
+
         if !self.client_uses_tls_context {
             return Ok(client_options);
         }
+
         let tls = Arc::clone(&self.tls);
+
         // The client's only hook before a connection attempt. `None` leaves the choice of server to the client.
         let reload = move |_, _| {
             let tls = Arc::clone(&tls);
@@ -81,6 +90,7 @@ impl ResolvedOptions {
                 None
             }
         };
+
         let config = self.tls.client_config().map_err(ConnectError::Client)?;
         Ok(client_options.tls_client_config(config).reconnect_to_server_callback(reload))
     }
@@ -90,6 +100,7 @@ impl ResolvedOptions {
 /// parse a PEM file that starts with a byte order mark. Blocks on the file system if the settings name a file.
 fn client_needs_tls_context(tls: &TlsContext) -> bool {
     let settings = tls.settings();
+
     // Given a configuration, the client reads the system's certificates even if it needs none, and fails if it cannot.
     let would_fail = || settings.ca_file.is_some() && !rustls_native_certs::load_native_certs().errors.is_empty();
     settings.files().any(|file| pem::has_bom(file)) || (tls.dns_names().next().is_some() && !would_fail())
@@ -104,15 +115,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let pipe = folder.path().join("ca.pem");
         assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+
         let (runtime_ran, wait_for_runtime) = std::sync::mpsc::sync_channel(1);
         let mut options = ConnectOptions::new(["tls://127.0.0.1"]);
         options.tls.ca_file = Some(pipe.clone());
+
         // Reading the pipe blocks until this thread writes to it.
         let writer = std::thread::spawn(move || {
             let has_run = wait_for_runtime.recv_timeout(std::time::Duration::from_secs(30)).is_ok();
             std::fs::write(pipe, "not a certificate").unwrap();
             has_run
         });
+
         let (resolved, _) = futures::join!(ResolvedOptions::new(&options), async { runtime_ran.send(()) });
         assert!(matches!(resolved, Err(ConnectError::TlsFile { .. })));
         assert!(writer.join().unwrap(), "the file was read on the runtime's thread");

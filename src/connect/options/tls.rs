@@ -50,24 +50,30 @@ impl Tls {
         if let Some(file) = &self.ca_file {
             check_pem_file(file, CERTIFICATE, "certificate")?;
         }
+
         if let Some((certificate, key)) = &self.client_certificate {
             check_pem_file(certificate, CERTIFICATE, "certificate")?;
             check_pem_file(key, PRIVATE_KEY, "private key")?;
         }
+
         Ok(())
     }
 
     pub(super) fn apply_to(&self, options: async_nats::ConnectOptions) -> async_nats::ConnectOptions {
         let mut options = options.require_tls(self.is_required());
+
         if self.first {
             options = options.tls_first();
         }
+
         if let Some(file) = &self.ca_file {
             options = options.add_root_certificates(file.clone());
         }
+
         if let Some((certificate, key)) = &self.client_certificate {
             options = options.add_client_certificate(certificate.clone(), key.clone());
         }
+
         options
     }
 
@@ -84,6 +90,7 @@ fn check_pem_file(file: &Path, marker: &str, content_name: &'static str) -> Resu
     if String::from_utf8_lossy(&text).contains(marker) {
         return Ok(());
     }
+
     Err(fail(format!("the file contains no {content_name} in PEM format")))
 }
 
@@ -94,6 +101,7 @@ pub(in crate::connect) fn tls_failure(error: &(dyn Error + 'static)) -> Option<S
         if let Some(error) = error.downcast_ref::<rustls::Error>() {
             return Some(error.to_string());
         }
+
         // `io::Error::source` skips the wrapped error, so use `get_ref`.
         let inner = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
         next = match inner {
@@ -101,5 +109,6 @@ pub(in crate::connect) fn tls_failure(error: &(dyn Error + 'static)) -> Option<S
             None => error.source(),
         };
     }
+
     None
 }

@@ -57,6 +57,7 @@ impl TlsContext {
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::clone(self) as _);
         let mut config = builder.with_client_cert_resolver(Arc::clone(self) as _);
+
         // A resumed session would keep the certificates of the previous one.
         config.resumption = Resumption::disabled();
         Ok(config)
@@ -67,6 +68,7 @@ impl TlsContext {
         if !self.settings.is_required() && self.loaded().is_none() {
             return Ok(());
         }
+
         self.read_in_background().await
     }
 
@@ -75,6 +77,7 @@ impl TlsContext {
         if self.loaded().is_some() {
             return Ok(());
         }
+
         self.read_in_background().await
     }
 
@@ -101,6 +104,7 @@ impl TlsContext {
             Some(file) => roots.add_parsable_certificates(pem::certificates(file)?),
             None => roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
         };
+
         let client = match &self.settings.client_certificate {
             Some((certificate, key)) => Some(Arc::new(
                 CertifiedKey::from_der(pem::certificates(certificate)?, pem::private_key(key)?, &self.provider)
@@ -108,6 +112,7 @@ impl TlsContext {
             )),
             None => None,
         };
+
         let certificates = Arc::new(Certificates { roots, client });
         *self.loaded() = Some(Arc::clone(&certificates));
         Ok(certificates)
@@ -134,16 +139,19 @@ impl ServerCertVerifier for TlsContext {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let loaded = self.loaded().clone();
+
         // Nothing is loaded yet if only the server requires TLS.
         let certificates = loaded.map_or_else(|| self.read_files(), Ok).map_err(Error::General)?;
         let certificate = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
+
         verify_server_cert_signed_by_trust_anchor(&certificate, &certificates.roots, intermediates, now, algorithms)?;
         let is_discovered_address =
             matches!(server_name, ServerName::IpAddress(_)) && !self.hosts.contains(&server_name.to_owned());
         if !(is_discovered_address && self.dns_names().any(|name| verify_server_name(&certificate, name).is_ok())) {
             verify_server_name(&certificate, server_name)?;
         }
+
         Ok(ServerCertVerified::assertion())
     }
 
@@ -191,12 +199,14 @@ mod tests {
         let file = folder.path().join("ca.pem");
         let [ours, other_name, untrusted] = ["nats.example", "other.example", "nats.example"]
             .map(|name| rcgen::generate_simple_self_signed([name.to_owned()]).unwrap().cert);
+
         std::fs::write(&file, ours.pem() + &other_name.pem()).unwrap();
         let addresses = ["tls://nats.example", "tls://192.0.2.1"].map(|url| url.parse().unwrap());
         let context = TlsContext::new(Tls { ca_file: Some(file), ..Tls::default() }, &addresses);
         let accepts = |certificate: &rcgen::Certificate, host: &str| {
             context.verify_server_cert(certificate.der(), &[], &host.try_into().unwrap(), &[], UnixTime::now()).is_ok()
         };
+
         assert!(accepts(&ours, "nats.example") && accepts(&ours, "192.0.2.2"));
         assert!(!accepts(&ours, "192.0.2.1"), "a configured address needs its own certificate");
         assert!(!accepts(&ours, "other.example"), "so does another name");

@@ -42,9 +42,11 @@ mod tests {
         for old in ["2.10.25", "2.9.10", "1.99.99", "", "unknown"] {
             assert_eq!(check_version(old), Err(ConnectError::ServerTooOld { found: old.to_owned() }));
         }
+
         for new in ["2.11.0", "2.11.0-RC.1", "2.15.1", "3.0.0"] {
             assert_eq!(check_version(new), Ok(()));
         }
+
         let message = ConnectError::ServerTooOld { found: "2.10.25".to_owned() }.to_string();
         assert!(message.contains("2.10.25") && message.contains("2.11.0"), "{message}");
     }
@@ -57,6 +59,7 @@ mod tests {
                 "{bad}"
             );
         }
+
         for good in ["2.12.6", "2.12.10", "2.11.11", "2.14.0", "unknown"] {
             assert_eq!(key_loss_warning(good), None, "{good}");
         }

@@ -21,6 +21,7 @@ async fn known_addresses(client: &Client, resolved: &ResolvedOptions) -> Vec<Ser
     let Ok(Ok(mut pool)) = timeout(POOL_TIMEOUT, client.server_pool()).await else {
         return resolved.addresses.clone();
     };
+
     pool.sort_by_key(|server| (server.failed_attempts, !server.did_connect));
     pool.into_iter().map(|server| server.addr).collect()
 }
@@ -37,14 +38,17 @@ pub(in crate::connect) async fn dial_beside(
     let addresses = known_addresses(client, resolved).await;
     let server_id = client.server_info().server_id;
     resolved.tls.reload().await;
+
     let mut reason = TIMED_OUT.to_owned();
     for round in 0..=ROUNDS {
         // The extra, last round accepts any server.
         let wanted_server_id = (round < ROUNDS).then_some(server_id.as_str());
+
         // Dial concurrently, because many servers discovered long ago may be gone.
         let handshakes = addresses.iter().map(|address| {
             timeout(resolved.options.connection_timeout, handshake(address, resolved, name, wanted_server_id))
         });
+
         let mut handshakes = handshakes.collect::<FuturesUnordered<_>>();
         let mut timeouts = 0;
         while let Some(result) = handshakes.next().await {
@@ -55,11 +59,13 @@ pub(in crate::connect) async fn dial_beside(
                 Err(_) => timeouts += 1,
             }
         }
+
         // Further rounds would only delay the caller's fallback.
         if timeouts == addresses.len() {
             break;
         }
     }
+
     Err(reason)
 }
 
@@ -81,5 +87,6 @@ pub(in crate::connect) async fn dial_any(
             Ok(Ok(None)) | Err(_) => {}
         }
     }
+
     Err(reason)
 }

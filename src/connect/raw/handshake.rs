@@ -48,29 +48,37 @@ pub(super) async fn handshake(
     let tls = resolved.tls.settings();
     let tcp = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
     tcp.set_nodelay(true).map_err(|error| error.to_string())?;
+
     let mut socket: Socket = Box::new(tcp);
     let mut buffer = BytesMut::new();
+
     if tls.first {
         socket = start_tls(socket, address, resolved).await?;
     }
+
     let server = match read_op(&mut socket, &mut buffer).await? {
         ServerOp::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
         op => return Err(format!("expected INFO from the server, got {op:?}")),
     };
+
     if wanted_server_id.is_some_and(|wanted_server_id| wanted_server_id != server.server_id) {
         return Ok(None);
     }
+
     let encrypt = server.tls_required || tls.is_required();
     if encrypt && !tls.first {
         // Nothing that arrived unencrypted may pass for part of the encrypted stream.
         buffer.clear();
         socket = start_tls(socket, address, resolved).await?;
     }
+
     let line = connect_line(name, resolved.login.auth(server.nonce.as_bytes()).await?, encrypt);
+
     // The `INFO` with this user's limit follows the first `PONG`, so wait for a second one.
     send(&mut socket, format!("{line}PING\r\nPING\r\n").as_bytes()).await?;
     let mut max_payload = server.max_payload;
     let mut pongs = 0;
+
     while pongs < 2 {
         match read_op(&mut socket, &mut buffer).await? {
             ServerOp::Pong => pongs += 1,
@@ -79,6 +87,7 @@ pub(super) async fn handshake(
             _ => {}
         }
     }
+
     Ok(Some(Dialled { socket, buffer, server_id: server.server_id, max_payload }))
 }
 
@@ -92,6 +101,7 @@ fn connect_line(name: &str, auth: Auth, encrypted: bool) -> String {
         "version": env!("CARGO_PKG_VERSION"), "protocol": PROTOCOL, "echo": true, "headers": true,
         "no_responders": true,
     });
+
     for (field, value) in [
         ("user", auth.username),
         ("pass", auth.password),
@@ -104,12 +114,14 @@ fn connect_line(name: &str, auth: Auth, encrypted: bool) -> String {
             fields[field] = Value::String(value);
         }
     }
+
     format!("CONNECT {fields}\r\n")
 }
 
 async fn start_tls(socket: Socket, address: &ServerAddr, resolved: &ResolvedOptions) -> Result<Socket, String> {
     let name = ServerName::try_from(address.host().to_owned()).map_err(|error| error.to_string())?;
     resolved.tls.ensure_loaded().await?;
+
     let connector = TlsConnector::from(Arc::new(resolved.tls.client_config()?));
     let socket = connector.connect(name, socket).await.map_err(|error| error.to_string())?;
     Ok(Box::new(socket))
@@ -120,6 +132,7 @@ async fn read_op(socket: &mut Socket, buffer: &mut BytesMut) -> Result<ServerOp,
         if let Some(op) = protocol::next(buffer)? {
             return Ok(op);
         }
+
         match socket.read_buf(buffer).await {
             Ok(0) => return Err("the server closed the connection".to_owned()),
             Ok(_) => {}
@@ -133,6 +146,7 @@ pub(in crate::connect) async fn send(socket: &mut Socket, bytes: &[u8]) -> Resul
         socket.write_all(bytes).await?;
         socket.flush().await
     };
+
     match timeout(WRITE_TIMEOUT, sent).await {
         Ok(sent) => sent.map_err(|error| error.to_string()),
         Err(_) => Err("timed out writing to the server".to_owned()),
@@ -148,6 +162,7 @@ mod tests {
     fn the_connect_line_has_the_given_credentials_unchanged_and_no_others() {
         let mut auth = Auth::new();
         (auth.username, auth.password) = (Some("me".to_owned()), Some("p\"s\r\n".to_owned()));
+
         let line = connect_line("ring node", auth, true);
         let fields: Value = serde_json::from_str(line.strip_prefix("CONNECT ").unwrap().trim_end()).unwrap();
         assert_eq!((&fields["user"], &fields["pass"]), (&json!("me"), &json!("p\"s\r\n")));

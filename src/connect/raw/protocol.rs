@@ -74,13 +74,16 @@ pub(in crate::connect) fn next(buffer: &mut BytesMut) -> Result<Option<ServerOp>
     let Some(line_end) = memchr::memmem::find(buffer, LINE_END) else {
         return if buffer.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
     };
+
     let with_headers = buffer.starts_with(b"HMSG ");
     if with_headers || buffer.starts_with(b"MSG ") {
         return parse_message(buffer, line_end, with_headers);
     }
+
     let line = buffer.split_to(line_end + LINE_END.len()).freeze().slice(..line_end);
     let word = line.split(|byte| *byte == b' ').next().unwrap_or_default();
     let rest = line.slice((word.len() + 1).min(line_end)..);
+
     Ok(Some(match word {
         b"INFO" => ServerOp::Info(rest),
         b"PING" => ServerOp::Ping,
@@ -108,12 +111,14 @@ impl MessageLine {
         let number = |word: &Range<usize>| std::str::from_utf8(&line[word.clone()]).ok()?.parse::<u64>().ok();
         let size = |word: &Range<usize>| usize::try_from(number(word)?).ok().filter(|n| *n <= MESSAGE_BYTES_MAX);
         let size_words = if with_headers { 2 } else { 1 };
+
         // Three words precede the optional reply subject: the operation, the subject and the subscription ID.
         let reply = match count.checked_sub(3 + size_words)? {
             0 => None,
             1 => Some(words[3].clone()),
             _ => return None,
         };
+
         let head = Self {
             subject: words[1].clone(),
             subscription: number(&words[2])?,
@@ -121,6 +126,7 @@ impl MessageLine {
             header_bytes: if with_headers { size(&words[count - 2])? } else { 0 },
             total_bytes: size(&words[count - 1])?,
         };
+
         (head.header_bytes <= head.total_bytes).then_some(head)
     }
 }
@@ -130,13 +136,16 @@ fn split_words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
     let mut words = [const { 0..0 }; WORDS_MAX];
     let mut count = 0;
     let mut offset = 0;
+
     for word in line.split(|byte| *byte == b' ' || *byte == b'\t') {
         if !word.is_empty() {
             *words.get_mut(count)? = offset..offset + word.len();
             count += 1;
         }
+
         offset += word.len() + 1;
     }
+
     Some((words, count))
 }
 
@@ -144,6 +153,7 @@ fn parse_message(buffer: &mut BytesMut, line_end: usize, with_headers: bool) -> 
     let Some(head) = MessageLine::parse(&buffer[..line_end], with_headers) else {
         return Err(format!("cannot parse protocol line '{}'", buffer[..line_end].escape_ascii()));
     };
+
     let start = line_end + LINE_END.len();
     let frame_bytes = start + head.total_bytes + LINE_END.len();
     if buffer.len() < frame_bytes {
@@ -151,6 +161,7 @@ fn parse_message(buffer: &mut BytesMut, line_end: usize, with_headers: bool) -> 
         buffer.reserve(frame_bytes - buffer.len());
         return Ok(None);
     }
+
     let frame = buffer.split_to(frame_bytes).freeze();
     let payload_start = start + head.header_bytes;
     let message = RawMessage {
@@ -159,6 +170,7 @@ fn parse_message(buffer: &mut BytesMut, line_end: usize, with_headers: bool) -> 
         headers: frame.slice(start..payload_start),
         payload: frame.slice(payload_start..start + head.total_bytes),
     };
+
     Ok(Some(ServerOp::Message(head.subscription, message)))
 }
 
@@ -176,6 +188,7 @@ pub(in crate::connect) fn encode_publish_head(
     payload_bytes: usize,
 ) -> Option<String> {
     let has_line_break = |text: &str| text.contains(['\r', '\n']);
+
     if subject.is_empty()
         || !fits_control_line(subject, None)
         || subject.contains(char::is_whitespace)
@@ -183,9 +196,11 @@ pub(in crate::connect) fn encode_publish_head(
     {
         return None;
     }
+
     if headers.is_empty() {
         return Some(format!("PUB {subject} {payload_bytes}\r\n"));
     }
+
     let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);
     let block: String = ["NATS/1.0\r\n"].into_iter().chain(lines).chain(["\r\n"]).collect();
     Some(format!("HPUB {subject} {} {}\r\n{block}", block.len(), block.len() + payload_bytes))
@@ -204,10 +219,12 @@ mod tests {
         let mut ops = Vec::new();
         for piece in pieces {
             buffer.extend_from_slice(piece);
+
             while let Some(next) = next(&mut buffer)? {
                 ops.push(next);
             }
         }
+
         Ok(ops)
     }
 
@@ -218,9 +235,11 @@ mod tests {
         line.extend_from_slice(subject);
         line.extend(format!(" {subscription} ").into_bytes());
         line.extend(reply.iter().flat_map(|reply| [&reply[..], b" "].concat()));
+
         if !headers.is_empty() {
             line.extend(format!("{} ", headers.len()).into_bytes());
         }
+
         line.extend(format!("{}\r\n", headers.len() + payload.len()).into_bytes());
         [&line, &headers[..], payload, LINE_END].concat()
     }
@@ -240,6 +259,7 @@ mod tests {
         {
             assert!(parse_pieces(&[garbage.as_bytes()]).is_err(), "{garbage}");
         }
+
         assert!(parse_pieces(&[b"MSG a 1 99999999999\r\n"]).is_err());
         assert!(parse_pieces(&[b"HMSG a 1 3 2\r\nab\r\n"]).is_err(), "more headers than message");
         assert!(parse_pieces(&[&vec![b'a'; LINE_BYTES_MAX + 1]]).is_err());

@@ -13,6 +13,7 @@ pub(crate) fn decode_text(bytes: &Bytes, part: &str, problem: &mut Option<String
     if let Cow::Owned(lossy) = &text {
         problem.get_or_insert_with(|| format!("the {part} '{}' is not UTF-8", lossy.escape_debug()));
     }
+
     text.into_owned()
 }
 
@@ -21,6 +22,7 @@ pub(crate) fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Vec<(
     if block.is_empty() {
         return Vec::new();
     }
+
     let block = decode_text(block, "header block", problem);
     let mut headers: Vec<(String, String)> = Vec::new();
     for line in block.lines().skip_while(|line| line.starts_with(HEADER_VERSION_PREFIX)).filter(|line| !line.is_empty())
@@ -34,6 +36,7 @@ pub(crate) fn read_headers(block: &Bytes, problem: &mut Option<String>) -> Vec<(
             }
         }
     }
+
     headers
 }
 

@@ -52,6 +52,7 @@ fn deliver(
     events: &ConnectionEvents,
 ) {
     let Some((_, reply_to)) = ReplyTo::parse(&message.subject) else { return };
+
     let no_responders = message.status == Some(StatusCode::NO_RESPONDERS);
     match reply_to {
         ReplyTo::Responses => {
@@ -63,6 +64,7 @@ fn deliver(
                     token => responses.push((token, Ok(InboxResponse::Payload(payload)))),
                 }
             }
+
             pending.complete(responses);
         }
         ReplyTo::Part(token) => {
@@ -100,6 +102,7 @@ impl Inbox {
         let mut replies = client.subscribe(format!("{prefix}*")).await?;
         let pending = Arc::new(PendingRequests::default());
         let bundler = Bundler::start(client.clone(), payload_limit, prefix.clone(), Arc::clone(&pending));
+
         let reader = tokio::spawn({
             let pending = Arc::clone(&pending);
             let bundler = bundler.clone();
@@ -109,9 +112,11 @@ impl Inbox {
                     deliver(message, &pending, &bundler, &mut parts, &events);
                     std::future::ready(())
                 };
+
                 while run_catching_panic("response reader", replies.by_ref().for_each(&mut on_message)).await {}
             }
         });
+
         let sweeper = tokio::spawn(LateRequestSweeper(Arc::clone(&pending)).run());
         let (requests, responses, busy_until) = Default::default();
         Ok(Self {
@@ -163,11 +168,14 @@ impl Inbox {
         if let Some(request) = self.queue_request(subject, &payload) {
             return request.response(subject, Duration::ZERO, timeout).await;
         }
+
         let offers = self.is_busy() && self.bundler.is_offer_due(subject);
         let reply_to = if offers { ReplyTo::Offer } else { ReplyTo::Single };
         self.requests.fetch_add(1, Ordering::Relaxed);
+
         let message = |reply| Outbound { subject: subject.into(), reply: Some(reply), headers: None, payload };
         let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
+
         // Boxed, because this future is several times larger than the bundled path's.
         Box::pin(self.exchange(ExpectedResponder::Subscriber, reply_to, timeout, send)).await
     }
@@ -180,9 +188,11 @@ impl Inbox {
     /// Whether the next request should be bundled.
     fn is_busy(&self) -> bool {
         let request_number = self.requests.load(Ordering::Relaxed);
+
         if self.pending() >= BUNDLING_THRESHOLD {
             self.busy_until.store(request_number + BUSY_FOR_REQUESTS, Ordering::Relaxed);
         }
+
         request_number < self.busy_until.load(Ordering::Relaxed)
     }
 
@@ -202,6 +212,7 @@ impl Inbox {
         let send = |reply| async {
             InboxError::from_publish(lazy_timeout(timeout, pin!(other.publish::<String>(reply, Bytes::new()))).await)
         };
+
         self.exchange(ExpectedResponder::Server, ReplyTo::Single, timeout, send).await.is_ok()
     }
 
@@ -228,9 +239,11 @@ impl Inbox {
         if !is_connected(&self.client) {
             return Err(InboxError::Disconnected);
         }
+
         let deadline = Instant::now() + timeout;
         let token = self.pending.reserve();
         let mut request = self.pending.add(token, responder);
+
         send(reply_to(token).at(&self.prefix)).await?;
         request.response(deadline).await
     }

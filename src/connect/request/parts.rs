@@ -24,6 +24,7 @@ pub(crate) fn split_into_parts(message: &[u8], max_bytes: usize) -> Option<Vec<B
     let part = |(offset, data): (u32, &[u8])| {
         Bytes::from([&checksum.to_le_bytes()[..], &offset.to_le_bytes(), &length.to_le_bytes(), data].concat())
     };
+
     Some((0..length).step_by(data_bytes).zip(message.chunks(data_bytes)).map(part).collect())
 }
 
@@ -49,18 +50,24 @@ impl Reassembly {
         let continues = |message: &IncompleteMessage| {
             message.checksum == checksum && message.data.len() == offset && message.subject == subject
         };
+
         let mut message = match offset {
             0 => IncompleteMessage { subject: subject.to_owned(), checksum, data: Vec::new() },
             _ => self.incomplete.remove(self.incomplete.iter().position(continues)?)?,
         };
+
         message.data.extend_from_slice(&part);
+
         if message.data.len() >= length {
             return (xxh3_64(&message.data) == checksum).then(|| message.data.into());
         }
+
         self.incomplete.push_back(message);
+
         while self.incomplete.len() > INCOMPLETE_MAX || self.buffered_bytes() > INCOMPLETE_BYTES_MAX {
             self.incomplete.pop_front();
         }
+
         None
     }
 
@@ -83,6 +90,7 @@ mod tests {
         let sent = [message(1), message(2), message(1)];
         let parts = sent.each_ref().map(|message| split_into_parts(message, 46).unwrap());
         assert!(parts.iter().all(|parts| parts.len() == 4 && parts.iter().all(|part| part.len() <= 46)));
+
         let interleaved = (0..4).flat_map(|number| parts.iter().map(move |parts| parts[number].clone()));
         let mut reassembly = Reassembly::default();
         assert_eq!(interleaved.filter_map(|part| reassembly.add("s", part)).collect::<Vec<_>>(), sent);
@@ -96,6 +104,7 @@ mod tests {
         let mut receive = |numbers: &[usize]| -> Vec<Bytes> {
             numbers.iter().filter_map(|number| reassembly.add("s", parts[*number].clone())).collect()
         };
+
         assert!(receive(&[0, 2, 3]).is_empty());
         assert_eq!(receive(&[0, 1, 2, 3]), [message(1)]);
     }

@@ -115,6 +115,7 @@ impl RequestEntries {
         if index > 0 {
             block.entries.reserve_exact(BLOCK_TOKENS as usize - block.entries.len());
         }
+
         block.entries.resize_with(block.entries.len().max(index + 1), || None);
         block.entries[index] = Some(entry);
         block.len += 1;
@@ -130,9 +131,11 @@ impl RequestEntries {
         let entry = block.entries.get_mut((token % BLOCK_TOKENS) as usize)?.take()?;
         block.len -= 1;
         self.len -= 1;
+
         if block.len == 0 {
             self.blocks.remove(&(token / BLOCK_TOKENS));
         }
+
         Some(entry)
     }
 
@@ -185,12 +188,15 @@ impl PendingRequests {
         let mut table = self.table();
         let sweeps_left = if table.sweep == SweepState::Stopped { 0 } else { SWEEPS_UNTIL_LATE };
         let entry = RequestEntry { responder: ExpectedResponder::Subscriber, sweeps_left, result: None, waker: None };
+
         table.entries.insert(token, entry);
+
         if table.sweep == SweepState::Idle {
             table.sweep = SweepState::Running;
             drop(table);
             self.sweep_needed.notify_one();
         }
+
         PendingRequest { requests: Arc::clone(self), token, has_entry: true }
     }
 
@@ -203,12 +209,14 @@ impl PendingRequests {
         let results = results.into_iter();
         let mut wakers = Vec::with_capacity(results.size_hint().0);
         let mut table = self.table();
+
         for (token, result) in results {
             if let Some(entry) = table.entries.get_mut(token).filter(|entry| entry.result.is_none()) {
                 entry.result = Some(result);
                 wakers.extend(entry.waker.take());
             }
         }
+
         drop(table);
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -226,16 +234,20 @@ impl PendingRequests {
         let mut table = self.table();
         let mut wakers = Vec::new();
         let mut any_left = false;
+
         for entry in table.entries.values_mut().filter(|entry| entry.sweeps_left > 0) {
             entry.sweeps_left = entry.sweeps_left.saturating_sub(sweeps);
+
             match entry.sweeps_left {
                 0 => wakers.extend(entry.waker.take()),
                 _ => any_left = true,
             }
         }
+
         if !any_left && table.sweep == SweepState::Running {
             table.sweep = SweepState::Idle;
         }
+
         drop(table);
         wakers.into_iter().for_each(Waker::wake);
         any_left
@@ -251,6 +263,7 @@ impl LateRequestSweeper {
         loop {
             self.0.sweep_needed.notified().await;
             tokio::time::sleep(SWEEP_INTERVAL).await;
+
             while self.0.sweep(1) {
                 tokio::time::sleep(SWEEP_INTERVAL).await;
             }
@@ -292,13 +305,16 @@ impl PendingRequest {
     ) -> Poll<Option<InboxResult>> {
         let mut table = self.requests.table();
         let Some(entry) = table.entries.get_mut(self.token) else { return Poll::Ready(None) };
+
         if gives_up(entry) {
             return Poll::Ready(None);
         }
+
         if entry.result.is_some() {
             self.has_entry = false;
             return Poll::Ready(table.entries.remove(self.token).and_then(|entry| entry.result));
         }
+
         let _previous_waker = entry.waker.replace(context.waker().clone());
         drop(table);
         Poll::Pending
@@ -343,9 +359,11 @@ mod tests {
             let mut request = requests.add_swept(token);
             assert_eq!(until_late(&mut request).await, (None, 40));
             assert!(requests.table().sweep == SweepState::Idle);
+
             respond(&requests, token, "late");
             assert_eq!(request.response(Instant::now() + LIMIT).await.unwrap().payload, "late");
         }
+
         assert_eq!(requests.len(), 0);
     }
 
@@ -354,6 +372,7 @@ mod tests {
         let (requests, _sweeper) = swept_table();
         let mut answered = requests.add_swept(0);
         let mut failed = requests.add_swept(1);
+
         respond(&requests, 0, "first");
         requests.fail(0..2, &InboxError::NoResponders);
         respond(&requests, 1, "second");
@@ -377,8 +396,10 @@ mod tests {
         let (requests, _sweeper) = swept_table();
         let first = requests.reserve();
         let other_block = requests.reserve();
+
         drop(requests.add_swept(first));
         assert!(requests.table().entries.blocks.is_empty());
+
         let mut second = requests.add_swept(first + 1);
         let mut other = requests.add_swept(other_block);
         for (token, payload) in
@@ -386,6 +407,7 @@ mod tests {
         {
             respond(&requests, token, payload);
         }
+
         assert_eq!(until_late(&mut second).await.0.unwrap(), "second");
         assert_eq!(until_late(&mut other).await.0.unwrap(), "other");
         assert!(requests.len() == 0 && requests.table().entries.blocks.is_empty());

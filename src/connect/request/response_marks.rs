@@ -45,6 +45,7 @@ pub(crate) fn is_standard_inbox(subject: &str) -> bool {
 /// Whether `subject` has the configured prefix of `own_inbox`, which is `<prefix>.<id>.`, and an ID of the same length.
 pub(super) fn shares_inbox_prefix(subject: &str, own_inbox: &str) -> bool {
     let prefix = own_inbox.trim_end_matches('.').trim_end_matches(|character| character != '.');
+
     // The prefix alone is not enough, because it may also be the name of a ring.
     let id_length = |inbox: &str| inbox.strip_prefix(prefix)?.find('.');
     id_length(subject).is_some_and(|length| Some(length) == id_length(own_inbox))

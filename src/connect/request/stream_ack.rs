@@ -20,6 +20,7 @@ pub(super) fn acknowledging_stream(response: &[u8]) -> Option<String> {
     if response.first() != Some(&b'{') || response.len() > ACK_MAX_BYTES {
         return None;
     }
+
     serde_json::from_slice(response).ok().map(|Acknowledgement { stream, .. }| stream)
 }
 
@@ -34,9 +35,11 @@ mod tests {
             r#"{"stream":"ORDERS","domain":"hub","seq":17,"duplicate":true}"#,
             r#"{"error":{"code":503,"err_code":10077,"description":"maximum bytes exceeded"},"stream":"ORDERS","seq":0}"#,
         ];
+
         for response in streams {
             assert_eq!(acknowledging_stream(response.as_bytes()).as_deref(), Some("ORDERS"), "{response}");
         }
+
         for other in
             ["", "{", r#"{"stream":"ORDERS"}"#, r#"{"node":"a","start":3}"#, "\u{1}{\"stream\":\"X\",\"seq\":1}"]
         {

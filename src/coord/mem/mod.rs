@@ -142,6 +142,7 @@ impl MemStore {
             rng: SmallRng::seed_from_u64(seed),
             watches_paused: false,
         };
+
         let shared = MemStoreShared { state: Mutex::new(state), changed: Notify::new() };
         Self { shared: Arc::new(shared), connection: MemStoreConnection::new() }
     }
@@ -184,6 +185,7 @@ impl MemStore {
             .into_iter()
             .filter(|LateWrite { key, expected, value }| state.cas(key, *expected, value).is_ok())
             .count();
+
         drop(state);
         self.wake();
         applied
@@ -221,6 +223,7 @@ impl MemStore {
             let Some(undo) = state.undo.pop_back() else { break };
             state.restore(undo);
         }
+
         let target = state.last_revision;
         state.rollbacks.push(target);
         drop(state);
@@ -260,22 +263,27 @@ impl MemStoreState {
         if self.last_revision_of(key) != expected && !creates_over_marker && checks_revision(key) {
             return Err(CasError::Conflict);
         }
+
         Ok(self.write(key, Some(value.clone())))
     }
 
     fn write(&mut self, key: &str, value: Option<Bytes>) -> Revision {
         let previous_revision = self.last_revision;
         self.last_revision = Revision(previous_revision.0 + 1);
+
         let entry = Entry { key: key.to_owned(), value, revision: self.last_revision };
         let replaced = self.entries.insert(key.to_owned(), entry);
         if let Some(old) = &replaced {
             self.by_revision.remove(&old.revision);
         }
+
         self.by_revision.insert(self.last_revision, key.to_owned());
         self.undo.push_back(UndoRecord { previous_revision, key: key.to_owned(), replaced });
+
         if self.undo.len() > UNDO_MAX {
             self.undo.pop_front();
         }
+
         self.last_revision
     }
 
@@ -290,6 +298,7 @@ impl MemStoreState {
     fn restore(&mut self, UndoRecord { previous_revision, key, replaced }: UndoRecord) {
         self.by_revision.remove(&self.last_revision);
         self.last_revision = previous_revision;
+
         match replaced {
             Some(entry) => {
                 self.by_revision.insert(entry.revision, key.clone());
@@ -305,6 +314,7 @@ impl MemStoreState {
         if let Some(scripted) = self.script.pop_front() {
             return scripted;
         }
+
         let Self { faults, rng, .. } = self;
         faults.cas.iter().find(|(_, probability)| random_chance(rng, *probability)).map(|(fault, _)| *fault)
     }
@@ -332,6 +342,7 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(CasError::NotSent("not connected".to_owned()));
         }
+
         let timed_out = || CasError::Unknown(format!("no acknowledgement within {timeout:?}"));
         let mut state = self.state();
         let outcome = match state.next_fault() {
@@ -349,6 +360,7 @@ impl Store for MemStore {
                 Err(timed_out())
             }
         };
+
         drop(state);
         self.wake();
         outcome
@@ -358,6 +370,7 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(StoreError("not connected".to_owned()));
         }
+
         Ok(self.state().entries.get(key).cloned())
     }
 
@@ -365,6 +378,7 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(StoreError("not connected".to_owned()));
         }
+
         self.state().remove(key, revision);
         Ok(())
     }
@@ -373,6 +387,7 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(StoreError("not connected".to_owned()));
         }
+
         Ok(watch::start(self.clone(), scope, position))
     }
 
@@ -380,6 +395,7 @@ impl Store for MemStore {
         if !self.is_connected() {
             return Err(StoreError("not connected".to_owned()));
         }
+
         let state = self.state();
         Ok(StoreIdentity(format!("life {}, meta {}", state.incarnation, state.last_revision_of(&Key::Meta.text()).0)))
     }

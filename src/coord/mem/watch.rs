@@ -27,6 +27,7 @@ pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> W
     let state = store.state();
     let incarnation = state.incarnation;
     let rollbacks_seen = state.rollbacks.len();
+
     drop(state);
     let disconnects = store.disconnects();
     let watch = MemWatch {
@@ -40,6 +41,7 @@ pub(super) fn start(store: MemStore, scope: WatchScope, position: Position) -> W
         duplicate: None,
         ended: false,
     };
+
     Box::pin(futures::stream::unfold(watch, |mut watch| async move { watch.next().await.map(|item| (item, watch)) }))
 }
 
@@ -68,11 +70,14 @@ impl MemWatch {
         while !self.ended {
             let mut changed = pin!(shared.changed.notified());
             changed.as_mut().enable();
+
             if let Some(item) = self.try_next() {
                 return Some(item);
             }
+
             changed.await;
         }
+
         None
     }
 
@@ -81,31 +86,38 @@ impl MemWatch {
         if std::mem::replace(&mut self.disconnects, disconnects) != disconnects {
             self.cursor = None;
         }
+
         if !self.store.is_connected() {
             return None;
         }
+
         let store = self.store.clone();
         let mut state = store.state();
         if state.watches_paused {
             return None;
         }
+
         if let Some(reason) = self.detect_reset(&state) {
             self.ended = true;
             return Some(WatchItem::Reset(reason.to_string()));
         }
+
         if let Some(entry) = self.duplicate.take() {
             return Some(WatchItem::Change(entry));
         }
+
         let Some(cursor) = self.cursor else { return Some(self.snapshot(&state)) };
         let Some(change) = self.change_after(cursor, &state) else {
             // No write after the cursor is in scope, so skip them all and avoid scanning them again.
             self.cursor = Some(state.last_revision);
             return None;
         };
+
         if state.should_inject_gap() {
             self.cursor = None;
             return Some(WatchItem::Gap("changes were missed".to_owned()));
         }
+
         self.advance_to(change.revision);
         self.duplicate = state.should_repeat().then(|| change.clone());
         Some(WatchItem::Change(change))
@@ -116,8 +128,10 @@ impl MemWatch {
         if state.incarnation != self.incarnation {
             return Some(format!("life {}, before {}", state.incarnation, self.incarnation));
         }
+
         let rollback_target = state.rollbacks.get(self.rollbacks_seen..)?.iter().min().copied();
         self.rollbacks_seen = state.rollbacks.len();
+
         let valid_up_to = rollback_target.map_or(state.last_revision, |target| target.min(state.last_revision));
         self.cursor = self.cursor.map(|cursor| cursor.min(valid_up_to));
         (valid_up_to < self.position.get()).then(|| format!("rolled back to revision {}", valid_up_to.0))
@@ -132,6 +146,7 @@ impl MemWatch {
         self.advance_to(state.last_revision);
         let live = state.by_revision.values().filter_map(|key| state.entries.get(key));
         let in_scope = live.filter(|entry| entry.value.is_some() && self.scope.contains(&entry.key));
+
         WatchItem::Snapshot(in_scope.cloned().collect())
     }
 

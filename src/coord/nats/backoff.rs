@@ -48,7 +48,9 @@ impl WatchBackoff {
         if self.opened_at.is_some_and(|opened_at| now - opened_at >= STABLE_AFTER) {
             self.losses = 0;
         }
+
         self.losses += 1;
+
         // Start two doublings higher than after a failed open: the second loss waits up to 800 ms.
         if self.losses == 1 { Duration::ZERO } else { retry_delay(self.losses + 2) }
     }
@@ -77,13 +79,16 @@ mod tests {
             backoff.record_open(opened_at);
             (backoff.record_loss(opened_at + uptime), backoff.silence_max())
         };
+
         assert_eq!(lose_after(started_at, Duration::from_secs(1)), (Duration::ZERO, Duration::from_secs(3)));
         let (pause, silence_max) = lose_after(started_at, Duration::from_secs(1));
         assert!(pause >= Duration::from_millis(400) && silence_max == Duration::from_secs(6), "{pause:?}");
+
         let mut last_silence_max = Duration::ZERO;
         for _ in 0..40 {
             last_silence_max = lose_after(started_at, Duration::from_secs(1)).1;
         }
+
         assert_eq!(last_silence_max, Duration::from_secs(12));
         assert_eq!(lose_after(started_at, STABLE_AFTER), (Duration::ZERO, Duration::from_secs(3)));
     }

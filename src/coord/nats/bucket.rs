@@ -47,6 +47,7 @@ pub(super) async fn open(
         reject_lossy_retention(bucket, &info)?;
         open_existing(jetstream, bucket).await.map(|store| (info, store))
     });
+
     let (info, store) = opened.await?;
     warn_of_settings(bucket, &info);
     Ok(store)
@@ -64,6 +65,7 @@ pub(super) async fn find_existing(
             None => Ok(None),
         }
     });
+
     found.await
 }
 
@@ -92,6 +94,7 @@ where
             Err(BucketError::Transient(reason)) if Instant::now() >= deadline => return Err(StoreError(reason)),
             Err(BucketError::Transient(reason)) => tracing::debug!(bucket, reason, "bucket is not available yet"),
         }
+
         tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_INTERVAL)).await;
     }
 }
@@ -104,26 +107,32 @@ async fn find_or_create(
     if let Some(info) = find(jetstream, bucket).await? {
         return Ok(info);
     }
+
     let replicas = requested_replicas.unwrap_or(CLUSTER_REPLICAS);
     let mut stream_config = config(bucket, replicas);
     let mut created = jetstream.create_stream(stream_config.clone()).await;
+
     if rejected_with(&created, ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
         stream_config.max_bytes = MAX_BYTES_IF_REQUIRED;
         created = jetstream.create_stream(stream_config.clone()).await;
     }
+
     // Detect a standalone server by this error and not by its `INFO`, which may be sent too early to show whether it is
     // clustered.
     if requested_replicas.is_none() && rejected_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
         stream_config.num_replicas = 1;
         created = jetstream.create_stream(stream_config).await;
     }
+
     let error = match created {
         Ok(stream) => return Ok(stream.cached_info().clone()),
         Err(error) => error,
     };
+
     let CreateStreamErrorKind::JetStream(server_error) = error.kind() else {
         return Err(BucketError::Transient(format!("bucket '{bucket}' was not created: {error}")));
     };
+
     match server_error.error_code() {
         // Another node created it first with different settings, which take precedence.
         ErrorCode::STREAM_NAME_EXIST => find(jetstream, bucket)
@@ -189,12 +198,14 @@ fn reject_lossy_retention(bucket: &str, info: &Info) -> Result<(), BucketError> 
             config.retention
         )));
     }
+
     let limited = config.max_bytes > 0 || config.max_messages > 0;
     let setting = match config.discard {
         _ if !config.max_age.is_zero() => format!("max_age = {}s", config.max_age.as_secs_f64()),
         DiscardPolicy::Old if limited => "a size limit that discards the oldest records".to_owned(),
         _ => return Ok(()),
     };
+
     let stream = stream_name(bucket);
     Err(BucketError::Permanent(format!(
         "bucket '{bucket}' has {setting}, so the server could remove the claim of a running owner and a partition \
@@ -208,6 +219,7 @@ fn warn_of_settings(bucket: &str, info: &Info) {
         let history = info.config.max_messages_per_subject;
         tracing::warn!(bucket, history, "the bucket keeps history: set it to 1, since more only costs space and time");
     }
+
     if info.config.storage != StorageType::File {
         tracing::warn!(
             bucket,

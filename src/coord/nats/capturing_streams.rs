@@ -28,6 +28,7 @@ pub(super) async fn find_capturing(
     subjects: &[String],
 ) -> Result<Option<AnsweringStream>, StoreError> {
     let Some((ring, _)) = subjects.first().and_then(|subject| subject.split_once('.')) else { return Ok(None) };
+
     let request = NamesRequest { subject: format!("{ring}.>") };
     let response: Response<StreamNames> = tokio::select! {
         // Look for an earlier denial first, so that a denied request is not sent again: both the server and this
@@ -40,16 +41,20 @@ pub(super) async fn find_capturing(
             response.map_err(|error| StoreError(format!("cannot list streams for '{}': {error}", request.subject)))?
         }
     };
+
     let Response::Ok(StreamNames { streams }) = response else { return Ok(None) };
+
     for name in streams.into_iter().flatten() {
         // A stream that this user may not inspect is reported later, when it replies to a request.
         let Ok(stream) = jetstream.get_stream(&name).await else { continue };
+
         let config = &stream.cached_info().config;
         let overlaps_ring = |captured: &&String| subjects.iter().any(|subject| overlap(captured, subject));
         if let Some(subject) = config.subjects.iter().find(overlaps_ring).filter(|_| !config.no_ack) {
             return Ok(Some(AnsweringStream { name, subject: subject.clone() }));
         }
     }
+
     Ok(None)
 }
 
@@ -77,6 +82,7 @@ mod tests {
         {
             assert!(overlap(left, right) && overlap(right, left), "{left} {right}");
         }
+
         for (left, right) in [("a.new", "a.get"), ("a", "a.>"), ("a.*", "a.key.>"), ("b.>", "a.>"), ("a.*", "a.b.c")] {
             assert!(!overlap(left, right) && !overlap(right, left), "{left} {right}");
         }

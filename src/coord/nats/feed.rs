@@ -135,17 +135,21 @@ impl FeedSource {
         if !self.connection.is_connected() {
             return Err(OpenError::Transient("not connected".to_owned()));
         }
+
         let stream = self.jetstream.get_stream(&self.stream).await.map_err(|error| match error.kind() {
             GetStreamErrorKind::JetStream(cause) if cause.error_code() == ErrorCode::STREAM_NOT_FOUND => {
                 OpenError::BucketMissing
             }
             _ => OpenError::Transient(error.to_string()),
         })?;
+
         let info = stream.cached_info();
         self.warnings.check(&self.connection.server_version(), info);
+
         if let Some(reason) = leader::unreliable_reason(info.cluster.as_ref()) {
             return Err(OpenError::Transient(reason));
         }
+
         let created = info.created.to_string();
         let head = Revision(info.state.last_sequence);
         let counts = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
@@ -155,14 +159,17 @@ impl FeedSource {
         let is_on_leader = |consumer: &CreatedConsumer| {
             hosting_server(info.cluster.as_ref()) == hosting_server(consumer.info.cluster.as_ref())
         };
+
         let expected = self.filters.iter().zip(&consumers).zip(counts).map(|((filter, consumer), keys)| ExpectedKeys {
             filter: filter.clone(),
             count: keys.max(consumer.info.num_pending),
             leader_revision: is_on_leader(consumer).then_some(head),
         });
+
         let mut listing = FeedListing::new(expected, head);
         let mut feed = self.build_feed(consumers, silence_max);
         feed.read_listing(&mut listing).await.map_err(OpenError::Transient)?;
+
         Ok(OpenedFeed { feed, idle_heartbeat: self.idle_heartbeat, created, head, listing })
     }
 
@@ -173,6 +180,7 @@ impl FeedSource {
         struct Subjects {
             total: u64,
         }
+
         // An offset past the last page returns the count without the names.
         let page = serde_json::json!({ "subjects_filter": format!("{}{filter}", self.prefix), "offset": i32::MAX });
         match self.jetstream.request(format!("STREAM.INFO.{}", self.stream), &page).await {
@@ -186,6 +194,7 @@ impl FeedSource {
         let client = self.connection.client();
         let transient = |error: String| OpenError::Transient(error);
         let deliver_subject = client.new_inbox();
+
         // Subscribe first, so that the server sees the subscription before it delivers.
         let messages = client.subscribe(deliver_subject.clone()).await.map_err(|error| transient(error.to_string()))?;
         let config = push::Config {
@@ -199,6 +208,7 @@ impl FeedSource {
             num_replicas: 1,
             ..push::Config::default()
         };
+
         let consumer = self.jetstream.create_consumer_on_stream(config, &self.stream).await;
         let consumer = consumer.map_err(|error| transient(error.to_string()))?;
         Ok(CreatedConsumer { messages, info: consumer.cached_info().clone() })
@@ -215,6 +225,7 @@ impl FeedSource {
                 last_received_at: Instant::now(),
             });
         }
+
         KvFeed {
             jetstream: self.jetstream.clone(),
             connection: self.connection.clone(),
@@ -237,6 +248,7 @@ impl KvFeed {
                 (consumer, FeedEvent::Delivery(delivery)) => listing.add(consumer, delivery, Instant::now()),
             }
         }
+
         listing.retain(|key| self.scope.contains(key));
         Ok(())
     }
@@ -264,12 +276,14 @@ impl KvFeed {
             .await
             .map_err(|_| format!("no heartbeat for {:?}", self.silence_max))?
             .ok_or_else(|| "connection closed".to_owned())?;
+
         self.consumers[index].last_received_at = Instant::now();
         let event = match message.status {
             None => self.delivery(index, message).map(FeedEvent::Delivery),
             Some(StatusCode::IDLE_HEARTBEAT) => self.heartbeat(index, &message),
             Some(status) => Err(format!("{status} {}", message.description.unwrap_or_default())),
         };
+
         event.map(|event| (index, event))
     }
 
@@ -287,15 +301,18 @@ impl KvFeed {
         let message = jetstream::Message { message, context: self.jetstream.clone() };
         let info = message.info().map_err(|error| error.to_string())?;
         let delivered = &mut self.consumers[consumer].delivered;
+
         if info.consumer_sequence != *delivered + 1 {
             return Err(format!("message {} came after message {delivered}", info.consumer_sequence));
         }
+
         *delivered = info.consumer_sequence;
         let revision = Revision(info.stream_sequence);
         let published_nanos = info.published.unix_timestamp_nanos();
         let key = message.subject.get(self.prefix_bytes..).unwrap_or_default().to_owned();
         let deleted = message.headers.as_ref().is_some_and(is_delete_marker);
         let value = (!deleted).then(|| message.message.payload.clone());
+
         Ok(Delivery { entry: Entry { key, value, revision }, published_nanos })
     }
 }
@@ -304,12 +321,15 @@ impl Drop for KvFeed {
     fn drop(&mut self) {
         // If they cannot be deleted here, the server deletes the consumers after `INACTIVE_THRESHOLD`.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
         if !self.connection.is_connected() {
             return;
         }
+
         let jetstream = self.jetstream.clone();
         let stream = self.stream.clone();
         let names: Vec<String> = self.consumers.drain(..).map(|consumer| consumer.name).collect();
+
         runtime.spawn(async move {
             for name in names {
                 if let Err(error) = jetstream.delete_consumer_from_stream(&name, &stream).await {

@@ -113,16 +113,20 @@ impl JournalStream {
     /// unchanged.
     pub(crate) async fn ensure(&self, retention: Duration) -> Result<(), StoreError> {
         self.check_connected()?;
+
         if self.find().await?.is_some() {
             return Ok(());
         }
+
         let account = self.jetstream.query_account().await.map_err(|error| self.error(error))?;
         let mut replicas = self.replicas;
         let mut max_bytes = fitted_bytes(&account, self.replicas);
+
         loop {
             if max_bytes < BYTES_MIN {
                 return Err(self.error("the account's JetStream storage quota has too little room for the stream"));
             }
+
             let Err(error) = self.create(retention, replicas, max_bytes).await else { break };
             let CreateStreamErrorKind::JetStream(cause) = error.kind() else { return Err(self.error(error)) };
             match cause.error_code() {
@@ -135,6 +139,7 @@ impl JournalStream {
                 _ => return Err(self.error(error)),
             }
         }
+
         if (replicas, max_bytes) != (self.replicas, BYTES_MAX) {
             tracing::warn!(
                 stream = self.name(),
@@ -144,6 +149,7 @@ impl JournalStream {
                  change that with 'nats stream edit'"
             );
         }
+
         Ok(())
     }
 
@@ -170,6 +176,7 @@ impl JournalStream {
             num_replicas,
             ..Config::default()
         };
+
         self.jetstream.create_stream(config).await.map(drop)
     }
 
@@ -178,6 +185,7 @@ impl JournalStream {
         let subjects = self.subject(">");
         let other = self.jetstream.stream_by_subject(&subjects).await;
         let other = other.map_or_else(|_| "another stream".to_owned(), |name| format!("stream '{name}'"));
+
         self.error(format!("{other} already captures {subjects}; remove those subjects from it, or omit --journal"))
     }
 
@@ -186,6 +194,7 @@ impl JournalStream {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_MESSAGE_ID, id);
         self.check_connected()?;
+
         let sent = self.jetstream.publish_with_headers(self.subject(kind), headers, entry).await;
         sent.map_err(|error| self.error(error))?.await.map(drop).map_err(|error| self.error(error))
     }
@@ -194,12 +203,14 @@ impl JournalStream {
     /// journal.
     pub(crate) async fn read(&self, start: JournalStart, types: &str) -> Result<Option<StreamReader>, StoreError> {
         let Some(stream) = self.find().await? else { return Ok(None) };
+
         let deliver_policy = match start {
             JournalStart::At(since) => DeliverPolicy::ByStartTime { start_time: since.into() },
             JournalStart::After(sequence) => {
                 DeliverPolicy::ByStartSequence { start_sequence: sequence.saturating_add(1) }
             }
         };
+
         let config = pull::Config {
             deliver_policy,
             ack_policy: AckPolicy::None,
@@ -209,10 +220,12 @@ impl JournalStream {
             num_replicas: 1,
             ..pull::Config::default()
         };
+
         let consumer: PullConsumer = stream.create_consumer(config).await.map_err(|error| self.error(error))?;
         let pending = consumer.cached_info().num_pending;
         let client = self.connection.client().clone();
         let jetstream = self.jetstream.clone();
+
         Ok(Some(StreamReader { client, jetstream, consumer, fetched: VecDeque::new(), pending }))
     }
 }
@@ -225,6 +238,7 @@ fn fitted_bytes(account: &Account, replicas: usize) -> i64 {
         Some(tier) => (tier.limits, tier.reserved_storage.max(tier.storage / replicas as u64), 1),
         None => (account.limits, account.reserved_storage.max(account.storage), replicas as i64),
     };
+
     let free = limits.max_storage.map_or(i64::MAX, |quota| quota.saturating_sub_unsigned(used));
     let per_stream = limits.storage_max_stream_bytes.filter(|bytes| *bytes > 0).unwrap_or(i64::MAX);
     BYTES_MAX.min(free / 2 / shares).min(per_stream)
@@ -250,6 +264,7 @@ impl StreamReader {
                 tokio::time::sleep(PULL_RETRY_INTERVAL).await;
             }
         }
+
         Ok(self.fetched.pop_front())
     }
 
@@ -261,9 +276,11 @@ impl StreamReader {
         let batch = server_limit.map_or(FETCH_BATCH_ENTRIES, |max| max.min(FETCH_BATCH_ENTRIES));
         let inbox = self.client.new_inbox();
         let mut messages = self.client.subscribe(inbox.clone()).await?.take(batch);
+
         self.consumer
             .request_batch(BatchConfig { batch, no_wait: true, ..BatchConfig::default() }, inbox.into())
             .await?;
+
         while let Some(message) = messages.next().await {
             match message.status.unwrap_or(StatusCode::OK) {
                 StatusCode::OK => {}
@@ -272,13 +289,16 @@ impl StreamReader {
                 StatusCode::NOT_FOUND | StatusCode::TIMEOUT => break,
                 status => return Err(format!("{status} {}", message.description.unwrap_or_default()).into()),
             }
+
             let message = Message { message, context: self.jetstream.clone() };
             let info = message.info()?;
             self.pending = info.pending;
+
             let at = info.published.into();
             let sequence = info.stream_sequence;
             self.fetched.push_back(StoredJournalEntry { published_at: at, sequence, entry: message.payload.clone() });
         }
+
         Ok(true)
     }
 

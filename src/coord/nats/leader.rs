@@ -19,13 +19,16 @@ pub(super) fn unreliable_reason(cluster: Option<&ClusterInfo>) -> Option<String>
     let Some(leader) = cluster.leader.as_ref().filter(|leader| !leader.is_empty()) else {
         return Some("the bucket has no leader at the moment".to_owned());
     };
+
     let followers = &cluster.replicas;
+
     // `active` is zero both for a follower never seen and for one seen just now.
     let was_seen = |follower: &&PeerInfo| follower.current || !follower.active.is_zero();
     let in_contact =
         followers.iter().filter(was_seen).filter(|follower| follower.active <= FOLLOWER_SILENCE_MAX).count();
     let servers = followers.len() + 1;
     let has_quorum = in_contact + 1 > servers / 2;
+
     (!has_quorum).then(|| {
         format!("the bucket's leader {leader} is in contact with only {in_contact} of {} followers", followers.len())
     })
@@ -40,6 +43,7 @@ mod tests {
         let follower = |ms: &u64| serde_json::json!({"name": "s", "current": *ms > 0, "active": ms * 1_000_000});
         let replicas: Vec<_> = last_seen_ms.iter().map(follower).collect();
         let cluster = serde_json::json!({"name": "c", "leader": leader, "replicas": replicas});
+
         unreliable_reason(Some(&serde_json::from_value(cluster).unwrap()))
     }
 

@@ -59,15 +59,18 @@ impl FeedListing {
             late_since: None,
             complete: missing_keys == 0,
         };
+
         Self { deliveries: HashMap::new(), consumers: expected.map(progress).collect(), head }
     }
 
     pub(super) fn add(&mut self, consumer: usize, delivery: Delivery, now: Instant) {
         let progress = &mut self.consumers[consumer];
         progress.last_revision = delivery.entry.revision;
+
         if progress.last_revision > self.head {
             progress.late_since.get_or_insert(now);
         }
+
         if self.deliveries.insert(delivery.entry.key.clone(), delivery).is_none() {
             progress.missing_keys = progress.missing_keys.saturating_sub(1);
             progress.complete |= progress.missing_keys == 0;
@@ -144,6 +147,7 @@ mod tests {
             listing.add(0, delivery(key, revision), now);
             assert!(!listing.is_complete(now), "own.3 is missing after {key} at {revision}");
         }
+
         assert_eq!(listing.complete_up_to("own.3"), Revision::NONE, "nothing is proved yet");
         listing.add(0, delivery("own.3", 12), now);
         assert!(listing.is_complete(now));
@@ -157,6 +161,7 @@ mod tests {
         listing.add(0, delivery("own.1", 10), now);
         assert!(!listing.is_complete(now) && listing.is_complete(now + LATE_KEYS_WAIT));
         assert_eq!(listing.complete_up_to("own.2"), Revision::NONE);
+
         listing.mark_complete(0);
         assert_eq!(listing.complete_up_to("own.2"), Revision(9));
     }
@@ -165,6 +170,7 @@ mod tests {
     fn filters_match_like_nats_subjects() {
         let cases = [("own.*", "own.1"), ("*", "meta"), ("lease.a", "lease.a")];
         assert!(cases.iter().all(|(filter, key)| matches(filter, key)));
+
         let cases = [("own.*", "own"), ("*", "own.1"), ("lease.a", "lease.b"), ("own.*", "own.1.2")];
         assert!(!cases.iter().any(|(filter, key)| matches(filter, key)));
     }

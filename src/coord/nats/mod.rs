@@ -96,6 +96,7 @@ impl NatsStore {
         let connection = connection.clone();
         let tuning = WatchTuning::default();
         let warnings = warnings::BucketWarnings::default();
+
         Ok(Self {
             connection,
             jetstream,
@@ -125,6 +126,7 @@ impl NatsStore {
             warnings: warnings::BucketWarnings::default(),
             is_large_ring: Arc::default(),
         };
+
         Ok(bucket.map(store))
     }
 
@@ -170,6 +172,7 @@ impl NatsStore {
     ) -> Result<Revision, CasError> {
         let mut headers = HeaderMap::new();
         headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, expected.0.to_string());
+
         let inbox = self.connection.inbox();
         let subject = self.write_subject(key).into();
         match inbox.request(ExpectedResponder::Server, subject, Some(headers), value, timeout).await {
@@ -178,9 +181,11 @@ impl NatsStore {
                 if let Response::Err { error } = &response {
                     self.warnings.on_rejected_write(&self.bucket.stream_name, error.error_code());
                 }
+
                 if is_authoritative(&response) {
                     self.connection.inbox().record_response();
                 }
+
                 cas_outcome(response)
             }
             Err(InboxError::Disconnected) => Err(CasError::NotSent("not connected to NATS".to_owned())),
@@ -206,6 +211,7 @@ impl NatsStore {
             Err(error) if error.kind() == LastRawMessageErrorKind::NoMessageFound => return Ok(None),
             Err(error) => tracing::debug!(%error, "cannot read 'meta' from the bucket's leader"),
         }
+
         // The user may lack permission to query the leader, so read from any replica. A replica may lag, but `meta` is
         // written only when the ring is created or recovers from metadata loss.
         let entry =
@@ -215,11 +221,14 @@ impl NatsStore {
 
     fn check_size(&self, key: &str, value: &Bytes) -> Result<(), CasError> {
         let limit = self.connection.max_payload();
+
         // The header block, one name and one number, takes about 60 bytes.
         const HEADER_BYTES_MAX: usize = 128;
+
         if value.len() + HEADER_BYTES_MAX <= limit {
             return Ok(());
         }
+
         let size = value.len();
         Err(CasError::Refused(format!(
             "the value of key '{key}' has {size} bytes, which exceeds the server's limit of {limit}"
@@ -249,6 +258,7 @@ fn cas_outcome(response: Response<PublishAck>) -> Result<Revision, CasError> {
         Response::Ok(ack) => return Ok(Revision(ack.sequence)),
         Response::Err { error } => error,
     };
+
     match error.error_code() {
         // A replicated stream returns the second code while another write of the same key is being committed.
         ErrorCode::STREAM_WRONG_LAST_SEQUENCE | ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT => {
@@ -267,9 +277,11 @@ impl Store for NatsStore {
         self.check_size(key, &value)?;
         let deadline = Instant::now() + timeout;
         let outcome = self.publish(key, expected, value.clone(), timeout).await;
+
         if expected != Revision::NONE || outcome != Err(CasError::Conflict) {
             return outcome;
         }
+
         // Creating a key over a delete marker requires the marker's revision.
         let marker = tokio::time::timeout_at(deadline, self.delete_marker(key)).await;
         match marker {
@@ -284,6 +296,7 @@ impl Store for NatsStore {
         if !self.connection.is_connected() {
             return Err(StoreError("not connected to NATS".to_owned()));
         }
+
         let found = self.bucket.entry(key).await.map_err(|error| StoreError(format!("key '{key}': {error}")))?;
         Ok(found.map(|entry| Entry {
             key: entry.key,
@@ -296,6 +309,7 @@ impl Store for NatsStore {
         if !self.connection.is_connected() {
             return Err(StoreError("not connected to NATS".to_owned()));
         }
+
         match self.bucket.stream.get_last_raw_message_by_subject(&self.subject(key)).await {
             Ok(last) => {
                 let value = (!feed::is_delete_marker(&last.headers)).then_some(last.payload);
@@ -325,6 +339,7 @@ impl Store for NatsStore {
         if !self.connection.is_connected() {
             return Err(StoreError("not connected to NATS".to_owned()));
         }
+
         // Purge only up to that revision, to spare later writes. The bucket denies deleting single messages.
         let purge = self.bucket.stream.purge().filter(self.subject(key)).sequence(revision.0 + 1);
         purge.await.map(drop).map_err(|error| StoreError(format!("key '{key}' was not removed: {error}")))
@@ -334,12 +349,15 @@ impl Store for NatsStore {
         if !self.connection.is_connected() {
             return Err(StoreError("not connected to NATS".to_owned()));
         }
+
         let stream = self.jetstream.get_stream(&self.bucket.stream_name).await;
         let stream = stream.map_err(|error| StoreError(format!("bucket '{}': {error}", self.bucket.name)))?;
         let info = stream.cached_info();
+
         if let Some(reason) = leader::unreliable_reason(info.cluster.as_ref()) {
             return Err(StoreError(format!("bucket '{}': {reason}", self.bucket.name)));
         }
+
         let meta = if self.for_node { self.meta_write_stamp().await? } else { None };
         Ok(StoreIdentity(match meta {
             Some((revision, at)) => format!("meta {revision} of {at}"),

@@ -43,11 +43,13 @@ impl BucketWarnings {
         {
             tracing::warn!("{warning}");
         }
+
         let bytes = LimitUsage { used: stream.state.bytes, limit: stream.config.max_bytes };
         let records = LimitUsage { used: stream.state.messages, limit: stream.config.max_messages };
         let Some(warning) = nearly_full_warning(&stream.config.name, bytes, records) else {
             return;
         };
+
         if self.nearly_full.pass(BootClock.now()).is_some() {
             tracing::warn!("{warning}");
         }
@@ -106,6 +108,7 @@ fn nearly_full_warning(stream: &str, bytes: LimitUsage, records: LimitUsage) -> 
         (None, Some(limit)) => ("records", records.used, limit, format!("nats stream edit {stream} --max-msgs=-1")),
         (None, None) => return None,
     };
+
     Some(format!(
         "the ring's bucket has {used} {unit} and its limit is {limit}: once it is full, no node can renew its lease; \
          run: {command}"
@@ -122,6 +125,7 @@ mod tests {
         let warns = |bytes, records| nearly_full_warning("KV_ring-x", bytes, records).is_some();
         assert!(!warns(usage(u64::MAX, -1), usage(u64::MAX, -1)) && !warns(usage(799, 1000), usage(79, 100)));
         assert!(warns(usage(800, 1000), usage(1, -1)) && warns(usage(1, -1), usage(80, 100)));
+
         let warning = nearly_full_warning("KV_ring-x", usage(900, 1000), usage(1, -1)).unwrap();
         assert!(warning.contains("has 900 bytes and its limit is 1000"));
     }

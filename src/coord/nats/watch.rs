@@ -98,6 +98,7 @@ pub(super) async fn start(
     let opened = open(&source, backoff.silence_max()).await;
     let opened = opened.map_err(|error| StoreError(format!("watch of '{}': {}", source.stream, describe(&error))))?;
     let (items, reader) = mpsc::channel(ITEMS_MAX);
+
     let watch = KvWatch {
         source,
         tuning,
@@ -111,6 +112,7 @@ pub(super) async fn start(
         backoff,
         suspicions: 0,
     };
+
     // Dropping the stream closes the channel, which ends the task.
     tokio::spawn(watch.run(opened));
     Ok(Box::pin(futures::stream::unfold(
@@ -137,13 +139,16 @@ impl KvWatch {
     async fn run(mut self, first: OpenedFeed) {
         let mut connected = self.source.connection.connected();
         connected.mark_unchanged();
+
         let mut feed: Option<KvFeed> = None;
         let mut opening: Option<PendingOpen> = Some(futures::future::ready(Ok(first)).boxed());
         let mut relist_at = self.next_relist();
+
         loop {
             if let Some(feed) = feed.as_mut().filter(|_| self.is_large_ring_watch()) {
                 feed.tolerate_silence(self.backoff.silence_max() * LARGE_RING_SLOWDOWN);
             }
+
             tokio::select! {
                 () = self.items.closed() => return,
                 event = next_event(&mut feed) => match self.handle_event(event).await {
@@ -200,6 +205,7 @@ impl KvWatch {
         // Limit the total listing load of all nodes. Missed messages are detected by other means, and the relist is
         // only a safety net.
         let intervals = self.seen.len().div_ceil(KEYS_PER_RELIST_INTERVAL).max(1) * self.slowdown() as usize;
+
         // Jitter keeps the nodes of a ring from relisting in step.
         let jitter = rand::random_range(1.0..=1.25);
         Instant::now()
@@ -214,12 +220,14 @@ impl KvWatch {
                 let now = Instant::now();
                 let max_lag = self.idle_heartbeat * HEARTBEATS_BEHIND_MAX;
                 let due = self.lag.due(now, self.position.get(), max_lag).filter(|due| server_revision < *due);
+
                 let describe_lag = |due: Revision| {
                     format!(
                         "the server for this watch is lagging: it is at revision {}, but {} was written long ago",
                         server_revision.0, due.0
                     )
                 };
+
                 Ok(due.map(describe_lag))
             }
             Err(reason) => Ok(Some(reason)),
@@ -235,6 +243,7 @@ impl KvWatch {
         self.position_at_open = self.position.get();
         let source = FeedSource { idle_heartbeat: self.source.idle_heartbeat * slowdown, ..self.source.clone() };
         let silence_max = self.backoff.silence_max() * slowdown;
+
         async move {
             tokio::time::sleep(pause).await;
             open(&source, silence_max).await
@@ -265,11 +274,14 @@ impl KvWatch {
                 return Ok(OpenOutcome::RetryAfter(self.backoff.record_failed_open()));
             }
         };
+
         self.suspicions += 1;
         tracing::debug!(reset, suspicions = self.suspicions, "the ring's metadata may have been rolled back");
+
         if self.suspicions < ROLLBACK_CONFIRMATIONS {
             return Ok(OpenOutcome::RetryAfter(ROLLBACK_RECHECK_PAUSE));
         }
+
         self.send(WatchItem::Reset(reset)).await?;
         Err(WatchEnded)
     }
@@ -284,12 +296,14 @@ impl KvWatch {
                 opened.created, self.created
             ));
         }
+
         if opened.head < self.position_at_open {
             return Some(format!(
                 "the bucket's last revision went back to {} from {}",
                 opened.head.0, self.position_at_open.0
             ));
         }
+
         opened.listing.iter().find_map(|listed| {
             let seen = self.seen.get(&listed.entry.key)?;
             let key = &listed.entry.key;
@@ -297,6 +311,7 @@ impl KvWatch {
             let seen_revision = seen.entry.revision;
             let rolled_back = listed_revision < seen_revision && seen_revision <= opened.listing.complete_up_to(key);
             let rewritten = listed_revision == seen_revision && listed.published_nanos != seen.published_nanos;
+
             (rolled_back || rewritten).then(|| {
                 format!(
                     "key '{key}' is at revision {}, which conflicts with revision {} seen earlier",
@@ -325,15 +340,19 @@ impl KvWatch {
         (self.lag, self.created) = (LagTracker::default(), opened.created);
         self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
+
         let listing = &opened.listing;
+
         // A known key that the new feed lacks was removed, unless it is newer than the feed has reached.
         self.seen.retain(|key, seen| listing.get(key).is_some() || seen.entry.revision > listing.complete_up_to(key));
         opened.listing.into_deliveries().for_each(|listed| self.record(listed));
         self.count_members();
+
         let exists = |seen: &&Delivery| seen.entry.value.is_some();
         let mut entries: Vec<_> = self.seen.values().filter(exists).map(|seen| seen.entry.clone()).collect();
         entries.sort_by_key(|entry| entry.revision);
         self.send(WatchItem::Snapshot(entries)).await?;
+
         Ok(opened.feed)
     }
 
@@ -343,12 +362,15 @@ impl KvWatch {
         if seen.is_some_and(|seen| seen.entry.revision >= delivery.entry.revision) {
             return Ok(());
         }
+
         let entry = delivery.entry.clone();
         let is_new_member = seen.is_none() && entry.key.starts_with(MEMBER_PREFIX);
         self.record(delivery);
+
         if is_new_member {
             self.count_members();
         }
+
         self.send(WatchItem::Change(entry)).await
     }
 
@@ -375,6 +397,7 @@ impl LagTracker {
         self.0.push_back((now, highest_revision));
         let (_, due) = *self.0.front().filter(|(recorded_at, _)| now - *recorded_at >= max_lag)?;
         self.0.pop_front();
+
         Some(due)
     }
 }
@@ -412,8 +435,10 @@ mod tests {
             lag.due(started_at + Duration::from_millis(ms), Revision(highest_revision), Duration::from_millis(1500))
                 .map(|due| due.0)
         };
+
         assert_eq!([due(0, 6), due(500, 7), due(1000, 8)], [None; 3]);
         assert_eq!([due(1500, 9), due(2000, 10)], [Some(6), Some(7)]);
+
         // Queued heartbeats are read in a burst, and describe the server's state long ago.
         assert_eq!([due(9000, 50), due(9000, 50), due(9000, 50), due(9000, 50)], [Some(8), Some(9), Some(10), None]);
     }

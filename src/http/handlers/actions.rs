@@ -164,9 +164,11 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         (CacheResponse::Replaced { old: Some(old), version }, _) => {
             let mut response =
                 typed_response(Body::from(reply.payload.slice_ref(old.value)), content_type_of(reply, &old)?);
+
             if matches!(command, Command::GetAndSet { .. }) {
                 response.headers_mut().insert(ETAG, etag(version));
             }
+
             Ok(response)
         }
         (CacheResponse::Permitted { permit, old: Some(old), .. }, _) => {
@@ -180,6 +182,7 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
             let mut response = typed_response(Body::from(Bytes::copy_from_slice(value)), request_type);
             set_entry_headers(response.headers_mut(), version, Duration::ZERO, ttl_ms.map(Duration::from_millis));
             *response.status_mut() = StatusCode::CREATED;
+
             Ok(response)
         }
         (CacheResponse::Stored { version, created }, _) => {
@@ -202,6 +205,7 @@ fn to_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiErro
         (CacheResponse::Sum { value, version }, _) => Ok(sum_response(value.to_string(), version)),
         (CacheResponse::ExpiringSum { value, version, remaining_ttl_ms }, _) => {
             let mut response = sum_response(value.to_string(), version);
+
             // Rounded up, so that a client that waits this long finds the counter expired.
             let remaining_ttl = Duration::from_secs(remaining_ttl_ms.div_ceil(1000));
             set_entry_headers(response.headers_mut(), version, Duration::ZERO, Some(remaining_ttl));
@@ -217,12 +221,14 @@ fn inspect_response(command: &Command<'_>, reply: &Reply, metadata: &EntryMetada
     let content_type = ContentType::from_stored(reply.payload.slice_ref(media_type_of(metadata.content_type)))?;
     let tags: Vec<_> = tags_of(metadata.content_type).map(String::from_utf8_lossy).collect();
     let tags = matches!(command, Command::InspectWithTags).then_some(tags);
+
     let body = json!({
         "found": true, "partition": reply.partition.get(), "node": reply.node.as_str(),
         "version": metadata.version.to_string(), "age": seconds(metadata.age_ms),
         "ttl": metadata.remaining_ttl_ms.map(seconds), "bytes": metadata.bytes,
         "content_type": content_type.as_str(), "tags": tags,
     });
+
     Ok(Json(body).into_response())
 }
 
@@ -233,6 +239,7 @@ fn permit_response(permit: Version, lifetime_ms: u64) -> Response {
     let error = ApiError::new(ErrorCode::NotFound, message);
     let error = error.with("permit", json!(permit.to_string())).with("permit_seconds", json!(seconds));
     let mut response = error.into_response();
+
     response.headers_mut().insert(ETAG, etag(permit));
     response.headers_mut().insert(PERMIT_HEADER, etag(permit));
     response
@@ -243,6 +250,7 @@ fn entry_response(reply: &Reply, found: &FoundEntry<'_>) -> Result<Response, Api
     let mut response = typed_response(Body::from(reply.payload.slice_ref(found.value)), content_type_of(reply, found)?);
     let age = Duration::from_millis(found.age_ms);
     let remaining_ttl = found.remaining_ttl_ms.map(Duration::from_millis);
+
     set_entry_headers(response.headers_mut(), found.version, age, remaining_ttl);
     Ok(response)
 }

@@ -49,24 +49,29 @@ pub(in crate::http) async fn set(
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
     explain_encoded(&headers, &body.bytes)?;
+
     let mut defaults = Vec::new();
     for name in VALUE_PARAMETERS {
         let text = parameter(uri.query().unwrap_or(""), name)?;
         defaults.extend(text.and_then(|text| to_raw_value(&text).ok()).map(|json| (name, json)));
     }
+
     let mut fields = RequestFields::read("set", &body.bytes)?;
     for (name, json) in &defaults {
         fields.set_default(name, json);
     }
+
     let key = fields.key("set")?;
     let request = fields.parse_command(find("set")?, &state.cache.limits())?;
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
+
     let cache =
         state.writer(&uri, &headers, &BodyOptions { request_id: request.request_id, ..BodyOptions::default() })?;
     let cache = match request.consistency {
         Some(level) => cache.with_consistency(level),
         None => cache,
     };
+
     json_response(&request.command, &cache.run(key, &request.command).await?)
 }
 
@@ -109,10 +114,12 @@ pub(in crate::http) async fn get(
     let cacheable_for = seconds_parameter(&uri, "cacheable")?;
     let AdmittedRead { reply, staleness, permit } =
         state.read(Some(&state.reader(&uri, &headers)?), key.as_bytes()).await?;
+
     let (status, body) = match &reply.found {
         Some(entry) => (StatusCode::OK, plain::found(entry, &reply.node)),
         None => (StatusCode::NOT_FOUND, plain::not_found(&reply.node)),
     };
+
     let body = staleness.map_or(body.clone(), |age| with_stale(body, age));
     let response = match &reply.found {
         Some(entry) if !is_modified(condition, entry.version)? => {
@@ -122,6 +129,7 @@ pub(in crate::http) async fn get(
         }
         _ => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),
     };
+
     let cacheable_for = cacheable_for.filter(|_| reply.found.is_some());
     let remaining_ttl = reply.found.and_then(|entry| entry.remaining_ttl);
     Ok(finish_read(with_permit(response, permit), cacheable_for, remaining_ttl, staleness))
@@ -138,6 +146,7 @@ pub(in crate::http) async fn delete(
     let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_preconditions("delete", &headers)?;
     reject_unsupported(spec, &uri, &headers, &["key", "if_version"], &in_body)?;
+
     let command = Command::Delete { condition: in_body.add_conditions_to(condition(&uri, &headers)?) };
     json_response(&command, &state.writer(&uri, &headers, &in_body)?.run(Bytes::from(key), &command).await?)
 }
@@ -152,6 +161,7 @@ pub(in crate::http) async fn batch(
     let body = state.body_reader.read(&headers, body).await?;
     explain_encoded(&headers, &body.bytes)?;
     reject_misplaced("batch", &uri, &headers, b"")?;
+
     let cache = state.writer(&uri, &headers, &BodyOptions::default())?;
     let (responses, permit) =
         cache::batch::run_within(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
@@ -243,6 +253,7 @@ fn json_response(command: &Command<'_>, reply: &Reply) -> Result<Response, ApiEr
 fn status_and_body(command: &Command<'_>, reply: &Reply) -> Result<(StatusCode, Bytes), ApiError> {
     let response = decode_response(reply)?;
     let status = if response == CacheResponse::Got(None) { StatusCode::NOT_FOUND } else { StatusCode::OK };
+
     // `replicas` is a placeholder: only the response to `inspect` reports it.
     let origin = ResponseOrigin { node: &reply.node, partition: reply.partition, replicas: ReplicationState::ONE };
     Ok((status, json::render_response(command, &response, &origin)))

@@ -30,9 +30,11 @@ const TAG_PATTERN: &str = r"^[^\x00-\x1F\x7F-\x9F]+$";
 pub(in crate::http) fn document() -> Value {
     let mut paths = Map::new();
     paths.insert("/v1/keys/{key}".to_owned(), entry_methods());
+
     for spec in actions() {
         paths.insert(format!("/v1/keys/{{key}}/{}", spec.name), json!({ "post": command(spec) }));
     }
+
     paths.extend(multi_key_paths());
     paths.extend(json_paths());
     document_with("A distributed cache on NATS. Any node accepts requests for any key.", paths)
@@ -46,14 +48,18 @@ pub(in crate::http) fn sidecar_document() -> Value {
     let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound, ErrorCode::PreconditionFailed]].concat();
     let mut call =
         json_operation("call", "Call the worker that owns the key in the query or the JSON body", parameters, &codes);
+
     call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {} } });
     call["responses"]["200"]["content"] = call["requestBody"]["content"].clone();
+
     let parameters = json!([required("partition", "query", "integer"), required("token", "query", "string")]);
     let grant = json_operation("grant", "Check whether a grant of this node's worker is current", parameters, &[]);
     let mut paths = json_paths();
+
     paths.retain(|path, _| path == "/owner");
     paths.insert("/v1/call/{operation}".to_owned(), json!({ "post": call }));
     paths.insert("/v1/grant".to_owned(), json!({ "get": grant }));
+
     document_with("A ring of workers on NATS. Any sidecar accepts calls for any key.", paths)
 }
 
@@ -125,12 +131,16 @@ fn entry_methods() -> Value {
         ("delete", "delete", &[(204, "Deleted")]),
     ] {
         let Ok(spec) = find(name) else { continue };
+
         let mut operation = entry_operation(spec, method, statuses);
+
         if method == "patch" {
             operation["requestBody"]["content"] = json!({ MERGE_PATCH: {} });
         }
+
         methods.insert(method.to_owned(), operation);
     }
+
     methods.into()
 }
 
@@ -145,6 +155,7 @@ fn command(spec: &Spec) -> Value {
         (_, "inspect") => &[(200, "The entry's metadata and tags")],
         _ => &[(200, "The value")],
     };
+
     entry_operation(spec, "post", statuses)
 }
 
@@ -154,44 +165,56 @@ fn entry_parameters(spec: &Spec, is_read_method: bool) -> Vec<Value> {
     let mut parameters = vec![
         json!({ "name": "key", "in": "path", "required": true, "schema": schema("Key"), "description": description }),
     ];
+
     parameters.push(header("Consistency", schema("Consistency")));
+
     if is_read_method {
         parameters.push(header("Read-From", schema("ReadFrom")));
         parameters.push(query("cacheable", schema("Seconds")));
     }
+
     if spec.new_ttl {
         let mut new_ttl = query("new_ttl", schema("Seconds"));
         new_ttl["description"] = json!("TTL in seconds if the entry is created; cannot be combined with ttl");
         parameters.push(new_ttl);
     }
+
     if spec.refresh {
         parameters.push(query("refresh", schema("Seconds")));
     }
+
     if spec.ttl != TakesTtl::No {
         let mut ttl = query("ttl", schema("Seconds"));
         ttl["required"] = json!(spec.ttl == TakesTtl::Required);
         ttl["description"] = json!("TTL in seconds, counted from now; Cache-Control: max-age is an alternative");
+
         if spec.name == "get-or-load" {
             ttl["description"] = json!("Lifetime of the permit in seconds (default 10)");
             ttl["schema"] = json!({ "type": "number", "minimum": 0, "maximum": MAX_PERMIT.as_secs() });
         }
+
         if spec.ttl == TakesTtl::Required {
             ttl["schema"] = json!({ "type": "number", "exclusiveMinimum": 0, "maximum": MAX_TTL_SECONDS });
         }
+
         parameters.push(ttl);
     }
+
     if spec.condition || is_read_method {
         let etag_schema = json!({ "type": "string", "minLength": 1, "pattern": ETAG_PATTERN });
         let mut if_match = header("If-Match", etag_schema.clone());
         if_match["required"] = json!(spec.needs_permit);
         parameters.push(if_match);
+
         if !spec.needs_permit {
             parameters.push(header("If-None-Match", etag_schema));
         }
     }
+
     if !spec.is_read_only && !is_read_method {
         parameters.push(idempotency_key());
     }
+
     parameters
 }
 
@@ -199,44 +222,56 @@ fn entry_parameters(spec: &Spec, is_read_method: bool) -> Vec<Value> {
 fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value {
     let is_read_method = ["get", "head"].contains(&method);
     let mut codes = [&COMMON_ERRORS[..], &INPUT_ERRORS].concat();
+
     // Possible only with a backing database.
     codes.push(ErrorCode::LoadFailed);
+
     if !spec.is_read_only {
         codes.push(ErrorCode::WriteRefused);
     }
+
     if spec.condition || is_read_method {
         codes.push(ErrorCode::PreconditionFailed);
     }
+
     if !spec.is_read_only {
         codes.extend([ErrorCode::RequestIdReused, ErrorCode::AnswerGone]);
     }
+
     if spec.takes == Takes::Value {
         codes.push(ErrorCode::UnsupportedMediaType);
     }
+
     if spec.takes == Takes::Nothing {
         codes.push(ErrorCode::NotFound);
     }
+
     if spec.name == "get-or-load" {
         codes.push(ErrorCode::Loading);
     }
+
     let mut responses = errors(&codes);
     for (status, description) in statuses {
         responses[status.to_string()] = json!({ "description": description });
+
         if *status == 200 && method != "head" {
             responses["200"]["content"] = json!({ "*/*": {} });
         } else if *status == 201 && spec.name == "get-or-set" {
             responses["201"]["content"] = json!({ "*/*": {} });
         }
     }
+
     let mut operation = json!({
         "operationId": format!("{}-entry", if method == "post" { spec.name } else { method }),
         "summary": spec.about,
         "parameters": entry_parameters(spec, is_read_method),
         "responses": responses,
     });
+
     if !spec.details.is_empty() && method == "post" {
         operation["description"] = json!(spec.details);
     }
+
     match spec.takes {
         Takes::Value if spec.name == "merge" => {
             operation["requestBody"] = body(json!({ "application/json": { "schema": { "type": "object" } } }));
@@ -252,6 +287,7 @@ fn entry_operation(spec: &Spec, method: &str, statuses: &[(u16, &str)]) -> Value
         }
         Takes::Nothing => {}
     }
+
     operation
 }
 
@@ -268,8 +304,10 @@ fn errors(codes: &[ErrorCode]) -> Value {
             codes.iter().filter(|other| other.http_status() == code.http_status()).map(|other| other.as_str());
         let description = same_status.collect::<Vec<_>>().join(", ");
         let content = json!({ "application/json": { "schema": schema("Error") } });
+
         responses.insert(status, json!({ "description": description, "content": content }));
     }
+
     responses.into()
 }
 
@@ -278,6 +316,7 @@ fn json_operation(id: &str, summary: &str, parameters: Value, codes: &[ErrorCode
     let mut responses = errors(&[&COMMON_ERRORS[..], codes].concat());
     let content = if id == "metrics" { "application/openmetrics-text" } else { "application/json" };
     responses["200"] = json!({ "description": "Success", "content": { content: {} } });
+
     json!({ "operationId": id, "summary": summary, "parameters": parameters, "responses": responses })
 }
 
@@ -292,14 +331,17 @@ fn multi_key_paths() -> Map<String, Value> {
     let all = query("all", json!({ "type": "boolean", "description": "If true, excludes prefix and tag" }));
     let cursor = query("cursor", json!({ "type": "string", "description": "From the previous page" }));
     let list_parameters = json!([prefix, tag, all, page_limit, cursor, level]);
+
     // Items are unconstrained, because an invalid command gets its own error result.
     let commands = json!({
         "type": "array", "maxItems": MAX_BATCH, "items": {},
         "description": "Objects with command, key and the command's fields",
     });
+
     let wrapped = json!({ "type": "object", "required": ["commands"], "properties": { "commands": commands } });
     let batch_schema = json!({ "anyOf": [wrapped, { "type": "array" }] });
     let mut batch = json_operation("batch", "Run several commands, each with its own result", json!([]), &INPUT_ERRORS);
+
     batch["requestBody"] = body(json!({ "application/json": { "schema": batch_schema } }));
     let list = json_operation(
         "list",
@@ -307,18 +349,21 @@ fn multi_key_paths() -> Map<String, Value> {
         list_parameters,
         &INPUT_ERRORS,
     );
+
     let invalidate = json_operation(
         "invalidate",
         "Invalidate entries; exactly one of prefix, tag and all=true is required",
         json!([query("prefix", schema("Key")), tag, all, level, idempotency_key()]),
         &[&INPUT_ERRORS[..], &[ErrorCode::RequestIdReused]].concat(),
     );
+
     let count = json_operation(
         "count",
         "Count entries, optionally by either prefix or tag",
         json!([prefix, tag, all, level]),
         &INPUT_ERRORS,
     );
+
     let paths = [
         ("/v1/keys", json!({ "get": list, "delete": invalidate })),
         ("/v1/count", json!({ "get": count })),
@@ -326,6 +371,7 @@ fn multi_key_paths() -> Map<String, Value> {
         // `/v1/watch` is omitted, because test tools cannot call an endpoint whose response never ends.
         ("/v1/batch", json!({ "post": batch })),
     ];
+
     paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
 }
 
@@ -338,12 +384,15 @@ fn json_paths() -> Map<String, Value> {
         json!([]),
         &[&INPUT_ERRORS[..], &[ErrorCode::PreconditionFailed]].concat(),
     );
+
     let entry = json!({ "type": "object", "required": ["key", "value"], "properties": {
         "key": schema("Key"), "value": {}, "ttl": schema("Seconds"), "consistency": schema("Consistency"),
     } });
+
     set["requestBody"] = body(json!({ "application/json": { "schema": entry } }));
     let mut get = json_operation("get", "Get a value and its metadata", json!([key]), &INPUT_ERRORS);
     get["responses"]["404"] = json!({ "description": "Key not found", "content": { "application/json": {} } });
+
     let paths = [
         ("/set", json!({ "post": set })),
         ("/get", json!({ "get": get })),
@@ -353,6 +402,7 @@ fn json_paths() -> Map<String, Value> {
             json!({ "get": json_operation("owner", "Get the node that owns a key", json!([key]), &INPUT_ERRORS) }),
         ),
     ];
+
     paths.map(|(path, methods)| (path.to_owned(), methods)).into_iter().collect()
 }
 
@@ -365,6 +415,7 @@ fn node_paths() -> Map<String, Value> {
         ("metrics", "Get Prometheus metrics", &[]),
         ("alerts", "Get the alerts of the last hour and the load of each node", &[]),
     ];
+
     paths
         .map(|(id, summary, codes)| (format!("/{id}"), json!({ "get": json_operation(id, summary, json!([]), codes) })))
         .into_iter()
@@ -398,6 +449,7 @@ fn journal() -> Value {
     let text = |name, description: &str| query(name, json!({ "type": "string", "description": description }));
     let number = |name, min: u64, max: u64| query(name, json!({ "type": "integer", "minimum": min, "maximum": max }));
     let time_description = "A duration before now, such as 30m, or a UTC time, such as 2026-12-24T18:00:00Z";
+
     let parameters = json!([
         text("since", time_description),
         text("until", time_description),
@@ -408,6 +460,7 @@ fn journal() -> Value {
         number("limit", 1, crate::journal::PAGE_ENTRIES_MAX as u64),
         number("cursor", 0, u64::MAX),
     ]);
+
     json_operation(
         "journal",
         "Query the journal of ring events",
@@ -428,15 +481,18 @@ mod tests {
             let parameters = document["paths"][path][method]["parameters"].as_array().unwrap();
             parameters.iter().any(|parameter| parameter["name"].as_str().unwrap().eq_ignore_ascii_case(name))
         };
+
         for spec in actions() {
             for name in crate::http::protocol::parameters::COMMAND_PARAMETERS {
                 let is_taken = crate::cache::fields::Field::named(name).unwrap().is_taken_by(spec);
                 assert_eq!(describes(&format!("/v1/keys/{{key}}/{}", spec.name), "post", name), is_taken, "{name}");
             }
         }
+
         for (path, method) in [("/v1/keys", "get"), ("/v1/keys", "delete"), ("/v1/count", "get")] {
             assert!(["prefix", "tag", "all"].iter().all(|name| describes(path, method, name)), "{method} {path}");
         }
+
         assert!(describes("/v1/keys", "get", "cursor"));
     }
 
@@ -447,11 +503,13 @@ mod tests {
             let path = format!("/v1/keys/{{key}}/{}", spec.name);
             assert_eq!(document["paths"][&path]["post"]["summary"], spec.about, "{path}");
         }
+
         let text = document.to_string();
         for reference in text.split("\"#/components/schemas/").skip(1) {
             let name = reference.split('"').next().unwrap();
             assert!(document["components"]["schemas"][name].is_object(), "{name}");
         }
+
         let mut ids: Vec<_> =
             text.split("\"operationId\":\"").skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
         let total = ids.len();

@@ -24,6 +24,7 @@ pub(super) fn overview() -> Value {
         "owned_entries": ["integer", "null"], "capacity_bytes": ["integer", "null"], "evicted": ["integer", "null"],
         "lease_margin_seconds": ["number", "null"],
     }));
+
     object(json!({
         "ring": "string", "node": "string", "service": { "enum": ["cache", "sidecar"] },
         "health": object(json!({ "status": { "enum": ["healthy", "degraded", "unavailable"] }, "reasons": strings })),

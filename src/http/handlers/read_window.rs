@@ -51,11 +51,14 @@ impl ReadWindow {
                 fetch.await
             }
         };
+
         let target = (memory_bytes() / bytes_of(&fetched).max(1)).clamp(MIN_SLOTS, MAX_SLOTS);
         self.target_slots.store(target, Ordering::Relaxed);
+
         if self.free_slots.available_permits() == 0 && self.resize(|slots| (slots < target).then(|| slots + 1)) {
             self.free_slots.add_permits(1);
         }
+
         self.release(slot);
         fetched
     }
@@ -64,6 +67,7 @@ impl ReadWindow {
     /// are slowest when too many large values are in flight.
     fn release(&self, slot: Option<SemaphorePermit<'_>>) {
         let target = self.target_slots.load(Ordering::Relaxed);
+
         if let Some(slot) = slot
             && self.resize(|slots| (slots > target).then(|| slots - 1))
         {
@@ -96,6 +100,7 @@ mod tests {
             tokio::time::sleep(latency).await;
             running.set(running.get() - 1);
         };
+
         let run = |_| async { window.run(|| MEMORY_BYTES, pin!(fetch()), |()| value_bytes).await };
         futures::future::join_all((0..300).map(run)).await;
         peak.get()
@@ -107,6 +112,7 @@ mod tests {
         let latency = Duration::from_millis(5);
         assert!(peak_concurrency(&window, 1_000_000, latency).await <= 20);
         assert!(peak_concurrency(&window, 100, latency).await > 40);
+
         peak_concurrency(&window, 1_000_000, latency).await;
         assert!(peak_concurrency(&window, 1_000_000, latency).await <= 20);
     }

@@ -45,14 +45,18 @@ pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Re
     let mut wanted = Condition::NONE;
     let mut cacheable_for = None;
     let mut reader = None;
+
     if has_options(uri, headers) {
         wanted = condition(uri, headers)?;
         cacheable_for = check_read(uri, headers)?;
         reader = Some(state.reader(uri, headers)?);
     }
+
     let AdmittedRead { reply, staleness, permit } = state.read(reader.as_ref(), key.as_bytes()).await?;
     let Some(entry) = reply.found else { return Ok(not_found(staleness)) };
+
     let mut response;
+
     if is_modified(wanted, entry.version)? {
         response = response_to(headers, StatusCode::OK, Body::from(entry.value));
         set_value_type(response.headers_mut(), entry.content_type);
@@ -61,6 +65,7 @@ pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Re
         // The client may have its copy from a version that sent no policy.
         sandbox(response.headers_mut(), &entry.content_type);
     }
+
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
     Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
 }
@@ -75,16 +80,19 @@ pub(in crate::http) async fn head(
     let condition = condition(&uri, &headers)?;
     let cacheable_for = check_read(&uri, &headers)?;
     let (reply, staleness) = state.reader(&uri, &headers)?.head(owned(key)).await?;
+
     let Some(entry) = decode_inspect_reply(reply)?.found else {
         // Only a read loads the key from a backing database. The router removes the response's body.
         let mut request = Request::new(Body::empty());
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::HEAD, uri, headers);
         return get(State(state), request).await;
     };
+
     let mut response = match is_modified(condition, entry.version)? {
         true => ([(CONTENT_LENGTH, entry.bytes)], typed_response(Body::empty(), entry.content_type)).into_response(),
         false => not_modified(&Method::HEAD, entry.bytes),
     };
+
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
     Ok(finish_read(response, cacheable_for, entry.remaining_ttl, staleness))
 }
@@ -105,9 +113,11 @@ pub(super) fn finish_read(
     staleness: Option<Duration>,
 ) -> Response {
     mark_stale(&mut response, staleness);
+
     if let Some(cacheable_for) = cacheable_for {
         allow_downstream_caching(response.headers_mut(), cacheable_for.min(remaining_ttl.unwrap_or(Duration::MAX)));
     }
+
     response
 }
 
@@ -123,6 +133,7 @@ pub(in crate::http) async fn put_entry(
     body: impl RequestBody,
 ) -> Result<Response, ApiError> {
     let Parts { uri, headers, .. } = head;
+
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.body_reader.read(headers, body).await?;
     let key = key_of(uri)?;
@@ -130,29 +141,37 @@ pub(in crate::http) async fn put_entry(
     let mut condition = Condition::NONE;
     let mut entry_ttl = None;
     let mut writer = None;
+
     if has_options {
         condition = preconditions(headers)?;
         reject_unsupported(find("set")?, uri, headers, &[], &BodyOptions::default())?;
     }
+
     let (value, content_type) = value(uri, headers, &body.bytes)?;
+
     if has_options {
         entry_ttl = with_stale_window(ttl(uri, headers, "ttl")?, &condition, headers)?;
         writer = Some(state.writer(uri, headers, &BodyOptions::default())?);
     }
+
     let is_stored_as_sent = value.len() == body.bytes.len();
     let cache = writer.as_ref().unwrap_or(&state.cache);
     let entry = NewEntry { value, content_type, ttl: entry_ttl };
+
     let reply = match put_local(cache, key.as_bytes(), &entry, &condition).await {
         Some(reply) => reply?,
         None => after_local_attempt(cache).put(owned(key), entry, condition).await?,
     };
+
     let status = if reply.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = response_to(headers, status, Body::empty());
+
     // JSON is stored without a byte order mark, and base64 is decoded. An ETag would claim that the client has the
     // stored bytes (RFC 9110, 9.3.4).
     if is_stored_as_sent {
         response.headers_mut().insert(ETAG, etag(reply.version));
     }
+
     Ok(response)
 }
 
@@ -165,6 +184,7 @@ pub(in crate::http) async fn delete(
     let spec = find("delete")?;
     let in_body = BodyOptions::parse(spec, &state.body_reader.read(&headers, body).await?.bytes)?;
     reject_unsupported(spec, &uri, &headers, &[], &in_body)?;
+
     let cache = state.writer(&uri, &headers, &in_body)?;
     let reply = cache.delete_if(owned(key_of(&uri)?), in_body.add_conditions_to(preconditions(&headers)?)).await?;
     if reply.existed { Ok(StatusCode::NO_CONTENT) } else { Err(key_not_found()) }
@@ -185,22 +205,28 @@ pub(in crate::http) async fn post(
     {
         return run_action(&state, spec, key_in_query(&uri)?.into(), &uri, &headers, &body.bytes).await;
     }
+
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
+
     // The length check excludes `/v1/keys/touch`, which names the key `touch` and no command.
     let Some(spec) =
         actions().find(|spec| spec.name.eq_ignore_ascii_case(action) && resource.len() >= KEYS_PREFIX.len())
     else {
         return Ok(post_not_allowed(path));
     };
+
     let key = key_in_path(&resource[KEYS_PREFIX.len()..])?;
     let mut response = run_action(&state, spec, owned(key), &uri, &headers, &body.bytes).await?;
+
     // `Location` must name the entry, not the command URL.
     let last_segment = resource.rsplit('/').next().unwrap_or_default();
+
     if response.status() == StatusCode::CREATED
         && let Ok(location) = HeaderValue::try_from(format!("../{last_segment}"))
     {
         response.headers_mut().insert(LOCATION, location);
     }
+
     Ok(response)
 }
 
@@ -213,12 +239,14 @@ pub(in crate::http) async fn patch(
 ) -> Result<Response, ApiError> {
     let body = state.body_reader.read(&headers, body).await?;
     let key = key_of(&uri)?;
+
     if let Some(content_type) = headers.get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok()) {
         let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         if !PATCH_CONTENT_TYPES.contains(&&*media_type) {
             return Err(unsupported_patch_type(&media_type));
         }
     }
+
     run_action(&state, find("merge")?, owned(key), &uri, &headers, &body.bytes).await
 }
 
@@ -241,6 +269,7 @@ pub(super) fn is_modified(
     if if_match.is_none() && if_none_match.is_none() {
         return Ok(true);
     }
+
     Condition { if_match, if_none_match: None }.check(Some(version))?;
     Ok(Condition { if_match: None, if_none_match }.check(Some(version)).is_ok())
 }
@@ -265,6 +294,7 @@ fn unsupported_patch_type(media_type: &str) -> ApiError {
         "not executed: PATCH requires content type {MERGE_PATCH} (RFC 7396), got '{}'",
         media_type.escape_debug()
     );
+
     ApiError::new(ErrorCode::UnsupportedMediaType, message)
         .with_header(HeaderName::from_static("accept-patch"), MERGE_PATCH)
 }
@@ -275,6 +305,7 @@ fn post_not_allowed(path: &str) -> Response {
         "POST is not allowed on {path}; use GET, HEAD, PUT, PATCH or DELETE, or POST to …/{}",
         actions.join(", …/")
     );
+
     let mut response = ApiError::new(ErrorCode::MethodNotAllowed, message).into_response();
     response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET,HEAD,PUT,PATCH,DELETE"));
     response

@@ -42,6 +42,7 @@ impl SidecarState {
     ) -> Self {
         let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
         body_reader.budget = Arc::clone(AdmissionBudget::process());
+
         let status =
             StatusState { view: Arc::new(SidecarView { ring: ring.clone(), metrics }), service: "sidecar", shutdown };
         Self { ring, service, body_reader, status }
@@ -58,22 +59,28 @@ pub(in crate::http) async fn call(
     let body = state.body_reader.read(&headers, body).await?;
     let operation = uri.path().trim_start_matches(CALL_PREFIX);
     let query = uri.query().unwrap_or_default();
+
     state.service.check_operation(operation)?;
     reject_unknown(query, &["key"])?;
+
     let key = match parameter(query, "key")? {
         Some(key) => key.into(),
         None => state.service.plain_key(operation, &body.bytes)?,
     };
+
     check_key(&key)?;
+
     // A client that sends this header would believe that its retries are safe.
     if headers.contains_key("idempotency-key") {
         return Err(ApiError::bad_request(
             "a sidecar does not deduplicate calls: remove Idempotency-Key, and send an ID in the body",
         ));
     }
+
     let reply = state.ring.call(&key, operation, body.bytes.clone()).await.map_err(ServiceError::from)?;
     let is_json = serde_json::from_slice::<IgnoredAny>(&reply.payload).is_ok();
     let content_type = if is_json { "application/json" } else { "application/octet-stream" };
+
     Ok(([(CONTENT_TYPE, content_type), (X_CONTENT_TYPE_OPTIONS, "nosniff")], reply.payload).into_response())
 }
 
@@ -84,5 +91,6 @@ pub(in crate::http) async fn grant(State(state): State<Arc<SidecarState>>, uri: 
     let Some((partition, token)) = partition.zip(parameter(query, "token")?) else {
         return Err(ApiError::bad_request("expected ?partition=NUMBER&token=TOKEN, as the worker received them"));
     };
+
     Ok(Json(json!({ "current": state.service.is_current(partition, &token) })))
 }

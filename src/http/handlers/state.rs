@@ -121,6 +121,7 @@ impl AppState {
     /// `reader` is the request's own client, if it has options.
     pub(super) async fn read(&self, reader: Option<&CacheClient>, key: &[u8]) -> Result<AdmittedRead, ApiError> {
         let client = reader.unwrap_or(&self.cache);
+
         // A local value is copied and counted without a wait in between, so it needs no slot in the window.
         let cache = if let Some(reply) = get_local(client, key).await.transpose()? {
             let bytes = value_bytes(&reply);
@@ -128,11 +129,14 @@ impl AppState {
             if !matches!(permit, Some(None)) {
                 return Ok(AdmittedRead { reply, staleness: None, permit: permit.flatten() });
             }
+
             client.clone()
         } else {
             after_local_attempt(client)
         };
+
         let cache = if reader.is_some() { cache } else { cache.with_reads_from(self.view.reads_from()) };
+
         // Boxed, so that this larger future is not moved for every local read.
         Box::pin(self.fetch(cache, Bytes::copy_from_slice(key))).await
     }
@@ -144,14 +148,18 @@ impl AppState {
                 let fetch = pin!(cache.read(key.clone()));
                 let (reply, staleness) = self.fetch_value(fetch, |(reply, _)| value_bytes(reply)).await?;
                 let bytes = value_bytes(&reply);
+
                 if bytes > UNCOUNTED_BYTES && permit.is_none() {
                     permit = self.budget().try_reserve(BudgetShare::Responses, bytes);
                 }
+
                 if bytes <= UNCOUNTED_BYTES || permit.is_some() {
                     return Ok(AdmittedRead { reply, staleness, permit });
                 }
+
                 bytes
             };
+
             permit = Some(self.reserve_response(bytes).await?);
         }
     }
@@ -172,6 +180,7 @@ impl AppState {
             };
             Ok(cache.run(key, command).await?)
         });
+
         self.fetch_value(write, |reply| reply.payload.len()).await
     }
 
@@ -213,6 +222,7 @@ impl AppState {
             Some(tags) => cache.with_tags(tags)?,
             None => cache,
         };
+
         Ok(match request_id(uri, headers, in_body)? {
             Some(request_id) => cache.with_request_id(request_id),
             None => cache,

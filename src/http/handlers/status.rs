@@ -69,10 +69,12 @@ pub(in crate::http) async fn alerts(State(state): State<StatusState>) -> Respons
 pub(in crate::http) async fn journal(State(state): State<StatusState>, uri: Uri) -> Result<Response, ApiError> {
     let query = uri.query().unwrap_or("");
     reject_unknown(query, &JournalQuery::PARAMETERS)?;
+
     let mut parameters = Vec::new();
     for name in JournalQuery::PARAMETERS {
         parameters.extend(parameter(query, name)?.map(|text| (name.to_owned(), text)));
     }
+
     let query = JournalQuery::parse(parameters, |key| state.view.owner(key.as_bytes()).partition)
         .map_err(ServiceError::from)?;
     Ok(json_text(bodies::to_json(&state.view.journal(&query).await?)))
@@ -98,9 +100,11 @@ const ISOLATED_MESSAGE: &str = "this node is suspended and gets no response over
 /// that it cannot reach its replicas.
 pub(in crate::http) async fn ready(State(state): State<StatusState>) -> Result<Json<Value>, ApiError> {
     let mut status = state.view.status();
+
     if state.shutdown.is_cancelled() {
         status.not_ready.get_or_insert_with(|| SHUTTING_DOWN.to_owned());
     }
+
     let needs_probe = status.suspended.is_some() && status.not_ready.is_none();
     let is_isolated = needs_probe && !state.view.reaches_itself(LOOPBACK_TIMEOUT).await;
     match status.not_ready.or_else(|| is_isolated.then(|| ISOLATED_MESSAGE.to_owned())) {

@@ -35,12 +35,14 @@ pub(in crate::http) async fn watch(
     let filter = parse_filter(uri.query().unwrap_or(""))?;
     let hub = state.watch_hub.clone().ok_or_else(|| ApiError::unavailable("watching is not available on this node"))?;
     let last_id = last_event_id(&headers)?;
+
     let subscription = match hub.subscribe(last_id).await {
         Ok(subscription) => subscription,
         // Browsers reconnect after a stream ends, but not after an error status.
         Err(_) if last_id.is_some() => return Ok(sse_response(stream::empty().boxed())),
         Err(error) => return Err(error),
     };
+
     let events = client_events(subscription, filter).take_until(state.shutdown.clone().cancelled_owned());
     Ok(sse_response(events.map(Ok).boxed()))
 }
@@ -75,11 +77,13 @@ fn client_events(subscription: WatchSubscription, filter: WatchFilter) -> impl S
                 },
                 _ = keep_alive.tick() => break None,
             };
+
             let event = to_sse(&filter, &serialised, id(number));
             if event.is_some() || number - sent_number >= SKIPPED_EVENTS_MAX {
                 break event;
             }
         };
+
         let event = event.unwrap_or_else(|| with_id(Event::default().comment(""), id(number)));
         Some((event, (receiver, filter, keep_alive, number)))
     });
@@ -103,6 +107,7 @@ fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Op
         EntryEvent::Changed(change) if filter.covers(change) => &change.event,
         EntryEvent::Changed(_) => return None,
     };
+
     Some(with_id(Event::default().event(name).data(&serialised.json), id))
 }
 
@@ -112,19 +117,23 @@ fn parse_filter(query: &str) -> Result<WatchFilter, ApiError> {
     let mut filter = WatchFilter::default();
     (filter.key, filter.prefix, filter.tag) =
         (parameter(query, "key")?, parameter(query, "prefix")?, parameter(query, "tag")?);
+
     if filter.key.is_some() && (filter.prefix.is_some() || filter.tag.is_some()) {
         return Err(ApiError::bad_request("parameter \"key\" cannot be combined with \"prefix\" or \"tag\""));
     }
+
     Ok(filter)
 }
 
 /// Parses `Last-Event-ID`. An unparsable ID is treated like one from another node, so the client receives `missed`.
 fn last_event_id(headers: &HeaderMap) -> Result<Option<EventId>, ApiError> {
     let Some(header) = headers.get("last-event-id") else { return Ok(None) };
+
     let header = header.to_str().map_err(|_| ApiError::bad_request("header last-event-id: not valid ASCII"))?;
     let id = header.split_once('-').and_then(|(stream_id, number)| {
         Some(EventId { stream_id: u64::from_str_radix(stream_id, 16).ok()?, number: number.parse().ok()? })
     });
+
     Ok(Some(id.unwrap_or_default()))
 }
 

@@ -41,6 +41,7 @@ impl From<EntryEvent> for SerialisedEvent {
             EntryEvent::Watching => r#"{"event":"watching"}"#.to_owned(),
             EntryEvent::Missed => r#"{"event":"missed"}"#.to_owned(),
         };
+
         Self { event, json }
     }
 }
@@ -105,16 +106,19 @@ impl WatchHub {
             let watch = EntryWatch::open(Arc::clone(&self.bus), &self.ring).await;
             let watch = watch.map_err(|error| ApiError::unavailable(format!("cannot watch for changes: {error}")))?;
             let mut state = self.state();
+
             if state.sender.is_none() {
                 let (sender, _) = broadcast::channel(HISTORY_MAX);
                 *state = HubState { stream_id: self.rng.number(), sender: Some(sender), ..HubState::default() };
                 tokio::spawn(Arc::clone(self).run(watch));
             }
         }
+
         let state = self.state();
         let Some(sender) = &state.sender else {
             return Err(ApiError::unavailable("cannot watch for changes right now; retry"));
         };
+
         let budget_bytes = AdmissionBudget::process().limit_bytes() / BUDGET_DIVISOR;
         let clients_max = CLIENTS_MAX.min(budget_bytes / ACTIVE_CONNECTION_BYTES);
         if sender.receiver_count() >= clients_max {
@@ -122,10 +126,12 @@ impl WatchHub {
                 "this node already has {clients_max} watch clients; retry later or use another node"
             )));
         }
+
         let oldest_number = state.history.front().map_or(state.last_number + 1, |(number, _)| *number);
         let resumable_numbers = oldest_number - 1..=state.last_number;
         let resumable_id =
             last_id.filter(|id| id.stream_id == state.stream_id && resumable_numbers.contains(&id.number));
+
         let replay = match (last_id, resumable_id) {
             (_, Some(id)) => state.history.iter().filter(|(number, _)| *number > id.number).cloned().collect(),
             (Some(_), None) => vec![(state.last_number, Arc::new(EntryEvent::Missed.into()))],
@@ -133,6 +139,7 @@ impl WatchHub {
             (None, None) if state.is_ready => vec![(state.last_number, Arc::new(EntryEvent::Watching.into()))],
             (None, None) => Vec::new(),
         };
+
         Ok(WatchSubscription {
             stream_id: state.stream_id,
             last_number: state.last_number,
@@ -156,8 +163,10 @@ impl WatchHub {
                 Ok(None) => break,
                 Err(_) => {}
             }
+
             let now = BootClock.now();
             idle_since = if self.is_idle() { idle_since.or(Some(now)) } else { None };
+
             if idle_since.is_some_and(|since| now.since(since) > IDLE_TIMEOUT) {
                 break;
             }
@@ -178,16 +187,21 @@ impl WatchHub {
         if let (EntryEvent::Changed(change), Some(near_listener)) = (&event, self.near_listener.get()) {
             near_listener.on_change(change);
         }
+
         let is_ready = event == EntryEvent::Watching;
         let serialised = Arc::new(SerialisedEvent::from(event));
         let mut state = self.state();
+
         state.last_number += 1;
         state.is_ready |= is_ready;
+
         let numbered = (state.last_number, serialised);
         state.history.push_back(numbered.clone());
+
         if state.history.len() > HISTORY_MAX {
             state.history.pop_front();
         }
+
         if let Some(sender) = &state.sender {
             // There may be no clients at the moment.
             let _ = sender.send(numbered);
@@ -205,6 +219,7 @@ mod tests {
         let hub = WatchHub::new(Arc::new(crate::rpc::mem::MemSwitch::new(1).bus()), RingName::new("r").unwrap());
         let stream_id = hub.subscribe(None).await.unwrap().stream_id;
         hub.publish(EntryEvent::Watching);
+
         for (number, expected) in [
             (0, vec![EntryEvent::Watching]),
             (1, vec![]),

@@ -25,6 +25,7 @@ pub(super) fn owner_view(ring: &Ring, key: &[u8]) -> OwnerView {
     let owner = route.map(|route| route.owner.node);
     let waits = ring.waits(partition);
     let suspended = ring.suspended();
+
     OwnerView { partition, owner, epoch, replicas, waits, suspended }
 }
 
@@ -32,6 +33,7 @@ pub(super) fn metrics_text(ring: &Ring, metrics: &Metrics, of_cache: Vec<Sampled
     let status = ring.status();
     let mut extra = health_metrics(&ring.health(), &status);
     extra.extend(ring.consumer_report().iter().flat_map(consumer_metrics));
+
     metrics.encode_with(&node_gauges(&status, ring.dropped_messages(), ring.resends(), of_cache), &extra)
 }
 
@@ -54,6 +56,7 @@ pub(super) fn answer_query(
         }
         other => return Err(ServiceError::bad_request(format!("unknown query '{other}'"))),
     };
+
     Ok(text.into())
 }
 
@@ -66,11 +69,13 @@ pub(super) async fn journal(ring: &Ring, payload: &[u8]) -> Result<Bytes, Servic
             ServiceError::bad_request(format!("journal: expected a JSON object: {cause}"))
         })?,
     };
+
     let parameters = fields.into_iter().filter_map(|(name, value)| match value {
         Value::Null => None,
         Value::String(text) => Some((name, text)),
         other => Some((name, other.to_string())),
     });
+
     let query = JournalQuery::parse(parameters, |key| ring.partition_for(key))?;
     Ok(bodies::to_json(&ring.journal(&query).await?).into())
 }

@@ -116,6 +116,7 @@ pub fn owner(view: &dyn NodeView, key: &str) -> String {
     let in_sync = replicas.clone();
     let is_local = owner.as_ref() == Some(&node);
     let this_node = node.clone();
+
     to_json(&OwnerBody {
         key,
         partition,
@@ -146,6 +147,7 @@ fn ring_stats(status: &Status) -> RingStats<'_> {
     let counts = members_by_state(status).into_iter().map(|(state, count)| (state.to_owned(), count.into()));
     let states = Value::Object(counts.collect());
     let mut zones: Vec<&str> = status.members.iter().filter_map(|member| member.zone.as_deref()).collect();
+
     zones.sort_unstable();
     zones.dedup();
     RingStats {

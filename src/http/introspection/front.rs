@@ -76,12 +76,14 @@ impl NodeView for CacheNodeView {
                 "copies_compared".to_owned(),
                 serde_json::to_value(self.cache.repair_stats()).unwrap_or_default(),
             );
+
             let databases: serde_json::Map<_, _> = self
                 .cache
                 .load_stats()
                 .into_iter()
                 .map(|(prefix, loads)| (prefix, serde_json::to_value(loads).unwrap_or_default()))
                 .collect();
+
             if !databases.is_empty() {
                 let pending_bytes = self.cache.pending_write_bytes();
                 stats.insert(
@@ -89,10 +91,12 @@ impl NodeView for CacheNodeView {
                     serde_json::json!({ "loads": databases, "unwritten_bytes": pending_bytes }),
                 );
             }
+
             let near_stats =
                 self.cache.near_stats().map(|near_stats| serde_json::to_value(near_stats).unwrap_or_default());
             stats.extend(near_stats.map(|near_stats| ("near".to_owned(), near_stats)));
         }
+
         stats
     }
 
@@ -124,9 +128,11 @@ impl NodeView for CacheNodeView {
             help,
             self.cache.hottest_key_rate() as f64,
         ));
+
         sampled.extend(repair_metrics(&self.cache.repair_stats()));
         sampled.extend(database_metrics(&self.cache));
         sampled.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
+
         metrics_text(&self.ring, &self.metrics, sampled)
     }
 }
@@ -144,6 +150,7 @@ impl Queries for CacheQueries {
         let ring = ring.clone();
         let cache = Arc::clone(&self.cache);
         let metrics = Arc::clone(&self.metrics);
+
         answer_query(&CacheNodeView { ring, cache, metrics }, &queries(), query, payload)
     }
 
@@ -151,23 +158,30 @@ impl Queries for CacheQueries {
         let ring = ring.clone();
         let limits = self.cache.limits();
         let payload = message.payload.clone();
+
         if query == JOURNAL {
             return Some(async move { journal(&ring, &payload).await }.boxed());
         }
+
         let client = CacheClient::new(Arc::new(ring), limits);
+
         if query == BATCH {
             let client = batch::client_for_headers(client, &message.headers);
             return Some(async move { batch::run(&client?, &payload, limits.max_value_bytes).await }.boxed());
         }
+
         let operation = SELECTION_OPERATIONS.into_iter().find(|operation| *operation == query)?;
+
         // These operations store nothing, so a header that only resembles an option of a write is ignored.
         let mut headers = message.headers.clone();
         headers.retain(|(name, _)| Field::of_header(name).is_some() || IntendedOption::from_name(name).is_none());
+
         let client = batch::client_for_headers(client, &headers);
         let select = async move {
             let response = SelectionParams::parse(operation, &payload)?.execute(&client?, operation).await;
             Ok(response?.to_string().into())
         };
+
         Some(select.boxed())
     }
 

@@ -17,6 +17,7 @@ pub(in crate::http) fn negotiate_format(request: &HeaderMap, open_metrics: Strin
         let mut values = request.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
         values.any(|value| value.to_ascii_lowercase().contains(media_type))
     };
+
     if accepts("text/plain") && !accepts("application/openmetrics-text") {
         (PROMETHEUS_CONTENT_TYPE, prometheus_text(&open_metrics))
     } else {
@@ -34,6 +35,7 @@ fn prometheus_text(open_metrics: &str) -> String {
         ["#", keyword, name, rest] if counters.contains(&name) => Some(format!("# {keyword} {name}_total {rest}\n")),
         _ => Some(format!("{line}\n")),
     };
+
     open_metrics.lines().filter_map(convert).collect()
 }
 
@@ -72,6 +74,7 @@ pub fn cache_metrics(stats: &CacheStats) -> Vec<SampledMetric> {
     let by_role = |field: fn(&EntryTotals) -> u64| {
         vec![("owned", field(&stats.owned) as f64), ("copied", field(&stats.copied) as f64)]
     };
+
     vec![
         SampledMetric::gauge("entries", "Entries on this node", stats.entries as f64),
         SampledMetric::gauge("entries_with_ttl", "Entries on this node that have a TTL", stats.with_ttl as f64),
@@ -94,10 +97,12 @@ pub(super) fn health_metrics(health: &Health, Status { node, rules, .. }: &Statu
         .alerts
         .iter()
         .filter(|alert| alert.is_active() && alert.node.as_ref().is_none_or(|affected| affected == node));
+
     let is_active =
         |kind: &AlertKind| (kind.name(), f64::from(active_alerts.clone().any(|alert| alert.name == kind.name())));
     let load = health.load.iter().find(|load| load.node == *node);
     let (cpu, memory, utilisation) = load.map(|load| (load.cpu, load.memory, load.utilisation)).unwrap_or_default();
+
     vec![
         SampledMetric::gauges_by(
             "alert_active",
@@ -173,6 +178,7 @@ pub(super) fn database_metrics(cache: &CacheService) -> Vec<SampledMetric> {
     if load_stats.is_empty() {
         return Vec::new();
     }
+
     let sum = |field: fn(&LoadStats) -> u64| load_stats.iter().map(|(_, stats)| field(stats)).sum();
     let (write_failures, stale_responses) = cache.database_failures();
     vec![
@@ -222,6 +228,7 @@ fn partitions_by_state(status: &Status) -> Vec<(&'static str, usize)> {
         (PartitionState::Moving, "moving"),
         (PartitionState::Orphaned, "orphaned"),
     ];
+
     let count = |state| status.partitions.iter().filter(|partition| partition.state == state).count();
     states.into_iter().map(|(state, name)| (name, count(state))).collect()
 }
@@ -236,5 +243,6 @@ pub(super) fn members_by_state(status: &Status) -> Vec<(&'static str, usize)> {
             None => counts.push((member.state, 1)),
         }
     }
+
     counts
 }

@@ -139,9 +139,11 @@ pub(in crate::http) fn overview(ring: &Ring, health: RingHealth, service: &'stat
     let moves = ring.planned_moves(status);
     let config = ring.config();
     let mut alerts = ring.health().alerts;
+
     alerts.retain(Alert::is_active);
     let members = Vec::from_iter(status.members.iter().map(|member| ReportingMember::new(ring, member)));
     let mut hot_keys = Vec::from_iter(members.iter().flat_map(ReportingMember::hot_keys));
+
     hot_keys.sort_by_key(|hot| Reverse(hot.per_second));
     hot_keys.truncate(HOT_KEYS_MAX);
     to_json(&OverviewBody {

@@ -73,9 +73,11 @@ impl BodyReader {
             discard_unread(headers, &mut body).await;
             return Err(self.too_large(&format!("of {size} bytes")));
         }
+
         let size = content_length.or_else(|| body.is_end_stream().then_some(0)).unwrap_or(self.body_max_bytes);
         let body_timeout = self.body_timeout;
         let mut reservation = None;
+
         if size > UNCOUNTED_BYTES {
             let memory_timeout = MEMORY_TIMEOUT.min(body_timeout);
             let queued_at = BootClock.now();
@@ -89,6 +91,7 @@ impl BodyReader {
                 )));
             }
         }
+
         lazy_timeout(body_timeout, pin!(self.read_frames(reservation, body))).await.unwrap_or_else(|| {
             let message = format!("not executed: the request body did not arrive within {body_timeout:?}");
             Err(ApiError::new(ErrorCode::Timeout, message))
@@ -105,25 +108,32 @@ impl BodyReader {
         while let Some(frame) = body.frame().await {
             let frame =
                 frame.map_err(|error| ApiError::bad_request(format!("cannot read the request body: {error}")))?;
+
             // Ignore trailers.
             let Ok(data) = frame.into_data() else { continue };
+
             if buffer.len() + data.len() > self.body_max_bytes {
                 drop((buffer, reservation));
                 discard(&mut body).await;
                 return Err(self.too_large("sent in chunks"));
             }
+
             if buffer.is_empty() {
                 // Most bodies arrive in one piece, and need no copy.
                 if reservation.is_none() && body.is_end_stream() {
                     return Ok(BudgetedBody { bytes: data, _reservation: None });
                 }
+
                 buffer.reserve(expected_bytes);
             }
+
             buffer.extend_from_slice(&data);
         }
+
         if let Some(reservation) = &mut reservation {
             reservation.resize(buffer.len() * BODY_COPIES);
         }
+
         Ok(BudgetedBody { bytes: buffer.freeze(), _reservation: reservation })
     }
 
@@ -147,11 +157,13 @@ async fn discard(body: &mut impl RequestBody) {
         let mut remaining_bytes = DISCARDED_BYTES_MAX;
         while let Some(Ok(frame)) = body.frame().await {
             remaining_bytes = remaining_bytes.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
+
             if remaining_bytes == 0 {
                 return;
             }
         }
     };
+
     // A client that exceeds the limits sees the connection close.
     let _ = Box::pin(timeout(DISCARD_TIMEOUT, drain)).await;
 }
@@ -172,6 +184,7 @@ mod tests {
         let headers = HeaderMap::from_iter([(CONTENT_LENGTH, sent.len().into())]);
         let whole = reader.read(&headers, Body::from(sent.clone())).await.unwrap().bytes;
         assert_eq!(whole.as_ptr_range(), sent.as_ptr_range());
+
         let pieces = futures::stream::iter(["ab", "", "cd"].map(Ok::<_, std::io::Error>));
         assert_eq!(reader.read(&headers, Body::from_stream(pieces)).await.unwrap().bytes, sent);
     }
@@ -183,6 +196,7 @@ mod tests {
         let first_body = budget.read(&HeaderMap::new(), Body::from("x")).await.unwrap();
         let error = budget.read(&HeaderMap::new(), Body::from("y")).await.unwrap_err();
         assert_eq!(error.into_response().status(), StatusCode::TOO_MANY_REQUESTS);
+
         drop(first_body);
         let stalled = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
         let timed_out = budget.read(&HeaderMap::new(), stalled).await.unwrap_err();

@@ -70,9 +70,11 @@ impl From<ServiceError> for ApiError {
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> Self {
         let mut message = error.to_string();
+
         if matches!(error, CallError::Unknown { .. }) {
             message.push_str(", or retry with the same Idempotency-Key if it had one");
         }
+
         ServiceError::new(error.code(), message).into()
     }
 }
@@ -83,11 +85,14 @@ impl IntoResponse for ApiError {
         for (field, value) in self.extra_fields {
             body[field] = value;
         }
+
         let mut response = (self.status, Json(body)).into_response();
         response.headers_mut().extend(self.headers);
+
         if matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
             response.headers_mut().insert(RETRY_AFTER, RETRY_AFTER_SECONDS);
         }
+
         response
     }
 }

@@ -61,10 +61,13 @@ pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, Ap
     let name = if headers.contains_key(CONSISTENCY) { CONSISTENCY } else { NATS_CONSISTENCY };
     let mut lines = headers.get_all(&name).iter();
     let Some(line) = lines.next() else { return Ok(None) };
+
     let text = String::from_utf8_lossy(line.as_bytes());
+
     if lines.next().is_some() {
         return Err(ApiError::bad_request(format!("header {name}: specified more than once")));
     }
+
     let level = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header {name}: {error}")))?;
     Ok(Some(level))
 }
@@ -82,8 +85,10 @@ pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiErro
         let mut directives =
             lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());
         let wants_fresh = directives.any(|directive| matches!(&*directive, "no-cache" | "max-age=0"));
+
         return Ok(wants_fresh.then_some(ReadFrom::Owner));
     };
+
     let text = String::from_utf8_lossy(line.as_bytes());
     let preference =
         text.trim().parse().map_err(|error| ApiError::bad_request(format!("header read-from: {error}")))?;
@@ -102,12 +107,16 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiE
     let name = if headers.contains_key(IDEMPOTENCY_KEY) { IDEMPOTENCY_KEY } else { NATS_REQUEST_ID };
     let mut lines = headers.get_all(&name).iter();
     let Some(line) = lines.next() else { return Ok(None) };
+
     let invalid = |problem: String| ApiError::bad_request(format!("header {name}: {problem}"));
+
     if lines.next().is_some() {
         return Err(invalid("specified more than once".to_owned()));
     }
+
     let text = line.as_bytes().trim_ascii();
     let request_id = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(text);
+
     // The validity of an ID does not depend on the operation or payload.
     RequestId::named(request_id, "", b"").map_err(|error| invalid(error.to_string()))?;
     Ok(Some(Bytes::copy_from_slice(request_id)))
@@ -142,12 +151,14 @@ fn parse_precondition(
     if !headers.contains_key(name) {
         return Ok(None);
     }
+
     let lines: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
     if let [line] = lines[..]
         && line.trim_ascii() == b"*"
     {
         return Ok(Some(Matching::Any));
     }
+
     let mut versions = Vec::new();
     let mut tag_count = 0;
     for line in lines {
@@ -155,14 +166,17 @@ fn parse_precondition(
         while let Some((tag, after_tag)) = next_tag(rest).ok_or_else(|| invalid_tag_list(name, line))? {
             tag_count += 1;
             rest = after_tag;
+
             // A tag that is not a valid version matches nothing.
             let version: Option<Version> = std::str::from_utf8(tag.opaque).ok().and_then(|text| text.parse().ok());
             versions.extend(version.filter(|_| can_match(&tag)));
         }
     }
+
     if tag_count == 0 {
         return Err(invalid_tag_list(name, b""));
     }
+
     Ok(Some(Matching::OneOf(versions)))
 }
 
@@ -171,6 +185,7 @@ fn next_tag(list: &[u8]) -> Option<Option<(EntityTag<'_>, &[u8])>> {
     // Elements may be empty.
     let start = list.iter().position(|b| !matches!(b, b' ' | b'\t' | b','));
     let Some(start) = start else { return Some(None) };
+
     let rest = &list[start..];
     let (weak, rest) = rest.strip_prefix(b"W/").map_or((false, rest), |rest| (true, rest));
     let rest = rest.strip_prefix(b"\"")?;
@@ -178,6 +193,7 @@ fn next_tag(list: &[u8]) -> Option<Option<(EntityTag<'_>, &[u8])>> {
     let opaque = &rest[..end];
     let after = rest[end + 1..].trim_ascii_start();
     let is_terminated = matches!(after.first(), None | Some(b','));
+
     // `etagc` in RFC 9110: any visible ASCII character except the quote, or a non-ASCII byte.
     let is_valid = opaque.iter().all(|b| matches!(b, 0x21 | 0x23..=0x7e | 0x80..));
     (is_terminated && is_valid).then_some(Some((EntityTag { weak, opaque }, after)))
@@ -207,6 +223,7 @@ pub(in crate::http) fn max_age(headers: &HeaderMap) -> Result<Option<Duration>, 
     if shared_max_age == Some(Duration::ZERO) || max_age == Some(Duration::ZERO) && stale_for(headers)?.is_some() {
         return Err(ApiError::bad_request("header cache-control: the TTL must be at least 1 s; omit it for no TTL"));
     }
+
     // `s-maxage` is meant for shared caches such as this one, but `max-age` wins, because existing clients rely on it.
     Ok(max_age.filter(|max_age| !max_age.is_zero()).or(shared_max_age))
 }
@@ -249,10 +266,13 @@ fn directive_durations(headers: &HeaderMap, names: [&str; 2]) -> Result<[Option<
             if name.eq_ignore_ascii_case("no-store") {
                 return invalid("no-store is not allowed on a write".to_owned());
             }
+
             let Some(index) = names.iter().position(|known| name.eq_ignore_ascii_case(known)) else { continue };
+
             let argument = argument.trim();
             let digits = argument.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(argument);
             let is_integer = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+
             // Treat overflow as a value above the limit.
             let seconds = is_integer.then(|| digits.parse().unwrap_or(u64::MAX));
             let Some(seconds) = seconds.filter(|seconds| *seconds <= MAX_TTL_SECONDS) else {
@@ -261,11 +281,13 @@ fn directive_durations(headers: &HeaderMap, names: [&str; 2]) -> Result<[Option<
                     "{name} is '{escaped}'; expected whole seconds, at most {MAX_TTL_SECONDS} (10 years)"
                 ));
             };
+
             if durations[index].replace(Duration::from_secs(seconds)).is_some() {
                 return invalid(format!("{name} is specified more than once"));
             }
         }
     }
+
     Ok(durations)
 }
 
@@ -277,14 +299,17 @@ pub(in crate::http) fn reject_encoded(headers: &HeaderMap) -> Result<(), ApiErro
             .map(<[u8]>::trim_ascii)
             .any(|coding| ![&b""[..], b"identity", plain].iter().any(|known| coding.eq_ignore_ascii_case(known)))
     };
+
     if has_other_than(TRANSFER_ENCODING, b"chunked") {
         return Err(ApiError::bad_request("header transfer-encoding: only chunked is supported"));
     }
+
     if has_other_than(CONTENT_ENCODING, b"identity") {
         let message = "header content-encoding is not supported; send the value unencoded, or store the encoded bytes \
                        with their own content type";
         return Err(ApiError::new(ErrorCode::UnsupportedMediaType, message).with_header(ACCEPT_ENCODING, "identity"));
     }
+
     Ok(())
 }
 
@@ -295,8 +320,10 @@ fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
         if headers.contains_key(CONTENT_RANGE) {
             return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
         }
+
         reject_encoded(headers)?;
     }
+
     match headers.get(CONTENT_TYPE) {
         None => Ok(ContentType::BINARY),
         Some(header) if header == "application/json" => Ok(ContentType::JSON),
@@ -318,6 +345,7 @@ pub(super) fn value(
         let value = if text.len() == body.len() { body.clone() } else { body.slice_ref(text) };
         return Ok((value, if declared_type.is_json() { declared_type } else { ContentType::JSON }));
     }
+
     Ok((body.clone(), declared_type))
 }
 
@@ -327,12 +355,14 @@ pub(in crate::http) fn etag(version: Version) -> HeaderValue {
     let mut text = [b'"'; 43];
     let mut len = 1;
     let mut digits = itoa::Buffer::new();
+
     for (number, end) in [(version.epoch.get(), b'.'), (version.sequence, b'"')] {
         let digits = digits.format(number).as_bytes();
         text[len..len + digits.len()].copy_from_slice(digits);
         text[len + digits.len()] = end;
         len += digits.len() + 1;
     }
+
     ascii_value(&text[..len])
 }
 
@@ -352,6 +382,7 @@ pub(in crate::http) fn set_entry_headers(
 ) {
     headers.insert(ETAG, etag(version));
     headers.insert(AGE, ascii_value(itoa::Buffer::new().format(age.as_secs()).as_bytes()));
+
     if let Some(remaining) = remaining_ttl {
         let max_age = age.saturating_add(remaining).as_secs();
         headers.insert(CACHE_CONTROL, header_value(format!("max-age={max_age}, no-cache")));
@@ -380,6 +411,7 @@ pub(in crate::http) fn set_value_type(headers: &mut HeaderMap, content_type: Con
         headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
         return;
     }
+
     sandbox(headers, &content_type);
     let value = HeaderValue::from_maybe_shared(content_type.into_bytes());
     headers.insert(CONTENT_TYPE, value.unwrap_or(const { HeaderValue::from_static("application/octet-stream") }));
@@ -391,10 +423,12 @@ pub(in crate::http) fn sandbox(headers: &mut HeaderMap, content_type: &ContentTy
     let starts_with = |prefix: &str| {
         content_type.as_str().get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
+
     let policy = match ["audio/", "video/", "application/ogg"].into_iter().any(starts_with) {
         true => const { HeaderValue::from_static("sandbox allow-same-origin") },
         false => const { HeaderValue::from_static("sandbox") },
     };
+
     headers.insert(CONTENT_SECURITY_POLICY, policy);
     headers.insert(X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
 }
@@ -430,6 +464,7 @@ mod tests {
             (&[b"\"*\""], one_of(&[]), one_of(&[])),
             (&[], None, None),
         ];
+
         for (lines, if_match, if_none_match) in cases {
             assert_eq!(preconditions(&headers(IF_MATCH, lines)).unwrap().if_match, if_match, "{lines:?}");
             assert_eq!(
@@ -455,6 +490,7 @@ mod tests {
             &[b"*", b"*"],
             &[b"W/4.1"],
         ];
+
         for lines in cases {
             for name in [IF_MATCH, IF_NONE_MATCH] {
                 assert!(preconditions(&headers(name, lines)).is_err(), "{lines:?}");
@@ -466,6 +502,7 @@ mod tests {
     fn only_ttl_directives_are_parsed() {
         let parse = |line: &str| max_age(&headers(CACHE_CONTROL, &[line.as_bytes()]));
         assert_eq!(max_age(&HeaderMap::new()).unwrap(), None);
+
         for (line, seconds) in [
             ("max-age=60", Some(60)),
             ("public, MAX-AGE=1 , immutable", Some(1)),
@@ -479,6 +516,7 @@ mod tests {
         ] {
             assert_eq!(parse(line).unwrap(), seconds.map(Duration::from_secs), "{line}");
         }
+
         for bad in [
             "max-age",
             "max-age=",
@@ -502,9 +540,11 @@ mod tests {
     fn idempotency_keys_may_be_quoted_and_invalid_ones_are_rejected() {
         let parse = |lines: &[&[u8]]| idempotency_key(&headers(IDEMPOTENCY_KEY, lines));
         assert_eq!(parse(&[]).unwrap(), None);
+
         for line in ["\"order-7\"", " order-7 ", "order-7"] {
             assert_eq!(parse(&[line.as_bytes()]).unwrap().unwrap(), "order-7", "{line}");
         }
+
         let bad: [&[&[u8]]; 5] = [&[b""], &[b"\"\""], &[&[b'x'; 65]], &[b"a", b"a"], &[b"\xc3\xa9"]];
         for lines in bad {
             assert!(parse(lines).is_err(), "{lines:?}");
@@ -520,6 +560,7 @@ mod tests {
             (&headers[AGE], &headers[CACHE_CONTROL]),
             (&HeaderValue::from(10), &HeaderValue::from_static("max-age=60, no-cache"))
         );
+
         let mut headers = HeaderMap::new();
         set_entry_headers(&mut headers, version(9), Duration::ZERO, None);
         assert!(!headers.contains_key(CACHE_CONTROL));

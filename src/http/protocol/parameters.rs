@@ -33,6 +33,7 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
         let key = parameter(parts.uri.query().unwrap_or(""), "key")?;
         let key = key.ok_or_else(|| ApiError::bad_request("parameter \"key\" is missing; add ?key=…"))?;
         check_key(key.as_bytes())?;
+
         Ok(Self(key))
     }
 }
@@ -54,6 +55,7 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError>
         check_key(rest.as_bytes())?;
         return Ok(rest.into());
     }
+
     let is_hex_at = |index: usize| rest.as_bytes().get(index).is_some_and(u8::is_ascii_hexdigit);
     if let Some((index, _)) = rest.match_indices('%').find(|(index, _)| !is_hex_at(index + 1) || !is_hex_at(index + 2))
     {
@@ -62,9 +64,11 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError>
             "invalid percent-encoding '{excerpt}' in the key; write a literal % as %25"
         )));
     }
+
     let key = percent_decode(rest.as_bytes()).decode_utf8();
     let key = key.map_err(|_| ApiError::bad_request("the key in the path is not UTF-8 after percent-decoding"))?;
     check_key(key.as_bytes())?;
+
     Ok(key)
 }
 
@@ -81,9 +85,11 @@ pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<Strin
     let mut values = pairs(query).filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
     let value = values.next();
     let duplicate = values.next();
+
     if duplicate.is_some() {
         return Err(ApiError::bad_request(format!("parameter \"{name}\" is specified more than once")));
     }
+
     let invalid = || ApiError::bad_request(format!("parameter \"{name}\" is not UTF-8 after percent-decoding"));
     value.map(|value| decode(value).ok_or_else(invalid)).transpose()
 }
@@ -126,8 +132,10 @@ pub(in crate::http) fn reject_unknown(query: &str, known: &[&str]) -> Result<(),
             Some(nearest) => format!("did you mean \"{nearest}\"?"),
             None => format!("expected one of: {}", known.join(", ")),
         };
+
         return Err(ApiError::bad_request(format!("unknown parameter \"{}\"; {advice}", name.escape_debug())));
     }
+
     Ok(())
 }
 
@@ -153,6 +161,7 @@ pub(in crate::http) fn reject_unsupported(
                 "parameter \"command\": use POST {KEYS_PREFIX}?key=KEY&command=NAME"
             )));
         }
+
         let field = Field::named(name);
         let is_accepted = |field: &Field| match field.is_taken_by(spec) {
             true if name == "key" => uri.path() == KEYS_PREFIX,
@@ -160,9 +169,11 @@ pub(in crate::http) fn reject_unsupported(
             // A zero value asks for nothing, except that `?value=0` may be meant as the amount of an `incr`.
             false => text.is_empty() || is_unset(text) && name != "value",
         };
+
         if !field.is_some_and(is_accepted) {
             reject_option(spec, "parameter", name, field)?;
         }
+
         if field.is_none() && uri.path() == KEYS_PREFIX {
             let known = [&["key", "command"], own_parameters, &COMMAND_PARAMETERS, &HEADER_PARAMETERS];
             reject_unknown(name, &known.concat())?;
@@ -231,6 +242,7 @@ fn reject_option(spec: &Spec, kind: &str, name: &str, field: Option<&Field>) -> 
         (Some(IntendedOption::Tags), _) => "set tags with the header Cache-Tag, separated by commas",
         (None, Some(field)) => {
             field.check(spec, kind, name)?;
+
             match field.name {
                 "key" => "the key is the rest of the path; write a ? in it as %3F",
                 _ => "send the value unencoded as the body, and its type in the header Content-Type",
@@ -238,6 +250,7 @@ fn reject_option(spec: &Spec, kind: &str, name: &str, field: Option<&Field>) -> 
         }
         (None, None) => return Ok(()),
     };
+
     Err(ApiError::bad_request(format!("{kind} \"{}\" is not supported here; {hint}", name.escape_debug())))
 }
 
@@ -267,6 +280,7 @@ pub(in crate::http) fn condition(uri: &Uri, headers: &HeaderMap) -> Result<Condi
     {
         condition.if_match = Condition::if_version(parse_version(&text)?).if_match;
     }
+
     Ok(condition)
 }
 
@@ -275,6 +289,7 @@ pub(in crate::http) fn value(uri: &Uri, headers: &HeaderMap, body: &Bytes) -> Re
     if uri.query().is_none() {
         return headers::value(headers, None, body);
     }
+
     let content_type = nonempty_parameter(uri, "content_type")?.as_deref().map(ContentType::new).transpose()?;
     match nonempty_parameter(uri, "encoding")?.map(|text| text.to_ascii_lowercase()).as_deref() {
         None | Some("utf-8" | "utf8") => headers::value(headers, content_type, body),

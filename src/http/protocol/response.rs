@@ -22,10 +22,12 @@ const REUSED_HEADERS_MAX: usize = 24;
 pub(in crate::http) fn response_to(request_headers: &mut HeaderMap, status: StatusCode, body: Body) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
+
     if request_headers.len() <= REUSED_HEADERS_MAX {
         request_headers.clear();
         std::mem::swap(response.headers_mut(), request_headers);
     }
+
     response
 }
 
@@ -48,6 +50,7 @@ pub(in crate::http) fn with_permit(mut response: Response, permit: Option<Budget
     if let Some(permit) = permit {
         response.extensions_mut().insert(Arc::new(permit));
     }
+
     response
 }
 
@@ -68,6 +71,7 @@ pub(in crate::http) async fn admit_response(
         Ok(bytes) => bytes,
         Err(error) => return ApiError::new(ErrorCode::Internal, format!("outcome unknown: {error}")).into_response(),
     };
+
     let permit = match head.extensions.remove::<Arc<BudgetPermit>>().and_then(Arc::into_inner) {
         Some(permit) => permit,
         None if !may_reject || budget.has_room(BudgetShare::Responses, bytes.len()) => {
@@ -78,6 +82,7 @@ pub(in crate::http) async fn admit_response(
             return ApiError::no_memory_for_response().into_response();
         }
     };
+
     Response::from_parts(head, Body::from(permit.attach(bytes)))
 }
 

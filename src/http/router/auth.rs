@@ -65,6 +65,7 @@ async fn authenticate(State(access): State<Arc<Access>>, request: Request, next:
     if PUBLIC_PATHS.contains(&request.uri().path()) || access.is_authorised(request.headers()) {
         return next.run(request).await;
     }
+
     let message = match (request.headers().contains_key(AUTHORIZATION), &*access) {
         (false, _) => "authentication required; send an Authorization header",
         (true, Access::Token(_)) => "invalid token; send 'Authorization: Bearer <token>'",
@@ -72,6 +73,7 @@ async fn authenticate(State(access): State<Arc<Access>>, request: Request, next:
             "invalid user or password; send both with Basic authentication in the Authorization header"
         }
     };
+
     let mut response = ApiError::new(ErrorCode::Unauthorized, message).into_response();
     response.headers_mut().insert(WWW_AUTHENTICATE, access.challenge());
     response
@@ -87,16 +89,20 @@ mod tests {
         let admits = |access: &Access, header: &str| {
             access.is_authorised(&[(AUTHORIZATION, HeaderValue::from_str(header).unwrap())].into_iter().collect())
         };
+
         let token = Access::Token("secret".to_owned());
         assert!(admits(&token, "Bearer secret") && admits(&token, "bearer  secret"));
+
         let user = Access::User { name: "me".to_owned(), password: "a:b".to_owned() };
         let basic = |text: &str| format!("Basic {}", BASE64.encode(text));
         assert!(admits(&user, &basic("me:a:b")));
+
         for wrong in
             ["", "Bearer", "Bearer secre", "Bearer secrets", "Basic secret", "secret", &basic("me:a"), &basic("me")]
         {
             assert!(!admits(&token, wrong) && !admits(&user, wrong), "{wrong}");
         }
+
         assert!(!token.is_authorised(&HeaderMap::new()));
     }
 }

@@ -83,6 +83,7 @@ impl BrowserPolicy {
         let is_exact = !origin.contains(['*', '@', '#']);
         let url = origin.parse::<Uri>().ok().filter(|url| is_exact && url.path() == "/" && url.query().is_none());
         let parsed = if origin == ANY { Some(ANY.to_owned()) } else { url.as_ref().and_then(origin_of) };
+
         self.origins.push(parsed.ok_or(BrowserPolicyError::Origin)?);
         Ok(self)
     }
@@ -98,6 +99,7 @@ impl BrowserPolicy {
         if !is_name && name != ANY && !is_address(name) {
             return Err(BrowserPolicyError::Host);
         }
+
         self.hosts.push(name.trim_end_matches('.').to_owned());
         Ok(self)
     }
@@ -121,13 +123,16 @@ impl BrowserPolicy {
             self.add_cors_headers(origin, response.headers_mut());
             BrowserDecision::Respond(Box::new(response))
         };
+
         if let Some(rejection) = self.host_rejection(request) {
             return respond(rejection, None);
         }
+
         let headers = request.headers();
         if has_only_common(headers) {
             return BrowserDecision::Handle(None);
         }
+
         let origin = headers.get(header::ORIGIN);
         if origin.is_some_and(|origin| self.allows(origin.as_bytes())) {
             return match preflight_response(request) {
@@ -135,9 +140,11 @@ impl BrowserPolicy {
                 None => BrowserDecision::Handle(origin.cloned()),
             };
         }
+
         if !is_cross_origin(headers) || !self.may_change_state(request) || self.is_embedded_by_allowed_page(request) {
             return BrowserDecision::Handle(None);
         }
+
         respond(
             forbidden("not executed: requests from this web page's origin are not allowed; see --cors-origin"),
             None,
@@ -149,16 +156,21 @@ impl BrowserPolicy {
         if self.origins.is_empty() {
             return;
         }
+
         // A single line, because nginx 1.22 honours only the last one.
         let vary = list(headers.get_all(header::VARY).iter().filter_map(|line| line.to_str().ok()).chain(["Origin"]));
         headers.extend(vary.map(|vary| (header::VARY, vary)));
+
         let Some(origin) = origin else { return };
+
         // Browsers ignore the wildcard in responses to requests with credentials.
         let exposed = list(headers.keys().map(HeaderName::as_str));
         headers.extend(exposed.map(|exposed| (header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed)));
+
         if self.origins.iter().any(|allowed| origin == allowed) {
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         }
+
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     }
 
@@ -185,6 +197,7 @@ impl BrowserPolicy {
         if self.hosts.is_empty() {
             return None;
         }
+
         let mut lines = request.headers().get_all(header::HOST).iter();
         let authority = match (lines.next(), lines.next()) {
             (None, _) if request.version() == Version::HTTP_10 => return None,
@@ -193,9 +206,11 @@ impl BrowserPolicy {
             (None, _) if request.version() != Version::HTTP_11 => request.uri().authority().cloned(),
             _ => None,
         };
+
         let Some(authority) = authority else {
             return Some(ApiError::bad_request("send exactly one valid Host header").into_response());
         };
+
         // An absolute target overrides the header (RFC 9112, 3.2.2).
         let name = request.uri().host().unwrap_or(authority.host()).trim_end_matches('.');
         let is_allowed =
@@ -209,9 +224,11 @@ async fn enforce(State(policy): State<Arc<BrowserPolicy>>, mut request: Request,
         BrowserDecision::Handle(origin) => origin,
         BrowserDecision::Respond(response) => return *response,
     };
+
     request.extensions_mut().insert(PassedPolicy);
     let mut response = next.run(request).await;
     policy.add_cors_headers(origin, response.headers_mut());
+
     response
 }
 
@@ -227,6 +244,7 @@ pub(super) async fn reject_forged_post(request: Request, next: Next) -> Response
         let media_type = content_type.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default();
         media_type.trim_ascii().eq_ignore_ascii_case(b"application/json")
     };
+
     if request.method() == Method::POST
         && request.extensions().get::<PassedPolicy>().is_none()
         && is_cross_origin(request.headers())
@@ -234,6 +252,7 @@ pub(super) async fn reject_forged_post(request: Request, next: Next) -> Response
     {
         return forbidden("not executed: requests from this web page's origin are not allowed; see BrowserPolicy");
     }
+
     next.run(request).await
 }
 
@@ -243,7 +262,9 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get(&SEC_FETCH_SITE) {
         return site != "same-origin" && site != "none";
     }
+
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
+
     let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
     let both = authority.zip(headers.get(header::HOST));
     !both.is_some_and(|((_, authority), host)| host.as_bytes().eq_ignore_ascii_case(authority.as_bytes()))
@@ -254,11 +275,14 @@ fn preflight_response<B>(request: &Request<B>) -> Option<Response> {
     let headers = request.headers();
     let method = headers.get(header::ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
     let mut permitted = HeaderMap::new();
+
     permitted.insert(header::ACCESS_CONTROL_ALLOW_METHODS, method.clone());
     permitted.insert(header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_MAX_AGE_SECONDS);
+
     for names in headers.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS) {
         permitted.append(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
     }
+
     Some((StatusCode::NO_CONTENT, permitted).into_response())
 }
 
@@ -267,11 +291,13 @@ fn origin_of(url: &Uri) -> Option<String> {
     let scheme = url.scheme_str()?;
     let authority = url.authority()?;
     let host = authority.host();
+
     let port = match (scheme, authority.port_u16()) {
         (_, None) if authority.as_str() != host => return None,
         ("http", Some(80)) | ("https", Some(443)) | (_, None) => String::new(),
         (_, Some(port)) => format!(":{port}"),
     };
+
     Some(format!("{scheme}://{host}{port}").to_ascii_lowercase())
 }
 
@@ -303,6 +329,7 @@ mod tests {
         let request = headers.iter().fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
         let request = request.method(method).uri(uri).body(Body::empty()).unwrap();
         let app = policy.clone().protect(Router::new().fallback(async || "done"));
+
         app.oneshot(request).now_or_never().unwrap().unwrap().status().as_u16()
     }
 
@@ -333,6 +360,7 @@ mod tests {
             assert_eq!(status(&policy, line, &image_on("https://other.example/")), 403, "{line}");
             assert_eq!(status(&policy, line, &image_on("https://shop.example/cart")), 200, "{line}");
         }
+
         assert_eq!(status(&policy, "GET /stats", &image_on("https://other.example/")), 200);
     }
 
@@ -366,6 +394,7 @@ mod tests {
                 "{origin}"
             );
         }
+
         for name in ["", "a:80", "http://a", "*.a"] {
             assert_eq!(BrowserPolicy::default().allow_host(name).err(), Some(BrowserPolicyError::Host), "{name}");
         }

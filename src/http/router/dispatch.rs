@@ -94,13 +94,16 @@ impl App {
                 BrowserDecision::Handle(origin) => origin,
                 BrowserDecision::Respond(response) => return *response,
             };
+
             let mut response = match &self.fast_path {
                 Some(fast_path) if fast_path.accepts(&request) => fast_path.handle(request).await,
                 _ => self.route(request).await,
             };
+
             policy.add_cors_headers(origin, response.headers_mut());
             return response;
         }
+
         self.route(request).await
     }
 
@@ -111,6 +114,7 @@ impl App {
         {
             return response;
         }
+
         let Ok::<_, Infallible>(response) = self.routes.clone().call(request).await;
         response
     }

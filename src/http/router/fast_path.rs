@@ -39,6 +39,7 @@ impl FastPath {
         let guard = RequestGuard::new(&request, self.state.limits.request_timeout);
         let state = &*self.state;
         let (mut head, body) = request.into_parts();
+
         if head.method == Method::GET {
             guard.run(pin!(rest::get_entry(state, &mut head)), state.budget()).await
         } else {

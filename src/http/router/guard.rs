@@ -50,6 +50,7 @@ impl Service<Request> for GuardedRoute {
         let guard = RequestGuard::new(&request, self.timeout);
         let handler = self.route.call(request);
         let budget = Arc::clone(&self.budget);
+
         Box::pin(async move { Ok(guard.run(pin!(handler), &budget).await) })
     }
 }
@@ -69,6 +70,7 @@ impl RequestGuard {
         let headers = Some(request.headers()).filter(|headers| !has_only_common(headers));
         let traceparent = span.context().or_else(|| parse_traceparent(headers?.get(TRACE_HEADER)?.to_str().ok()?));
         let may_reject = request.method() == Method::GET && !PROBE_PATHS.contains(&request.uri().path());
+
         Self { span, traceparent, timeout, may_reject }
     }
 
@@ -78,12 +80,14 @@ impl RequestGuard {
         budget: &Arc<AdmissionBudget>,
     ) -> Response {
         let Self { span, traceparent, timeout, may_reject } = self;
+
         // A response is large, so it is stored here instead of being returned through each wrapper.
         let mut output = None;
         let ended = {
             let handled = pin!(async { output = Some(handler.await) });
             lazy_timeout(timeout, pin!(AssertUnwindSafe(with_trace_context(traceparent, handled)).catch_unwind())).await
         };
+
         let mut response = match output {
             Some(output) => output.into_response(),
             None if ended.is_some() => {
@@ -97,15 +101,19 @@ impl RequestGuard {
                 ApiError::new(ErrorCode::Unknown, message).into_response()
             }
         };
+
         if needs_admission(&response) {
             response = Box::pin(admit_response(response, budget, may_reject)).await;
         }
+
         // Without `Cache-Control`, an intermediary may cache the response heuristically (RFC 9111, 4.2.2).
         response.headers_mut().entry(CACHE_CONTROL).or_insert(NO_CACHE);
         span.set_number("http.response.status_code", response.status().as_u16().into());
+
         if response.status().is_server_error() {
             span.fail(response.status().as_str());
         }
+
         response
     }
 }
@@ -115,10 +123,12 @@ fn request_span<B>(request: &Request<B>) -> Span {
     let route =
         Span::is_recording().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
     let Some(route) = route.filter(|route| !PROBE_PATHS.contains(route)) else { return Span::NONE };
+
     let span = Span::for_request(
         || format!("{} {route}", request.method()),
         |name| request.headers().get_all(name).iter().filter_map(|line| line.to_str().ok()).collect(),
     );
+
     span.set_text("http.request.method", request.method());
     span.set_text("http.route", &route);
     span

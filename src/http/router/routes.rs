@@ -113,6 +113,7 @@ pub(super) fn sidecar_routes(state: sidecar::SidecarState) -> Router {
         let own = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
         Vec::from_iter(own.into_iter().chain(STATUS_ENDPOINTS).map(str::to_owned))
     };
+
     Router::new()
         .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(sidecar::call))
         .route("/v1/grant", get(sidecar::grant))
@@ -153,11 +154,13 @@ fn wrong_method(endpoints: &[String], method: &Method, uri: &Uri) -> ApiError {
         path if path.starts_with("/v1/call/") => "/v1/call/{operation}",
         path => path,
     };
+
     let allowed: Vec<_> = endpoints
         .iter()
         .map(String::as_str)
         .filter(|endpoint| endpoint.split_once(' ').is_some_and(|(_, rest)| rest.split('?').next() == Some(path)))
         .collect();
+
     let message = format!("{method} is not allowed on {path}; use {}", allowed.join(", "));
     ApiError::new(ErrorCode::MethodNotAllowed, message)
 }

@@ -159,11 +159,14 @@ impl<S> ObservedStream<S> {
         if add(&self.activity.head_bytes, bytes) <= COVERED_HEAD_BYTES || self.large_head.is_some() {
             return Ok(());
         }
+
         self.large_head = self.budget.try_reserve(BudgetShare::Requests, LARGE_HEAD_BYTES);
+
         if self.large_head.is_none() {
             self.budget.record_rejection(BudgetShare::Requests);
             return Err(io::Error::new(io::ErrorKind::OutOfMemory, "no free memory for a large request head"));
         }
+
         Ok(())
     }
 }
@@ -178,9 +181,11 @@ impl<S: AsyncRead + Unpin> ObservedStream<S> {
             if input.filled().is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             self.unread = Bytes::copy_from_slice(input.filled());
             cx.waker().wake_by_ref();
         }
+
         Ok(())
     }
 }
@@ -188,6 +193,7 @@ impl<S: AsyncRead + Unpin> ObservedStream<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled_before = buffer.filled().len();
+
         if self.unread.is_empty() {
             // hyper tries twice after each response. The first attempt has already arranged for the task to be woken.
             if self.activity.is_read_blocked.load(Ordering::Relaxed)
@@ -201,9 +207,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for ObservedStream<S> {
             buffer.put_slice(&self.unread[..count]);
             self.unread.advance(count);
         }
+
         if self.activity.awaits_head.load(Ordering::Relaxed) {
             self.admit_head_bytes(buffer.filled().len() - filled_before)?;
         }
+
         Poll::Ready(Ok(()))
     }
 }
@@ -232,6 +240,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ObservedStream<S> {
         if self.activity.is_event_stream.load(Ordering::Relaxed) {
             self.check_client_is_present(cx)?;
         }
+
         let poll = Pin::new(&mut self.stream).poll_flush(cx);
         self.activity.observe_output(poll)
     }

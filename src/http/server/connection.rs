@@ -85,6 +85,7 @@ enum ActiveEnd {
 
 fn set_socket_options(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
+
     // Otherwise a write completes only once a third of a send buffer of up to 4 MB is free, so that a slow reader looks
     // like one that has stalled.
     #[cfg(target_os = "linux")]
@@ -122,9 +123,11 @@ impl HttpConnections {
         if self.wait_idle(slot, deadline, pin!(stream.socket.readable())).await.is_none() {
             return;
         }
+
         let limit = if slot.is_spare { SPARE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
         let handshake = async { tls.acceptor().await.accept(stream).await.map(Box::new) };
         let outcome = Box::pin(timeout(limit, handshake)).await;
+
         match outcome {
             Ok(Ok(stream)) => self.serve_requests(NoReadAhead(stream), arrival, slot).await,
             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
@@ -164,6 +167,7 @@ impl HttpConnections {
         if bytes <= FIRST_READ_BYTES {
             return Ok(None);
         }
+
         let permit = self.budget.try_reserve(BudgetShare::Requests, bytes);
         permit.map(Some).ok_or_else(|| self.budget.record_rejection(BudgetShare::Requests))
     }
@@ -179,12 +183,15 @@ impl HttpConnections {
             if let Ok(output) = Box::pin(timeout(SPARE_TIMEOUT, &mut input)).await {
                 return Some(output);
             }
+
             self.slots.promote(slot).await;
+
             if slot.is_spare {
                 self.record_limit_reached();
                 return None;
             }
         }
+
         tokio::select! {
             biased;
             output = input => return Some(output),
@@ -192,11 +199,13 @@ impl HttpConnections {
             () = sleep_until(deadline) => traffic::record_close(CloseReason::Idle),
             () = self.stopping.cancelled() => {}
         }
+
         None
     }
 
     fn record_limit_reached(&self) {
         traffic::record_close(CloseReason::Limit);
+
         if let Some(suppressed) = self.limit_log.pass(BootClock.now()) {
             tracing::warn!(held_back = suppressed, "too many HTTP connections; closing idle and new ones");
         }
@@ -208,11 +217,14 @@ impl HttpConnections {
             let keep_alive = !slot.is_spare && self.budget.has_room(BudgetShare::Connections, ACTIVE_CONNECTION_BYTES);
             return Some((self.budget.charge(BudgetShare::Connections, ACTIVE_CONNECTION_BYTES), keep_alive));
         }
+
         self.slots.promote(slot).await;
+
         if slot.is_spare {
             self.record_limit_reached();
             return None;
         }
+
         let permit = self.budget.reserve(BudgetShare::Connections, ACTIVE_CONNECTION_BYTES, ADMISSION_TIMEOUT).await;
         permit.map(|permit| (permit, true))
     }
@@ -233,6 +245,7 @@ impl HttpConnections {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let _active = traffic::ACTIVE_CONNECTIONS.count();
+
         // Checking a token takes its lock, so each connection gets child tokens to avoid contention.
         let closing = self.closing.child_token();
         let stopping = self.stopping.child_token();
@@ -243,6 +256,7 @@ impl HttpConnections {
         let app = &app;
         let closing = &closing;
         let observed = &*activity;
+
         let service = service_fn(move |request: Request<Incoming>| {
             observed.record_request();
             async move {
@@ -252,16 +266,20 @@ impl HttpConnections {
                     Some(limit) => limit.scope(handler).await,
                     None => handler.await,
                 };
+
                 if closing.is_cancelled() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
+
                 if is_event_stream(&response) {
                     observed.record_event_stream();
                 }
+
                 traffic::record_response(response.status().as_u16());
                 Ok::<_, Infallible>(response)
             }
         });
+
         let mut connection = http1::Builder::new()
             .timer(HeadSignal::new(Arc::clone(&activity)))
             .header_read_timeout(self.head_timeout)
@@ -269,16 +287,20 @@ impl HttpConnections {
             // A client that has finished sending may still be waiting for the response (RFC 9112, 9.6).
             .half_close(true)
             .serve_connection(TokioIo::new(ErrorBodyStream::new(stream, app.is_builtin())), service);
+
         let mut stopped = pin!(stopping.cancelled());
         let mut is_registered = false;
         let mut is_stopping = false;
         let mut watchdog = ConnectionWatchdog::new(&self.budget);
+
         let end = poll_fn(|cx| {
             observed.record_wake();
+
             if let Poll::Ready(result) = Pin::new(&mut connection).poll(cx) {
                 _ = result.inspect_err(|error| tracing::debug!(%error, "HTTP connection closed with an error"));
                 return Poll::Ready(ActiveEnd::Closed);
             }
+
             // A task keeps its waker, so registering it once is enough.
             let is_due = !std::mem::replace(&mut is_registered, true) || stopping.is_cancelled();
             if is_due && !is_stopping && stopped.as_mut().poll(cx).is_ready() {
@@ -287,12 +309,16 @@ impl HttpConnections {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
+
             watchdog.poll(cx, observed.awaited())
         });
+
         let ActiveEnd::Silent(since) = end.await else { return None };
+
         let parts = connection.into_parts();
         let (stream, not_replayed) = parts.io.into_inner().into_inner().into_parts();
         let deadline = since.map_or(idle.deadline, |since| since + self.head_timeout);
+
         // A client that trickles a head always has input ready, so the idle wait would never time out.
         (Instant::now() < deadline).then(|| IdleStream {
             stream,
@@ -324,6 +350,7 @@ impl<'a> ConnectionWatchdog<'a> {
         if std::mem::replace(&mut self.awaited, awaited) != awaited && awaited != Awaited::Handler {
             self.since = Instant::now();
         }
+
         match awaited {
             Awaited::Handler => Poll::Pending,
             Awaited::Head { requests } => {
@@ -339,6 +366,7 @@ impl<'a> ConnectionWatchdog<'a> {
                 if !self.has_waited(cx, limit) {
                     return Poll::Pending;
                 }
+
                 traffic::record_close(CloseReason::Stalled);
                 tracing::debug!(?limit, "closing an HTTP connection whose client does not read");
                 Poll::Ready(ActiveEnd::Closed)
@@ -351,16 +379,20 @@ impl<'a> ConnectionWatchdog<'a> {
         while !self.is_armed || self.timer.is_elapsed() {
             // A task that has used up its budget would otherwise get `Pending` without its waker being stored.
             self.is_armed = pin!(unconstrained(self.timer.as_mut())).poll(cx).is_pending();
+
             if self.is_armed {
                 break;
             }
+
             let now = Instant::now();
             let deadline = self.since + limit;
             if now >= deadline {
                 return true;
             }
+
             self.timer.as_mut().reset(deadline.min(now + IDLE_AFTER));
         }
+
         false
     }
 }
@@ -385,15 +417,18 @@ async fn reject(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
          content-length: {}\r\n\r\n",
         body.len()
     );
+
     traffic::record_response(429);
     let exchange = async {
         stream.write_all(&[head.as_bytes(), &body].concat()).await?;
         stream.shutdown().await?;
+
         // Closing with unread input would reset the connection, and the client might lose the response.
         let mut discarded = [0; 1024];
         while stream.read(&mut discarded).await? > 0 {}
         Ok::<(), io::Error>(())
     };
+
     let _ = timeout(SPARE_TIMEOUT, exchange).await;
 }
 
@@ -414,17 +449,21 @@ mod tests {
     #[tokio::test]
     async fn a_write_completes_as_soon_as_a_slow_reader_has_taken_a_little() {
         use tokio::io::AsyncReadExt;
+
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = tokio::net::TcpSocket::new_v4().unwrap();
         client.set_recv_buffer_size(64 << 10).unwrap();
+
         let mut client = client.connect(listener.local_addr().unwrap()).await.unwrap();
         let (server, _) = listener.accept().await.unwrap();
         set_socket_options(&server).unwrap();
         server.writable().await.unwrap();
+
         let mut written = 0;
         while let Ok(bytes) = server.try_write(&[0; 16 << 10]) {
             written += bytes;
         }
+
         client.read_exact(&mut vec![0; written.min(320 << 10)]).await.unwrap();
         tokio::time::timeout(Duration::from_secs(20), server.writable()).await.unwrap().unwrap();
     }
@@ -436,6 +475,7 @@ mod tests {
             .route("/slow", get(|| sleep(Duration::from_secs(1))))
             .route("/events", get(move || std::future::ready(events())))
             .fallback(async || "done");
+
         Arc::new(HttpConnections {
             app_slot: AppSlot::ready(routes),
             tls: None,
@@ -457,6 +497,7 @@ mod tests {
             connections.slots.promote(&mut slot).await;
             connections.serve_requests(server, &ArrivalTime::default(), &mut slot).await;
         });
+
         client.write_all(request.as_bytes()).await.unwrap();
         (client, serving)
     }
@@ -472,11 +513,13 @@ mod tests {
         let connections = connections(1 << 20);
         let (mut client, serving) = connect(&connections, "GET /a HTTP/1.1\r\n\r\nGET /b HT").await;
         assert!(response(&mut client).await.ends_with("done"));
+
         for part in ["TP/1.1\r\nhost: a-name-that-is-longer-than-the-first-read\r\n", "\r\n"] {
             sleep(HEAD_TIMEOUT / 3).await;
             assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), 0);
             client.write_all(part.as_bytes()).await.unwrap();
         }
+
         assert!(response(&mut client).await.ends_with("done"));
         let answered_at = Instant::now();
         serving.await.unwrap();
@@ -490,9 +533,11 @@ mod tests {
         for path in ["/a", "/b", "/slow", "/c"] {
             client.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).await.unwrap();
             assert!(response(&mut client).await.starts_with("HTTP/1.1 200"));
+
             sleep(IDLE_AFTER * 9 / 10).await;
             assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), ACTIVE_CONNECTION_BYTES, "{path}");
         }
+
         sleep(IDLE_AFTER / 5).await;
         assert_eq!(connections.budget.used_bytes(BudgetShare::Connections), 0);
     }
@@ -505,6 +550,7 @@ mod tests {
             client.write_all(b"GET /a HTTP/1.1\r\n\r\n").await.unwrap();
             assert!(response(&mut client).await.ends_with("done"));
         }
+
         connections.stopping.cancel();
         timeout(IDLE_AFTER / 2, serving).await.unwrap().unwrap();
     }
@@ -514,6 +560,7 @@ mod tests {
         let (mut client, serving) = connect(&connections(1 << 20), "GET /slow HTTP/1.1\r\n\r\n").await;
         client.shutdown().await.unwrap();
         assert!(response(&mut client).await.starts_with("HTTP/1.1 200"));
+
         timeout(Duration::from_secs(1), serving).await.unwrap().unwrap();
     }
 
@@ -521,6 +568,7 @@ mod tests {
     async fn a_quiet_event_stream_ends_as_soon_as_its_client_closes() {
         let (mut client, serving) = connect(&connections(1 << 20), "GET /events HTTP/1.1\r\n\r\n").await;
         assert!(response(&mut client).await.starts_with("HTTP/1.1 200"));
+
         drop(client);
         timeout(Duration::from_secs(1), serving).await.unwrap().unwrap();
     }
@@ -533,6 +581,7 @@ mod tests {
             assert!(started_at.elapsed() < HEAD_TIMEOUT + Duration::from_secs(1));
             sleep(Duration::from_millis(100)).await;
         }
+
         assert!(started_at.elapsed() >= HEAD_TIMEOUT);
     }
 
@@ -543,6 +592,7 @@ mod tests {
             sleep(WRITE_TIMEOUT / 2).await;
             assert!(!response(&mut client).await.is_empty() && !serving.is_finished());
         }
+
         let stalled_at = Instant::now();
         serving.await.unwrap();
         assert_eq!(stalled_at.elapsed().as_secs(), WRITE_TIMEOUT.as_secs());
@@ -556,6 +606,7 @@ mod tests {
         let (mut probe, _serving) = connect(&connections, "GET /ready HTTP/1.1\r\n\r\n").await;
         let served = response(&mut probe).await;
         assert!(served.starts_with("HTTP/1.1 200") && served.contains("connection: close"), "{served}");
+
         let rejected = response(&mut other).await;
         assert!(rejected.starts_with("HTTP/1.1 429") && rejected.contains("retry-after: 1"), "{rejected}");
     }

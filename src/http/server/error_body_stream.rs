@@ -69,6 +69,7 @@ fn with_error_body(head: &[u8]) -> Option<Bytes> {
     let (before, after) = std::str::from_utf8(head).ok()?.split_once("content-length: 0\r\n")?;
     let body = error_body(ErrorCode::TooLarge.as_str(), message);
     let head = format!("{before}content-type: application/json\r\ncontent-length: {}\r\n{after}", body.len());
+
     Some([head.as_bytes(), &body].concat().into())
 }
 
@@ -77,6 +78,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ErrorBodyStream<S> {
         if buffer.remaining() <= READ_MAX_BYTES {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
+
         Pin::new(&mut (&mut self.stream).take(READ_MAX_BYTES as u64)).poll_read(cx, buffer)
     }
 }
@@ -86,6 +88,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorBodyStream<S> {
         if self.intercept(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
+
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -97,6 +100,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorBodyStream<S> {
         if let [only] = slices {
             return self.poll_write(cx, only);
         }
+
         self.expects_head = false;
         Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
@@ -113,6 +117,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ErrorBodyStream<S> {
                 written => this.replacement.advance(written),
             }
         }
+
         this.expects_head = this.enabled;
         Pin::new(&mut this.stream).poll_flush(cx)
     }

@@ -175,6 +175,7 @@ pub(crate) async fn serve_with(
             () = &mut shutdown => break,
             next = next_connection(&listener, &connections) => next,
         };
+
         tasks.spawn(Arc::clone(&connections).serve(stream, slot));
     }
     connections.closing.cancel();
@@ -204,6 +205,7 @@ async fn next_connection(listener: &TcpListener, connections: &HttpConnections) 
                 if let Some(suppressed) = connections.limit_log.pass(BootClock.now()) {
                     tracing::warn!(%error, held_back = suppressed, "cannot accept an HTTP connection");
                 }
+
                 sleep(ACCEPT_RETRY_DELAY).await;
             }
         }

@@ -30,6 +30,7 @@ pub(super) fn slot_count(connections_max: usize, descriptors: Option<u64>, budge
     let by_descriptors = descriptors.and_then(|limit| usize::try_from(limit / DESCRIPTOR_DIVISOR).ok());
     let by_descriptors = by_descriptors.unwrap_or(usize::MAX).saturating_sub(SPARE_SLOTS);
     let by_memory = budget_bytes / IDLE_MEMORY_DIVISOR / if is_tls { IDLE_TLS_BYTES } else { IDLE_BYTES };
+
     connections_max.min(by_descriptors).min(by_memory).clamp(1, Semaphore::MAX_PERMITS)
 }
 
@@ -75,14 +76,17 @@ impl ConnectionSlots {
         if !slot.is_spare {
             return;
         }
+
         let mut permit = Arc::clone(&self.regular).try_acquire_owned().ok();
         for _ in 0..REPLACE_ATTEMPTS {
             if permit.is_some() || !self.close_longest_idle() {
                 break;
             }
+
             let freed = Box::pin(timeout(REPLACE_TIMEOUT, Arc::clone(&self.regular).acquire_owned()));
             permit = freed.await.ok().and_then(Result::ok);
         }
+
         if permit.is_some() {
             *slot = ConnectionSlot { _permit: permit, is_spare: false };
         }
@@ -101,10 +105,12 @@ impl ConnectionSlots {
         let _listed = {
             let mut idle = self.idle();
             idle.last_number += 1;
+
             let number = idle.last_number;
             idle.by_number.insert(number, (Instant::now(), sender));
             IdleListing { slots: self, number }
         };
+
         let _ = closed.await;
     }
 }

@@ -41,6 +41,7 @@ impl TlsFiles {
         let modified = modified_times([&certificate, &key]);
         let acceptor = load(&certificate, &key)?;
         let current = Mutex::new(LoadedTls { acceptor, modified, checked_at: Some(Instant::now()) });
+
         Ok(Self { certificate, key, current })
     }
 
@@ -55,6 +56,7 @@ impl TlsFiles {
             let files = Arc::clone(self);
             let _ = timeout(RELOAD_WAIT, tokio::task::spawn_blocking(move || files.reload_if_changed())).await;
         }
+
         self.current().acceptor.clone()
     }
 
@@ -64,7 +66,9 @@ impl TlsFiles {
         let has_changed = modified != self.current().modified;
         let loaded = has_changed.then(|| load(&self.certificate, &self.key));
         let mut current = self.current();
+
         current.checked_at = Some(Instant::now());
+
         match loaded {
             Some(Ok(acceptor)) => (current.acceptor, current.modified) = (acceptor, modified),
             // Perhaps only one of the two files has been replaced so far. The next check tries again.
@@ -86,6 +90,7 @@ fn load(certificate: &Path, key: &Path) -> Result<TlsAcceptor, String> {
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key));
+
     let mut config =
         config.map_err(|error| format!("cannot use certificate '{}' with its key: {error}", certificate.display()))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

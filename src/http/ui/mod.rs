@@ -50,6 +50,7 @@ pub(super) fn respond<B>(request: &Request<B>) -> Option<Response> {
         let mut lines = request.headers().get_all(header::ACCEPT).iter();
         lines.any(|line| line.to_str().is_ok_and(|types| types.contains("text/html")))
     };
+
     match request.uri().path() {
         _ if !matches!(*request.method(), Method::GET | Method::HEAD) => None,
         "/" if accepts_html() => Some(redirect("./ui")),
@@ -71,6 +72,7 @@ fn asset(path: &str) -> Option<Response> {
         Some((_, "svg")) => "image/svg+xml",
         _ => "text/html; charset=utf-8",
     };
+
     let headers = [
         (header::CONTENT_TYPE, content_type),
         (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -78,6 +80,7 @@ fn asset(path: &str) -> Option<Response> {
         // An upgrade changes the files and keeps their names.
         (header::CACHE_CONTROL, "no-cache"),
     ];
+
     Some((headers, *content).into_response())
 }
 

@@ -59,6 +59,7 @@ mod tests {
                 MAX_PAYLOAD_BYTES,
                 partitions,
             );
+
             let total = |bytes: usize| bytes * usize::from(count);
             assert!(
                 total(bounds.log_bytes) <= TOTAL_LOG_BYTES && total(bounds.pinned_max_bytes) <= TOTAL_PINNED_BYTES,

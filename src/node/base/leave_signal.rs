@@ -17,6 +17,7 @@ impl LeaveSignal {
         if permanent && !self.requested.is_cancelled() {
             self.permanent.cancel();
         }
+
         self.requested.cancel();
     }
 

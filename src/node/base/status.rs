@@ -273,6 +273,7 @@ impl Status {
                 learner: learner.clone(),
             })
         });
+
         let waiting = |(partition, wait): (PartitionId, &LossWait)| WaitingPartition { partition, waits: wait.clone() };
         StatusAnswer {
             node: self.node.clone(),

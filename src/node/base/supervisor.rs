@@ -90,17 +90,21 @@ impl Supervisor {
                 Ok(Err(reason)) => reason,
                 Err(_) => "panicked".to_owned(),
             };
+
             let now = self.clock.now();
             restarts.push_back(now);
             restarts.retain(|failed_at| now.since(*failed_at) < RESTART_WINDOW);
+
             if restarts.len() > MAX_RESTARTS {
                 let reason = format!(
                     "task '{name}' failed {} times within {RESTART_WINDOW:?}, last error: {reason}",
                     restarts.len()
                 );
+
                 let _ = self.inputs.send(Input::GiveUp(reason)).await;
                 return;
             }
+
             let count = u32::try_from(restarts.len()).unwrap_or(u32::MAX);
             self.events.emit(Event::TaskRestarted { task: name, reason, restarts: count });
             tokio::time::sleep(BASE_BACKOFF * 2u32.pow(count)).await;
@@ -125,6 +129,7 @@ mod tests {
         let (inputs, receiver) = mpsc::channel(8);
         let clock = Arc::new(ManualClock::default());
         let events = EventSender::new(NodeName::new("n").unwrap());
+
         (Supervisor::new(Process::real(), CancellationToken::new(), clock.clone(), inputs, events), receiver, clock)
     }
 
@@ -133,13 +138,16 @@ mod tests {
         let (supervisor, mut inputs, _) = supervisor();
         let mut events = supervisor.events.subscribe();
         supervisor.supervise("broken", || async { panic!("on purpose") });
+
         let input = tokio::time::timeout(Duration::from_secs(10), inputs.recv()).await.unwrap().unwrap();
         assert!(matches!(&input, Input::GiveUp(reason) if reason.contains("'broken'")), "{input:?}");
+
         let mut restarts = Vec::new();
         while let Ok(event) = events.try_recv() {
             let Event::TaskRestarted { task: "broken", restarts: count, .. } = *event else { panic!("{event:?}") };
             restarts.push(count);
         }
+
         assert_eq!(restarts, [1, 2, 3]);
         supervisor.close(Duration::from_secs(1)).await;
     }
@@ -151,14 +159,17 @@ mod tests {
         supervisor.supervise_until(ended.clone(), "superseded", std::future::pending);
         supervisor.supervise("other", std::future::pending);
         assert_eq!(supervisor.tracker.len(), 2);
+
         ended.cancel();
         let one_left = async {
             while supervisor.tracker.len() > 1 {
                 tokio::task::yield_now().await;
             }
         };
+
         tokio::time::timeout(Duration::from_secs(10), one_left).await.unwrap();
         assert!(inputs.try_recv().is_err());
+
         supervisor.close(Duration::from_secs(1)).await;
     }
 
@@ -174,9 +185,11 @@ mod tests {
                 run_sender.send(()).await.map_err(|error| error.to_string())
             }
         });
+
         for _ in 0..6 {
             tokio::time::timeout(Duration::from_secs(5), runs.recv()).await.unwrap().unwrap();
         }
+
         assert!(inputs.try_recv().is_err());
         supervisor.close(Duration::from_secs(1)).await;
     }

@@ -28,6 +28,7 @@ impl Withdrawal {
             number = request.number + u64::from(request.reason.is_none());
             *request = WithdrawalRequest { number, reason: Some(reason) };
         });
+
         async move { drop(completed.wait_for(|completed| *completed >= number).await) }
     }
 

@@ -84,6 +84,7 @@ impl Executor {
                 if self.parts.timing.is_margin_low(self.gate.margin()) {
                     self.replicas.slow_down_full_syncs();
                 }
+
                 self.gate.open_until(until);
             }
             Action::CloseGate => self.gate.close(),
@@ -128,6 +129,7 @@ impl Executor {
         if self.pending_routes.is_empty() {
             return;
         }
+
         let changes = std::mem::take(&mut self.pending_routes);
         let partitions: Vec<PartitionId> = changes.iter().map(|(partition, _)| *partition).collect();
         self.table.update(changes);
@@ -137,6 +139,7 @@ impl Executor {
     /// Publishes the changes batched during one iteration of the session loop.
     pub(super) fn end_iteration(&mut self, has_queued_inputs: bool) {
         self.publish_routes();
+
         // Each update lists all partitions, so publish once at the end of a burst.
         if !has_queued_inputs && std::mem::take(&mut self.partitions_changed) {
             self.publish_partitions();
@@ -164,16 +167,20 @@ impl Executor {
         let position = self.position.clone();
         let is_own_lease = matches!(&write.key, Key::Lease(node) if *node == self.me.node);
         let inputs = self.ingress.inputs.clone();
+
         self.spawn_input(async move {
             let store = if is_heartbeat { &parts.heartbeat_store } else { &parts.store };
+
             if let Some(partition) = subscribe_to.filter(|_| guard::holds(Guard::SubscribeFirst))
                 && let Err(error) = subscriptions.open_partition(&parts.ring, partition).await
             {
                 // Nothing was written. The machine retries, as for any write with an unknown outcome.
                 return Input::Cas { op: write.op, result: Err(CasError::Unknown(error.to_string())) };
             }
+
             let result = store.cas(&write.key.text(), write.expected, write.record.encode(), write.timeout).await;
             _ = result.as_ref().map(|revision| position.saw(*revision));
+
             // An earlier renewal may have succeeded unacknowledged. Read the lease's revision now, because the watch
             // can take longer than a lease to deliver it.
             if is_own_lease && result == Err(CasError::Conflict) {
@@ -188,10 +195,12 @@ impl Executor {
                 )
                 .await;
             }
+
             // Only in tests that disable the guard.
             if let Some(partition) = subscribe_to.filter(|_| !guard::holds(Guard::SubscribeFirst)) {
                 let _ = subscriptions.open_partition(&parts.ring, partition).await;
             }
+
             Input::Cas { op: write.op, result }
         });
     }
@@ -203,15 +212,18 @@ impl Executor {
             epoch,
             incarnation: self.me.incarnation,
         };
+
         let validity = Validity::new(Arc::clone(&self.gate));
         let grant = Grant::new(partition, token, Arc::clone(&validity));
         self.grants.insert(partition, (grant.clone(), validity));
+
         grant
     }
 
     fn serve(&mut self, partition: PartitionId, epoch: Epoch) {
         self.publish_routes();
         self.received_state.remove(&partition);
+
         match self.grants.get(&partition) {
             Some((grant, validity)) if grant.epoch() == epoch => {
                 validity.mark_started();
@@ -229,6 +241,7 @@ impl Executor {
     fn publish_partitions(&self) {
         let mut partitions: Vec<PartitionId> = self.grants.keys().copied().collect();
         partitions.sort_unstable();
+
         for operation in self.hooks.service().operations() {
             self.ingress.micro.set_data(operation, serde_json::json!({ "partitions": partitions }));
         }
@@ -241,6 +254,7 @@ impl Executor {
                 outgoing.stop.cancel();
             }
         }
+
         let grants: Result<Vec<Grant>, String> =
             owned.iter().map(|(partition, epoch)| self.begin_grant(*partition, *epoch, origin)).collect();
         let partitions: Vec<PartitionId> = owned.iter().map(|(partition, _)| *partition).collect();
@@ -251,6 +265,7 @@ impl Executor {
         let work = async move {
             if resumes { hooks.resume(grants?).await } else { hooks.own(grants?, transferred?, &*clock).await }
         };
+
         let call = self.hooks.enqueue(&partitions, work);
         self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
@@ -262,14 +277,17 @@ impl Executor {
             let issued = self.grants.get(&partition).map(|(grant, _)| grant).filter(|grant| grant.epoch() == epoch);
             return Ok(issued.cloned().unwrap_or_else(|| self.new_grant(partition, epoch)));
         }
+
         // After a takeover, recovery has already created the leader for this epoch.
         let leader = match self.replicas.leader(partition, epoch) {
             Some(leader) => leader,
             None => self.lead(partition, epoch, origin)?,
         };
+
         let Some((grant, _)) = self.grants.get_mut(&partition) else {
             return Err("this node no longer owns the partition".to_owned());
         };
+
         *grant = grant.clone().with_log(Arc::new(LeaderChangeLog(leader)));
         Ok(grant.clone())
     }
@@ -282,6 +300,7 @@ impl Executor {
             Origin::Switch | Origin::Abandoned => InitialState::Replica,
             Origin::Initial | Origin::Takeover => InitialState::None,
         };
+
         let grant = self.new_grant(partition, epoch);
         self.replicas.lead(&grant, initial_state)
     }
@@ -300,6 +319,7 @@ impl Executor {
     fn await_replicas(&mut self, partition: PartitionId, epoch: Epoch) {
         let stop = CancellationToken::new();
         self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), summary: Arc::default() });
+
         let leader = self.replicas.leader(partition, epoch);
         self.spawn_input(async move {
             let result = match leader {
@@ -308,7 +328,9 @@ impl Executor {
                 }
                 None => Err(NotCommitted),
             };
+
             let result = result.map_err(|_| "the partition's replicas could not be brought up to date".to_owned());
+
             // Zero bytes were transferred.
             Input::Transferred { partition, epoch, result: result.map(|_| 0) }
         });
@@ -320,13 +342,16 @@ impl Executor {
         if let Some(task) = self.leave_tasks.remove(&partition) {
             task.cancel();
         }
+
         if self.grants.get(&partition).is_some_and(|(grant, _)| grant.epoch() < epoch) {
             self.end_grant(partition);
         }
+
         // A draining node keeps even unassigned replicas if it will save them for its next process.
         if is_assigned || self.replicas.retains_replicas() {
             return self.replicas.follow(partition, epoch);
         }
+
         match self.replicas.drop_unwanted(partition, epoch) {
             DropDecision::Keep => {}
             DropDecision::Drop => self.end_grant(partition),
@@ -341,6 +366,7 @@ impl Executor {
         let table = self.table.clone();
         let replicas = Arc::clone(&self.replicas);
         let stop = CancellationToken::new();
+
         self.leave_tasks.insert(partition, stop.clone());
         self.supervisor.spawn(async move {
             let owner = || table.route(partition).filter(|route| route.epoch == epoch).map(|route| route.owner);
@@ -351,9 +377,11 @@ impl Executor {
     /// Revokes the partition's grant and cancels its transfers.
     fn end_grant(&mut self, partition: PartitionId) {
         self.received_state.remove(&partition);
+
         if let Some(outgoing) = self.transfers.remove(&partition) {
             outgoing.stop.cancel();
         }
+
         if let Some((_, validity)) = self.grants.remove(&partition) {
             validity.revoke();
             self.partitions_changed = true;
@@ -373,7 +401,9 @@ impl Executor {
             }
             _ => Err(format!("this node does not have the state of partition {partition} for epoch {epoch}")),
         };
+
         let transferred: Result<Vec<_>, String> = owned.iter().map(find).collect();
+
         // With no chunks, there is nothing to restore.
         transferred.map(|states| states.into_iter().filter(|(_, transferred)| !transferred.chunks.is_empty()).collect())
     }
@@ -385,9 +415,11 @@ impl Executor {
             .filter_map(|partition| self.grants.get(partition))
             .map(|(grant, _)| grant.clone())
             .collect();
+
         let hooks = Arc::clone(&self.hooks);
         let work = async move { hooks.release(grants, reason).await };
         let call = self.hooks.enqueue(&partitions, work);
+
         self.spawn_input(async move { Input::Hook { op, result: call.await } });
     }
 
@@ -397,9 +429,11 @@ impl Executor {
             let result = Err("this node no longer owns the partition".to_owned());
             return self.send_input(Input::Transferred { partition, epoch, result });
         };
+
         let stop = CancellationToken::new();
         let summary = Arc::new(Mutex::new(None));
         self.transfers.insert(partition, OutgoingTransfer { stop: stop.clone(), summary: Arc::clone(&summary) });
+
         let bus = Arc::clone(&self.parts.bus);
         let service = Arc::clone(self.hooks.service());
         let subject = subject::node(&self.parts.ring, to);
@@ -408,17 +442,20 @@ impl Executor {
         let timing = self.parts.timing.clone();
         let activity = self.transfer_activity.clone();
         let window = self.replicas.chunk_window(to);
+
         let work = async move {
             let sending =
                 transfer::send(&*bus, &*service, &grant, &*clock, &timing, &subject, stream, &activity, &window);
             catch_panic(sending).await.map_err(|panic| format!("{SNAPSHOT_FAILED}{panic}")).and_then(|result| result)
         };
+
         let call = self.hooks.enqueue(&[partition], stop.run_until_cancelled_owned(work));
         self.spawn_input(async move {
             let result = call.await.unwrap_or_else(|| Err("the transfer was cancelled".to_owned())).map(|completed| {
                 *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Some(completed);
                 completed.bytes
             });
+
             Input::Transferred { partition, epoch, result }
         });
     }
@@ -428,17 +465,21 @@ impl Executor {
         if self.parts.service.replicates() && !offer.replicas.is_empty() {
             return self.send_handoff(to, offer);
         }
+
         let summary = self.transfers.get(&offer.partition).map(|outgoing| Arc::clone(&outgoing.summary));
         let summary = summary.and_then(|summary| *summary.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
         let Offer { partition, epoch, revision, from, replicas } = offer;
+
         let Some(TransferSummary { stream, chunks, created_at, .. }) = summary else {
             let reason = "this node no longer has a record of the transfer".to_owned();
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
+
         let age = self.parts.clock.now().since(created_at);
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
         let head = OfferHead { partition, epoch, revision, from, stream, chunks, age_ms };
         let payload = if replicas.is_empty() { &[] } else { transfer::KEEPS_STATE };
+
         self.spawn_offer(to, Intent::Offer, partition, epoch, head, payload);
     }
 
@@ -449,6 +490,7 @@ impl Executor {
             let reason = "this node no longer leads the partition's replication".to_owned();
             return self.send_input(Input::OfferRefused { partition, epoch, reason });
         };
+
         let head = HandoffHeader { partition, epoch, revision, from, tail, replicas };
         self.spawn_offer(to, Intent::Switch, partition, epoch, head, &[]);
     }
@@ -466,6 +508,7 @@ impl Executor {
         let bus = Arc::clone(&self.parts.bus);
         let inputs = self.ingress.inputs.clone();
         let subject = subject::node(&self.parts.ring, to);
+
         self.supervisor.spawn(async move {
             if let Err(reason) = transfer::offer(&*bus, &subject, intent, &head, payload, OFFER_TIMEOUT).await {
                 let _ = inputs.send(Input::OfferRefused { partition, epoch, reason }).await;
@@ -478,11 +521,13 @@ impl Executor {
         else {
             return;
         };
+
         if result.is_ok()
             && let Some(transferred) = transferred
         {
             self.received_state.insert(partition, (epoch.next(), transferred));
         }
+
         let bus = Arc::clone(&self.parts.bus);
         self.supervisor.spawn(async move {
             let message = Message { subject, payload: seal_verdict(&result), ..Message::default() };
@@ -494,12 +539,15 @@ impl Executor {
     /// Drops the partition's local data. `known_epoch` is the latest known owner epoch.
     fn discard(&mut self, partition: PartitionId, known_epoch: Epoch) {
         self.end_grant(partition);
+
         if !guard::holds(Guard::DiscardAfterLoss) {
             return;
         }
+
         if self.parts.service.replicates() {
             return self.replicas.drop_replica(partition, known_epoch);
         }
+
         self.hooks.discard(&self.parts.process, partition);
     }
 
@@ -510,11 +558,13 @@ impl Executor {
         let parts = Arc::clone(&self.parts);
         let epochs = self.table.epochs();
         let ingress = Arc::clone(&self.ingress);
+
         self.spawn_input(async move {
             subscriptions.unsubscribe_all().await;
             let peers = peers.iter().filter(|_| guard::holds(Guard::Farewell));
             let notifications =
                 peers.map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
+
             futures::future::join_all(notifications).await;
             ingress.finish_queries().await;
             Input::LetGone
@@ -527,6 +577,7 @@ impl Executor {
         self.gate.close();
         self.subscriptions.stop().await;
         self.ingress.server.close(SERVER_CLOSE_TIMEOUT).await;
+
         // Make sure that the last responses reach the NATS server before the connection closes.
         let _ = self.parts.bus.flush().await;
     }

@@ -104,9 +104,12 @@ impl NodePersistence {
             ring_file_lock: Arc::default(),
             alert,
         };
+
         let Some(folder) = folder else { return Ok((persistence, None)) };
+
         let dir = Arc::new(persistence.lock(&folder).await?);
         persistence.dir = Some(Arc::clone(&dir));
+
         let ring_file = persistence.blocking(move |parts| RingFile::read(&dir, parts)).await?;
         Ok((persistence, ring_file))
     }
@@ -118,16 +121,19 @@ impl NodePersistence {
             if let Some(dir) = self.blocking(move |parts| DataDir::try_lock(parts, &task_folder)).await? {
                 return Ok(dir);
             }
+
             let waited = self.parts.clock.now().since(started_at);
             if waited >= LOCK_WAIT_WHILE_LIVE
                 && let Ok(Some(Lease { state: LeaseState::Live, incarnation, .. })) = self.last_lease().await
             {
                 return Err(DataDirError::InUse(NodeId { node: self.parts.node.clone(), incarnation }));
             }
+
             if waited >= LOCK_WAIT {
                 let reason = format!("another process with this node's name has locked {}", folder.display());
                 return Err(io::Error::other(reason).into());
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -151,6 +157,7 @@ impl NodePersistence {
         if self.dir.is_none() {
             return Ok(LeasesAtStart::default());
         }
+
         let mut leases = LeasesAtStart::default();
         for update in read_records(&*self.parts.store, WatchScope::AllLeases).await? {
             match (update.key, update.record) {
@@ -159,6 +166,7 @@ impl NodePersistence {
                 _ => {}
             }
         }
+
         Ok(leases)
     }
 
@@ -176,9 +184,11 @@ impl NodePersistence {
         backup: &MetadataBackup,
     ) -> io::Result<RetainedReplicas> {
         let Some(dir) = self.dir.clone() else { return Ok(RetainedReplicas::default()) };
+
         let was = previous_membership.map(|membership| membership.was);
         let known_incarnations = [lease.as_ref().map(|lease| lease.incarnation), was];
         let voided = agreed.voided.iter().find(|id| id.node == self.parts.node).map(|id| id.incarnation.id);
+
         let options = DataDirOptions {
             wal_enabled: self.checkpoint_interval.is_some(),
             previous: PreviousIncarnation { lease, start: was.map(|was| was.start), voided },
@@ -186,18 +196,22 @@ impl NodePersistence {
             other_leases,
             alert: self.alert.clone(),
         };
+
         let shape = agreed.shape.clone();
         let alert = self.alert.clone();
         let load = move |parts: &NodeParts| {
             data_dir::load(&dir, parts, &shape, options).inspect(|_| report_unused(&dir, &alert))
         };
+
         let Loaded { replicas, wal, files } = self.blocking(load).await?;
         (self.wal, self.loaded_files) = (wal.map(Arc::new), files.map(Arc::new));
+
         let saved_by = known_incarnations.into_iter().flatten().find(|known| Some(known.id) == replicas.incarnation());
         if let Some(incarnation) = saved_by {
             let saved_by = NodeId { node: self.parts.node.clone(), incarnation };
             last_write::rejoin_sets(&*self.parts.store, &saved_by, &replicas.versions()).await;
         }
+
         Ok(replicas)
     }
 }
@@ -212,11 +226,13 @@ impl NodePersistence {
         view: watch::Receiver<IncarnationView>,
     ) -> T {
         let Some(dir) = &self.dir else { return incarnation.await };
+
         let poller = MachinePoller { view, ended: CancellationToken::new() };
         let incarnation = async {
             let _end_guard = poller.ended.drop_guard_ref();
             incarnation.await
         };
+
         // Separate futures, so that renewals are recorded while the others wait for the disk.
         let (outcome, (), (), ()) = tokio::join!(
             incarnation,
@@ -224,6 +240,7 @@ impl NodePersistence {
             self.update_ring_file(agreed, &poller),
             self.follow_loaded_files(dir, &poller),
         );
+
         outcome
     }
 
@@ -240,6 +257,7 @@ impl NodePersistence {
     /// Rewrites the ring file whenever its content changes, until the incarnation ends.
     async fn update_ring_file(&self, agreed: &AgreedMeta, poller: &MachinePoller) {
         let Some(interval) = self.checkpoint_interval else { return };
+
         let mut saved_version = None;
         loop {
             let changed = |machine: &Machine| {
@@ -248,7 +266,9 @@ impl NodePersistence {
                 let version = Some((machine.id()?, machine.backup_version(), period));
                 (version != saved_version).then(|| (version, machine.previous_membership(), machine.backup()))
             };
+
             let Some((version, previous_membership, backup)) = poller.next(changed).await else { return };
+
             let is_written = poller.finish(self.write_ring_file(agreed, previous_membership, backup)).await;
             saved_version = version.filter(|_| is_written == Some(true));
         }
@@ -262,15 +282,18 @@ impl NodePersistence {
         backup: MetadataBackup,
     ) -> bool {
         let (Some(dir), alert) = (self.dir.clone(), self.alert.clone()) else { return false };
+
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let meta = Meta { nonce, generation, partitions, key_hash };
         let highest_revision = agreed.position.get();
         let file = RingFile { meta, highest_revision, previous_membership, backup };
         let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
+
         let write = move || {
             let _guard = guard;
             file.write(&dir, &alert)
         };
+
         self.parts.process.run_blocking(write).await.unwrap_or(false)
     }
 
@@ -286,6 +309,7 @@ impl NodePersistence {
                     let machine = machine.lock();
                     Some((machine.id()?, machine.backup()))
                 });
+
                 let Some(((me, claims), replicas)) = state.zip(replicas) else { continue };
                 if files.observe(&me, &claims, |partition| replicas.replaced_at(partition)) {
                     // With the log, a replica that was used is on disk already.
@@ -293,6 +317,7 @@ impl NodePersistence {
                 }
             }
         }
+
         while self.alert.unused_files().is_some() && poller.sleep(UNUSED_CHECK_INTERVAL).await.is_some() {
             let dir = Arc::clone(dir);
             let alert = self.alert.clone();
@@ -310,12 +335,14 @@ impl NodePersistence {
 
     async fn update_loaded_files(&self, is_saved_again: bool) {
         let Some((dir, files)) = self.dir.clone().zip(self.loaded_files.clone()) else { return };
+
         let alert = self.alert.clone();
         let update = move |_: &NodeParts| {
             let updated = files.update(&dir, is_saved_again);
             report_unused(&dir, &alert);
             updated
         };
+
         if let Err(error) = self.blocking(update).await {
             tracing::warn!(%error, "cannot tidy up the files loaded at startup; they stay in the data directory");
         }
@@ -329,7 +356,9 @@ impl NodePersistence {
         if let Some(wal) = self.wal.clone() {
             let _ = self.parts.process.run_blocking(move || wal.close()).await;
         }
+
         drop(self.ring_file_lock.lock().await);
+
         // This follows any update that is still running.
         self.update_loaded_files(self.wal.is_some()).await;
     }
@@ -337,10 +366,13 @@ impl NodePersistence {
     /// Removes the persisted state after a permanent leave, so that no later process resumes from it.
     pub(super) async fn remove_files(&self) {
         let Some(dir) = self.dir.clone() else { return };
+
         self.close().await;
+
         if let Err(error) = self.blocking(move |_| data_dir::remove_files(&dir)).await {
             tracing::error!(%error, "cannot remove an outdated file: delete it before the next start");
         }
+
         self.conclude_loaded_files(|_| true, &BTreeSet::new()).await;
     }
 
@@ -355,6 +387,7 @@ impl NodePersistence {
     /// be saved, or one that no running node holds could not.
     pub(super) async fn save(&self, agreed: &AgreedMeta, state: FinalState) -> bool {
         let Some(dir) = self.dir.clone() else { return true };
+
         let FinalState { incarnation, replicas, previous_membership, backup } = state;
         let held = replicas.partitions();
         let versions = replicas.versions();
@@ -363,6 +396,7 @@ impl NodePersistence {
         let wal = self.wal.clone();
         let shape = agreed.shape.clone();
         let task_last_replicas = last_replicas.clone();
+
         let write = move |parts: &NodeParts| {
             Ok(match wal {
                 Some(wal) => wal.finish(parts, &shape, &replicas),
@@ -371,24 +405,30 @@ impl NodePersistence {
                 }
             })
         };
+
         let record_last_writes = async {
             if let Some(me) = incarnation.and_then(|incarnation| backup.releaser(incarnation)) {
                 last_write::record(&*self.parts.store, me, &versions).await;
             }
         };
+
         let (written, ()) = tokio::join!(self.blocking(write), record_last_writes);
         let unsaved = written.unwrap_or_else(|error| {
             tracing::error!(%error, "saving replicas to disk did not complete");
             held.clone()
         });
+
         if incarnation.is_some() || self.wal.is_some() {
             self.write_ring_file(agreed, previous_membership, backup).await;
         }
+
         let lost = if unsaved == held { unsaved.clone() } else { &unsaved & &last_replicas };
         self.conclude_loaded_files(|partition| held.contains(&partition) && !unsaved.contains(&partition), &lost).await;
+
         if !lost.is_empty() {
             tracing::error!(copies = lost.len(), "the drain could not save replicas that the next start needs");
         }
+
         lost.is_empty()
     }
 }

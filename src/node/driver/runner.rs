@@ -130,20 +130,25 @@ impl NodeRunner {
         ring_file: Option<RingFile>,
     ) -> Result<(), NodeError> {
         let Some(mut carried) = self.load(&agreed, ring_file).await? else { return Ok(()) };
+
         // The partition count is the same in every generation.
         let hooks = Hooks::new(Arc::clone(&self.parts.service), agreed.shape.partitions);
         let left = loop {
             let session = Box::pin(self.new_session(&agreed, &carried, &hooks).run());
             let outcome = self.persistence.run_with(session, &agreed, self.view.subscribe()).await;
+
             if self.has_outdated_files() {
                 tracing::warn!("replicas on disk ignored: other nodes saw this node run after they were saved");
                 self.persistence.reject_loaded_files().await;
                 RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
             }
+
             if let Err(error) = self.apply_withdrawal(&hooks, &agreed.shape).await {
                 break Err(error);
             }
+
             carried = self.carry_over(&agreed.shape, &carried);
+
             match outcome {
                 IncarnationOutcome::Left => break Ok(()),
                 IncarnationOutcome::DrainIncomplete => break Err(NodeError::DrainIncomplete),
@@ -156,26 +161,32 @@ impl NodeRunner {
                 // would wait for it.
                 IncarnationOutcome::StoreReset(reason) => {
                     tracing::warn!(reason, "ring metadata was lost or rolled back; resuming under a new generation");
+
                     // Other nodes act on the lost metadata until they see the new generation, so do not wait for the
                     // service to free its data first.
                     let freeing = RetainedReplicas::free_unusable(&self.retained, &*self.parts.service);
                     let (first_agreement, ()) = tokio::join!(self.agree_after_reset(&agreed.shape, &carried), freeing);
+
                     // Agree again: the store may have been replaced again while no watch was open.
                     let agreement = match first_agreement {
                         Ok(Some(_)) => self.agree_after_reset(&agreed.shape, &carried).await,
                         ended => ended,
                     };
+
                     let Ok(Some(next)) = agreement else { break agreement.map(drop).map_err(NodeError::from) };
+
                     if let Some(reason) = self.void_reason(&agreed.shape, &next, &carried) {
                         tracing::warn!("{reason}; dropping this node's data");
                         RetainedReplicas::drop_all(&self.retained, &*self.parts.service).await;
                         carried = CarriedState::default();
                     }
+
                     self.ring_identity.set(next.shape.clone());
                     agreed = next;
                 }
             }
         };
+
         let is_saved = match &left {
             Ok(()) if self.leave.is_permanent() => {
                 self.persistence.remove_files().await;
@@ -191,6 +202,7 @@ impl NodeRunner {
                 false
             }
         };
+
         left.and(if is_saved { Ok(()) } else { Err(NodeError::DrainIncomplete) })
     }
 
@@ -198,19 +210,24 @@ impl NodeRunner {
     async fn apply_withdrawal(&mut self, hooks: &Hooks, shape: &RingShape) -> Result<(), NodeError> {
         let request = self.withdrawal.latest();
         let timing = &self.parts.timing;
+
         if request.number == self.withdrawal_in_force.number {
             return Ok(());
         }
+
         let machine = self.view.borrow().machine.clone();
+
         // The incarnation's gate is closed for good, so others need not wait for its lease. On failure, it expires.
         if let Some(id) = machine.and_then(|machine| machine.lock().id()) {
             let _ = tokio::time::timeout(timing.lease, end_lease(&*self.parts.store, &id, timing.lease / 2)).await;
         }
+
         let partitions: Vec<_> = shape.partitions.ids().collect();
         let drop_state = hooks.enqueue(&partitions, RetainedReplicas::drop_all(&self.retained, &*self.parts.service));
         tokio::time::timeout(timing.hook_limit, drop_state).await.map_err(|_| NodeError::HookHung)?;
         self.withdrawal.complete(request.number);
         self.withdrawal_in_force = request;
+
         Ok(())
     }
 
@@ -227,16 +244,20 @@ impl NodeRunner {
                 Ok(leases) => break leases,
                 Err(error) => tracing::warn!(%error, "cannot check the files against this node's last lease; retrying"),
             }
+
             if self.is_leaving() {
                 return Ok(None);
             }
+
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         };
+
         let is_voided = |ring_file: &RingFile| {
             let was = ring_file.previous_membership.as_ref().map(|membership| membership.was);
             agreed.voided.iter().any(|id| id.node == self.parts.node && Some(id.incarnation) == was)
         };
+
         let ring_file =
             ring_file.filter(|ring_file| ring_file.meta.nonce == agreed.shape.nonce && !is_voided(ring_file));
         let (previous_membership, backup) =
@@ -244,6 +265,7 @@ impl NodeRunner {
         let loaded = self.persistence.load(agreed, leases, previous_membership.as_ref(), &backup).await;
         let loaded = loaded.map_err(DataDirError::Io)?;
         let incarnation_id = loaded.incarnation();
+
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = loaded;
         RetainedReplicas::free_unusable(&self.retained, &*self.parts.service).await;
         Ok(Some(CarriedState { incarnation_id, previous_membership, backup, last_renewal: Time::ZERO }))
@@ -254,6 +276,7 @@ impl NodeRunner {
         if next.shape.nonce != shape.nonce {
             return Some("a different ring with the same name has replaced this one");
         }
+
         let is_me = |id: &NodeId| id.node == self.parts.node && Some(id.incarnation.id) == carried.incarnation_id;
         next.voided.iter().any(is_me).then_some("this node started on outdated ring metadata")
     }
@@ -281,21 +304,25 @@ impl NodeRunner {
             last_renewal: Some(carried.last_renewal),
             longest_lease: self.view.borrow().longest_lease(),
         };
+
         let mut backoff = MIN_BACKOFF;
         loop {
             let agreed = match self.parts.store.ensure().await {
                 Ok(()) => meta::agree(&self.parts, Some(&known)).await,
                 Err(error) => Err(MetaError::Store(error.to_string())),
             };
+
             match agreed {
                 Err(MetaError::Store(reason) | MetaError::Refused(reason)) => {
                     tracing::warn!(reason, "cannot use the ring's bucket yet; retrying");
                 }
                 agreed => return agreed.map(Some),
             }
+
             if self.is_leaving() {
                 return Ok(None);
             }
+
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -306,6 +333,7 @@ impl NodeRunner {
         let rejoin = &self.parts.returning;
         let replicates = self.parts.service.replicates();
         let delay_if = |applies: bool, delay: Duration| if applies { delay } else { Duration::ZERO };
+
         Timing {
             returns_after_leaving: delay_if(replicates && rejoin.keep.is_some(), rejoin.delay),
             returns_after_eviction: delay_if(replicates, rejoin.evicted_delay),
@@ -317,6 +345,7 @@ impl NodeRunner {
     fn carry_over(&self, shape: &RingShape, carried: &CarriedState) -> CarriedState {
         let machine = self.view.borrow().machine.clone();
         let Some(machine) = machine else { return CarriedState::default() };
+
         let machine = machine.lock();
         let has_replicas = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
         CarriedState {
@@ -348,6 +377,7 @@ impl NodeRunner {
         let random_id = parts.chance.uuid();
         let id =
             carried.incarnation_id.map_or(random_id, |previous_id| Incarnation::inheriting_id(previous_id, random_id));
+
         Session {
             parts: Arc::clone(parts),
             shape: shape.clone(),

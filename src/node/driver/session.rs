@@ -94,13 +94,16 @@ impl Session {
         let machine = SharedMachine::new(
             Machine::new(self.node_identity.clone(), self.timing.clone(), now).with_backup(self.backup.clone()),
         );
+
         machine.lock().set_missing_replicas(RetainedReplicas::missing_from_files(&self.retained, &self.shape));
         machine.lock().set_generation_start(self.generation_start);
         machine.lock().set_saved_by(RetainedReplicas::saver(&self.retained));
         self.view.send_replace(IncarnationView { machine: Some(machine.clone()), replicas: None });
+
         let (inputs, receiver) = mpsc::channel(INPUT_CAPACITY);
         let publisher = StatePublisher::new(now, self.gates.subscribe());
         let stop = CancellationToken::new();
+
         let supervisor = Supervisor::new(
             self.parts.process.clone(),
             stop.clone(),
@@ -108,8 +111,10 @@ impl Session {
             inputs.clone(),
             self.events.clone(),
         );
+
         self.spawn_watch(&supervisor, WatchScope::Ring, WatchSlot::default(), &inputs);
         self.watch_connection(&supervisor, &inputs);
+
         let mut event_loop = SessionLoop {
             executor: None,
             lease_watch: WatchSlot::default(),
@@ -124,6 +129,7 @@ impl Session {
             gc: GcSchedule::new(now),
             publisher,
         };
+
         let outcome = event_loop.run().await;
         event_loop.close(&outcome).await;
         outcome
@@ -140,6 +146,7 @@ impl Session {
             rng: self.parts.chance.clone(),
             inputs: inputs.clone(),
         });
+
         supervisor.supervise_until(stop_watch, "watch", move || {
             let task = Arc::clone(&task);
             async move {
@@ -176,19 +183,23 @@ impl Session {
             IncarnationOutcome::StoreReset(_) => true,
             _ => false,
         };
+
         let (followers, mut unusable) = replicas.close();
         let mut retained = RetainedReplicas::default();
+
         if should_retain {
             retained = RetainedReplicas::new(&self.shape, followers);
         } else {
             unusable.extend(followers.into_keys());
         }
+
         match outcome {
             IncarnationOutcome::Evicted => discard(&*self.parts.service, unusable).await,
             // Freed later, concurrently with agreeing on the next generation.
             IncarnationOutcome::StoreReset(_) => retained = retained.with_unusable(unusable),
             _ => {}
         }
+
         *self.retained.lock().unwrap_or_else(PoisonError::into_inner) = retained;
     }
 }
@@ -221,6 +232,7 @@ impl SessionLoop {
             let first_scope = self.machine.lock().first_scope();
             self.watch_leases(first_scope);
         }
+
         let mut withdrawal_changed =
             pin!(self.session.withdrawal.after(self.session.withdrawal_in_force.number).fuse());
         let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
@@ -256,18 +268,23 @@ impl SessionLoop {
                 _ = self.receiver.recv_many(&mut batch, MAX_INPUTS_PER_ITERATION) => {}
                 () = tokio::time::sleep(sleep) => {}
             }
+
             if self.drain_requested && !was_draining {
                 self.follow_owner_syncs();
             }
+
             if self.drain_requested && self.session.parts.service.waits_for_successor() {
                 let running = self.session.router.health().reporting(self.session.parts.clock.now());
                 self.machine.lock().await_successors(running);
             }
+
             // Every step handles all due timers, so `Wake` is needed only without other input.
             if batch.is_empty() {
                 batch.push(Input::Wake);
             }
+
             self.machine.lock().record_store_revision(self.session.position.get());
+
             for input in batch.drain(..) {
                 self.explain_silence(&input);
                 let actions = self.machine.lock().step(self.session.parts.clock.now(), input);
@@ -275,14 +292,19 @@ impl SessionLoop {
                     return outcome;
                 }
             }
+
             let has_queued_inputs = !self.receiver.is_empty();
+
             if let Some(executor) = &mut self.executor {
                 executor.end_iteration(has_queued_inputs);
             }
+
             self.run_maintenance();
             let replicas = self.executor.as_ref().map(|executor| &*executor.replicas);
             let Session { parts, router, .. } = &self.session;
+
             self.publisher.poll(parts.clock.now(), &self.machine, router.table(), replicas, &*parts.service);
+
             // Wake the tasks waiting for readiness.
             self.session.view.send_modify(|_| {});
         }
@@ -323,6 +345,7 @@ impl SessionLoop {
         let Session { parts, shape, timing, .. } = &self.session;
         let parts = Arc::clone(parts);
         let machine = self.machine.clone();
+
         self.supervisor.spawn(owner_syncs::extend_drain(parts, machine, shape.partitions, timing.drain_timeout));
     }
 
@@ -344,6 +367,7 @@ impl SessionLoop {
                         let me = self.machine.lock().id();
                         self.executor = me.map(|me| self.start_serving(me));
                     }
+
                     match &mut self.executor {
                         Some(executor) => {
                             if let Action::Discard { partition } = action
@@ -351,9 +375,11 @@ impl SessionLoop {
                             {
                                 executor.replicas.reject_restored(partition);
                             }
+
                             if matches!(action, Action::Recover { .. }) {
                                 executor.replicas.facts().refresh_members(&self.machine.lock());
                             }
+
                             executor.execute(action);
                         }
                         None => self.execute_without_lease(action),
@@ -361,6 +387,7 @@ impl SessionLoop {
                 }
             }
         }
+
         None
     }
 
@@ -373,6 +400,7 @@ impl SessionLoop {
                 let store = Arc::clone(&self.session.parts.heartbeat_store);
                 let inputs = self.inputs.clone();
                 let position = self.session.position.clone();
+
                 self.supervisor.spawn(async move {
                     let result = store.cas(&key.text(), expected, record.encode(), timeout).await;
                     _ = result.as_ref().map(|revision| position.saw(*revision));
@@ -395,6 +423,7 @@ impl SessionLoop {
         let parts = &session.parts;
         let max_suspension = self.machine.lock().max_suspension();
         let gate = Gate::with_suspension(Arc::clone(&parts.clock), max_suspension);
+
         session.gates.send_replace(Arc::clone(&gate));
         let server = Server::new(ServerParts {
             me: me.clone(),
@@ -409,9 +438,11 @@ impl SessionLoop {
             notices: Arc::clone(&self.notices),
             observer: Arc::clone(&parts.observer),
         });
+
         let staging = Arc::new(Staging::new(Arc::clone(&parts.clock), parts.staging_bytes, &parts.timing));
         let replicas = self.start_replication(&me);
         session.view.send_modify(|view| view.replicas = Some(Arc::clone(&replicas)));
+
         let reads = ReplicaReads::new(
             Arc::clone(&replicas),
             Arc::clone(&gate),
@@ -420,6 +451,7 @@ impl SessionLoop {
             Arc::clone(&parts.observer),
             Arc::downgrade(&session.router),
         );
+
         session.router.set_local_replicas(Some(Arc::clone(&reads) as _));
         let ingress = Arc::new(Ingress {
             server: Arc::clone(&server),
@@ -449,9 +481,11 @@ impl SessionLoop {
             micro: self.micro_service(&me),
             malformed_throttle: Throttle::new(MALFORMED_LOG_INTERVAL),
         });
+
         server.set_micro_service(Arc::clone(&ingress.micro));
         self.listen(&me, &ingress);
         session.router.set_server(Some(Arc::clone(&server)));
+
         let executor = Executor {
             parts: Arc::clone(parts),
             shape: session.shape.clone(),
@@ -472,6 +506,7 @@ impl SessionLoop {
             replicas,
             partitions_changed: false,
         };
+
         executor.subscriptions.open_plain(&parts.ring);
         executor
     }
@@ -504,6 +539,7 @@ impl SessionLoop {
             let shape = session.shape.clone();
             let sync_wal = Arc::clone(&wal);
             let sync_parts = Arc::clone(&parts);
+
             self.supervisor.supervise("disk", move || write_log(Arc::clone(&sync_wal), Arc::clone(&sync_parts)));
             self.supervisor.supervise("snapshot writer", move || {
                 let replicas = Arc::clone(&replicas);
@@ -524,10 +560,12 @@ impl SessionLoop {
             queue_group: subject::QUEUE.to_owned(),
             metadata: BTreeMap::from([(KEY_SUBJECT.to_owned(), subject::keyed_operation(&parts.ring, name))]),
         };
+
         let metadata = BTreeMap::from([
             ("node".to_owned(), me.node.to_string()),
             ("start".to_owned(), me.incarnation.start.to_string()),
         ]);
+
         MicroService::new(ServiceInfo {
             name: parts.ring.to_string(),
             id: format!("{}-{}", me.node, me.incarnation.start),
@@ -543,19 +581,23 @@ impl SessionLoop {
         let node_subject = own_subject(&self.session.parts.ring, me);
         let bus = Arc::clone(&self.session.parts.bus);
         let reader = Arc::clone(ingress);
+
         self.supervisor.supervise("node subject", move || {
             let bus = Arc::clone(&bus);
             let ingress = Arc::clone(&reader);
             let node_subject = node_subject.clone();
+
             async move {
                 let messages = bus
                     .subscribe(&node_subject, None, SUBSCRIPTION_CAPACITY)
                     .await
                     .map_err(|error| error.to_string())?;
+
                 ingress.read_own(messages).await;
                 Ok(())
             }
         });
+
         let described = Arc::clone(ingress);
         self.supervisor.supervise("discovery", move || {
             let ingress = Arc::clone(&described);
@@ -565,6 +607,7 @@ impl SessionLoop {
                 ingress.micro.serve(&*ingress.bus, accepts_key).await.map_err(|error| error.to_string())
             }
         });
+
         let server = Arc::clone(&ingress.server);
         self.supervisor.supervise("deadlines", move || {
             let server = Arc::clone(&server);
@@ -582,12 +625,16 @@ impl SessionLoop {
     async fn close(self, outcome: &IncarnationOutcome) {
         self.session.router.set_server(None);
         self.session.router.set_local_replicas(None);
+
         let replicas = self.executor.as_ref().map(|executor| Arc::clone(&executor.replicas));
+
         if let Some(executor) = self.executor {
             executor.close().await;
         }
+
         self.session.view.send_modify(|_| {});
         self.supervisor.close(CLOSE_TIMEOUT).await;
+
         if let Some(replicas) = replicas {
             self.session.close_replicas(&replicas, outcome).await;
         }

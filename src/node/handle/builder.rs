@@ -314,24 +314,30 @@ impl NodeBuilder {
     /// [`StartError`] if a setting is invalid, NATS or the bucket is unavailable, or the node cannot join the ring.
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
+
         if let Some(folder) = self.rejoin_settings.keep.clone().filter(|_| service.replicates()) {
             check_data_dir(folder).await?;
         }
+
         let nats = self.connections().await?;
         #[allow(clippy::disallowed_methods)] // This deadline does not affect ownership.
         let deadline = Instant::now() + nats.data().startup_timeout();
         let operations: Vec<&str> = service.operations().into_iter().chain(self.queries.iter().copied()).collect();
+
         // A JetStream stream that captured the ring's subjects would reply to requests before the nodes do.
         stream_check::ensure_absent(nats.data(), &self.ring, &operations).await?;
         let partitions = usize::from(self.partitions.get()).min(REQUIRED_PARTITION_SUBSCRIPTIONS_MAX);
         nats.check_subscription_limit(FIXED_SUBSCRIPTIONS + operations.len() + partitions).await?;
+
         let store = NatsStore::open(nats.data(), &self.ring, self.kv_replicas).await?;
         let heartbeat_store = NatsStore::open(nats.heartbeat(), &self.ring, self.kv_replicas).await?;
         let journal = self.journal_retention.map(|retention| (retention, Arc::new(JournalBuffer::default())));
+
         let observer = match &journal {
             Some((_, buffer)) => Arc::new(JournalObserver { inner: self.observer, buffer: Arc::clone(buffer) }),
             None => self.observer,
         };
+
         let parts = NodeParts {
             ring: self.ring,
             node: self.node,
@@ -357,11 +363,13 @@ impl NodeBuilder {
             queries: self.queries,
             observer,
         };
+
         let ring =
             retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval)).await?;
         let self_probe =
             Arc::clone(ring.inner.self_probe.get_or_init(|| SelfProbe::new(nats.clone(), parts.ring.clone())));
         ring.spawn_background("self-probe", self_probe.run(ring.inner.view.clone(), ring.bus()));
+
         let stream = JournalStream::new(nats.data(), &parts.ring).with_replicas(self.kv_replicas);
         let reader = Journal::of(nats.data(), &parts.ring);
         let (errors, write_error) = watch::channel(None);
@@ -369,9 +377,11 @@ impl NodeBuilder {
             journal.map(|(retention, buffer)| write_journal(&ring, stream, retention, buffer, errors));
         let _ = ring.inner.journal.set(NodeJournal { reader, writer_finished, write_error });
         let mut meter = Meter::new(parts.clock.now());
+
         ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;
         tokio::spawn(reannounce(ring.downgrade()));
+
         Ok(ring)
     }
 
@@ -387,6 +397,7 @@ impl NodeBuilder {
         self.check()?;
         let nats = self.connections().await?;
         self.nats = Nats::Shared(nats.clone());
+
         Ok(nats)
     }
 
@@ -417,15 +428,19 @@ impl NodeBuilder {
     fn check(&self) -> Result<(), StartError> {
         let lease = self.timing.lease;
         let invalid = |setting, value, limit| Err(StartError::Setting { setting, value, limit });
+
         if self.weight == 0 {
             return invalid("weight", self.weight.to_string(), "1 or more");
         }
+
         if let Some(threshold) = self.degraded_above.filter(|threshold| !(f64::EPSILON..=1.0).contains(threshold)) {
             return invalid("degraded_above", threshold.to_string(), "a fraction above 0 and at most 1");
         }
+
         if self.timing.beat() < HEARTBEAT_INTERVAL_MIN {
             return invalid("timing.lease", format!("{lease:?}"), "6 ms or more; 1 s or more outside of tests");
         }
+
         Ok(())
     }
 
@@ -436,10 +451,12 @@ impl NodeBuilder {
         if given.name == defaults.name {
             options.name = format!("{} {}", self.ring, self.node);
         }
+
         let heartbeat_interval = self.timing.beat();
         if given.reconnect_delay_max == defaults.reconnect_delay_max || given.reconnect_delay_max > heartbeat_interval {
             options.reconnect_delay_max = heartbeat_interval;
         }
+
         options
     }
 
@@ -459,6 +476,7 @@ impl NodeBuilder {
                          sixth of the lease); lower their maximum reconnect delay"
                     );
                 }
+
                 Ok(connections.clone())
             }
         }
@@ -494,6 +512,7 @@ where
             }
             result => return result,
         }
+
         tokio::time::sleep(START_RETRY_DELAY).await;
     }
 }
@@ -516,8 +535,10 @@ mod tests {
             let node = NodeName::new("n").unwrap();
             NodeBuilder::new(ConnectOptions::new(["nats://localhost:4222"]), ring, node)
         };
+
         let lease = |ms| node().timing(Timing::for_lease(Duration::from_millis(ms)));
         assert!(node().check().is_ok() && lease(6).check().is_ok());
+
         let error_of = |node: NodeBuilder| node.check().unwrap_err().to_string();
         assert_eq!(error_of(node().weight(0)), "invalid weight 0: expected 1 or more");
         assert!(error_of(lease(0)).starts_with("invalid timing.lease 0ns: expected 6 ms or more"));
@@ -532,11 +553,13 @@ mod tests {
             let options = node.own_options(given);
             (options.name, options.reconnect_delay_max.as_millis())
         };
+
         let custom = |ms| ConnectOptions {
             name: "checkout".to_owned(),
             reconnect_delay_max: Duration::from_millis(ms),
             ..defaults.clone()
         };
+
         assert_eq!(used(&defaults), ("r n".to_owned(), 1000));
         assert_eq!(used(&custom(50)), ("checkout".to_owned(), 50));
         assert_eq!(used(&custom(9000)), ("checkout".to_owned(), 1000));
@@ -550,6 +573,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             if started_at.elapsed() < unreadable_for { Err(error.clone().into()) } else { Ok(()) }
         });
+
         (outcome.await.is_ok(), started_at.elapsed())
     }
 
@@ -561,8 +585,10 @@ mod tests {
         let unreadable = || MetaError::Store("no leader".to_owned());
         let (started, after) = started_after(short, long, unreadable()).await;
         assert!(started && after < short + Duration::from_secs(2), "{started} {after:?}");
+
         let (started, after) = started_after(long, short, unreadable()).await;
         assert!(!started && after < short + Duration::from_secs(2), "{started} {after:?}");
+
         let (started, after) = started_after(short, long, MetaError::Refused("not permitted".to_owned())).await;
         assert!(!started && after < Duration::from_secs(2), "{started} {after:?}");
     }

@@ -82,18 +82,23 @@ impl Ring {
         let weak = self.downgrade();
         let parts = &self.inner.parts;
         let mut monitor = Monitor::new(self, degraded_above);
+
         self.spawn_background(
             "health reports",
             receive_reports(weak.clone(), self.bus(), subject::health(&parts.ring)),
         );
+
         self.spawn_background("health monitor", async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 let Some(ring) = weak.upgrade() else { return };
+
                 let now = ring.inner.parts.clock.now();
                 let message = monitor.check(&ring, now, meter(now));
                 let bus = ring.bus();
+
                 drop(ring);
+
                 if let Some(message) = message {
                     // A lost report is soon replaced by the next.
                     let _ = bus.publish(message).await;
@@ -109,6 +114,7 @@ async fn receive_reports(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
         if let Ok(mut reports) = bus.subscribe(&subject, None, REPORT_SUBSCRIPTION_CAPACITY).await {
             while let Some(Message { payload, .. }) = reports.next().await {
                 let Some(ring) = ring.upgrade() else { return };
+
                 let report =
                     (payload.len() <= REPORT_MAX_BYTES).then(|| serde_json::from_slice::<HealthReport>(&payload));
                 if let Some(Ok(report)) = report
@@ -118,6 +124,7 @@ async fn receive_reports(ring: WeakRing, bus: Arc<dyn Bus>, subject: String) {
                 }
             }
         }
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -191,6 +198,7 @@ impl Monitor {
             let resident_bytes = Meter::resident_bytes();
             let reading =
                 ActivityReading { at: now, requests, vitals, resident_bytes, lease_margin: signals.lease_margin };
+
             (self.activity, self.reading) = (reading.since(&self.reading), reading);
         }
         let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.serving.len()).unwrap_or(1);
@@ -253,6 +261,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
     let (report, under_replicated, moves_due) = machine
         .map(|machine| (machine.brief_report(), machine.under_replicated(), machine.pending_handoffs()))
         .unwrap_or_default();
+
     let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
     RingSignals {
         serving: active.clone().map(|member| member.node.clone()).collect(),
@@ -277,11 +286,13 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
 /// Adds the node's statistics to the journal, if it writes one.
 fn record_stats(ring: &Ring, vitals: &Vitals, load: &NodeLoad) {
     let Some(journal_buffer) = ring.inner.router.journal_buffer() else { return };
+
     let status = ring.status();
     let Vitals { entries, bytes, hits, misses, evicted, .. } = vitals;
     let stats = json!({
         "cpu": load.cpu, "memory": load.memory, "owned": status.owned(), "under_replicated": status.under_replicated_here(),
         "entries": entries, "bytes": bytes, "hits": hits, "misses": misses, "evicted": evicted,
     });
+
     journal_buffer.add("figures.snapshot", stats);
 }

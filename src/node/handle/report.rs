@@ -39,11 +39,13 @@ impl Ring {
     #[cfg(feature = "http")]
     pub(crate) fn planned_moves(&self, status: &Status) -> BTreeMap<PartitionId, NodeName> {
         let Some(machine) = self.shared_machine() else { return BTreeMap::new() };
+
         let machine = machine.lock();
         let target = |PartitionStatus { partition, owner, .. }: &PartitionStatus| {
             let planned = machine.planned_owner(*partition).filter(|planned| Some(*planned) != owner.as_ref())?;
             Some((*partition, planned.clone()))
         };
+
         status.partitions.iter().filter(|partition| status.is_served(partition)).filter_map(target).collect()
     }
 
@@ -59,6 +61,7 @@ impl Ring {
         if !self.inner.shape.partitions.contains(partition) {
             return None;
         }
+
         let machine = self.shared_machine();
         machine.and_then(|machine| machine.lock().waits(partition)).map(|report| loss_wait(&report))
     }
@@ -82,6 +85,7 @@ impl Ring {
         let mut status = self.serving_status();
         let is_drain_due = self.inner.shutting_down.is_cancelled() && status.phase == Phase::Active;
         let shutting_down = is_drain_due.then(|| SHUTTING_DOWN.to_owned());
+
         status.not_ready = shutting_down.or(status.not_ready).or_else(|| self.initial_sync_reason());
         status
     }
@@ -92,9 +96,11 @@ impl Ring {
         let machine = view.machine?;
         let replicas = view.replicas?;
         let machine = machine.lock();
+
         if replicas.facts().check_initial_sync(&machine) {
             return None;
         }
+
         let awaited = machine.awaited_partitions().map_or(0, Iterator::count);
         Some(format!("syncing replicas: {awaited} of {} partitions remain", self.inner.shape.partitions.get()))
     }
@@ -110,9 +116,11 @@ impl Ring {
         let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
         let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
         let is_outside = withdrawn.is_some() || (phase == Phase::Joining && inner.withdrawal.latest().number > 0);
+
         if is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
             mark_all_failed(&mut report);
         }
+
         Status {
             ring: inner.parts.ring.clone(),
             node: inner.parts.node.clone(),
@@ -145,6 +153,7 @@ fn mark_all_failed(report: &mut MachineReport) {
     for member in report.members.iter_mut().filter(|member| matches!(member.state, "active" | "draining")) {
         (member.state, member.coordinator) = ("unreachable", false);
     }
+
     for (_, _, ownership) in report.partitions.iter_mut().filter(|(owner, ..)| owner.is_some()) {
         *ownership = OwnershipStatus::Orphaned;
     }
@@ -195,6 +204,7 @@ fn not_ready(report: &MachineReport, phase: Phase, suspended: Option<Suspended>,
         Phase::Active if !connected => "not connected to NATS",
         Phase::Active => return None,
     };
+
     Some(reason.to_owned())
 }
 
@@ -228,6 +238,7 @@ fn partitions(
     let owners = report.partitions.iter().cloned().chain(std::iter::repeat(unknown));
     let waits: BTreeMap<PartitionId, &WaitReport> =
         report.waits.iter().map(|(partition, report)| (*partition, report)).collect();
+
     let status = |(partition, (owner, epoch, ownership)): (PartitionId, (Option<NodeName>, Epoch, OwnershipStatus))| {
         let state = match ownership {
             OwnershipStatus::Unowned => PartitionState::Unowned,
@@ -236,6 +247,7 @@ fn partitions(
             OwnershipStatus::Moving => PartitionState::Moving,
             OwnershipStatus::Orphaned => PartitionState::Orphaned,
         };
+
         let replica_set = report.copies.get(partition.index()).unwrap_or(&no_replicas);
         PartitionStatus {
             partition,
@@ -253,6 +265,7 @@ fn partitions(
             waits: waits.get(&partition).map(|report| loss_wait(report)),
         }
     };
+
     ids.zip(owners).map(status).collect()
 }
 
@@ -286,6 +299,7 @@ fn short_of_memory(partition: PartitionId, manager: Option<&ReplicaManager>) -> 
         let MemoryShortage { evicted, bound_bytes } = progress.shortage?;
         Some(ShortOfMemory { node, evicted, wanted_bytes: progress.estimate().unwrap_or(progress.bytes), bound_bytes })
     };
+
     shortages.into_iter().filter_map(status).collect()
 }
 
@@ -298,5 +312,6 @@ fn moves(report: &MachineReport) -> Vec<MoveStatus> {
             elapsed: handoff.elapsed,
         })
     };
+
     report.moves.iter().filter_map(status).collect()
 }

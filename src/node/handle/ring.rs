@@ -135,6 +135,7 @@ impl Ring {
         let shape = agreed.shape.clone();
         let table = RouteTable::new(parts.ring.clone(), shape.partitions);
         let clock = Arc::clone(&parts.clock);
+
         let router = Arc::new(
             Router::new(RouterParts {
                 bus: Arc::clone(&parts.bus),
@@ -147,9 +148,11 @@ impl Ring {
             .with_process(parts.process.clone())
             .with_observer(Arc::clone(&parts.observer)),
         );
+
         let events = EventSender::new(parts.node.clone());
         let (view_sender, view) = watch::channel(IncarnationView::default());
         router.set_in_sync_lookup(in_sync_lookup(view.clone()));
+
         let (gate_sender, gates) = watch::channel(Gate::closed(Arc::clone(&clock)));
         let (commands, command_receiver) = watch::channel(NodeCommand::Run);
         let (ended_sender, ended) = watch::channel(None);
@@ -158,6 +161,7 @@ impl Ring {
         let identity = RingIdentity::new(shape.clone());
         let identity_task =
             parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone(), view.clone()));
+
         let runner = NodeRunner {
             ring_identity: identity,
             parts: Arc::clone(&parts),
@@ -173,21 +177,26 @@ impl Ring {
             retained: RetainedCell::default(),
             persistence,
         };
+
         let started = clock.now();
         let main_task = parts.process.spawn_main(runner.run(agreed, ring_file));
         parts.process.spawn(async move {
             let joined = main_task.await;
             identity_task.abort();
+
             let result = match joined {
                 Ok(Some(result)) => result,
                 Ok(None) => return,
                 Err(panic) => Err(NodeError::GaveUp(format!("the node's main loop stopped: {panic}"))),
             };
+
             ended_sender.send_replace(Some(result));
         });
+
         if parts.created_with != InitialRingSettings::default() {
             parts.process.spawn(initial_config::compare(Arc::clone(&parts), view.clone()));
         }
+
         let inner = RingInner {
             parts,
             shape,
@@ -205,6 +214,7 @@ impl Ring {
             persistence_alert,
             queries,
         };
+
         let ring = Self { inner: Arc::new(inner) };
         let _ = ring.inner.queries.ring.set(ring.downgrade());
         Ok(ring)
@@ -223,12 +233,14 @@ impl Ring {
         let mut view = self.inner.view.clone();
         loop {
             view.mark_unchanged();
+
             // Check `has_joined` first, because building a status is expensive.
             let machine = self.shared_machine();
             let joined = machine.is_some_and(|machine| machine.lock().has_joined());
             if joined && self.serving_status().not_ready.is_none() {
                 return Ok(());
             }
+
             tokio::select! {
                 biased;
                 exit = self.wait() => {
@@ -292,6 +304,7 @@ impl Ring {
         self.drain();
         let exit = self.wait().await;
         self.flush_journal().await;
+
         exit
     }
 
@@ -396,6 +409,7 @@ impl Ring {
         if !self.inner.shape.partitions.contains(partition) {
             return Vec::new();
         }
+
         let machine = self.shared_machine();
         machine.map(|machine| machine.lock().copies_report(partition).in_sync).unwrap_or_default()
     }
@@ -405,10 +419,12 @@ impl Ring {
     pub fn copies_held(&self) -> Vec<PartitionId> {
         let machine = self.shared_machine();
         let Some(machine) = machine else { return Vec::new() };
+
         let is_follower = |partition: &PartitionId| {
             // The owner comes first.
             machine.lock().copies_report(*partition).in_sync.iter().skip(1).any(|node| node == self.name())
         };
+
         self.inner.shape.partitions.ids().filter(is_follower).collect()
     }
 
@@ -465,6 +481,7 @@ impl Ring {
     pub async fn reaches_itself(&self, timeout: Duration) -> bool {
         let machine = self.shared_machine();
         let Some(me) = machine.and_then(|machine| machine.lock().id()) else { return false };
+
         let parts = &self.inner.parts;
         let subject = Intent::Status.at(&subject::node(&parts.ring, &me));
         parts.bus.request(&subject, Vec::new(), Bytes::new(), timeout).await.is_ok()

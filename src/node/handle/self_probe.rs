@@ -61,6 +61,7 @@ impl ProbeResults {
 
     fn record(&mut self, result: Result<(), &RequestError>) {
         self.probes = self.probes.saturating_add(1);
+
         match result {
             Ok(()) => (self.has_succeeded, self.failures, self.turn) = (true, 0, (self.turn + 1) % PROBED.len()),
             // A lost connection has its own report.
@@ -95,6 +96,7 @@ impl SelfProbe {
         if !self.connections.data().is_connected() {
             return None;
         }
+
         self.connections.lost_subscription(&format!("{}.", self.ring), is_optional).or_else(|| self.results().failure())
     }
 
@@ -106,6 +108,7 @@ impl SelfProbe {
                 results.has_succeeded && results.me.as_ref().is_some_and(|me| me.incarnation.start == start);
             (!is_confirmed).then(|| "no request to this node's own subject has returned yet".to_owned())
         };
+
         // A failover can put every survivor over `max_subscriptions` at once. They still serve all requests but those
         // on the subjects of some partitions, so they stay ready.
         let failure = self.failure_except(|lost| lost.starts_with(&subject::partition_prefix(&self.ring)));
@@ -121,11 +124,14 @@ impl SelfProbe {
                 let machine = machine.lock();
                 (machine.id(), machine.brief_report())
             });
+
             let me = me.filter(|_| !report.over);
             if self.results().me != me {
                 *self.results() = ProbeResults { me: me.clone(), ..ProbeResults::default() };
             }
+
             self.check_denied_publish(&*bus, &report.members).await;
+
             if let Some(me) = me {
                 connected.mark_unchanged();
                 tokio::select! {
@@ -134,6 +140,7 @@ impl SelfProbe {
                     Ok(()) = connected.changed() => continue,
                 }
             }
+
             let is_starting = self.results().is_starting();
             tokio::time::sleep(if is_starting { STARTUP_INTERVAL } else { PROBE_INTERVAL }).await;
         }
@@ -145,9 +152,11 @@ impl SelfProbe {
             let node = subject::node_with_token(&self.ring, &member.node, &member.member.incarnation.token());
             matches!(member.state, "active" | "draining") && PROBED.iter().any(|intent| intent.at(&node) == denied)
         };
+
         let denied = self.connections.data().denied_publish();
         let denied = denied.filter(|denied| members.iter().any(|member| is_subject_of(denied, member)));
         self.results().denied.clone_from(&denied);
+
         if let Some(subject) = denied {
             let message = Message { subject, payload: Bytes::from_static(LIVENESS_PROBE), ..Message::default() };
             let _ = tokio::time::timeout(PROBE_INTERVAL, bus.publish(message)).await;
@@ -158,7 +167,9 @@ impl SelfProbe {
         let subject = PROBED[self.results().turn].at(&subject::node(&self.ring, me));
         let result = bus.request(&subject, Vec::new(), Bytes::from_static(LIVENESS_PROBE), PROBE_TIMEOUT).await;
         let mut results = self.results();
+
         results.record(result.as_ref().map(drop));
+
         if let (Err(RequestError::NoResponders(_)), Some(reason)) = (&result, results.failure()) {
             self.connections.data().on_missing_subscription(&own_subject(&self.ring, me), reason);
         }
@@ -175,10 +186,12 @@ mod tests {
         let no_responders = RequestError::NoResponders("s".to_owned());
         let disconnected = BusError::Disconnected.into();
         let mut results = ProbeResults::default();
+
         let mut fails_after = |outcomes: &[Result<(), &RequestError>]| {
             outcomes.iter().for_each(|outcome| results.record(*outcome));
             results.failure().is_some()
         };
+
         assert!(!fails_after(&[Err(&no_responders); 10]), "it has not subscribed yet");
         assert!(!fails_after(&[Ok(()), Err(&timeout), Ok(()), Err(&timeout), Err(&disconnected)]));
         assert!(fails_after(&[Err(&timeout)]));

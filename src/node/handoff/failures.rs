@@ -61,12 +61,15 @@ mod tests {
             let reason = "no disk".to_owned();
             failures.observe(start, &Event::HookFailed { hook, partitions, reason });
         }
+
         let described =
             |count: usize| Some(format!("hooks failed for {count} partitions, most recently snapshot: no disk"));
         assert_eq!(failures.describe(start), described(2));
+
         for partition in [0, 1].map(PartitionId::new) {
             failures.observe(start, &Event::Owned { partition, epoch: Epoch::new(2), origin: Origin::Abandoned });
         }
+
         assert_eq!(failures.describe(start + Duration::from_secs(119)), described(1));
         assert_eq!(failures.describe(start + Duration::from_secs(120)), None);
     }

@@ -57,16 +57,19 @@ impl Hooks {
         let (done, finished) = oneshot::channel::<()>();
         let finished = finished.shared();
         let mut last_calls = self.last_calls.lock().unwrap_or_else(PoisonError::into_inner);
+
         let earlier: Vec<CallFinished> = partitions
             .iter()
             .filter_map(|partition| last_calls.get_mut(partition.index())?.replace(finished.clone()))
             .collect();
+
         drop(last_calls);
         async move {
             // A call that was dropped counts as finished.
             if guard::holds(Guard::HookOrder) {
                 join_all(earlier).await;
             }
+
             let result = work.await;
             let _ = done.send(());
             result
@@ -82,6 +85,7 @@ impl Hooks {
                 tracing::error!(%partition, %error, "the service could not discard a partition");
             }
         });
+
         process.spawn(self.shutdown.clone().run_until_cancelled_owned(call));
     }
 
@@ -97,12 +101,14 @@ impl Hooks {
                 let created_at = if guard::holds(Guard::TransferAge) { created_at } else { clock.now() };
                 let restored = run_hook(self.service.restore(grant, chunks, clock.now().since(created_at))).await;
                 restored.map_err(|reason| format!("{RESTORE_FAILED}{reason}"))?;
+
                 // Another node may own the partition by now. If not, the old owner resumes with its state.
                 if !grant.is_current() && guard::holds(Guard::NoHookWhileSuspended) {
                     return Err(format!("{RESTORE_FAILED}the node's lease lapsed during the call"));
                 }
             }
         }
+
         run_hook(self.service.on_own(&grants)).await
     }
 
@@ -154,6 +160,7 @@ mod tests {
         let partition_2 = PartitionId::new(2);
         let first = hooks.enqueue(&[partition_1, partition_2], async { order.lock().unwrap().push(1) });
         let second = hooks.enqueue(&[partition_2], async { order.lock().unwrap().push(2) });
+
         tokio::join!(second, first);
         assert_eq!(*order.lock().unwrap(), [1, 2]);
     }

@@ -55,11 +55,14 @@ impl Offers {
     pub(in crate::node) fn add(&self, offer: PendingOffer) -> OpId {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         table.total_added += 1;
+
         let op = OpId(FIRST_OFFER_OP_ID + table.total_added);
         table.pending.insert(op, offer);
+
         if table.pending.len() > MAX_PENDING_OFFERS {
             table.pending.pop_first();
         }
+
         op
     }
 

@@ -56,13 +56,16 @@ impl Staging {
         if xxh3_64(&payload) != head.checksum {
             return Err(format!("chunk {} of partition {} is corrupt", head.sequence, head.partition));
         }
+
         let now = self.clock.now();
         let mut streams = self.streams();
         streams.retain(|_, stream| now.since(stream.last_chunk_at) < self.stale_after);
+
         // Remove a replaced stream before checking the limit.
         if streams.get(&head.partition).is_some_and(|stream| stream.id != head.stream) {
             streams.remove(&head.partition);
         }
+
         // A duplicate needs no more space.
         if let Some(stream) = streams.get_mut(&head.partition)
             && stream.chunks.contains_key(&head.sequence)
@@ -70,6 +73,7 @@ impl Staging {
             stream.last_chunk_at = now;
             return Ok(());
         }
+
         let staged_bytes: usize = streams.values().map(|stream| stream.bytes).sum();
         if staged_bytes + payload.len() > self.max_bytes {
             return Err(format!(
@@ -77,11 +81,13 @@ impl Staging {
                 self.max_bytes
             ));
         }
+
         let new_stream = || StagedStream { id: head.stream, chunks: BTreeMap::new(), bytes: 0, last_chunk_at: now };
         let stream = streams.entry(head.partition).or_insert_with(new_stream);
         stream.last_chunk_at = now;
         stream.bytes += payload.len();
         stream.chunks.insert(head.sequence, StagedChunk { payload, arrived_at: now });
+
         Ok(())
     }
 
@@ -94,14 +100,17 @@ impl Staging {
         let mut streams = self.streams();
         let found = streams.get(&head.partition).filter(|stream| stream.id == head.stream);
         let count = found.map_or(0, |stream| stream.chunks.len());
+
         if count != head.chunks as usize {
             return Err(format!("only {count} of {} chunks of partition {} have arrived", head.chunks, head.partition));
         }
+
         // An offer without chunks gets here even if the buffered stream is another, abandoned one.
         let offered = streams.remove(&head.partition).filter(|stream| stream.id == head.stream);
         let chunks = offered.map(|stream| stream.chunks).unwrap_or_default();
         let created_at =
             chunks.values().next_back().map_or(created_at_per_offer, |last| last.arrived_at.min(created_at_per_offer));
+
         Ok(TransferredState { chunks: chunks.into_values().map(|chunk| chunk.payload).collect(), created_at })
     }
 }
@@ -122,6 +131,7 @@ mod tests {
         let incarnation = crate::types::Incarnation { start: 1, id: uuid::Uuid::nil() };
         let from = crate::types::NodeId { node: crate::types::NodeName::new("n").unwrap(), incarnation };
         let revision = crate::coord::Revision(1);
+
         OfferHead { partition: PartitionId::new(1), epoch: Epoch::new(1), revision, from, stream, chunks, age_ms: 0 }
     }
 
@@ -137,8 +147,10 @@ mod tests {
             let payload = [u8::try_from(sequence).unwrap()];
             staging.insert(&chunk(9, sequence, &payload), Bytes::copy_from_slice(&payload)).unwrap();
         }
+
         assert!(staging.take_complete(&offer(9, 4)).is_err(), "a chunk is missing");
         assert!(staging.take_complete(&offer(8, 3)).is_err(), "another stream");
+
         let out: Vec<u8> = staging.take_complete(&offer(9, 3)).unwrap().chunks.iter().map(|chunk| chunk[0]).collect();
         assert_eq!(out, [0, 1, 2]);
         assert!(staging.take_complete(&offer(9, 3)).is_err(), "taken already");
@@ -148,8 +160,10 @@ mod tests {
     fn corrupt_and_over_limit_chunks_are_rejected() {
         let (staging, _) = staging(4);
         assert!(staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abd")).unwrap_err().contains("corrupt"));
+
         staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
         assert!(staging.insert(&chunk(9, 1, b"de"), Bytes::from_static(b"de")).unwrap_err().contains("limit"));
+
         let duplicate = staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc"));
         assert_eq!(duplicate, Ok(()), "a duplicate needs no more space");
     }
@@ -172,6 +186,7 @@ mod tests {
             clock.advance(millis(1000));
             staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
             clock.advance(millis(offer_took_ms));
+
             // A retry after a lost acknowledgement.
             staging.insert(&chunk(9, 0, b"abc"), Bytes::from_static(b"abc")).unwrap();
             let transferred = staging.take_complete(&OfferHead { age_ms, ..offer(9, 1) }).unwrap();

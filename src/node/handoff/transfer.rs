@@ -65,6 +65,7 @@ pub(in crate::node) async fn send(
     window: &ChunkWindow,
 ) -> Result<TransferSummary, String> {
     let record_progress = || activity.record((grant.partition, grant.epoch()));
+
     // `on_release` has returned.
     record_progress();
     let max_bytes = bus.max_payload().saturating_sub(HEADER_MAX_BYTES).min(MAX_CHUNK_BYTES);
@@ -72,27 +73,33 @@ pub(in crate::node) async fn send(
     let head = ChunkHead { partition: grant.partition, epoch: grant.epoch(), stream, sequence: 0, checksum: 0 };
     let subject = Intent::Chunk.at(subject);
     let hook_limit = timing.hook_limit;
+
     let chunks = futures::stream::try_unfold(chunks, move |mut chunks| async move {
         let chunk = within_hook_limit(hook_limit, chunks.try_next()).await?;
         Ok::<_, String>(chunk.map(|chunk| (chunk, chunks)))
     });
+
     let numbered = chunks.boxed().zip(futures::stream::iter(0u32..));
     let created_at = AtomicU64::new(clock.now().as_nanos());
     let numbered = numbered.inspect(|_| created_at.store(clock.now().as_nanos(), Ordering::Relaxed));
+
     let acknowledged = numbered.map(|(chunk, sequence)| {
         let bytes = chunk.as_ref().map_or(0, Bytes::len);
         let sending = send_acknowledged(bus, &subject, ChunkHead { sequence, ..head }, chunk, timing.move_timeout);
 
         window.send(clock, bytes, sending)
     });
+
     // Empty chunks do not count, because the target's limit on staged bytes would never end a stream of them.
     let sizes = acknowledged.buffered(MAX_CHUNKS_IN_FLIGHT).inspect_ok(|bytes| {
         if *bytes > 0 {
             record_progress();
         }
     });
+
     let sizes: Vec<u64> = sizes.try_collect().await?;
     record_progress();
+
     let count = u32::try_from(sizes.len()).map_err(|_| "too many chunks".to_owned())?;
     Ok(TransferSummary {
         stream,
@@ -122,6 +129,7 @@ async fn send_acknowledged(
     let message =
         seal(&ChunkHead { checksum: xxh3_64(&payload), ..head }, &payload).map_err(|error| error.to_string())?;
     let sent = tokio::time::timeout(timeout, send_chunk(bus, subject, message)).await;
+
     sent.map_err(|_| format!("the target did not acknowledge a chunk within {timeout:?}"))??;
     Ok(payload.len() as u64)
 }
@@ -136,6 +144,7 @@ async fn send_chunk(bus: &dyn Bus, subject: &str, message: Bytes) -> Result<(), 
             Err(error) => return Err(error.to_string()),
         }
     }
+
     Err(last_error)
 }
 
@@ -164,6 +173,7 @@ pub(in crate::node) async fn offer<T: Serialize>(
 pub(in crate::node) async fn notify_leave(bus: &dyn Bus, subject: String, epochs: &[(PartitionId, Epoch)]) {
     // The message always fits: 4096 partitions with small epochs take 16 KiB.
     let Ok(message) = seal(&FarewellHead { epochs: epochs.to_vec() }, &[]) else { return };
+
     let subject = Intent::Farewell.at(&subject);
     let _ = bus.request(&subject, Vec::new(), message, LEAVE_NOTIFICATION_TIMEOUT).await;
 }

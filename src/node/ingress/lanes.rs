@@ -87,6 +87,7 @@ impl<H: CallHandler> Lanes<H> {
         while let Some(messages) = queue.take(true) {
             for queued in messages {
                 let _busy = self.lanes[index].busy.lock().await;
+
                 if AssertUnwindSafe(self.execute_share(index, &queued, &mut executor)).catch_unwind().await.is_err() {
                     tracing::error!("the service panicked on a routed request");
                 }
@@ -98,20 +99,26 @@ impl<H: CallHandler> Lanes<H> {
     async fn execute_share(&self, index: usize, queued: &QueuedMessage, executor: &mut CallExecutor) {
         let is_mine = |call: &ReceivedCall<'_>| self.index_of(call) == Some(index);
         self.handler.prefetch(ReceivedCalls::of(&queued.message).skip(queued.executed).filter(is_mine));
+
         for call in ReceivedCalls::of(&queued.message).skip(queued.executed) {
             if !is_mine(&call) {
                 continue;
             }
+
             let call = ReceivedCall { queued_at: Some(queued.queued_at), ..call };
+
             if !has_response_room(&self.budget) {
                 executor.scratch.pause();
+
                 if call.has_expired(self.handler.now()) || !wait_for_response_room(&self.budget).await {
                     self.handler.reject_for_memory(call).await;
                     continue;
                 }
             }
+
             executor.execute(&*self.handler, call).await;
         }
+
         executor.end_message().await;
     }
 }
@@ -129,6 +136,7 @@ impl CallExecutor {
             self.calls_since_yield += 1;
         } else {
             self.scratch.pause();
+
             // Yield here if the cooperative budget is used up. Otherwise each further call would seem to have to wait.
             tokio::task::coop::consume_budget().await;
             handler.handle_call(call).await;
@@ -137,6 +145,7 @@ impl CallExecutor {
 
     async fn end_message(&mut self) {
         self.scratch.pause();
+
         if self.calls_since_yield >= CALLS_PER_YIELD {
             self.calls_since_yield = 0;
             tokio::task::yield_now().await;
@@ -170,9 +179,11 @@ impl<H: CallHandler> CallDispatcher<H> {
         if lanes.len() > 1 && self.backlog <= BACKLOG_CALLS {
             self.backlog += ReceivedCalls::of(&message).take(BACKLOG_CALLS + 1).count();
         }
+
         if self.backlog > BACKLOG_CALLS || !lanes.iter().all(|lane| lane.queue.is_idle()) {
             return self.enqueue(message, 0).await;
         }
+
         handler.prefetch(ReceivedCalls::of(&message));
         let mut first_without_room = None;
         for (index, call) in ReceivedCalls::of(&message).enumerate() {
@@ -180,9 +191,12 @@ impl<H: CallHandler> CallDispatcher<H> {
                 first_without_room = Some(index);
                 break;
             }
+
             self.executor.execute(&**handler, call).await;
         }
+
         self.executor.end_message().await;
+
         if let Some(executed) = first_without_room {
             self.enqueue(message, executed).await;
         }
@@ -196,6 +210,7 @@ impl<H: CallHandler> CallDispatcher<H> {
             true => None,
             false => budget.admit_message(subject_bytes, message.payload.len()).ok(),
         };
+
         let mut lane_bits = 0_u64;
         for call in ReceivedCalls::of(&message).skip(executed) {
             match self.shared.index_of(&call) {
@@ -204,7 +219,9 @@ impl<H: CallHandler> CallDispatcher<H> {
                 Some(index) => lane_bits |= 1 << index,
             }
         }
+
         let Some(memory) = memory else { return };
+
         let queued = Arc::new(QueuedMessage { message, executed, queued_at: handler.now(), _memory: memory });
         for (index, lane) in lanes.iter().enumerate().filter(|(index, _)| lane_bits & (1 << index) != 0) {
             if let Some(queue) = lane.queue.push(Arc::clone(&queued)) {
@@ -259,6 +276,7 @@ mod tests {
         let frame = |(token, call): (u64, Vec<u8>)| {
             [&token.to_le_bytes()[..], &(call.len() as u32).to_le_bytes(), &call].concat()
         };
+
         let payload = frames.into_iter().flat_map(frame).collect();
         Message { subject: "n.call".to_owned(), reply: Some("in.bundle-0".to_owned()), headers: Vec::new(), payload }
     }
@@ -277,15 +295,19 @@ mod tests {
             dispatcher.dispatch(bundle_of(tokens.map(|token| call(token, 0)))).await;
             dispatcher.end_backlog();
         }
+
         assert_eq!(received.len(), 3, "the reader executes a few calls itself, unless they would overtake others");
         let mut next_tokens = [0, 1, 2];
         let mut tasks = std::collections::HashSet::new();
+
         for _ in 0..48 {
             let (token, _, task) =
                 tokio::time::timeout(Duration::from_secs(1), received.recv()).await.unwrap().unwrap();
             assert_eq!(std::mem::replace(&mut next_tokens[token as usize % 3], token + 3), token);
+
             tasks.insert(task);
         }
+
         assert_eq!(tasks.len(), 4, "the reader and three lanes");
     }
 
@@ -297,20 +319,26 @@ mod tests {
             let (token, outcome, _) = tokio::time::timeout(Duration::from_secs(5), received.recv()).await.ok()??;
             Some((token, outcome))
         };
+
         let mut dispatcher =
             CallDispatcher::new(Arc::new(Reporter(reports, ManualClock::default())), Arc::clone(&budget), 1);
         let unsent = budget.charge(BudgetShare::Outgoing, 1 << 20);
+
         for frames in [vec![call(1, 0), call(2, 0), (3, b"?".to_vec())], vec![call(4, 1 << 20)]] {
             dispatcher.dispatch(bundle_of(frames)).now_or_never().expect("the reader does not wait");
         }
+
         for expected in [(3, "handled"), (4, "rejected"), (1, "rejected")] {
             assert_eq!(next().await, Some(expected));
         }
+
         drop(unsent);
         dispatcher.dispatch(bundle_of([call(5, 0)])).await;
+
         for expected in [Some((2, "handled")), Some((5, "handled")), None] {
             assert_eq!(next().await, expected);
         }
+
         assert_eq!(budget.used_bytes(BudgetShare::Incoming), 0);
     }
 
@@ -321,11 +349,13 @@ mod tests {
         let handler = Arc::new(Reporter(reports, ManualClock::default()));
         let mut dispatcher = CallDispatcher::new(Arc::clone(&handler), Arc::clone(&budget), 1);
         let unsent = budget.charge(BudgetShare::Outgoing, 1 << 20);
+
         let calls = [4999, 5000, 5001].map(|remaining_ms| {
             let partition = PartitionId::new(0);
             let epoch = Epoch::ZERO;
             let operation = String::new();
             let key = Vec::new();
+
             let head = CallHead {
                 partition,
                 epoch,
@@ -337,18 +367,23 @@ mod tests {
                 trace: None,
                 once: None,
             };
+
             (remaining_ms.into(), seal(&head, &[]).unwrap().into())
         });
+
         dispatcher.dispatch(bundle_of(calls)).await;
         handler.1.advance(Duration::from_secs(5));
+
         let mut next = async || {
             let (token, outcome, _) =
                 tokio::time::timeout(Duration::from_millis(200), received.recv()).await.ok()??;
             Some((token, outcome))
         };
+
         for expected in [Some((4999, "rejected")), Some((5000, "rejected")), None] {
             assert_eq!(next().await, expected);
         }
+
         drop(unsent);
         assert_eq!(next().await, Some((5001, "handled")));
     }

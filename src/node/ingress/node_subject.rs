@@ -48,6 +48,7 @@ impl Ingress {
         messages.keep_bundles();
         let budget = Arc::clone(AdmissionBudget::process());
         let mut calls = CallDispatcher::new(Arc::clone(&self), budget, self.server.lane_count());
+
         Box::pin(async move {
             loop {
                 let next = poll_fn(|context| {
@@ -55,8 +56,10 @@ impl Ingress {
                     if polled.is_pending() {
                         calls.end_backlog();
                     }
+
                     polled
                 });
+
                 let Some(message) = next.await else { return };
                 self.handle_node_message(message, &mut calls).await;
             }
@@ -97,6 +100,7 @@ impl CallHandler for Ingress {
     fn try_call(&self, call: &ReceivedCall<'_>, scratch: &mut CallScratch) -> bool {
         let Some(reply) = call.bundled else { return false };
         let Some((head, payload)) = BorrowedCallHead::open(call.envelope) else { return false };
+
         let is_for_service = head.operation != BATCH_OPERATION && !head.operation.starts_with(REPLICA_READ_PREFIX);
         is_for_service && self.server.try_call(&call.message.payload, &head, payload, reply, call.queued_at, scratch)
     }
@@ -128,6 +132,7 @@ impl CallHandler for Ingress {
                 let rejection = Refusal::NotExecuted(DEADLINE_PASSED.to_owned());
                 return Box::pin(self.reject_call(reply, head, rejection)).await;
             }
+
             return self.read_replica(reply, operation, head, payload).await;
         }
         let form = head.form();
@@ -172,25 +177,31 @@ impl Ingress {
     async fn handle_batch(&self, reply: Option<String>, head: CallHead, payload: Bytes, sent_at: Option<Time>) {
         let timing = CallTiming { sent_at, remaining_ms: head.remaining_ms };
         let budget = AdmissionBudget::process();
+
         // The calls are held as received, and decoded.
         let Some(memory) = budget.try_reserve(BudgetShare::Calls, 2 * payload.len()) else {
             budget.record_rejection(BudgetShare::Calls);
             return self.reject_call(reply, head, Refusal::no_memory()).await;
         };
+
         let (Some(subject), trace) = (reply, head.trace) else { return };
+
         let server = Arc::clone(&self.server);
         let bus = Arc::clone(&self.bus);
         let node = self.me.node.clone();
+
         self.tasks.spawn(async move {
             let head = ReplyHead::Ok { node, epoch: Epoch::ZERO };
             let sealed = match server.execute_batch(&payload, trace, timing).await {
                 Ok(responses) => seal(&head, &responses),
                 Err(error) => seal(&ReplyHead::NotExecuted(error.to_string()), &[]),
             };
+
             let message = Message { subject, payload: sealed.unwrap_or_default(), ..Message::default() };
             if let Err(error) = bus.reply(message).await {
                 tracing::debug!(%error, "failed to send responses");
             }
+
             drop(memory);
         });
     }
@@ -198,6 +209,7 @@ impl Ingress {
     /// Responds to a retry whose request ID cannot be decoded. Its outcome is unknown, since it cannot be deduplicated.
     async fn reject_retry_without_id(&self, reply: Option<String>, form: Form) {
         let Some(subject) = reply else { return };
+
         let reason = format!("node {} could not decode the request ID of this retry", self.me.node);
         self.send(match form {
             Form::Plain => plain_message(subject, Err(Refusal::Unknown(reason))),
@@ -214,18 +226,22 @@ impl Ingress {
     async fn reject_undecodable(&self, reply: Option<String>, error: &EnvelopeError) {
         self.log_undecodable(error);
         let Some(subject) = reply else { return };
+
         let reason = format!("node {}: {error}", self.me.node);
         let Message { headers, .. } = plain_message(String::new(), Err(Refusal::NotExecuted(reason.clone())));
         let payload = seal(&ReplyHead::NotExecuted(reason), &[]).unwrap_or_default();
+
         self.send(Message { subject, payload, headers, ..Message::default() }).await;
     }
 
     /// Serves a read from the local replica, either because the owner does not respond or to spread load.
     async fn read_replica(&self, reply: Option<String>, operation: String, head: CallHead, payload: Bytes) {
         let Some(subject) = reply else { return };
+
         let remaining = Duration::from_millis(u64::from(head.remaining_ms));
         let form = head.form();
         let request = Request { operation, key: head.key.into(), payload, form, remaining, once: None };
+
         let sealed = match self.reads.read(head.partition, &request) {
             Ok(response) => {
                 let head = ReplyHead::Ok { node: self.me.node.clone(), epoch: Epoch::ZERO };
@@ -233,6 +249,7 @@ impl Ingress {
             }
             Err(error) => seal(&ReplyHead::Service(error), &[]),
         };
+
         self.send(Message { subject, payload: sealed.unwrap_or_default(), ..Message::default() }).await;
     }
 
@@ -266,10 +283,12 @@ impl Ingress {
             Ok(ReplicationMessage::Single(partition, request)) => {
                 let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
                 wants_disk_sync = is_disk_sync_request(&request);
+
                 let response = self.replica_manager.handle_request(partition, request);
                 if is_sync_start && response.response == ReplicationResponse::Accepted {
                     let _ = self.inputs.send(Input::CopyBegun { partition }).await;
                 }
+
                 encode_response(partition, &response, now)
             }
             // Send no response. The owner treats this replica as silent, and keeps it out of the in-sync set.
@@ -289,6 +308,7 @@ impl Ingress {
             } else if tokio::time::timeout(DISK_SYNC_TIMEOUT, logged).await.is_err() {
                 return;
             }
+
             // If the response is lost, the owner sends the request again.
             let _ = bus.reply(response).await;
         });
@@ -297,10 +317,12 @@ impl Ingress {
     /// Buffers one chunk of a state transfer, and acknowledges it.
     async fn handle_chunk(&self, message: Message) {
         let Some(reply) = message.reply else { return };
+
         let verdict = match open::<ChunkHead>(&message.payload) {
             Ok((head, payload)) => self.staging.insert(&head, payload),
             Err(error) => Err(error.to_string()),
         };
+
         self.send(Message { subject: reply, payload: seal_verdict(&verdict), ..Message::default() }).await;
     }
 
@@ -308,12 +330,14 @@ impl Ingress {
     /// machine decides whether to accept the partition.
     async fn handle_offer(&self, message: Message) {
         let Some(reply) = message.reply else { return };
+
         let checked = open::<OfferHead>(&message.payload).map_err(|error| error.to_string());
         let checked = checked.and_then(|(head, payload)| Ok((self.staging.take_complete(&head)?, head, payload)));
         match checked {
             Ok((transferred, head, payload)) => {
                 let OfferHead { partition, epoch, revision, from, .. } = head;
                 let op: OpId = self.offers.add(PendingOffer { reply, partition, epoch, state: Some(transferred) });
+
                 // A service that replicates would mistake the listed owner for an in-sync replica.
                 let has_keeper = payload == transfer::KEEPS_STATE && !self.service.replicates();
                 let replicas = if has_keeper { vec![self.me.clone(), from.clone()] } else { Vec::new() };
@@ -330,11 +354,13 @@ impl Ingress {
     /// Handles a handoff offer to an in-sync replica. Rejects it unless the replica is at the owner's last write.
     async fn handle_handoff(&self, message: Message) {
         let Some(reply) = message.reply else { return };
+
         let checked = open::<HandoffHeader>(&message.payload).map_err(|error| error.to_string());
         let checked = checked.and_then(|(head, _)| match self.replica_manager.is_at(head.partition, head.tail) {
             true => Ok(head),
             false => Err(format!("the target's replica is not at version {}", head.tail)),
         });
+
         match checked {
             Ok(HandoffHeader { partition, epoch, revision, from, replicas, .. }) => {
                 let op = self.offers.add(PendingOffer { reply, partition, epoch, state: None });
@@ -352,11 +378,13 @@ impl Ingress {
     /// node sends nothing to the leaving node.
     fn handle_leave_notification(&self, message: Message, lanes: Arc<Lanes<Self>>) {
         let Some(reply) = message.reply else { return };
+
         let head = match open::<FarewellHead>(&message.payload) {
             Ok((head, _)) => head,
             // Send no response. The leaving node then waits for its full timeout, which lets in-flight messages arrive.
             Err(error) => return self.log_undecodable(&error),
         };
+
         let table = self.table.clone();
         let bus = Arc::clone(&self.bus);
         self.tasks.spawn(async move {
@@ -364,6 +392,7 @@ impl Ingress {
                 table.reached(&head.epochs).await;
                 lanes.finish_current_calls().await;
             };
+
             if tokio::time::timeout(LEAVE_NOTIFICATION_TIMEOUT, routes_are_current).await.is_ok() {
                 let message = Message { subject: reply, payload: seal_verdict(&Ok(())), ..Message::default() };
                 let _ = bus.reply(message).await;

@@ -46,15 +46,18 @@ impl Ingress {
         if header(&message, NOP_HEADER).is_some() || is_no_responders(&message) {
             return;
         }
+
         if let Some(reason) = header(&message, UNREADABLE_HEADER) {
             self.micro.record(subject::parse_plain(&message.subject).operation, Duration::ZERO, Some(reason));
             let error = ServiceError::bad_request(reason);
             return self.reject(message.reply, error).await;
         }
+
         let parsed = subject::parse_plain(&message.subject);
         let operation = parsed.operation.to_owned();
         let key = parsed.key.map(str::to_owned);
         let rejection = self.plain_request(&operation, key.as_deref(), message, arrival).await;
+
         // For forwarded or still running requests, only the time spent here is recorded. The node that responds counts
         // their errors.
         let elapsed = self.clock.now().since(arrival.read_at);
@@ -72,33 +75,41 @@ impl Ingress {
     ) -> Option<ServiceError> {
         if let Err(rejection) = admit(&*self.bus, &message).await {
             let error = ServiceError::new(rejection.code(), rejection.message());
+
             if let Some(reply) = message.reply {
                 self.respond(plain_message(reply, Err(rejection))).await;
             }
+
             return Some(error);
         }
+
         if self.query_names.contains(&operation) {
             self.handle_query(operation, key, message, arrival).await;
             return None;
         }
+
         let request = catch_service_panic(|| {
             let (key, payload) = self.key_and_payload(operation, key, &message)?;
             let id = request_id(operation, &key, &message)?;
             let retry_age = milliseconds_header(&message, RETRY_AGE_HEADER)?;
             let remaining = milliseconds_header(&message, TIMEOUT_HEADER)?.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT);
+
             Ok(PlainRequest { key, payload, id, retry_age, remaining })
         });
+
         match request {
             Ok(request) => {
                 let span = ingress_span(operation, &message);
                 let mut job = self.plain_job(operation.to_owned(), request, message, arrival);
                 job.trace = span.context().or(job.trace);
+
                 if self.service.only_reads(operation) {
                     self.dispatch_read(job).await;
                 } else {
                     job.deadline = arrival.write_deadline(job.request.remaining);
                     self.server.dispatch(job).await;
                 }
+
                 None
             }
             Err(error) => {
@@ -123,6 +134,7 @@ impl Ingress {
                 let client = client.clone();
                 let micro = Arc::clone(&self.micro);
                 let operation = job.request.operation.clone();
+
                 return self.tasks.spawn(async move {
                     let result = cached_read.await.inspect_err(|error| micro.record_error(&operation, &error.message));
                     respond_to_read(&*bus, client, result).await;
@@ -137,6 +149,7 @@ impl Ingress {
                 let bus = Arc::clone(&self.bus);
                 let client = client.clone();
                 let send = async move { respond_to_read(&*bus, client, Ok((reply.payload, Some(age)))).await };
+
                 return self.poll_or_spawn(send.boxed());
             }
             match failover.route_read(&route.owner, &job, client) {
@@ -156,6 +169,7 @@ impl Ingress {
                 }
             }
         }
+
         self.server.dispatch(job).await;
     }
 
@@ -172,6 +186,7 @@ impl Ingress {
             let message = format!("unknown operation '{operation}'; expected one of: {}", supported.join(", "));
             return Err(ServiceError::new(ErrorCode::BadRequest, message));
         }
+
         let payload = message.payload.clone();
         match key {
             Some(key) => {
@@ -226,7 +241,9 @@ impl Ingress {
             self.micro.record_error(query, &reason);
             return self.respond(plain_message(reply, Err(Refusal::Overloaded(reason)))).await;
         };
+
         let budget = AdmissionBudget::process();
+
         // The request is held as received, and as encoded commands.
         let Some(memory) = budget.try_reserve(BudgetShare::Calls, 2 * request_bytes) else {
             budget.record_rejection(BudgetShare::Calls);
@@ -234,15 +251,18 @@ impl Ingress {
             self.micro.record_error(query, rejection.message());
             return self.respond(plain_message(reply, Err(rejection))).await;
         };
+
         let bus = Arc::clone(&self.bus);
         let micro = Arc::clone(&self.micro);
         let query = query.to_owned();
+
         self.tasks.spawn(async move {
             let message = "outcome unknown: the request timed out and may have been partly executed; check its effect \
                            before retrying";
             let timed_out = || Err(ServiceError::new(ErrorCode::Unknown, message));
             let result = tokio::time::timeout(MAX_TIMEOUT, response).await.unwrap_or_else(|_| timed_out());
             let result = result.inspect_err(|error| micro.record_error(&query, &error.message));
+
             respond_plain(&*bus, plain_message(reply, result.map_err(Refusal::Service)), || false).await;
             drop((permit, memory));
         });
@@ -253,6 +273,7 @@ impl Ingress {
         let now = self.clock.now();
         let first_sent = now - retry_age.unwrap_or_default() - arrival.delay();
         let dedup = id.map(|id| DedupInfo { id, first_sent, again: retry_age.is_some() });
+
         Job {
             partition: self.key_hash.partition(&key, self.partitions),
             epoch: Epoch::ZERO,
@@ -295,10 +316,12 @@ fn catch_service_panic<T>(work: impl FnOnce() -> Result<T, ServiceError>) -> Res
 /// The value of a header that gives a duration in milliseconds.
 fn milliseconds_header(message: &Message, name: &str) -> Result<Option<Duration>, ServiceError> {
     let Some(text) = header(message, name) else { return Ok(None) };
+
     let invalid = |_| {
         let escaped = text.escape_debug();
         ServiceError::bad_request(format!("header \"{name}\": expected a number of milliseconds, got '{escaped}'"))
     };
+
     text.trim().parse().map(Duration::from_millis).map(Some).map_err(invalid)
 }
 

@@ -102,16 +102,21 @@ impl ReadFailover {
         let read = || ForwardedRead { partition, request: job.request.clone(), deadline, client: client.to_owned() };
         let now = self.clock.now();
         let mut owners = self.owners();
+
         if !owners.contains_key(owner) {
             owners.insert(owner.clone(), OwnerProbeState::default());
         }
+
         let Some(owner) = owners.get_mut(owner) else { return ReadRouting::Forward };
+
         if now < owner.down_until {
             return ReadRouting::ReadReplicas(Box::new(read()));
         }
+
         if owner.forwarded.len() < MAX_TRACKED_READS {
             owner.forwarded.push(read());
         }
+
         if std::mem::replace(&mut owner.is_probed, true) { ReadRouting::Forward } else { ReadRouting::ForwardAndProbe }
     }
 
@@ -120,13 +125,17 @@ impl ReadFailover {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let Some(forwarded) = self.take_forwarded(&route.owner) else { return };
+
             if self.is_alive(&route).await {
                 continue;
             }
+
             let down_until = self.clock.now() + PRESUMED_DOWN_FOR;
+
             if let Some(owner) = self.owners().get_mut(&route.owner) {
                 owner.down_until = down_until;
             }
+
             futures::future::join_all(forwarded.into_iter().map(|read| self.fail_over(read, &route, &server))).await;
         }
     }
@@ -137,6 +146,7 @@ impl ReadFailover {
         if owner.is_none_or(|owner| owner == failed.owner) && self.read_replicas(&read).await {
             return;
         }
+
         let ForwardedRead { partition, request, deadline, client } = read;
         let target = ResponseTarget::Plain(client);
         server
@@ -155,6 +165,7 @@ impl ReadFailover {
                 Err(_) => return false,
             }
         }
+
         false
     }
 
@@ -163,10 +174,13 @@ impl ReadFailover {
         let now = self.clock.now();
         let mut owners = self.owners();
         let owner = owners.get_mut(id)?;
+
         if !owner.forwarded.is_empty() {
             return Some(std::mem::take(&mut owner.forwarded));
         }
+
         owner.is_probed = false;
+
         // Forget owners that are neither probed nor presumed down, or departed nodes would stay in the map forever.
         owners.retain(|_, owner| owner.is_probed || now < owner.down_until);
         None
@@ -175,8 +189,10 @@ impl ReadFailover {
     /// Serves a read from a replica, and returns whether one responded.
     pub(super) async fn read_replicas(&self, read: &ForwardedRead) -> bool {
         let Ok(_permit) = self.replica_permits.acquire().await else { return false };
+
         let result = self.router.read_from_replicas(read.partition, &read.request, read.deadline).await;
         let Some((reply, age)) = result else { return false };
+
         respond_to_read(&*self.bus, read.client.clone(), Ok((reply.payload, Some(age)))).await;
         true
     }
@@ -197,5 +213,6 @@ pub(super) async fn respond_to_read(
         Ok((payload, None)) => plain_message(client, Ok(payload)),
         Err(error) => plain_message(client, Err(Refusal::Service(error))),
     };
+
     respond_plain(bus, message, || true).await;
 }

@@ -72,6 +72,7 @@ impl Drop for SubscriptionGuard {
         let mut open = locked(&self.subscriptions.open);
         if let Some(count) = open.get_mut(&self.subject) {
             *count -= 1;
+
             if *count == 0 {
                 open.remove(&self.subject);
             }
@@ -103,9 +104,11 @@ impl Subscriptions {
         let ingress = &self.ingress;
         let operations = ingress.operations.iter().chain(&ingress.query_names);
         let subjects = operations.map(|operation| subject::entry(ring, operation));
+
         for subject in subjects.chain([subject::keyed(ring)]) {
             let signal = UnsubscribeSignal::default();
             locked(&self.plain).push(signal.clone());
+
             let subscriptions = Arc::clone(self);
             let count_guard = SubscriptionGuard::new(self, &subject);
             self.spawn(async move {
@@ -113,6 +116,7 @@ impl Subscriptions {
                     tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
                     tokio::time::sleep(SUBSCRIBE_RETRY).await;
                 }
+
                 drop(count_guard);
             });
         }
@@ -146,8 +150,10 @@ impl Subscriptions {
             if partitions.contains_key(&partition) {
                 return Ok(());
             }
+
             partitions.insert(partition, signal.clone());
         }
+
         let subject = subject::partition(ring, partition);
         match self.ingress.bus.listen(&subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
             Ok(messages) => {
@@ -157,6 +163,7 @@ impl Subscriptions {
                     read_plain(ingress, messages, signal).await;
                     drop(count_guard);
                 });
+
                 Ok(())
             }
             Err(error) => {
@@ -170,9 +177,11 @@ impl Subscriptions {
     /// After a grace period for the new owner's subscription to propagate, no-ops ensure that it does end.
     pub(in crate::node) fn close_partition(self: &Arc<Self>, ring: &RingName, partition: PartitionId) {
         let Some(signal) = locked(&self.partitions).remove(&partition) else { return };
+
         signal.unsubscribe();
         let subscriptions = Arc::clone(self);
         let subject = subject::partition(ring, partition);
+
         self.spawn(async move {
             tokio::time::sleep(PARTITION_GRACE).await;
             let _permit = subscriptions.nop_permits.acquire().await;
@@ -185,6 +194,7 @@ impl Subscriptions {
                 if locked(&subscriptions.open).get(&subject).is_none_or(|count| *count <= resubscribed) {
                     return;
                 }
+
                 subscriptions.send_nop_round(std::slice::from_ref(&subject), &mut pause).await;
             }
         });
@@ -196,6 +206,7 @@ impl Subscriptions {
             // header.
             send_nops(&*self.ingress.bus, &subject::matching_subject(subject), NOPS_PER_ROUND).await;
         }
+
         // Sleep even if nothing could be sent, so that other tasks can run.
         let _ = futures::future::join(tokio::time::sleep(*pause), self.ingress.bus.flush()).await;
         *pause = (*pause * 2).min(NOP_PAUSE_MAX);
@@ -205,18 +216,23 @@ impl Subscriptions {
     pub(in crate::node) async fn unsubscribe_all(&self) {
         locked(&self.plain).drain(..).for_each(|signal| signal.unsubscribe());
         std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|signal| signal.unsubscribe());
+
         let wait_for_end = async {
             let mut pause = NOP_PAUSE;
+
             // Busy subscriptions may end without no-ops.
             tokio::time::sleep(pause).await;
+
             loop {
                 let subjects: Vec<String> = locked(&self.open).keys().cloned().collect();
                 if subjects.is_empty() || !self.ingress.bus.is_connected() {
                     return;
                 }
+
                 self.send_nop_round(&subjects, &mut pause).await;
             }
         };
+
         if tokio::time::timeout(UNSUBSCRIBE_TIMEOUT, wait_for_end).await.is_err() {
             tracing::warn!("timed out while unsubscribing; requests in flight may be lost");
         }
@@ -307,6 +323,7 @@ impl ArrivalRate {
         if now.since(self.window_start) >= Self::WINDOW {
             (self.window_start, self.previous_count, self.current_count) = (now, self.current_count, 0);
         }
+
         self.current_count += 1;
     }
 

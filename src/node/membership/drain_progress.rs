@@ -30,6 +30,7 @@ impl DrainProgress {
         let fewest = self.fewest_claims.get_or_insert(claims);
         let has_fewer_claims = claims < *fewest;
         *fewest = claims.min(*fewest);
+
         self.advance_syncs(syncs) || has_fewer_claims
     }
 
@@ -41,6 +42,7 @@ impl DrainProgress {
             has_advanced |= bytes > *most;
             *most = bytes.max(*most);
         }
+
         has_advanced
     }
 
@@ -59,8 +61,10 @@ impl DrainProgress {
             if counted.len() < MAX_COUNTED_TRANSFERS {
                 counted.insert(epoch);
             }
+
             has_advanced |= counted.contains(&epoch);
         }
+
         has_advanced
     }
 }
@@ -83,6 +87,7 @@ mod tests {
     fn the_end_of_a_full_sync_counts_once() {
         let mut progress = DrainProgress::default();
         assert!(!progress.advance_syncs([((PartitionId::new(0), NodeName::new("b").unwrap()), 0)]));
+
         let advanced = [false, true, true].map(|is_finished| progress.finish_syncs(|_| is_finished));
         assert_eq!(advanced, [false, true, false]);
     }

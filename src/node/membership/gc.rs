@@ -71,6 +71,7 @@ async fn remove_one(store: &dyn Store, StaleRecords { node, lease, member }: &St
     if let Some(member) = member {
         store.remove(&Key::Member(node.clone()).text(), *member).await?;
     }
+
     // Remove the lease last, because the other records are found through it.
     store.remove(&Key::Lease(node.clone()).text(), *lease).await
 }

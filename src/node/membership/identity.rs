@@ -63,6 +63,7 @@ impl RingIdentity {
         let subject = subject::identity(ring);
         let headers = domain_header(bus);
         let payload = self.encode_meta(GenerationStart::default());
+
         // A failure is ignored: another ring that cannot be reached does no harm yet, and its nodes announce themselves
         // when they start.
         let _ = bus.publish(Message { subject, headers, payload, ..Message::default() }).await;
@@ -90,21 +91,27 @@ impl RingIdentity {
                         if warning_throttle.pass(BootClock.now()).is_some() {
                             tracing::warn!(%ring, "{DUPLICATE_RING_WARNING}");
                         }
+
                         // Announce only in response to an announcement. An empty payload is an identity request, whose
                         // sender is not subscribed yet.
                         if !request.payload.is_empty() && announce_throttle.pass(BootClock.now()).is_some() {
                             self.announce(&*bus, &ring).await;
                         }
                     }
+
                     let Some(subject) = request.reply else { continue };
+
                     let next_start = GenerationStart::after_lease(view.borrow().longest_lease());
+
                     // A node in another domain has its own bucket, so it must not adopt this identity. Send an empty
                     // reply, because it would keep waiting for a subscriber that stays silent.
                     let payload = if other_domain { Bytes::new() } else { self.encode_meta(next_start) };
+
                     // The requester retries if the reply is lost.
                     let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
                 }
             }
+
             tokio::time::sleep(RESUBSCRIBE_DELAY).await;
         }
     }
@@ -139,18 +146,21 @@ pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) ->
             Err(RequestError::NoResponders(_)) => return None,
             Err(error) => tracing::debug!(%error, "no node of this ring responded"),
         }
+
         if attempt == MIN_ATTEMPTS {
             // Keep waiting only if the silent subscribers are nodes. An unusable reply, or silence that a wildcard
             // subscriber could explain, ends the search.
             if response.is_ok() || !has_no_wildcard_subscribers(bus, &subject).await {
                 return None;
             }
+
             tracing::warn!(
                 at_most = ?max_wait,
                 "NATS has no metadata for this ring, and its nodes are subscribed but not responding; waiting for them"
             );
         }
     }
+
     None
 }
 

@@ -18,6 +18,7 @@ fn config_from(node_settings: InitialRingSettings) -> RingConfig {
     config.replicas = node_settings.replicas;
     config.consistency = node_settings.consistency.unwrap_or_default();
     config.on_loss = node_settings.on_loss.unwrap_or_default();
+
     config
 }
 
@@ -33,6 +34,7 @@ pub(super) async fn write(parts: &NodeParts, restored: Option<RingConfig>, timeo
         None if parts.created_with == InitialRingSettings::default() => return Ok(()),
         None => config_from(parts.created_with),
     };
+
     let value = Record::Config(Ok(config)).encode();
     match parts.store.cas(&Key::Config.text(), Revision::NONE, value, timeout).await {
         // On a conflict, another node wrote first and its settings apply.
@@ -46,6 +48,7 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
     let Ok(ring_settings) = view.wait_for(|view| view.report().table_seen).await.map(|view| view.report().rules) else {
         return;
     };
+
     for SettingDifference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
         tracing::warn!(
             "{setting} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
@@ -72,6 +75,7 @@ fn differences(node_settings: &InitialRingSettings, ring_settings: &ReplicationS
         let node = node.filter(|node| node != ring)?;
         Some(SettingDifference { setting, ring: ring.to_string(), node: node.to_string() })
     }
+
     [
         difference("replicas", node_settings.replicas, &ring_settings.replicas),
         difference("consistency", node_settings.consistency, &ring_settings.consistency),
@@ -92,15 +96,18 @@ mod tests {
     fn only_explicit_settings_that_differ_are_reported() {
         let ring_settings = ReplicationSettings { consistency: Consistency::Quorum, ..ReplicationSettings::default() };
         assert_eq!(differences(&InitialRingSettings::default(), &ring_settings), []);
+
         let node_settings = InitialRingSettings {
             replicas: Some(Factor::new(2).unwrap()),
             consistency: Some(Consistency::Quorum),
             on_loss: Some(OnLoss::Wait),
         };
+
         let reported: Vec<_> = differences(&node_settings, &ring_settings)
             .into_iter()
             .map(|found| (found.setting, found.ring, found.node))
             .collect();
+
         let text = |text: &str| text.to_owned();
         assert_eq!(reported, [("replicas", text("3"), text("2")), ("on-loss", text("accept"), text("wait"))]);
     }

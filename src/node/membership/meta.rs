@@ -98,6 +98,7 @@ pub(in crate::node) async fn agree_at_startup(
     ring_file: Option<&RingFile>,
 ) -> Result<AgreedMeta, MetaError> {
     let Some(ring_file) = ring_file else { return agree(parts, None).await };
+
     let config = ring_file.backup.config.clone();
     let known = KnownRing {
         shape: check_settings(parts, &ring_file.meta)?,
@@ -106,30 +107,37 @@ pub(in crate::node) async fn agree_at_startup(
         last_renewal: None,
         longest_lease: ring_file.backup.longest_lease(),
     };
+
     let agreed = agree(parts, Some(&known)).await?;
     if agreed.shape != known.shape {
         return Ok(agreed);
     }
+
     // The store may have been rolled back while no node was running. Its latest revision is then below the saved one,
     // unless joining nodes have since written enough to reach it. So compare the claims too.
     let records = read_records(&*parts.store, WatchScope::Ring).await?;
     let leases = read_records(&*parts.store, WatchScope::AllLeases).await?;
     let mut members = Vec::new();
+
     if let Some(membership) = &ring_file.previous_membership {
         members.extend(membership.members.iter().cloned());
         members.push(NodeId { node: parts.node.clone(), incarnation: membership.was });
     }
+
     let strangers = replaced_ring::young_strangers(&leases, &members, parts.timing.set_ends_after());
+
     // Without strangers, nothing needs to be voided, and the first watch compares the revisions.
     let is_behind = records.iter().chain(&leases).all(|update| update.revision < ring_file.highest_revision);
     if (is_behind && !strangers.is_empty()) || ring_file.backup.is_ahead_of(records, known.shape.generation) {
         tracing::warn!(
             "the ring's metadata in NATS is older than this node's data directory; resuming under the next generation"
         );
+
         // With `last_renewal` set, `should_restore` replaces the stored `meta` of this same ring.
         let known = KnownRing { last_renewal: Some(parts.clock.now()), ..known };
         return agree_voiding(parts, Some(&known), &strangers).await;
     }
+
     agreed.position.saw(ring_file.highest_revision);
     Ok(agreed)
 }
@@ -158,9 +166,11 @@ async fn agree_voiding(
                     let shape = check_settings(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
+
                     position.saw(*revision);
                     let start = GenerationStart::decode(value);
                     let voided = replaced_ring::voided_by(value);
+
                     return Ok(AgreedMeta { shape, start, identity, position, voided });
                 }
             },
@@ -175,6 +185,7 @@ async fn agree_voiding(
                         continue;
                     }
                 }
+
                 match known {
                     Some(known) if known.last_renewal.is_some() => next_generation(&known.shape, known.longest_lease),
                     from_files => initial_meta(parts, from_files).await?,
@@ -219,13 +230,16 @@ async fn should_restore(parts: &NodeParts, known: &KnownRing, meta: &Meta) -> Re
     if meta.generation > known.shape.generation || !guard::holds(Guard::NextGeneration) {
         return Ok(false);
     }
+
     let Some(last_renewal) = known.last_renewal else {
         return should_restore_from_files(parts, &known.shape, meta).await;
     };
+
     let offline_for = parts.clock.now().since(last_renewal);
     if meta.nonce == known.shape.nonce || offline_for < parts.timing.set_ends_after() {
         return Ok(true);
     }
+
     let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
     Ok(leases.iter().filter(|lease| lease.state == LeaseState::Live).count() < known.members)
 }
@@ -236,14 +250,17 @@ async fn should_restore_from_files(parts: &NodeParts, known: &RingShape, meta: &
     if meta.nonce == known.nonce {
         return Ok(meta.generation < known.generation);
     }
+
     check_settings(parts, meta)?;
     let leases = read_leases(&*parts.store, WatchScope::AllLeases).await?;
+
     // `held_since(0)` is the lease's age. A founder is a node in its first incarnation.
     let is_young = |lease: &Lease| lease.held_since(0) < parts.timing.set_ends_after();
     let is_founder = |lease: &Lease| lease.incarnation.start == 1 && lease.state == LeaseState::Live;
     if leases.is_empty() || (leases.iter().all(is_young) && leases.iter().any(is_founder)) {
         return Ok(true);
     }
+
     // The founders are gone if the store is a backup from the short life of a ring that this one replaced before.
     let mut records = read_records(&*parts.store, WatchScope::AllLeases).await?;
     records.extend(read_records(&*parts.store, WatchScope::Ring).await?);
@@ -264,28 +281,35 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
         tracing::warn!(
             "NATS has no metadata for this ring, but its nodes are running; resuming under the next generation"
         );
+
         return Ok(next_generation(&shape, longest_lease));
     }
+
     let from_files = match from_files {
         Some(known) => Some((known.shape.clone(), known.longest_lease)),
         None => last_ring(parts).await.map(|shape| (shape, parts.timing.lease)),
     };
+
     if let Some((shape, longest_lease)) = from_files {
         tracing::warn!(
             "NATS has no metadata for this ring, but this node's data directory does; resuming under the next \
              generation"
         );
+
         return Ok(next_generation(&shape, longest_lease));
     }
+
     if let Some(reason) = parts.store.unfit_for_new_ring() {
         return Err(MetaError::Refused(reason));
     }
+
     let meta = Meta {
         nonce: parts.chance.uuid(),
         generation: Generation::new(1),
         partitions: parts.partitions,
         key_hash: parts.key_hash,
     };
+
     Ok((meta, GenerationStart::default()))
 }
 
@@ -299,6 +323,7 @@ fn check_settings(parts: &NodeParts, meta: &Meta) -> Result<RingShape, MetaError
             hint: "start it with the ring's value; the number of partitions is fixed when a ring is created",
         });
     }
+
     if meta.key_hash != parts.key_hash {
         return Err(MetaError::Disagrees {
             what: "key hash",
@@ -307,6 +332,7 @@ fn check_settings(parts: &NodeParts, meta: &Meta) -> Result<RingShape, MetaError
             hint: "start it with the ring's value; the key hash is fixed when a ring is created",
         });
     }
+
     let Meta { nonce, generation, partitions, key_hash } = meta.clone();
     Ok(RingShape { nonce, generation, partitions, key_hash })
 }

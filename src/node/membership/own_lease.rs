@@ -41,9 +41,11 @@ pub(in crate::node) async fn look_up(
     let Ok(Ok(found)) = tokio::time::timeout(timeout, read_after_conflict(store, &key.text(), expected)).await else {
         return;
     };
+
     let input = match found {
         Some(entry @ Entry { value: Some(_), .. }) => {
             position.saw(entry.revision);
+
             if entry.revision < expected && is_rolled_back(store, &key.text(), expected, timeout).await {
                 let reason =
                     format!("this node's lease went back to revision {} from {}", entry.revision.0, expected.0);
@@ -58,6 +60,7 @@ pub(in crate::node) async fn look_up(
             check.await.ok().flatten()
         }
     };
+
     if let Some(input) = input {
         // The channel closes only after the incarnation has ended.
         let _ = inputs.send(input).await;
@@ -73,6 +76,7 @@ async fn read_after_conflict(store: &dyn Store, key: &str, expected: Revision) -
         Ok(found) => return Ok(found),
         Err(error) => error,
     };
+
     store.get(key).await?.filter(|entry| entry.value.is_some() && entry.revision > expected).map(Some).ok_or(error)
 }
 
@@ -83,11 +87,13 @@ async fn read_after_conflict(store: &dyn Store, key: &str, expected: Revision) -
 async fn is_rolled_back(store: &dyn Store, key: &str, expected: Revision, timeout: Duration) -> bool {
     for _ in 0..ROLLBACK_CHECKS {
         tokio::time::sleep(ROLLBACK_CHECK_INTERVAL).await;
+
         match tokio::time::timeout(timeout, store.get_latest(key)).await {
             Ok(Ok(Some(entry))) if entry.revision < expected => {}
             _ => return false,
         }
     }
+
     true
 }
 
@@ -95,11 +101,13 @@ async fn is_rolled_back(store: &dyn Store, key: &str, expected: Revision, timeou
 /// check fails.
 async fn check_missing_lease(store: &dyn Store, key: &Key, renewal: &Record, position: &Position) -> Option<Input> {
     let (Key::Lease(node), Record::Lease(lease)) = (key, renewal) else { return None };
+
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {
         WatchItem::Snapshot(leases) if leases.is_empty() => {
             tracing::warn!(%node, "this node's lease is missing from the ring's bucket; rejoining");
             let lease = Lease { state: LeaseState::Evicted, ..lease.clone() };
+
             // Must supersede every revision seen so far.
             let revision = Revision(position.get().0 + 1);
             Some(Input::LeaseChange(Update { key: key.clone(), revision, record: Record::Lease(lease) }))
@@ -131,6 +139,7 @@ mod tests {
             revision =
                 store.cas(&key.text(), revision, lease(heartbeat).encode(), Duration::from_secs(1)).await.unwrap();
         }
+
         revision
     }
 
@@ -170,13 +179,16 @@ mod tests {
         let key = Key::Lease(NodeName::new("n").unwrap());
         let revision = renew_five_times(&store.0, &key).await;
         let (inputs, mut received) = mpsc::channel(4);
+
         let mut input_for = async |key, expected| {
             look_up(&store, key, &lease(9), expected, Duration::from_secs(1), &Position::default(), &inputs).await;
             received.try_recv().ok()
         };
+
         let newer = input_for(&key, Revision(revision.0 - 1)).await;
         assert!(matches!(newer, Some(Input::LeaseChange(update)) if update.revision == revision));
         assert!(input_for(&key, Revision(revision.0 + 1)).await.is_none(), "a lagging replica is no rollback");
+
         let unwritten = Key::Lease(NodeName::new("m").unwrap());
         assert!(input_for(&unwritten, revision).await.is_none(), "nor is it an eviction");
     }
@@ -188,13 +200,16 @@ mod tests {
         let revision = renew_five_times(&store, &key).await;
         let (inputs, mut received) = mpsc::channel(4);
         let timeout = Duration::from_secs(1);
+
         let mut input_for = async |expected| {
             look_up(&store, &key, &lease(9), expected, timeout, &Position::default(), &inputs).await;
             received.recv().await.unwrap()
         };
+
         assert!(
             matches!(input_for(Revision(revision.0 - 1)).await, Input::LeaseChange(update) if update.revision == revision)
         );
+
         store.rollback(2);
         assert!(matches!(input_for(revision).await, Input::StoreReset(reason) if reason.contains("went back")));
     }

@@ -39,6 +39,7 @@ pub(in crate::node) async fn extend_drain(
         let has_finished = progress.finish_syncs(|(partition, learner)| {
             machine.in_sync_set(*partition).iter().any(|replica| replica.node == *learner)
         });
+
         if progress.advance_syncs(syncs) || has_finished {
             machine.extend_drain(parts.clock.now());
         }
@@ -49,10 +50,12 @@ pub(in crate::node) async fn extend_drain(
 fn followed_owners(machine: &SharedMachine, partitions: PartitionCount) -> BTreeSet<NodeId> {
     let machine = machine.lock();
     let Some(me) = machine.id() else { return BTreeSet::new() };
+
     let owners = partitions.ids().zip(machine.report().partitions).filter_map(|(partition, (owner, ..))| {
         let replicas = Some(machine.in_sync_set(partition)).filter(|replicas| replicas.contains(&me))?;
         replicas.into_iter().find(|replica| Some(&replica.node) == owner.as_ref())
     });
+
     owners.filter(|owner| *owner != me).collect()
 }
 

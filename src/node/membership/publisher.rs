@@ -71,10 +71,12 @@ impl StatePublisher {
         self.next_poll_at = now + POLL_INTERVAL;
         let waiting = {
             let machine = machine.lock();
+
             if let Some(replicas) = replicas {
                 replicas.prune_restored(&machine);
                 replicas.facts().refresh(&machine);
             }
+
             self.gates.borrow().set_suspension_limit(machine.max_suspension());
             table.set_read_preference(machine.read_from());
             machine.all_waits()
@@ -104,11 +106,13 @@ impl StatePublisher {
         // Taken first, so that transfers from before the drain are forgotten.
         let transfers = self.transfers.take();
         let Some(claims) = machine.lock().claims_to_drain() else { return };
+
         let learners = machine.lock().learners();
         let with_bytes = |sync: SyncId| {
             let bytes = replicas.full_sync_progress(sync.0, &sync.1)?.bytes;
             Some((sync, bytes))
         };
+
         let has_transferred = self.drain.advance_transfers(transfers);
         if self.drain.advance(claims, learners.into_iter().filter_map(with_bytes)) || has_transferred {
             machine.lock().extend_drain(now);
@@ -122,5 +126,6 @@ fn loss(WaitReport { wait, lost }: &WaitReport, now: Time) -> Loss {
         Wait::EmptyStart { left: remaining } => Some(now + *remaining),
         Wait::Acceptance => None,
     };
+
     Loss { nodes, starts_empty_at: until }
 }

@@ -80,8 +80,10 @@ pub(super) fn has_only_run_briefly(records: &[Update], max_age: Duration) -> boo
             }
             _ => None,
         });
+
         Lease { beat: lease.beat + earlier_beats.unwrap_or(0), ..lease.clone() }.held_since(0) < max_age
     };
+
     leases(records).all(is_young) && leases(records).any(|(_, lease)| lease.incarnation.start == 1)
 }
 
@@ -107,9 +109,11 @@ pub(super) async fn void(store: &dyn Store, records: Vec<Update>) {
             Record::Plan(plan) => Record::Plan(PlanRecord { generation, version: 0, ..plan }),
             _ => return,
         };
+
         if let Err(error) = store.cas(&key.text(), revision, voided.encode(), TIMEOUT).await {
             tracing::debug!(%error, ?key, "failed to clear a record of the replaced ring");
         }
     };
+
     futures::stream::iter(records).for_each_concurrent(CONCURRENCY, void_one).await;
 }

@@ -40,6 +40,7 @@ impl WatchSlot {
             self.stop.cancel();
             self.stop_previous.clone()
         };
+
         Self { stop_previous, ..Self::default() }
     }
 
@@ -70,15 +71,18 @@ impl WatchTask {
         let mut watcher = RecordWatcher::new(Arc::clone(&self.store), self.scope.clone(), self.identity.clone())
             .with_position(self.position.clone())
             .with_rng(self.rng.clone());
+
         while let Some(event) = watcher.next().await {
             let is_snapshot = matches!(event, RecordEvent::Snapshot(_));
             let is_ring_change = self.scope == WatchScope::Ring && matches!(event, RecordEvent::Change(_));
             let queued = if is_ring_change { watcher.take_queued_claims(BATCH_MAX) } else { Vec::new() };
+
             for input in batch(self.input(event), queued) {
                 if self.inputs.send(input).await.is_err() {
                     return;
                 }
             }
+
             if is_snapshot {
                 self.slot.replace_previous();
             }
@@ -127,22 +131,27 @@ mod tests {
         let store = MemStore::new(1);
         let identity = store.identity().await.unwrap();
         let mut watcher = RecordWatcher::new(Arc::new(store.clone()), WatchScope::Ring, identity);
+
         watcher.next().await.unwrap();
         let owner =
             NodeId { node: NodeName::new("n").unwrap(), incarnation: Incarnation { start: 1, id: Uuid::nil() } };
         let generation = Generation::new(1);
         let epoch = Epoch::new(1);
         let claim = Claim { generation, epoch, owner, replicas: Vec::new(), state: ClaimState::Held };
+
         let mut inputs = async |claims: std::ops::Range<u16>| {
             for n in claims {
                 let value = Record::Own(claim.clone()).encode();
                 store.cas(&format!("own.{n}"), Revision::NONE, value, Duration::from_secs(1)).await.unwrap();
             }
+
             let Some(RecordEvent::Change(first)) = watcher.next().await else { panic!("no change") };
             batch(Input::RingChange(*first), watcher.take_queued_claims(BATCH_MAX))
         };
+
         let few = inputs(0..5).await;
         assert!(few.len() == 5 && few.iter().all(|input| matches!(input, Input::RingChange(_))), "{few:?}");
+
         let many = inputs(5..205).await;
         assert!(matches!(&many[..], [Input::RingSnapshot(all)] if all.len() == 200), "{many:?}");
     }
@@ -151,9 +160,11 @@ mod tests {
     fn watch_runs_until_its_successor_has_delivered_a_snapshot() {
         let first = WatchSlot::default();
         first.replace_previous();
+
         let second = first.next();
         let third = second.next();
         assert!(second.stop.is_cancelled() && !first.stop.is_cancelled());
+
         third.replace_previous();
         assert!(first.stop.is_cancelled() && !third.stop.is_cancelled());
         assert!(!third.next().stop_previous.is_cancelled());

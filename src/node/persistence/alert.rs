@@ -33,6 +33,7 @@ impl PersistenceAlert {
         let conditions = self.conditions();
         let (newest, older) = conditions.unused.split_last()?;
         let more = if older.is_empty() { String::new() } else { format!(" and {} older ones like it", older.len()) };
+
         Some(format!("files that the node could not use are in the directory {}{more}", newest.display()))
     }
 

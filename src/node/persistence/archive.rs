@@ -43,6 +43,7 @@ pub(super) fn read_manifest(folder: &Path) -> io::Result<Option<Manifest>> {
     let path = folder.join(MANIFEST);
     let json = if_present(std::fs::read(&path)).map_err(at(&path))?;
     let manifest = json.and_then(|json| serde_json::from_slice::<Manifest>(&json).ok());
+
     Ok(manifest.filter(|manifest| manifest.format == FORMAT))
 }
 
@@ -67,6 +68,7 @@ impl Archive {
         let mut temp = tempfile::Builder::new().prefix(&dir.temp_prefix()).tempdir_in(&dir.folder)?;
         for file in files {
             let link = temp.path().join(file.file_name().unwrap_or_default());
+
             // Some file systems have no hard links.
             let copy = |_| std::fs::copy(file, &link).and_then(|_| std::fs::File::open(&link)?.sync_all());
             std::fs::hard_link(file, &link).or_else(copy).map_err(at(file))?;
@@ -95,22 +97,27 @@ impl Archive {
         if !leftover.path.try_exists().map_err(at(&leftover.path))? {
             return Ok(());
         }
+
         // A later epoch proves nothing, because the partition may have restarted empty in it.
         let is_continued = |(partition, archived): (&PartitionId, &Option<Version>)| {
             archived.zip(loaded.get(partition)).is_some_and(|(old, new)| old.epoch == new.epoch && old <= *new)
         };
+
         if loaded.is_empty() {
             leftover.set_manifest(dir, None)?;
         } else if let Some(Manifest { partitions: mut open, resumed, .. }) = read_manifest(&leftover.path)? {
             // A drain that was interrupted has saved only some of the replicas again.
             let unsaved = resumed.iter().filter(|partition| !loaded.contains_key(partition));
             open.extend(unsaved.map(|partition| (*partition, None)));
+
             if open.iter().all(is_continued) {
                 return leftover.remove(dir);
             }
+
             leftover.partitions = resumed;
             leftover.set_manifest(dir, Some(&open))?;
         }
+
         leftover.move_aside(dir, "the previous process ended before it had saved newer replicas")
     }
 
@@ -122,12 +129,14 @@ impl Archive {
                 let resumed = self.partitions.iter().copied().filter(|id| !replicas.contains_key(id)).collect();
                 let manifest = Manifest { format: FORMAT, partitions: replicas.clone(), resumed };
                 let mut file = dir.temp_file()?;
+
                 file.write_all(&serde_json::to_vec(&manifest)?)?;
                 file.as_file().sync_all()?;
                 file.persist(&path)?;
             }
             None => _ = if_present(std::fs::remove_file(&path)).map_err(at(&path))?,
         }
+
         sync_folder(&self.path)
     }
 
@@ -136,6 +145,7 @@ impl Archive {
         if self.is_aside {
             return Ok(());
         }
+
         let number = unused_folders(dir)?.last_key_value().map_or(1, |(number, _)| number + 1);
         let path = dir.path(&format!("{UNUSED}{number}"));
         std::fs::rename(&self.path, &path).map_err(at(&self.path))?;
@@ -143,6 +153,7 @@ impl Archive {
             reason, folder = %path.display(),
             "moved files aside; load their entries with 'nats-ring restore', or delete the directory"
         );
+
         (self.path, self.is_aside) = (path, true);
         dir.sync()
     }
@@ -152,6 +163,7 @@ impl Archive {
         if self.is_aside {
             return Ok(());
         }
+
         // Rename first, so that a kill leaves no partial archive.
         let temp = dir.folder.join(format!("{}{LOADED}", dir.temp_prefix()));
         std::fs::rename(&self.path, &temp).and_then(|()| std::fs::remove_dir_all(&temp)).map_err(at(&self.path))

@@ -42,6 +42,7 @@ async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), Str
     loop {
         let task_wal = Arc::clone(wal);
         let mut flush = pin!(parts.process.run_blocking(move || task_wal.flush()));
+
         // Two waits, so that a process that was frozen for the whole time does not blame the disk.
         let mut has_timed_out = false;
         let mut is_marked = false;
@@ -51,16 +52,19 @@ async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), Str
                 Err(_) if has_timed_out => {
                     let ticket = wal.abandon_stalled_write();
                     let task_wal = Arc::clone(wal);
+
                     // Once is enough: the mark stays until a flush has returned.
                     if !std::mem::replace(&mut is_marked, true) {
                         let mark = parts.process.run_blocking(move || task_wal.write_stamp());
                         let _ = tokio::time::timeout(MARK_TIMEOUT, mark).await;
                     }
+
                     wal.release(ticket);
                 }
                 Err(_) => has_timed_out = true,
             }
         };
+
         flushed.map_err(|error| error.to_string())?;
         wal.has_queued.notified().await;
     }
@@ -92,12 +96,15 @@ pub(in crate::node) async fn write_checkpoints(
         let position = position.clone();
         let task_parts = Arc::clone(&parts);
         let shape = shape.clone();
+
         let work = move || {
             let _round = lock(&wal.checkpoint_round);
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
             if is_full_round { _ = round.checkpoint_all() } else { _ = round.checkpoint_new() }
         };
+
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
+
         if is_full_round {
             next_full_round_at = parts.clock.now() + interval;
         }
@@ -117,16 +124,20 @@ impl Wal {
             let follower = retained.followers.get(&partition)?;
             Some((follower.promised(), follower.at()?))
         };
+
         let round = CheckpointRound { wal: self, position: &position, parts, shape };
         let unsaved = round.checkpoint_new();
         let is_logging = self.sync();
         let log = self.log();
         let is_outdated = log.is_outdated;
         let log_path = self.dir.numbered_path(FileKind::Log, log.end.log);
+
         drop(log);
+
         if is_logging && !is_outdated && log_path.exists() {
             return unsaved;
         }
+
         let recoverable = self.log().recoverable.clone();
         recoverable.difference(&retained.partitions()).for_each(|partition| self.log_dropped(*partition));
         round.checkpoint_all().unwrap_or_else(|| retained.partitions())
@@ -167,24 +178,30 @@ impl CheckpointRound<'_> {
     fn checkpoint_all(&self) -> Option<BTreeSet<PartitionId>> {
         let started_at = self.parts.clock.now();
         self.wal.alert.clear();
+
         let first_log = self.wal.rotate().inspect_err(|error| self.report(error)).ok()?;
         let recoverable = self.wal.log().recoverable.clone();
+
         // Repeat the marks of the replicas that are not on disk yet, because the old logs are about to be removed. If
         // the node is killed before they are checkpointed, the next process then knows that its files are incomplete.
         let complete = self.shape.partitions.ids().filter(|partition| (self.position)(*partition).is_some());
         complete
             .filter(|partition| !recoverable.contains(partition))
             .for_each(|partition| self.wal.log_full_sync_started(partition));
+
         self.wal.sync().then_some(())?;
         let Checkpoints { written, failed } = self.checkpoint_each(|_| true);
+
         // A recoverable replica got no new checkpoint, because the disk is full or the incarnation has ended. Keep the
         // logs, which its old checkpoint needs.
         if self.wal.log().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
             return None;
         }
+
         self.remove_before(first_log)?;
         let bytes: u64 = written.values().sum();
         tracing::debug!(bytes, took = ?self.parts.clock.now().since(started_at), "checkpoint written");
+
         Some(failed)
     }
 
@@ -192,17 +209,21 @@ impl CheckpointRound<'_> {
     /// that were outdated are then valid again.
     fn remove_before(&self, first_log: u64) -> Option<()> {
         let recoverable = self.wal.log().recoverable.clone();
+
         // The record that the new checkpoints supersede the old logs must be durable before the removal.
         self.wal.log_checkpoint_complete();
         self.wal.sync().then_some(())?;
+
         let is_obsolete = |file: &DataFile| match file.kind {
             FileKind::Log => file.number < first_log,
             FileKind::Checkpoint => file.partition().is_none_or(|partition| !recoverable.contains(&partition)),
             FileKind::Snapshot => false,
         };
+
         self.wal.dir.remove(is_obsolete).inspect_err(|error| self.report(error)).ok()?;
         let mut log = self.wal.log();
         log.file.as_ref()?;
+
         let was_outdated = std::mem::take(&mut log.is_outdated);
         drop(log);
         (!was_outdated || self.wal.sync()).then_some(())
@@ -220,12 +241,14 @@ impl CheckpointRound<'_> {
                 }
             }
         }
+
         if checkpoints.written.values().any(|bytes| *bytes > 0)
             && let Err(error) = self.wal.dir.sync()
         {
             self.report(&error);
             checkpoints.failed.extend(std::mem::take(&mut checkpoints.written).into_keys());
         }
+
         checkpoints
     }
 
@@ -269,6 +292,7 @@ impl CheckpointRound<'_> {
 
     fn report(&self, error: &dyn std::fmt::Display) {
         self.wal.alert.set(&self.wal.dir.folder, error);
+
         // Throttled: on a full disk, every checkpoint fails every second.
         if let Some(suppressed) = self.wal.warning_throttle.pass(self.parts.clock.now()) {
             tracing::warn!(%error, held_back = suppressed, "failed to write a replica snapshot");

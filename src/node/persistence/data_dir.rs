@@ -79,12 +79,14 @@ pub(in crate::node) fn load(
             true => continue_logs(dir, &files, &state, stamp)?,
             false => convert_snapshots(&SnapshotWriter { incarnation: Uuid::nil(), dir, parts, shape }, &state)?,
         };
+
         let recoverable = start.recoverable.clone();
         let wal = Wal::open(Arc::clone(dir), shape, start, options.alert)?;
         dir.remove(|file| match file.partition() {
             Some(partition) => file.kind == FileKind::Snapshot || !recoverable.contains(&partition),
             None => false,
         })?;
+
         Some(wal)
     } else {
         // Without a log, the files become stale as soon as the node runs. From now on only the archive has them.
@@ -108,9 +110,11 @@ fn recover(
     previous: &PreviousIncarnation,
 ) -> io::Result<RecoveredFiles> {
     const OUTDATED: &str = "the files lack later writes, or belong to another ring";
+
     let has = |kind| files.iter().any(|file| file.kind == kind);
     let replayed = usage_file::recalling(dir, reader.service, || replay(reader, files, stamp, None))?;
     let replayed = replayed.map(|state| state.check_freshness(previous, &dir.folder));
+
     let (rejected, lost_log) = match replayed {
         Some(state) if state.freshness != Freshness::Outdated => {
             let rejection = has(FileKind::Snapshot).then_some("the write-ahead log takes precedence over snapshots");
@@ -121,8 +125,10 @@ fn recover(
         // Checkpoints beside snapshots are from an interrupted `convert_snapshots`.
         None => (Vec::new(), has(FileKind::Checkpoint) && !has(FileKind::Snapshot)),
     };
+
     let mut state = reader.read_all(files)?.check_freshness(previous, &dir.folder);
     state.rejected.extend(rejected);
+
     let rejection = (lost_log || state.freshness == Freshness::Outdated).then_some(OUTDATED);
     Ok(RecoveredFiles { state, is_from_log: false, rejection })
 }
@@ -139,23 +145,28 @@ fn archive(
     let versions: BTreeMap<PartitionId, Version> =
         state.followers.iter().filter_map(|(partition, follower)| Some((*partition, follower.at()?))).collect();
     Archive::settle_leftover(dir, &versions)?;
+
     let with_entries = versions.into_iter().filter(|(partition, _)| parts.service.held_bytes(*partition) != Some(0));
     let mut open: OpenReplicas = with_entries.map(|(partition, version)| (partition, Some(version))).collect();
     open.extend(state.damaged.iter().map(|partition| (*partition, None)));
+
     if open.is_empty() && rejection.is_none() {
         return Ok(None);
     }
+
     let open = rejection.is_none().then_some(open);
     let ring_file = RingFile::path(dir);
     let has_ring_file = ring_file.try_exists().map_err(at(&ring_file))?;
     let paths: Vec<&Path> = files.iter().map(|file| &*file.path).chain(has_ring_file.then_some(&*ring_file)).collect();
     let log_end = end_of_logs(files)?.max(stamp.reached());
     let mut archive = Archive::create(dir, &paths, log_end, open.as_ref())?;
+
     if let Some(reason) =
         rejection.or((!state.damaged.is_empty()).then_some("some files are damaged or from another ring"))
     {
         archive.move_aside(dir, reason)?;
     }
+
     // Less one lease, for the time until this node follows the claims.
     let loss_wait = parts.returning.delay.min(parts.timing.set_ends_after()).saturating_sub(parts.timing.lease);
     Ok(Some(LoadedFiles::new(archive, open, &options.backup, doubtful_incarnations(&options.other_leases, loss_wait))))
@@ -179,14 +190,17 @@ fn convert_snapshots(writer: &SnapshotWriter<'_>, state: &RecoveredState) -> io:
     remove_logs(writer.dir)?;
     let replay_from = WalPosition { log: 1, bytes: 0 };
     let mut recoverable = BTreeSet::new();
+
     for (partition, follower) in &state.followers {
         let Some(at) = follower.at() else { continue };
+
         let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: Some(replay_from) };
         if let Some(staged) = writer.stage(*partition, &meta, None).map_err(io::Error::other)? {
             staged.commit(writer.dir, FileKind::Checkpoint, *partition)?;
             recoverable.insert(*partition);
         }
     }
+
     let incarnation = state.incarnation.unwrap_or_default();
     Ok(WalStart { log: replay_from.log, previous_end: None, incarnation, stamp: Stamp::default(), recoverable })
 }
@@ -199,6 +213,7 @@ fn remove_logs(dir: &DataDir) -> io::Result<()> {
         dir.set_stamp(Stamp::default().outdated())?;
         dir.remove(is_logged)?;
     }
+
     Ok(())
 }
 
@@ -228,5 +243,6 @@ pub(in crate::node) fn save(
         tracing::warn!(%error, "failed to save replicas to disk; none will be available after a restart");
         return retained.partitions();
     }
+
     SnapshotWriter { incarnation, dir, parts, shape }.write_all(retained, last_replicas)
 }

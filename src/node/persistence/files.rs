@@ -51,6 +51,7 @@ impl DataFile {
         let (prefix, number) = stem.rsplit_once('.')?;
         let prefix = prefix.to_owned();
         let number = number.parse().ok()?;
+
         Some(Self { kind, number, prefix, path })
     }
 
@@ -109,10 +110,12 @@ fn create_folder(folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
     }
+
     let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if !parent.exists() && parent != folder {
         create_folder(parent)?;
     }
+
     std::fs::create_dir_all(folder)?;
     sync_folder(parent)
 }
@@ -164,6 +167,7 @@ impl DataDir {
             let file = file.ok_or_else(|| io::Error::other("another process has locked the directory"))?;
             *self.lock_slot() = Arc::new(file);
         }
+
         Ok(())
     }
 
@@ -201,6 +205,7 @@ impl DataDir {
         for file in &obsolete {
             std::fs::remove_file(&file.path).map_err(at(&file.path))?;
         }
+
         if obsolete.is_empty() { Ok(()) } else { self.sync() }
     }
 
@@ -226,6 +231,7 @@ impl DataDir {
             // A leftover is harmless.
             let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
         }
+
         Ok(())
     }
 }
@@ -234,6 +240,7 @@ fn open_locked(folder: &Path, prefix: &str) -> io::Result<Option<File>> {
     create_folder(folder).map_err(at(folder))?;
     let path = lock_path(folder, prefix);
     let file = File::options().read(true).write(true).create(true).truncate(false).open(&path).map_err(at(&path))?;
+
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),

@@ -45,7 +45,9 @@ impl PreviousIncarnation {
         if self.voided == Some(incarnation) {
             return Freshness::Outdated;
         }
+
         let Some(lease) = &self.lease else { return Freshness::Complete };
+
         if lease.incarnation.id != incarnation {
             // The lease belongs to another incarnation. If that is an earlier one, the store was rolled back and the
             // files stand. A later one makes them outdated, unless it never renewed its lease and so may have ended
@@ -53,6 +55,7 @@ impl PreviousIncarnation {
             let ran_since = self.start.is_none_or(|start| start < lease.incarnation.start) && lease.beat > 0;
             return if ran_since { Freshness::Outdated } else { Freshness::Complete };
         }
+
         let lag = heartbeat.map(|heartbeat| lease.held_since(heartbeat.saturating_add(UNRECORDED_HEARTBEATS)));
         if lag > Some(COMPLETE_WITHIN) { Freshness::Outdated } else { Freshness::Complete }
     }
@@ -93,10 +96,13 @@ impl RecoveredState {
         let count = self.followers.len();
         let folder = folder.display();
         let incarnation = self.incarnation.or_else(|| previous.drained_incarnation().filter(|_| count > 0));
+
         self.freshness = self
             .freshness
             .max(incarnation.map(|incarnation| previous.freshness(incarnation, self.heartbeat)).unwrap_or_default());
+
         self.incarnation = incarnation.filter(|id| self.freshness == Freshness::Complete && !id.is_nil());
+
         match self.freshness {
             Freshness::Complete if count == 0 => {}
             Freshness::Complete => tracing::info!(copies = count, %folder, "loaded replicas from disk"),
@@ -106,10 +112,12 @@ impl RecoveredState {
                     "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
                      corrupt, or this node kept running after they were saved"
                 );
+
                 self.rejected.extend(std::mem::take(&mut self.followers).into_keys());
                 self.log_end = None;
             }
         }
+
         self
     }
 }
@@ -128,8 +136,10 @@ mod tests {
             PreviousIncarnation { lease: Some(lease), start: Some(5), voided: None }
                 .freshness(Uuid::from_u128(5), heartbeat)
         };
+
         let same_incarnation = [50, 106, 107].map(|beat| freshness_for((5, beat), Some(100)));
         assert_eq!(same_incarnation, [Complete, Complete, Outdated]);
+
         let after_drain = [(4, 900), (5, 900), (6, 0), (6, 1)].map(|lease| freshness_for(lease, None));
         assert_eq!(after_drain, [Complete, Complete, Complete, Outdated]);
     }

@@ -46,6 +46,7 @@ impl ReleasedClaim {
         let Update { key: Key::Own(partition), revision, record: Record::Own(claim) } = read_entry(entry)? else {
             return None;
         };
+
         let last_write = annotation.map(|annotation| annotation.last_write);
         (claim.state == ClaimState::Released).then_some(Self { partition, revision, claim, last_write })
     }
@@ -72,6 +73,7 @@ pub(in crate::node) async fn rejoin_sets(
         if *version != last_write || released.claim.replicas.iter().any(|id| id.node == saved_by.node) {
             return None;
         }
+
         released.claim.replicas.push(saved_by.clone());
         Some(released)
     })
@@ -86,11 +88,13 @@ async fn rewrite(store: &dyn Store, change: impl Fn(ReleasedClaim) -> Option<Rel
         let value = serde_json::to_vec(&annotated).ok()?;
         store.cas(&Key::Own(partition).text(), revision, value.into(), TIME_LIMIT).await.err()
     };
+
     let rewrite_all = async {
         loop {
             let Some(WatchItem::Snapshot(entries)) = store.watch(WatchScope::Routes).await.ok()?.next().await else {
                 return None;
             };
+
             let changed: Vec<_> = entries.into_iter().filter_map(ReleasedClaim::decode).filter_map(&change).collect();
             let errors: Vec<_> = futures::stream::iter(changed).map(write).buffered(CONCURRENCY).collect().await;
             if !errors.contains(&Some(CasError::Conflict)) {
@@ -98,6 +102,7 @@ async fn rewrite(store: &dyn Store, change: impl Fn(ReleasedClaim) -> Option<Rel
             }
         }
     };
+
     if tokio::time::timeout(TIME_LIMIT, rewrite_all).await.ok().flatten().is_none() {
         tracing::warn!("cannot update the released claims; a restart of the ring waits for the node that stopped last");
     }

@@ -53,11 +53,14 @@ impl Descendants {
                     && id.incarnation.start <= known.start.saturating_add(1)
                     && !doubtful.contains(&id.incarnation)
             };
+
             let continues =
                 |known: &NodeId| known == id || (known.node == id.node && is_harmless_restart(&known.incarnation));
             id.node != me.node && self.0.iter().any(continues)
         };
+
         self.0 = if claim.replicas.iter().any(is_descendant) { claim.replicas.clone() } else { Vec::new() };
+
         match replaced_at {
             None => (claim.state == ClaimState::Held && claim.replicas.contains(me)).then_some(Verdict::Obsolete),
             // An owner's message can arrive before its claim.
@@ -100,6 +103,7 @@ impl LoadedFiles {
         let partitions: BTreeSet<PartitionId> = loaded.map(|(partition, _)| *partition).collect();
         let saved_set = |partition| backup.claim(partition).map(|claim| claim.replicas.clone()).unwrap_or_default();
         let undecided = partitions.iter().map(|partition| (*partition, Descendants(saved_set(*partition)))).collect();
+
         Self { archive: Mutex::new(archive), verdicts: Mutex::new(Verdicts { open, undecided }), partitions, doubtful }
     }
 
@@ -124,8 +128,10 @@ impl LoadedFiles {
             if let (Some(Verdict::Obsolete), Some(open)) = (verdict, open.as_mut()) {
                 open.remove(partition);
             }
+
             verdict.is_none()
         });
+
         undecided.len() != count_before
     }
 
@@ -135,6 +141,7 @@ impl LoadedFiles {
         let mut verdicts = lock(&self.verdicts);
         let undecided = std::mem::take(&mut verdicts.undecided);
         let Some(open) = &mut verdicts.open else { return };
+
         open.retain(|partition, _| !(undecided.contains_key(partition) && saved(*partition)));
         open.extend(lost.intersection(&self.partitions).map(|partition| (*partition, None)));
     }
@@ -147,10 +154,13 @@ impl LoadedFiles {
         let verdicts = lock(&self.verdicts);
         let open = verdicts.open.clone();
         let undecided_count = verdicts.undecided.len();
+
         drop(verdicts);
         let Some(open) = &open else { return Ok(()) };
+
         let recorded = if open.len() > undecided_count {
             let moved = archive.move_aside(dir, "the ring did not resume from some of the replicas");
+
             // On a full disk, it is better to list too many replicas than too few.
             let fall_back = |_| archive.set_manifest(dir, None);
             moved.and(archive.set_manifest(dir, Some(open)).or_else(fall_back))
@@ -159,6 +169,7 @@ impl LoadedFiles {
         } else {
             archive.set_manifest(dir, Some(open))
         };
+
         // The archive is gone if it was removed earlier, by this node or by an operator.
         if_present(recorded).map(drop)
     }
@@ -177,6 +188,7 @@ mod tests {
         let (node, start) = name.split_at(1);
         let start = start.parse().unwrap();
         let incarnation = Incarnation { start, id: Uuid::from_u64_pair(name.as_bytes()[0].into(), start) };
+
         NodeId { node: NodeName::new(node).unwrap(), incarnation }
     }
 
@@ -185,13 +197,16 @@ mod tests {
         let members = |set: &str| set.split(' ').map(id).collect::<Vec<_>>();
         let mut descendants = Descendants(members(sets[0]));
         let mut verdict = None;
+
         for set in &sets[1..] {
             let replicas = members(set);
             let generation = Generation::new(1);
             let state = ClaimState::Held;
             let claim = Claim { generation, epoch: Epoch::new(5), owner: replicas[0].clone(), replicas, state };
+
             verdict = descendants.observe(&id("a2"), &claim, replaced_at.map(Epoch::new), &[]);
         }
+
         verdict
     }
 

@@ -51,6 +51,7 @@ impl LogReader {
         if reader.fill(&mut magic)? && magic != MAGIC {
             return Err(LogError::Corrupt("not a write-ahead log, or written in a newer format"));
         }
+
         Ok(reader)
     }
 
@@ -60,17 +61,21 @@ impl LogReader {
         if !self.fill(&mut head)? {
             return Ok(None);
         }
+
         let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
         if length == 0 || length > RECORD_BYTES_MAX {
             return Err(LogError::Corrupt("invalid record length"));
         }
+
         let mut body = Vec::new();
         if self.0.by_ref().take(length as u64).read_to_end(&mut body)? < length {
             return Ok(None);
         }
+
         if xxh3_64(&body).to_le_bytes() != head[4..] {
             return Err(LogError::BadChecksum((RECORD_HEAD_BYTES + length) as u64));
         }
+
         let record = postcard::from_bytes(&body).map_err(|_| LogError::Corrupt("cannot decode a record"))?;
         Ok(Some((record, (RECORD_HEAD_BYTES + length) as u64)))
     }
@@ -132,9 +137,11 @@ pub(super) fn replay(
         header: None,
         boot: boot_id(),
     };
+
     for file in files.iter().filter(|file| file.kind == FileKind::Checkpoint) {
         replay.load_checkpoint(file)?;
     }
+
     for log in logs {
         let reason = match replay.replay_log(log) {
             Ok(()) => continue,
@@ -142,19 +149,23 @@ pub(super) fn replay(
             Err(LogError::Corrupt(reason)) => reason,
             Err(LogError::BadChecksum(_)) => "record checksum mismatch",
         };
+
         tracing::warn!(
             what = reason, file = %log.path.display(),
             "write-ahead log is corrupt; skipping the rest of the file"
         );
+
         // After a power failure, a log is expected to end with whatever reached the disk. Only the stamp can rule out
         // worse damage, and a salvage has none.
         replay.ends_corrupt |= salvaged.is_some() || !replay.is_from_earlier_boot();
         replay.recovered.has_logged_writes = true;
     }
+
     if replay.header.is_none() && !replay.ends_corrupt && salvaged.is_none() {
         replay.replicas.keys().chain(&replay.recovered.rejected).for_each(|partition| reader.service.clear(*partition));
         return Ok(None);
     }
+
     Ok(Some(replay.finish()))
 }
 
@@ -171,6 +182,7 @@ pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
             _ => None,
         })
     };
+
     let WalHeader { ring: nonce, generation, partitions, key_hash, .. } =
         parts.process.run_blocking(read_header).await.ok()??;
     let matches_settings = (partitions, key_hash) == (parts.partitions, parts.key_hash);
@@ -184,11 +196,13 @@ impl Replay<'_> {
         let Self { replicas, recovered, .. } = self;
         let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
         let was_paused = self.stamp == self.stamp.outdated();
+
         let freshness = if self.has_gap || self.ends_corrupt || is_truncated || was_paused || is_foreign {
             Freshness::Outdated
         } else {
             Freshness::Complete
         };
+
         RecoveredState {
             followers: replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect(),
             incarnation: self.header.map(|header| header.incarnation),
@@ -213,17 +227,20 @@ impl Replay<'_> {
 
     fn load_checkpoint(&mut self, file: &DataFile) -> io::Result<()> {
         let Some(partition) = file.partition().filter(|partition| self.is_wanted(*partition)) else { return Ok(()) };
+
         match self.reader.load(file, partition)?.map(|loaded| (loaded.follower, loaded.replay_from)) {
             Some((_, Some(replay_from))) if replay_from.log < self.first_log && self.salvaged.is_none() => {
                 tracing::warn!(
                     %partition, file = %file.path.display(),
                     "snapshot ignored: the write-ahead log that follows it is missing"
                 );
+
                 self.reject_as_damaged(partition);
             }
             Some((follower, Some(replay_from))) => _ = self.replicas.insert(partition, (follower, replay_from)),
             _ => self.reject_as_damaged(partition),
         }
+
         Ok(())
     }
 
@@ -243,14 +260,17 @@ impl Replay<'_> {
                 }
                 Err(error) => return Err(error),
             };
+
             if matches!(&record, WalRecord::Header(header) if self.is_detached(log.number, header)) {
                 self.recovered.detached_log = Some(log.number);
                 break;
             }
+
             self.apply_record(log_position, record);
             log_position.bytes += bytes;
             self.recovered.log_end = Some(log_position);
         }
+
         Ok(())
     }
 
@@ -260,11 +280,13 @@ impl Replay<'_> {
         let log_end = self.recovered.log_end;
         let was_unsynced = self.own_stamp().is_some_and(|stamp| stamp.synced.is_some() && stamp.synced <= log_end);
         let was_cut_off = header.previous_end.zip(log_end).is_some_and(|(due, end)| due.log == end.log && end < due);
+
         log == self.last_log && was_cut_off && was_unsynced && self.is_from_earlier_boot()
     }
 
     fn apply_record(&mut self, log_position: WalPosition, record: LoggedRecord) {
         self.recovered.has_logged_writes |= matches!(record, WalRecord::Changes { .. });
+
         match record {
             WalRecord::Header(header) => {
                 let is_contiguous = header.previous_end.is_none() || header.previous_end == self.recovered.log_end;
@@ -280,6 +302,7 @@ impl Replay<'_> {
                 for (change, time_ns) in changes.iter_mut().zip(write_times_ns) {
                     change.made = self.write_time(time_ns);
                 }
+
                 self.apply_changes(log_position, partition, changes);
             }
             WalRecord::FullSyncStarted { partition } | WalRecord::Dropped { partition } => {
@@ -319,23 +342,29 @@ impl Replay<'_> {
         else {
             return;
         };
+
         let Some(replica_version) = follower.at() else { return };
+
         // A checkpoint taken during writes already contains some of them.
         changes.retain(|change| change.version > replica_version);
         let Some(last) = changes.last().map(|change| change.version) else { return };
+
         let service = self.reader.service;
+
         // A follower would reject everything after a missing write.
         if self.salvaged.is_some() {
             *follower = Follower::restored(last.epoch, last, self.reader.bounds);
             self.has_gap |= service.copy_changes(partition, &changes).is_err();
             return;
         }
+
         follower.promise(last.epoch);
         let apply = follower.fetched(replica_version, changes);
         let applied = apply.into_iter().all(|apply| match apply {
             Apply::Changes(changes) => service.copy_changes(partition, &changes).is_ok(),
             Apply::Clear | Apply::Chunk { .. } => false,
         });
+
         if !applied || follower.at() != Some(last) {
             tracing::warn!(%partition, "a write is missing from the write-ahead log: the replica needs a full sync");
             self.reject_as_damaged(partition);
@@ -348,6 +377,7 @@ impl Replay<'_> {
         let Some(header) = self.header.as_ref().filter(is_other_boot) else {
             return Time::from_nanos(time_ns);
         };
+
         // Only the wall clock spans a reboot.
         let distance_from_header_ms = (header.since_boot_ms * NANOS_PER_MILLI).abs_diff(time_ns) / NANOS_PER_MILLI;
         let is_before_header = header.since_boot_ms * NANOS_PER_MILLI > time_ns;
@@ -356,6 +386,7 @@ impl Replay<'_> {
         } else {
             header.wall_ms + distance_from_header_ms
         };
+
         BootClock.now() - Duration::from_millis(wall_clock_ms().saturating_sub(wall_ms))
     }
 }

@@ -41,10 +41,12 @@ impl RingFile {
     pub(in crate::node) fn read(dir: &DataDir, parts: &NodeParts) -> io::Result<Option<Self>> {
         let path = Self::path(dir);
         let Some(bytes) = if_present(std::fs::read(&path)).map_err(at(&path))? else { return Ok(None) };
+
         let file = Self::decode(&bytes);
         if file.is_none() {
             tracing::warn!(file = %path.display(), "ring metadata file ignored: it is corrupt or has a newer format");
         }
+
         Ok(file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash)))
     }
 
@@ -53,6 +55,7 @@ impl RingFile {
         let mut file: Self =
             (xxh3_64(json).to_le_bytes() == *checksum).then(|| serde_json::from_slice(json).ok())??;
         file.backup.mark_as_from_files();
+
         Some(file)
     }
 
@@ -69,8 +72,10 @@ impl RingFile {
             file.write_all(&self.encode()?)?;
             file.as_file().sync_all()?;
             file.persist(&path)?;
+
             dir.sync()
         };
+
         write().inspect_err(|error| alert.set(&path, error)).is_ok()
     }
 }
@@ -86,6 +91,7 @@ mod tests {
     #[test]
     fn format_1_round_trips_and_any_truncation_or_corruption_is_rejected() {
         assert_eq!(RingFile::decode(FORMAT_1).unwrap().encode().unwrap(), FORMAT_1);
+
         for offset in 0..FORMAT_1.len() {
             let mut corrupted = FORMAT_1.to_vec();
             corrupted[offset] ^= 1;

@@ -108,14 +108,17 @@ impl UnusedFiles {
         let is_wanted = |file: &&DataFile| {
             file.kind == FileKind::Snapshot && file.partition().is_some_and(|partition| partitions.contains(&partition))
         };
+
         // A drain's snapshot is never older than a log beside it.
         let saved = reader.read_all(&self.files.iter().filter(is_wanted).cloned().collect::<Vec<_>>())?;
         partitions.retain(|partition| !saved.followers.contains_key(partition));
+
         let logged = replay(&reader, &self.files, Stamp::default(), Some(&partitions))?.unwrap_or_default();
         let is_log_damaged = logged.freshness == Freshness::Outdated
             || logged.lacks_first_log
             || self.refers_to_removed_log()
             || self.is_truncated(&logged)?;
+
         let loaded: Vec<PartitionId> = saved.followers.into_keys().chain(logged.followers.into_keys()).collect();
         let damaged = saved.damaged.union(&logged.damaged).copied().filter(|id| !loaded.contains(id)).collect();
         Ok(Salvaged { loaded, damaged, is_log_damaged })

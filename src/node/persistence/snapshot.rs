@@ -141,6 +141,7 @@ impl<T: io::Read> Hashed<T> {
             io::ErrorKind::UnexpectedEof => FileError::Corrupt("unexpected end of file"),
             _ => FileError::Io(error),
         })?;
+
         self.hash.update(&bytes);
         Ok(bytes)
     }
@@ -151,6 +152,7 @@ impl<T: io::Read> Hashed<T> {
         if length > CHUNK_BYTES_MAX {
             return Err(FileError::Corrupt("a chunk is too long"));
         }
+
         self.read_bytes(length)
     }
 }
@@ -196,37 +198,47 @@ impl SnapshotWriter<'_> {
     ) -> Result<Option<StagedSnapshot>, FileError> {
         let SnapshotMeta { promised, at, replay_from } = *meta;
         let Some(chunks) = self.parts.service.copy_chunks(partition, CHUNK_BYTES) else { return Ok(None) };
+
         let RingShape { nonce: ring, generation, .. } = *self.shape;
         let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
         let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
         let encoded = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
+
         let encoded = encoded.and_then(|head| match replay_from {
             Some(replay_from) => postcard::to_extend(&replay_from, head),
             None => Ok(head),
         });
+
         let head = encoded.map_err(|_| FileError::Corrupt("cannot encode the header"))?;
         let mut file = self.dir.temp_file()?;
         let mut writer = Hashed::new(BufWriter::new(file.as_file_mut()));
+
         writer.write_bytes(&MAGIC)?;
         writer.write_sized(&head)?;
+
         for chunk in chunks {
             let chunk = chunk.map_err(FileError::Rejected)?;
+
             // A zero length is the end marker.
             if !chunk.is_empty() {
                 writer.write_sized(&chunk)?;
             }
+
             if limits.is_some_and(|limits| writer.bytes > limits.max_bytes || self.parts.clock.now() > limits.deadline)
             {
                 return Err(FileError::LimitExceeded);
             }
         }
+
         writer.write_sized(&[])?;
         let checksum = writer.hash.digest();
         let bytes = writer.bytes;
+
         writer.inner.write_all(&checksum.to_le_bytes())?;
         writer.inner.flush()?;
         drop(writer);
         file.as_file().sync_all()?;
+
         Ok(Some(StagedSnapshot { file, bytes }))
     }
 
@@ -242,14 +254,18 @@ impl SnapshotWriter<'_> {
         let mut count = 0_usize;
         let mut unsaved = BTreeSet::new();
         let mut followers: Vec<_> = retained.followers.iter().collect();
+
         followers.sort_by_key(|(partition, _)| !last_replicas.contains(partition));
+
         for (&partition, follower) in followers {
             let Some(at) = follower.at() else { continue };
+
             let meta = SnapshotMeta { promised: follower.promised(), at, replay_from: None };
             let max_bytes = SNAPSHOT_BYTES_MAX.saturating_sub(bytes);
             let deadline = started_at + SAVE_TIME_LIMIT;
             let limits = (!last_replicas.contains(&partition)).then_some(SnapshotLimits { max_bytes, deadline });
             let commit = |staged: StagedSnapshot| staged.commit(self.dir, FileKind::Snapshot, partition);
+
             match self.stage(partition, &meta, limits).and_then(|staged| Ok(staged.map(commit).transpose()?)) {
                 Ok(None) => {}
                 Ok(Some(file_bytes)) => (bytes, count) = (bytes + file_bytes, count + 1),
@@ -258,14 +274,17 @@ impl SnapshotWriter<'_> {
                         %partition, %error,
                         "failed to save the replica to disk; it will not be available after a restart"
                     );
+
                     unsaved.insert(partition);
                 }
             }
         }
+
         if let Err(error) = self.dir.sync() {
             tracing::warn!(%error, "failed to sync the data directory; the replicas may not survive a power failure");
             return retained.partitions();
         }
+
         let took = self.parts.clock.now().since(started_at);
         tracing::info!(copies = count, bytes, ?took, folder = %self.dir.folder.display(), "saved replicas to disk");
         unsaved
@@ -297,6 +316,7 @@ impl SnapshotReader<'_> {
                     %partition, %error, file = %file.path.display(),
                     "snapshot ignored: the replica needs a full sync"
                 );
+
                 Ok(None)
             }
         }
@@ -309,28 +329,35 @@ impl SnapshotReader<'_> {
             [b'N', b'R', b'C', b'P', format] => return Err(FileError::Format(format)),
             _ => return Err(FileError::Corrupt("not a snapshot file")),
         }
+
         let bytes = reader.read_sized()?;
         let (head, rest): (SnapshotHeader, _) =
             postcard::take_from_bytes(&bytes).map_err(|_| FileError::Corrupt("cannot decode the header"))?;
         let origin = postcard::take_from_bytes::<SnapshotOrigin>(rest).ok();
         let replay_from = origin.as_ref().and_then(|(_, rest)| postcard::from_bytes(rest).ok());
         let origin = origin.map(|(origin, _)| origin);
+
         if head.partition != partition || !self.accepts(head.ring, head.generation) {
             return Err(FileError::Foreign);
         }
+
         let age = snapshot_age(&head, origin.as_ref());
         self.service.clear(partition);
+
         loop {
             let chunk = reader.read_sized()?;
             if chunk.is_empty() {
                 break;
             }
+
             self.service.copy_chunk(partition, Bytes::from(chunk), age).map_err(FileError::Rejected)?;
         }
+
         let computed = reader.hash.digest().to_le_bytes();
         if reader.read_bytes(computed.len())? != computed {
             return Err(FileError::Corrupt("checksum mismatch"));
         }
+
         let follower = Follower::restored(head.promised, head.at, self.bounds);
         Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), replay_from })
     }
@@ -351,6 +378,7 @@ impl SnapshotReader<'_> {
                 }
             }
         }
+
         Ok(recovered)
     }
 }
@@ -475,17 +503,20 @@ mod tests {
         let service = Arc::new(ChunkList(Mutex::new(chunks.iter().copied().map(Bytes::from).collect())));
         let parts = parts(service.clone());
         let folder = tempfile::tempdir().unwrap();
+
         let [saved, current] = [saved_in, 1].map(|generation| RingShape {
             nonce: Uuid::nil(),
             generation: Generation::new(generation),
             partitions: parts.partitions,
             key_hash: parts.key_hash,
         });
+
         let dir = DataDir::try_lock(&parts, folder.path())?.unwrap();
         let writer = SnapshotWriter { incarnation: Uuid::nil(), dir: &dir, parts: &parts, shape: &saved };
         let meta = SnapshotMeta { promised: Epoch::new(1), at: Version::default(), replay_from: None };
         let staged = writer.stage(PARTITION, &meta, None)?.unwrap();
         let bounds = replica_bounds(&parts.timing, Duration::ZERO, 65_536, parts.partitions);
+
         SnapshotReader { service: &*service, shape: Some(&current), bounds }.read(staged.file.reopen()?, PARTITION)?;
         Ok(service.0.lock().unwrap().clone())
     }

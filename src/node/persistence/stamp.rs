@@ -59,6 +59,7 @@ impl Stamp {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             result => result?,
         }
+
         let (checksum, body) = bytes.split_at(CHECKSUM_BYTES);
         Ok(postcard::from_bytes(body).ok().filter(|_| xxh3_64(body).to_le_bytes() == checksum))
     }
@@ -80,9 +81,11 @@ mod tests {
     fn largest_stamp_round_trips_and_empty_or_corrupt_stamp_is_ignored() {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(Stamp::read(&file).unwrap(), None);
+
         let stamp = Stamp { incarnation: Uuid::max(), heartbeat: u64::MAX, synced: Some(WalPosition::NEVER) };
         stamp.write(&file).unwrap();
         assert_eq!(Stamp::read(&file).unwrap(), Some(stamp));
+
         file.write_all_at(&[1], 12).unwrap();
         assert_eq!(Stamp::read(&file).unwrap(), None);
     }

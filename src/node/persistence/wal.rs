@@ -93,6 +93,7 @@ impl WalHeader {
         let since_boot_ms = since_boot_ms();
         let wall_ms = wall_clock_ms();
         let previous_end = None;
+
         Self { ring, generation, partitions, key_hash, incarnation, boot, since_boot_ms, wall_ms, previous_end }
     }
 
@@ -174,6 +175,7 @@ fn create_log(dir: &DataDir, number: u64) -> io::Result<Arc<File>> {
     let path = dir.numbered_path(FileKind::Log, number);
     let file = create_private(&path).and_then(|mut file| file.write_all(&MAGIC).map(|()| file)).map_err(at(&path))?;
     dir.sync()?;
+
     Ok(Arc::new(file))
 }
 
@@ -182,6 +184,7 @@ fn encode(record: &WalRecord<&[ReplicatedChange]>) -> io::Result<Vec<u8>> {
     let (head, body) = bytes.split_at_mut(RECORD_HEAD_BYTES);
     head[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes());
     head[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
+
     Ok(bytes)
 }
 
@@ -203,15 +206,19 @@ impl Wal {
     pub(in crate::node) fn begin(&self, shape: &RingShape, incarnation: Uuid, held_partitions: &BTreeSet<PartitionId>) {
         let mut log = self.log();
         log.has_old_header |= (log.header.ring, log.header.generation) != (shape.nonce, shape.generation);
+
         // The clock readings stay, so that a step since the log began is still noticed.
         let WalHeader { since_boot_ms, wall_ms, .. } = log.header;
         log.header = WalHeader { since_boot_ms, wall_ms, ..WalHeader::new(shape, incarnation) };
         log.stamp = Stamp { incarnation, heartbeat: 0, ..log.stamp };
+
         let end = log.end;
         self.append_header(&mut log, Some(end));
+
         let dropped: Vec<PartitionId> = log.recoverable.difference(held_partitions).copied().collect();
         let unsaved: Vec<PartitionId> = held_partitions.difference(&log.recoverable).copied().collect();
         drop(log);
+
         // Mark the replicas that are not on disk yet as if a full sync had started. If the node is killed before they
         // are checkpointed, the next process then knows that it has less than other nodes expect.
         unsaved.into_iter().for_each(|partition| self.log_full_sync_started(partition));
@@ -223,6 +230,7 @@ impl Wal {
         let write_times_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
         let record = encode(&WalRecord::Changes { partition, write_times_ns, changes });
         let mut log = self.log();
+
         self.append(&mut log, record);
         log.ticket
     }
@@ -264,6 +272,7 @@ impl Wal {
     /// Queues a record, unless the log is paused.
     fn append(&self, log: &mut WalState, record: io::Result<Vec<u8>>) {
         let Some(file) = log.file.clone() else { return };
+
         let record = match record {
             Ok(_) if log.queue.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > QUEUE_BYTES_MAX => {
                 return self.pause(log, &io::Error::other("the disk does not keep up with the writes"));
@@ -271,25 +280,31 @@ impl Wal {
             Ok(record) => record,
             Err(error) => return self.pause(log, &error),
         };
+
         log.end.bytes += record.len() as u64;
         log.ticket += 1;
+
         match log.queue.last_mut() {
             Some((queued_for, bytes)) if Arc::ptr_eq(queued_for, &file) => bytes.extend_from_slice(&record),
             _ => log.queue.push((file, record)),
         }
+
         self.has_queued.notify_one();
     }
 
     /// Stops logging. The new ticket delays acknowledgements until `flush` has marked the files as outdated.
     fn pause(&self, log: &mut WalState, error: &io::Error) {
         self.alert.set(&self.dir.folder, error);
+
         if log.file.take().is_none() {
             return;
         }
+
         tracing::error!(
             %error, folder = %self.dir.folder.display(),
             "failed to write the write-ahead log; persistence is paused until a retry succeeds"
         );
+
         (log.queue, log.unsynced_file, log.is_outdated) = (Vec::new(), None, true);
         log.ticket += 1;
         self.has_queued.notify_one();
@@ -320,14 +335,17 @@ impl Wal {
         if self.released.load(Ordering::SeqCst) >= ticket {
             return None;
         }
+
         let wal = Arc::clone(self);
         Some(Box::pin(async move {
             loop {
                 // Created before the check, so that a release just after it is not missed.
                 let on_release = wal.on_release.notified();
+
                 if wal.released.load(Ordering::SeqCst) >= ticket {
                     return;
                 }
+
                 on_release.await;
             }
         }))
@@ -339,9 +357,11 @@ impl Wal {
         loop {
             // Created before the check, so that a sync just after it is not missed.
             let on_sync = self.on_sync.notified();
+
             if self.synced_ticket.load(Ordering::SeqCst) >= ticket || self.log().file.is_none() {
                 return;
             }
+
             self.sync_wanted.notify_one();
             on_sync.await;
         }
@@ -363,11 +383,13 @@ impl Wal {
             let path = dir.numbered_path(FileKind::Log, end.log);
             File::open(&path).and_then(|file| file.sync_data()).map_err(at(&path))?;
         }
+
         // This also allocates the stamp's space, so that it can be overwritten on a full disk.
         dir.set_stamp(stamp)?;
         let file = create_log(&dir, number)?;
         let header = WalHeader::new(shape, incarnation);
         let record = encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }))?;
+
         (&*file).write_all(&record).and_then(|()| file.sync_data()).map_err(at(&dir.folder))?;
         let log = WalState {
             file: Some(file),
@@ -382,6 +404,7 @@ impl Wal {
             recoverable,
             checkpointing: None,
         };
+
         Ok(Self {
             dir,
             log: Mutex::new(log),
@@ -406,14 +429,18 @@ impl Wal {
         let mut log = self.log();
         let queue = std::mem::take(&mut log.queue);
         let ticket = log.ticket;
+
         drop(log);
+
         if let Err(error) = queue.iter().try_for_each(|(file, bytes)| (&**file).write_all(bytes)) {
             self.pause(&mut self.log(), &error);
         }
+
         let is_paused = self.log().file.is_none();
         if is_paused {
             self.write_stamp();
         }
+
         self.release(ticket);
     }
 
@@ -424,20 +451,25 @@ impl Wal {
         let files = [log.unsynced_file.take(), log.file.clone()];
         let end = log.end;
         let ticket = log.ticket;
+
         drop(log);
         self.flush();
+
         let synced = files.iter().flatten().try_for_each(|file| file.sync_data());
         let mut log = self.log();
         match synced {
             Ok(()) => log.stamp.synced = Some(end),
             Err(error) => self.pause(&mut log, &error),
         }
+
         let is_logging = files[1].is_some() && log.file.is_some();
         drop(log);
         self.write_stamp();
+
         let _ = self.dir.lock_file().sync_data();
         self.synced_ticket.fetch_max(ticket, Ordering::SeqCst);
         self.on_sync.notify_waiters();
+
         is_logging
     }
 
@@ -457,11 +489,13 @@ impl Wal {
         let number = self.log().end.log + 1;
         let file = create_log(&self.dir, number)?;
         let mut log = self.log();
+
         log.unsynced_file = log.file.replace(file);
         let previous_end = log.unsynced_file.is_some().then_some(log.end);
         log.end = WalPosition { log: number, bytes: MAGIC.len() as u64 };
         (log.header.since_boot_ms, log.header.wall_ms, log.has_old_header) = (since_boot_ms(), wall_clock_ms(), false);
         self.append_header(&mut log, previous_end);
+
         Ok(number)
     }
 
@@ -471,6 +505,7 @@ impl Wal {
         if log.stamp.incarnation == incarnation {
             log.stamp.heartbeat = heartbeat;
         }
+
         drop(log);
         self.write_stamp();
     }
@@ -479,7 +514,9 @@ impl Wal {
         let _stamping = lock(&self.stamping);
         let log = self.log();
         let stamp = if log.is_outdated { log.stamp.outdated() } else { log.stamp };
+
         drop(log);
+
         // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
         // complete (see `freshness`).
         let _ = stamp.write(&self.dir.lock_file());
@@ -495,6 +532,7 @@ impl Wal {
         let stamp = Stamp::default();
         let recoverable = BTreeSet::new();
         let start = WalStart { log: 1, previous_end: None, incarnation: Uuid::nil(), stamp, recoverable };
+
         Self::open(Arc::new(DataDir::for_test(folder)?), &shape, start, PersistenceAlert::default())
     }
 }
@@ -511,11 +549,13 @@ mod tests {
         let wal = Wal::for_test(folder.path())?;
         wal.log_dropped(PartitionId::new(0));
         wal.flush();
+
         let mut synced = Box::pin(wal.synced());
         assert!(synced.as_mut().now_or_never().is_none());
         assert!(wal.sync_wanted.notified().now_or_never().is_some());
         assert!(wal.sync());
         assert!(synced.now_or_never().is_some());
+
         Ok(())
     }
 
@@ -532,6 +572,7 @@ mod tests {
             wall_ms: 900_000,
             previous_end: None,
         };
+
         let a_minute_later =
             [840_000, 959_500, 960_500, 1_080_000].map(|wall_ms| header.has_clock_stepped(65_000, wall_ms));
         assert_eq!(a_minute_later, [true, false, false, true]);

@@ -98,11 +98,13 @@ impl ReplicationContext {
             [(partition, request)] => encode_request(*partition, request, now),
             group => encode_group(group, now),
         };
+
         drop(appends);
         let decode = |reply: &Bytes| match count {
             1 => decode_response(reply, now).map(|wire| vec![wire.response]),
             _ => decode_group_response(reply, count),
         };
+
         self.exchange(to, link, message, headers, decode).await
     }
 

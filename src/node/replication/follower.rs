@@ -25,6 +25,7 @@ impl ReplicaManager {
         let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
         let is_sync_end = matches!(request, ReplicationRequest::CopyEnd { .. });
         let response = self.respond(partition, request);
+
         let shortage = match &response {
             ReplicationResponse::Accepted if is_sync_start => {
                 self.record_sync_start(partition);
@@ -33,6 +34,7 @@ impl ReplicaManager {
             ReplicationResponse::At(_) if is_sync_end => self.shortage(partition),
             _ => None,
         };
+
         WireResponse { response, shortage }
     }
 
@@ -46,6 +48,7 @@ impl ReplicaManager {
                 .iter()
                 .flat_map(|(partition, request)| changes_in(request).iter().map(|change| (*partition, &*change.body))),
         );
+
         appends.into_iter().map(|(partition, request)| self.respond(partition, request)).collect()
     }
 
@@ -77,6 +80,7 @@ impl ReplicaManager {
         let evicted_at_start =
             *self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).get(&partition)?;
         let evicted = memory.evicted.saturating_sub(evicted_at_start);
+
         (evicted > 0).then_some(MemoryShortage { evicted, bound_bytes: memory.bound_bytes })
     }
 
@@ -86,6 +90,7 @@ impl ReplicaManager {
         let Some(mut slot) = self.slot(partition) else {
             return ReplicationResponse::Refused(format!("there is no partition {partition}"));
         };
+
         if let ReplicaSlot::Leads(leader) = &*slot {
             if let ReplicationRequest::Leave { epoch, node } = &request
                 && *epoch == leader.epoch()
@@ -96,20 +101,26 @@ impl ReplicaManager {
                     ReplicationResponse::Refused("the owner still needs this replica in the in-sync set".to_owned())
                 };
             }
+
             if request.epoch() <= leader.epoch() {
                 return leader.respond(&request).unwrap_or(ReplicationResponse::Stale { promised: leader.epoch() });
             }
+
             // Another node has claimed the partition, so ownership has ended even if this node has not seen the claim
             // yet.
             *slot = ReplicaSlot::follows(self.step_down(leader));
         }
+
         if matches!(request, ReplicationRequest::Append { .. } | ReplicationRequest::CopyBegin { .. }) {
             // An owner is updating the replica, so it is no longer a last resort restored from disk.
             self.restored().remove(&partition);
         }
+
         let ReplicaSlot::Follows(follower) = &mut *slot else { return ReplicationResponse::Elsewhere { at: None } };
+
         let (operations, response) = follower.handle(self.clock.now(), request);
         self.context.log_budget.set_follower_bytes(partition, follower.memory_bytes(), self.context.service.as_ref());
+
         match self.apply(partition, operations) {
             Ok(()) => response,
             Err(error) => {
@@ -132,12 +143,14 @@ impl ReplicaManager {
                     self.evictions_at_sync_start.lock().unwrap_or_else(PoisonError::into_inner).remove(&partition);
                     self.inherited().remove(&partition);
                     self.service.clear(partition);
+
                     if let Some(wal) = &self.wal {
                         wal.log_full_sync_started(partition);
                     }
                 }
                 Apply::Changes(changes) => {
                     self.service.copy_changes(partition, &changes)?;
+
                     if let Some(wal) = &self.wal {
                         wal.log_changes(partition, &changes);
                     }
@@ -145,6 +158,7 @@ impl ReplicaManager {
                 Apply::Chunk { body, age } => self.service.copy_chunk(partition, body, age)?,
             }
         }
+
         Ok(())
     }
 }

@@ -89,6 +89,7 @@ impl FullSyncSender<'_> {
                 *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner) = self.now();
                 return Ok(response);
             }
+
             self.wait_for_peer(started_at).await?;
         }
     }
@@ -101,8 +102,10 @@ impl FullSyncSender<'_> {
             if self.now().since(last_ack.max(started_at)) >= STALLED_AFTER {
                 return Err(ReplicationFailure::Timeout);
             }
+
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
+
             if let Some(reply) = self.request(&self.begin()).await? {
                 return expect_accepted(reply.response);
             }
@@ -146,12 +149,15 @@ impl FullSyncSender<'_> {
         let max_bytes = context.bus.max_payload().saturating_sub(CHUNK_OVERHEAD_BYTES);
         let chunks = context.service.copy_snapshot(&self.leader.grant, max_bytes).await.map_err(snapshot_failure)?;
         let numbered = chunks.map_err(snapshot_failure).boxed().zip(futures::stream::iter(0_u32..));
+
         let rate_limited = numbered.then(|(chunk, number)| async move {
             let body = chunk?;
             let created_at = context.clock.now();
             context.rate_limiter.take(body.len()).await;
+
             Ok::<_, ReplicationFailure>((number, created_at, body))
         });
+
         let acknowledged =
             rate_limited.boxed().map_ok(|(number, created_at, body)| self.send_chunk(number, created_at, body));
         let window = CHUNK_WINDOW as usize;
@@ -164,6 +170,7 @@ impl FullSyncSender<'_> {
         let epoch = self.leader.epoch();
         let stream = self.stream;
         let until = self.tail()?;
+
         match self.send(|| ReplicationRequest::CopyEnd { epoch, stream, chunks, until }).await? {
             WireResponse { response: ReplicationResponse::At(_), shortage } => {
                 self.leader.finish_full_sync(self.to, self.now(), shortage);
@@ -175,10 +182,12 @@ impl FullSyncSender<'_> {
 
     fn emit_result(&self, result: &Result<(), ReplicationFailure>) {
         let Some(progress) = self.leader.full_sync_progress(self.to) else { return };
+
         let partition = self.leader.partition();
         let to = self.to.node.clone();
         let bytes = progress.bytes;
         let took = progress.elapsed();
+
         match result {
             Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
@@ -188,13 +197,16 @@ impl FullSyncSender<'_> {
                     let reason = reason.clone();
                     self.context.events.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
                 }
+
                 self.context.events.emit(Event::CopyFailed { partition, to: to.clone(), bytes, reason });
             }
         }
+
         if let Some(shortage) = progress.shortage {
             let wanted_bytes = progress.estimate().unwrap_or(bytes);
             let bound_bytes = shortage.bound_bytes;
             let evicted = shortage.evicted;
+
             self.context.events.emit(Event::CopyShort { partition, to, evicted, wanted_bytes, bound_bytes });
         }
     }
@@ -214,8 +226,10 @@ pub(super) async fn full_sync(
     let now = context.clock.now();
     let partition = leader.partition();
     let estimated_bytes = catch_panic_sync(|| context.service.held_bytes(partition)).unwrap_or_default();
+
     leader.track_full_sync(to, FullSyncProgress::new(now, estimated_bytes, context.rate_limiter.bytes_per_second));
     context.events.emit(Event::CopyStarted { partition, to: to.node.clone(), of_bytes: estimated_bytes });
+
     let sender = FullSyncSender {
         leader,
         context,
@@ -225,6 +239,7 @@ pub(super) async fn full_sync(
         last_ack: Mutex::new(now),
         progress_throttle: Throttle::new(PROGRESS_INTERVAL),
     };
+
     let result = tokio::select! {
         biased;
         // A panic in the service's snapshot is an ordinary failure, and the full sync is retried.
@@ -232,10 +247,13 @@ pub(super) async fn full_sync(
         // A request to a dead learner would hold the permit until it times out, and delay the syncs that replace it.
         () = leader.full_sync_cancelled(to, stream) => Err(ReplicationFailure::Timeout),
     };
+
     sender.emit_result(&result);
+
     if result.is_ok() {
         permit.succeeded();
     }
+
     result
 }
 

@@ -45,6 +45,7 @@ struct LogBudgetUsage {
 impl LogBudgetUsage {
     fn insert_offline(&mut self, partition: PartitionId, retention: OfflineRetention) {
         self.offline_bytes += retention.bytes;
+
         if let Some(previous) = self.offline.insert(partition, retention) {
             self.offline_bytes -= previous.bytes;
         }
@@ -92,15 +93,18 @@ impl LogBudget {
         let LogUsage { log_bytes, lacking_bytes, offline_retention } = leader.log_usage();
         let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
         usage.set_log_size(leader.partition(), log_bytes, lacking_bytes);
+
         match offline_retention {
             Some((until, bytes)) => usage
                 .insert_offline(leader.partition(), OfflineRetention { leader: Arc::downgrade(leader), until, bytes }),
             None => _ = usage.remove_offline(leader.partition()),
         }
+
         let live_bytes = usage.live_bytes();
         let budget_bytes =
             service.share_memory(usage.logs_bytes as u64).map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         leader.set_far_ahead(budget_bytes.is_some_and(|budget| usage.lacking_bytes > budget / FAR_AHEAD_DIVISOR));
+
         let max_bytes =
             budget_bytes.map_or(self.max_bytes, |budget| self.max_bytes.min(budget.saturating_sub(live_bytes)));
         let mut evicted = Vec::new();
@@ -110,20 +114,25 @@ impl LogBudget {
                 .iter()
                 .filter(|(_, retention)| retention.bytes > 0)
                 .min_by_key(|(_, retention)| retention.until);
+
             let Some(partition) = oldest.map(|(partition, _)| *partition) else { break };
             let Some(dropped) = usage.remove_offline(partition) else { break };
+
             let LogSize { bytes: log_bytes, lacking_bytes } = usage.logs.get(&partition).copied().unwrap_or_default();
             usage.set_log_size(partition, log_bytes.saturating_sub(dropped.bytes), lacking_bytes);
             evicted.push((partition, dropped));
         }
+
         usage.report_required(service);
         drop(usage);
+
         for (partition, OfflineRetention { leader, bytes, .. }) in evicted {
             tracing::info!(
                 %partition, bytes,
                 "the replication log retained for offline nodes exceeded its limit and was dropped; they will need a \
                  full sync"
             );
+
             if let Some(leader) = leader.upgrade() {
                 leader.forget_absent();
             }
@@ -209,18 +218,21 @@ mod tests {
             copy_pause_max: Duration::from_secs(1),
             return_delay: Duration::from_secs(30),
         };
+
         let at = Version { epoch: Epoch::new(1), sequence: 7 };
         let mut leader = Leader::new(epoch, Log::starting_at(at, bounds.log_bytes), bounds);
         for sequence in 1..=WRITES {
             let version = Version { epoch, sequence };
             leader.append(ReplicatedChange { version, made: Time::ZERO, body: vec![0; WRITE_BYTES].into() }).unwrap();
         }
+
         let token = FencingToken {
             ring: Uuid::nil(),
             generation: Generation::new(1),
             epoch,
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
+
         let gate = Gate::closed(Arc::new(ManualClock::default()));
         let handle = LeaderHandle::new(
             Grant::new(PartitionId::new(partition), token, Validity::new(gate)),
@@ -228,6 +240,7 @@ mod tests {
             Arc::default(),
             Arc::default(),
         );
+
         handle.step(Time::ZERO + Duration::from_millis(started_ms), &Default::default(), |_| {});
         handle
     }
@@ -238,8 +251,10 @@ mod tests {
         let service = FixedBudgetService(3 * TOTAL_BYTES as u64);
         budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES, &service);
         assert_eq!(REQUIRED_BYTES.get(), TOTAL_BYTES as u64);
+
         budget.update(&leader_handle(1, 0), &service);
         assert!((TOTAL_BYTES as u64 + 1..TOTAL_BYTES as u64 * 11 / 10).contains(&REQUIRED_BYTES.get()));
+
         budget.remove(PartitionId::new(1), &service);
         assert_eq!(REQUIRED_BYTES.get(), TOTAL_BYTES as u64);
     }
@@ -251,15 +266,19 @@ mod tests {
         let newer = leader_handle(2, 5);
         let retains_log = |handle: &LeaderHandle| handle.log_usage().log_bytes > TOTAL_BYTES;
         let enough = FixedBudgetService(3 * TOTAL_BYTES as u64);
+
         budget.update(&older, &enough);
         budget.update(&newer, &enough);
         assert!(retains_log(&older) && retains_log(&newer));
+
         budget.update(&newer, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
         assert!(!retains_log(&older) && retains_log(&newer));
+
         // A follower replica uses up the budget.
         budget.set_follower_bytes(PartitionId::new(3), TOTAL_BYTES, &enough);
         budget.update(&newer, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
         assert!(!retains_log(&newer) && !newer.is_far_ahead());
+
         // Add a live member that lacks the whole log.
         let lagging = leader_handle(4, 0);
         let node =
@@ -267,6 +286,7 @@ mod tests {
         lagging.set_survivors(std::iter::once(node).collect());
         budget.update(&lagging, &FixedBudgetService(TOTAL_BYTES as u64 * 3 / 2));
         assert!(lagging.is_far_ahead() && retains_log(&lagging), "the log that a live member needs is not dropped");
+
         budget.update(&lagging, &FixedBudgetService(TOTAL_BYTES as u64 * 3));
         assert!(!lagging.is_far_ahead());
     }

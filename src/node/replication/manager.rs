@@ -106,6 +106,7 @@ impl ReplicaManager {
         let memory_bytes = catch_panic_sync(|| parts.service.memory())
             .unwrap_or_default()
             .map_or(u64::MAX, |memory| memory.bound_bytes);
+
         let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), partitions)
             .scaled_to_memory(memory_bytes, partitions);
         let context = Arc::new(ReplicationContext {
@@ -125,13 +126,16 @@ impl ReplicaManager {
             steps: Arc::default(),
             log_budget: LogBudget::new(parts.returning.max_bytes),
         });
+
         let facts = Arc::<RingFacts>::default();
         Replicator::spawn(Arc::clone(&context), &supervisor, Arc::clone(&facts), bounds.batch_max_bytes);
+
         let restored = if retained.is_from_files() { retained.partitions() } else { BTreeSet::new() };
         let inherited = Mutex::new(retained.partitions());
         let mut followers = retained.followers;
         let follower = |partition| followers.remove(&partition).unwrap_or_else(|| Follower::new(Epoch::ZERO, bounds));
         let slots = partitions.ids().map(follower).map(|follower| Mutex::new(ReplicaSlot::follows(follower))).collect();
+
         Arc::new(Self {
             me,
             clock: Arc::clone(&parts.clock),
@@ -168,6 +172,7 @@ impl ReplicaManager {
     /// Locks the partition's slot. Returns `None` if there is no such partition or the incarnation has ended.
     pub(super) fn slot(&self, partition: PartitionId) -> Option<MutexGuard<'_, ReplicaSlot>> {
         let slot = self.slots.get(partition.index())?.lock().unwrap_or_else(PoisonError::into_inner);
+
         // Checked under the lock, so that `close` retains the changes of everyone who locked the slot earlier, and
         // later callers change nothing.
         (!self.closed.load(Ordering::SeqCst)).then_some(slot)
@@ -187,6 +192,7 @@ impl ReplicaManager {
         let partition = grant.partition;
         let epoch = grant.epoch();
         let mut slot = self.slot(partition).ok_or_else(|| format!("there is no partition {partition}"))?;
+
         // Checked first, so that a stale call leaves the replica untouched.
         let promised = slot.promised();
         if promised > epoch {
@@ -195,31 +201,38 @@ impl ReplicaManager {
                      newer than {epoch}"
             ));
         }
+
         let initial_state = if initial_state == InitialState::None && self.is_restored(partition, &slot) {
             tracing::info!(
                 %partition,
                 "no replica survived in memory; recovering the partition from this node's data directory"
             );
+
             InitialState::Replica
         } else {
             initial_state
         };
+
         self.restored().remove(&partition);
         let previous_slot = std::mem::replace(&mut *slot, ReplicaSlot::follows(Follower::new(epoch, self.bounds)));
         let leader = match (initial_state, previous_slot) {
             (InitialState::None | InitialState::Transferred, previous_slot) => {
                 end_if_leading(previous_slot);
+
                 // Do not start from leftover data.
                 self.inherited().remove(&partition);
                 catch_panic_sync(|| self.service.clear(partition))?;
+
                 if let Some(wal) = &self.wal {
                     wal.log_dropped(partition);
                 }
+
                 // Start at a position unique to this epoch: transferred data precedes it, and no other replica can be
                 // at it.
                 let start_version = Version { epoch, sequence: 0 };
                 let mut leader =
                     Leader::new(epoch, Log::starting_at(start_version, self.bounds.log_bytes), self.bounds);
+
                 // No offline replica can resume from this position, so retain no writes for one.
                 leader.forget_absent();
                 leader
@@ -238,28 +251,35 @@ impl ReplicaManager {
                 None => return Err(format!("this node no longer has its previous data for partition {partition}")),
             },
         };
+
         let handle = LeaderHandle::new(
             grant.clone(),
             leader,
             Arc::clone(&self.context.steps),
             Arc::clone(&self.context.backlog),
         );
+
         handle.set_ring_facts(Arc::clone(&self.facts));
+
         if let Some(wal) = &self.wal {
             if initial_state == InitialState::None {
                 wal.log_empty(partition, epoch, Version { epoch, sequence: 0 });
             }
+
             let context = Arc::clone(&self.context);
             handle.set_wal(Arc::clone(wal), move |node| {
                 let context = Arc::clone(&context);
                 Box::pin(async move { context.sync_disk(partition, epoch, &node).await })
             });
         }
+
         *slot = ReplicaSlot::Leads(Arc::clone(&handle));
         drop(slot);
+
         if let Some(pending) = self.pending_sets().remove(&partition).filter(|pending| pending.epoch == epoch) {
             handle.set_replicas(pending.op, &pending.set, &self.me);
         }
+
         handle.schedule_step();
         Ok(handle)
     }
@@ -268,9 +288,11 @@ impl ReplicaManager {
     /// before a full sync.
     pub(super) fn clear(&self, partition: PartitionId) {
         self.inherited().remove(&partition);
+
         if let Err(error) = catch_panic_sync(|| self.service.clear(partition)) {
             tracing::error!(%partition, %error, "the service could not clear a partition");
         }
+
         if let Some(wal) = &self.wal {
             wal.log_dropped(partition);
         }
@@ -363,14 +385,17 @@ impl ReplicaManager {
         let partition = handle.partition();
         let result = catch_panic_sync(|| self.service.follow(partition));
         let leader = handle.end();
+
         if let Err(error) = result {
             tracing::warn!(
                 %partition, %error,
                 "the service could not turn the released partition into a replica; dropping its data"
             );
+
             self.clear(partition);
             return None;
         }
+
         leader
     }
 
@@ -392,6 +417,7 @@ impl ReplicaManager {
             }
             ReplicaSlot::Leads(handle) => Follower::new(handle.epoch().max(known_epoch), self.bounds),
         };
+
         end_if_leading(std::mem::replace(slot, ReplicaSlot::follows(emptied)));
         self.clear(partition);
     }
@@ -450,19 +476,23 @@ impl ReplicaManager {
         self.closed.store(true, Ordering::SeqCst);
         let mut retained = BTreeMap::new();
         let mut unusable = Vec::new();
+
         for (index, slot) in self.slots.iter().enumerate() {
             let partition = PartitionId::new(u16::try_from(index).unwrap_or(u16::MAX));
             let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
             let empty = ReplicaSlot::follows(Follower::new(Epoch::ZERO, self.bounds));
+
             let follower = match std::mem::replace(&mut *slot, empty) {
                 ReplicaSlot::Follows(follower) => follower.into_next(),
                 ReplicaSlot::Leads(handle) => self.step_down(&handle).into_next(),
             };
+
             match follower {
                 Some(follower) => _ = retained.insert(partition, follower),
                 None => unusable.push(partition),
             }
         }
+
         (retained, unusable)
     }
 }

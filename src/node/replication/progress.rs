@@ -81,17 +81,21 @@ mod tests {
         let mut rate_limited = FullSyncProgress::new(at(0), None, 100);
         rate_limited.acknowledged(at(1), 500);
         assert_eq!(rate_limited.bytes_per_second(), Some(100));
+
         let mut progress = FullSyncProgress::new(at(10), Some(1000), 500);
         assert_eq!((progress.bytes_per_second(), progress.remaining()), (None, None));
+
         progress.acknowledged(at(12), 250);
         assert_eq!((progress.bytes_per_second(), progress.total_bytes()), (Some(125), Some(1000)));
         assert_eq!(progress.remaining(), Some(Duration::from_secs(6)));
+
         progress.acknowledged(at(16), 950);
         assert_eq!(
             (progress.total_bytes(), progress.remaining()),
             (Some(1200), Some(Duration::ZERO)),
             "the total grows beyond the estimate"
         );
+
         progress.finish(at(16), None);
         assert_eq!((progress.total_bytes(), progress.elapsed()), (Some(1200), Duration::from_secs(6)));
     }

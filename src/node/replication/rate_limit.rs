@@ -45,9 +45,11 @@ impl SyncPermits {
         {
             let mut state = self.state();
             state.arrivals += 1;
+
             let key = (in_sync, state.arrivals);
             state.waiters.insert(key, sender);
         }
+
         self.serve_waiters();
         receiver.await.ok()
     }
@@ -71,6 +73,7 @@ impl SyncPermits {
         if state.running >= state.window.limit(self.max) {
             return None;
         }
+
         let (_, waiter) = std::iter::from_fn(|| state.waiters.pop_first()).find(|(_, waiter)| !waiter.is_closed())?;
         state.running += 1;
         Some(waiter)
@@ -111,9 +114,11 @@ impl SyncRateLimiter {
             let now = self.clock.now();
             let starts_at = (*free_at).max(now);
             let nanos = (bytes as u64).saturating_mul(1_000_000_000) / self.bytes_per_second;
+
             *free_at = starts_at + Duration::from_nanos(nanos);
             starts_at.since(now)
         };
+
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
         }
@@ -137,8 +142,10 @@ mod tests {
         let permits = SyncPermits::new(4, Duration::ZERO, Arc::new(ManualClock::default()));
         let running = take_all(&permits);
         assert_eq!(running.len(), 4);
+
         permits.congested();
         drop(running);
+
         let rounds = [(); 4].map(|()| take_all(&permits).into_iter().map(SyncPermit::succeeded).count());
         assert_eq!(rounds, [2, 3, 4, 4]);
     }
@@ -149,8 +156,10 @@ mod tests {
         let running = take_all(&permits);
         let [mut balance, mut repair] = [3, 2].map(|in_sync| permits.acquire(in_sync).boxed());
         assert!((&mut balance).now_or_never().is_none() && (&mut repair).now_or_never().is_none());
+
         drop(running);
         assert!((&mut balance).now_or_never().is_none());
+
         drop(repair);
         assert!(balance.now_or_never().flatten().is_some());
     }
@@ -161,14 +170,17 @@ mod tests {
         let clock = Arc::new(ManualClock::default());
         let limiter = SyncRateLimiter::new(1_000, clock.clone());
         let started_at = tokio::time::Instant::now();
+
         for _ in 0..3 {
             limiter.take(500).await;
         }
+
         assert_eq!(
             started_at.elapsed(),
             Duration::from_millis(1_500),
             "waits of 0, 500 ms and 1 s, because the limiter's clock is stopped"
         );
+
         clock.advance(Duration::from_secs(100));
         let started_at = tokio::time::Instant::now();
         limiter.take(500).await;

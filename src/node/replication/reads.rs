@@ -58,8 +58,10 @@ impl ReplicaReads {
     /// gate that has only timed out still gives a bound, which grows with time.
     fn staleness(&self, lag: Duration) -> Option<Duration> {
         let until = self.gate.closes_at()?;
+
         // The last acknowledged heartbeat was sent `gate_open_for` before `until`.
         let since_heartbeat = (self.replicas.clock.now() + self.gate_open_for).since(until);
+
         // A dead owner's lease takes one lease duration to expire, and replacing the owner takes a third of one more.
         Some(since_heartbeat + self.lease * 4 / 3 + lag)
     }
@@ -89,14 +91,17 @@ impl LocalReplicaReader for ReplicaReads {
             |reason: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {reason}"));
         let no_replica = || unavailable("this node has no complete replica");
         let lag = self.max_lag(partition).ok_or_else(no_replica)?;
+
         if !(self.in_sync)(partition).contains(&self.replicas.me) {
             return Err(unavailable("this node's replica is not in sync"));
         }
+
         let age = self.staleness(lag).ok_or_else(|| unavailable("this node has no lease"))?;
         let started = self.replicas.clock.now();
         let default_consistency = self.replicas.facts.consistency();
         let payload = catch_panic_sync(|| self.replicas.service.read_copy(partition, request, default_consistency))
             .map_err(|reason| unavailable(&reason))??;
+
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
         if self.max_lag(partition).is_some() {
             // Failures are not reported, because the caller then tries another replica or the owner.

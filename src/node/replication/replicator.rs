@@ -84,6 +84,7 @@ impl Replicator {
             replication_rate: DeliveryRate::default(),
             inputs: Vec::new(),
         };
+
         supervisor.spawn(give_up_on_panic(context, replicator.run()));
     }
 
@@ -91,6 +92,7 @@ impl Replicator {
         let context = Arc::clone(&self.context);
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut timer_at = None::<Time>;
+
         loop {
             let now = context.clock.now();
             if let Some(stall) = timer_at.take_if(|at| *at <= now).map(|at| now.since(at))
@@ -98,22 +100,29 @@ impl Replicator {
             {
                 self.leaders.values().for_each(|(leader, _)| leader.discount_stall(now, stall));
             }
+
             self.schedule_overdue(now);
+
             for leader in context.steps.take() {
                 self.step(leader, now);
             }
+
             self.send_due(now);
             context.backlog.update_limits(&mut self.replication_rate, now);
+
             for input in std::mem::take(&mut self.inputs) {
                 let _ = context.inputs.send(input).await;
             }
+
             let wake_at = self.links.values().filter_map(Link::sends_at).chain(self.earliest_step).min();
+
             // Setting a timer may wake another thread, so one that is too early is left to fire.
             if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|timer_at| *at < timer_at)) {
                 let at = at.clamp(now, now + context.clock.longest_sleep());
                 timer.set(tokio::time::sleep(at.since(context.clock.now())));
                 timer_at = Some(at);
             }
+
             tokio::select! {
                 biased;
                 Some(exchange) = self.in_flight.next() => {
@@ -138,6 +147,7 @@ impl Replicator {
                     leader.schedule_step();
                 }
             }
+
             self.earliest_step = self.leaders.values().filter_map(|(_, step_at)| *step_at).min();
         }
     }
@@ -147,13 +157,16 @@ impl Replicator {
         let partition = leader.partition();
         let epoch = leader.epoch();
         let queue = |peer: &NodeId| self.links.entry(peer.clone()).or_default().queue(Arc::clone(&leader));
+
         let Some(LeaderStep { reports, wake_at, has_log_changed }) = leader.step(now, &self.context.peers, queue)
         else {
             return self.forget(&leader);
         };
+
         if has_log_changed {
             self.context.log_budget.update(&leader, self.context.service.as_ref());
         }
+
         self.inputs.extend(reports.into_iter().filter_map(|report| match report {
             (LeaderReport::CaughtUp(node), Some(op)) => Some(Input::CaughtUp { partition, epoch, node, op }),
             (LeaderReport::Silent(node), Some(_)) => Some(Input::Silent { partition, epoch, node }),
@@ -162,6 +175,7 @@ impl Replicator {
             // owner exists, and its claim will reach the state machine without any action here.
             (_, None) | (LeaderReport::Stale(_), _) => None,
         }));
+
         self.earliest_step = self.earliest_step.into_iter().chain(wake_at).min();
         self.leaders.insert(partition, (leader, wake_at));
     }
@@ -173,6 +187,7 @@ impl Replicator {
             self.leaders.remove(&partition);
             self.context.log_budget.remove(partition, self.context.service.as_ref());
         }
+
         self.inputs.extend(leader.take_fatal_error().map(Input::GiveUp));
     }
 
@@ -218,6 +233,7 @@ impl Replicator {
                 self.in_flight.push(exchange.boxed());
             }
         }
+
         links.retain(|_, link| !link.is_idle());
     }
 
@@ -238,6 +254,7 @@ impl Replicator {
                 Ok(responses) => responses.next().ok_or(ReplicationFailure::Timeout),
                 Err(failure) => Err(failure.clone()),
             };
+
             leader.on_response(now, &peer, number, response);
         }
     }

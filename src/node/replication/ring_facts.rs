@@ -35,14 +35,18 @@ impl RingFacts {
         // Checked here too, so that readiness does not depend on when it is probed.
         self.check_initial_sync(machine);
         self.refresh_members(machine);
+
         let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
         let lacking: BTreeMap<_, _> = Capability::ALL.into_iter().filter_map(lacking_member).collect();
         self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
+
         let (default_ttl, is_sliding) = machine.default_ttl();
+
         // A sliding TTL is marked by a tag.
         self.is_sliding.store(is_sliding && !lacking.contains_key(&Capability::Tags), Ordering::Relaxed);
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = machine.consistency();
         *self.lacking.lock().unwrap_or_else(PoisonError::into_inner) = lacking;
+
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
     }

@@ -26,6 +26,7 @@ impl<L> StepQueue<L> {
     pub(super) fn push(&self, leader: Arc<L>) {
         if let Some(leaders) = &mut *self.leaders() {
             leaders.push(leader);
+
             if leaders.len() == 1 {
                 self.added.notify_one();
             }

@@ -49,18 +49,23 @@ struct Takeover<'a> {
 impl Takeover<'_> {
     async fn run(&self, grant: &Grant, survivors: Vec<NodeId>) -> Result<Vec<NodeId>, String> {
         let partition = self.partition;
+
         // Promise first, so that no earlier owner can advance the local replica after its position is read.
         let mut local_version = self.promise()?;
         let others: Vec<NodeId> = survivors.into_iter().filter(|node| *node != self.replicas.me).collect();
         let mut positions = self.collect_promises(&others).await?;
+
         // Most advanced first.
         positions.sort_by(|a, b| b.cmp(a));
+
         for (version, node) in &positions {
             if *version <= local_version {
                 break;
             }
+
             local_version = self.fetch(node, local_version).await?;
         }
+
         // A replica restored from disk may be further behind than any survivor's log reaches. Fail rather than discard
         // the survivor's newer writes.
         if let Some((_, node)) = positions
@@ -69,9 +74,11 @@ impl Takeover<'_> {
         {
             return Err(format!("{node} has newer data for partition {partition} than this node's files"));
         }
+
         let leader = self.replicas.lead(grant, InitialState::Replica)?;
         let in_sync: BTreeSet<NodeId> = positions.into_iter().map(|(_, node)| node.clone()).collect();
         leader.set_survivors(in_sync);
+
         let followers = self.select_followers(&leader, local_version).await;
         Ok(std::iter::once(self.replicas.me.clone()).chain(followers).collect())
     }
@@ -81,6 +88,7 @@ impl Takeover<'_> {
         let Self { partition, epoch, .. } = *self;
         let incomplete = || format!("this node's replica of partition {partition} is incomplete");
         let mut slot = self.replicas.slot(partition).ok_or_else(incomplete)?;
+
         match &mut *slot {
             // Promise even if the replica is unusable: this node holds the claim, and must no longer confirm an earlier
             // owner.
@@ -170,16 +178,19 @@ impl Takeover<'_> {
         while let Some(ReplicationResponse::Fetched(changes)) = self.request_writes(node, local_version).await {
             let Some(mut slot) = self.replicas.slot(partition).filter(|_| !changes.is_empty()) else { break };
             let ReplicaSlot::Follows(follower) = &mut *slot else { break };
+
             let apply = follower.fetched(local_version, changes);
             if let Err(error) = self.replicas.apply(partition, apply) {
                 follower.failed();
                 return Err(format!("partition {partition}: cannot apply a write from the previous owner: {error}"));
             }
+
             match follower.at() {
                 Some(at) if at > local_version => local_version = at,
                 _ => break,
             }
         }
+
         Ok(local_version)
     }
 

@@ -58,6 +58,7 @@ fn grant(epoch: u64) -> Grant {
         epoch: Epoch::new(epoch),
         incarnation: id("me").incarnation,
     };
+
     Grant::new(PARTITION, token, Validity::new(Gate::closed(Arc::new(ManualClock::default()))))
 }
 
@@ -82,6 +83,7 @@ fn node_with(
     let supervisor = Supervisor::new(Process::real(), stop, clock.clone(), inputs.clone(), events.clone());
     let lease = Duration::from_secs(3);
     let bounds = replica_bounds(&Timing::for_lease(lease), Duration::ZERO, MAX_PAYLOAD_BYTES, PartitionCount::DEFAULT);
+
     let context = ReplicationContext {
         ring: RingName::new("ring").unwrap(),
         bus: Arc::new(network.bus()),
@@ -99,6 +101,7 @@ fn node_with(
         steps: Arc::default(),
         log_budget: LogBudget::new(0),
     };
+
     let node = ReplicaManager {
         me: id("me"),
         clock,
@@ -116,6 +119,7 @@ fn node_with(
         wal: None,
         facts: Arc::default(),
     };
+
     (node, network)
 }
 
@@ -194,10 +198,12 @@ fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
 fn due(leader: &LeaderHandle) -> Vec<ScheduledSend> {
     let mut peers = Vec::new();
     leader.step(Time::ZERO, &Default::default(), |peer| peers.push(peer.clone())).unwrap();
+
     let take = |to| {
         let (number, send) = leader.take_queued(Time::ZERO, &to, &AtomicU64::new(0))?;
         Some(ScheduledSend { to, number, send })
     };
+
     peers.into_iter().filter_map(take).collect()
 }
 
@@ -212,6 +218,7 @@ fn replica_version(node: &ReplicaManager) -> Option<Version> {
 async fn stale_drop_does_not_remove_a_replica_the_owner_relies_on() {
     let node = node(Arc::<PanickingService>::default());
     full_sync_empty(&node, 1, version(1, 3));
+
     // A drop from an earlier plan arrives after the next owner has learnt the replica's position.
     assert_eq!(
         node.respond(PARTITION, append(2, 1, version(1, 3), Vec::new())),
@@ -219,6 +226,7 @@ async fn stale_drop_does_not_remove_a_replica_the_owner_relies_on() {
     );
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(2)), DropDecision::AskOwner { received: 1 });
     assert_eq!(replica_version(&node), Some(version(1, 3)));
+
     // A replica that no current owner uses is dropped immediately, so the owner's next request finds it gone.
     assert_eq!(node.drop_unwanted(PARTITION, Epoch::new(3)), DropDecision::Drop);
     let response = node.respond(PARTITION, append(3, 1, version(1, 3), Vec::new()));
@@ -231,8 +239,10 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
         let node = node(Arc::<PanickingService>::default());
         let leader = node.lead(&grant(3), initial_state).unwrap();
         leader.set_survivors(std::iter::once(id("other")).collect());
+
         let due = due(&leader);
         let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
+
         let epoch = Epoch::new(3);
         let mut follower = Follower::restored(Epoch::new(1), Version::default(), node.bounds);
         let (_, response) = follower.handle(Time::ZERO, request.clone());
@@ -241,17 +251,21 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
             ReplicationResponse::Elsewhere { at: Some(Version::default()) },
             "an empty replica lacks the transferred state"
         );
+
         leader.on_response(
             Time::ZERO,
             &id("other"),
             *number,
             Ok(ReplicationResponse::At(Version { epoch, sequence: 0 })),
         );
+
         let log: Arc<dyn ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
+
         // Transferred entries keep the versions of earlier owners.
         let committed = log.committed(version(2, 900)).now_or_never();
         assert!(committed.is_some_and(|replication| replication.is_ok()), "{initial_state:?}");
         assert_eq!(leader.tail().map(Version::next), Some(Version::first_of(epoch)));
+
         leader.end();
     }
 }
@@ -260,6 +274,7 @@ async fn transferred_state_is_committed_and_an_empty_replica_is_not_in_sync() {
 async fn leading_at_a_stale_epoch_leaves_replica_and_promise_unchanged() {
     let node = node(Arc::<PanickingService>::default());
     full_sync_empty(&node, 5, version(5, 7));
+
     for initial_state in [InitialState::None, InitialState::Replica, InitialState::Transferred] {
         assert!(node.lead(&grant(4), initial_state).is_err());
         assert_eq!(
@@ -275,6 +290,7 @@ async fn request_is_not_acknowledged_if_the_service_panics() {
     let change = |sequence| ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: Bytes::new() };
     let manager = node(PanickingService::panicking_in("copy_changes"));
     full_sync_empty(&manager, 1, version(1, 0));
+
     let writes = append(1, 2, version(1, 0), vec![change(1)]);
     for _ in 0..2 {
         assert_eq!(
@@ -283,6 +299,7 @@ async fn request_is_not_acknowledged_if_the_service_panics() {
             "a retry is not acknowledged either"
         );
     }
+
     let manager = node(PanickingService::panicking_in("copy_chunk"));
     let epoch = Epoch::new(1);
     let stream = 1;
@@ -290,12 +307,14 @@ async fn request_is_not_acknowledged_if_the_service_panics() {
         manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
         ReplicationResponse::Accepted
     );
+
     let chunk = ReplicationRequest::chunk(epoch, stream, 0, Duration::ZERO, Bytes::new());
     assert_eq!(manager.respond(PARTITION, chunk), ReplicationResponse::Elsewhere { at: None });
     assert!(matches!(
         manager.respond(PARTITION, ReplicationRequest::CopyEnd { epoch, stream, chunks: 1, until: version(1, 0) }),
         ReplicationResponse::Refused(_)
     ));
+
     let manager = node(PanickingService::panicking_in("clear"));
     assert_eq!(
         manager.respond(PARTITION, ReplicationRequest::CopyBegin { epoch, stream, since: version(1, 0) }),
@@ -309,13 +328,16 @@ async fn service_panic_during_a_role_change_leaves_no_replica() {
     manager.lead(&grant(2), InitialState::None).unwrap();
     manager.follow(PARTITION, Epoch::new(3));
     assert_eq!(replica_version(&manager), None);
+
     let manager = node(PanickingService::panicking_in("follow"));
     manager.lead(&grant(2), InitialState::None).unwrap();
     assert!(manager.lead(&grant(3), InitialState::Replica).is_err(), "no replica remains to lead from");
     assert_eq!(replica_version(&manager), None);
+
     let manager = node(PanickingService::panicking_in("clear"));
     assert!(manager.lead(&grant(2), InitialState::None).is_err_and(|reason| reason.contains("on purpose")));
     assert_eq!(replica_version(&manager), None);
+
     let service = Arc::<PanickingService>::default();
     let manager = node(service.clone());
     full_sync_empty(&manager, 1, version(1, 0));
@@ -329,15 +351,19 @@ async fn abandoned_handoff_keeps_the_log_for_lagging_members() {
     let node = node(Arc::<PanickingService>::default());
     let leader = node.lead(&grant(1), InitialState::None).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
+
     let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     for sequence in 1..=1000 {
         log.append(ReplicatedChange { version: version(1, sequence), made: Time::ZERO, body: vec![0; 1000].into() });
     }
+
     let leader = node.lead(&grant(2), InitialState::Replica).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
+
     let next = || due(&leader).pop().unwrap();
     let ScheduledSend { to, number, .. } = next();
     leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::Elsewhere { at: Some(version(1, 100)) }));
+
     let due = next();
     let SendKind::Append(ReplicationRequest::Append { prev, changes, .. }) = &due.send else { panic!("{due:?}") };
     assert_eq!((*prev, changes[0].version), (version(1, 100), version(1, 101)), "the member resumes from its position");
@@ -348,25 +374,32 @@ async fn data_survives_epochs_in_which_on_own_failed() {
     let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1000, node: id("me").node };
     let cache = Arc::new(CacheService::new(config, Arc::new(ManualClock::default())));
     let node = node(cache.clone());
+
     let with_log = |epoch| {
         let leader = node.leader(PARTITION, Epoch::new(epoch)).unwrap();
         grant(epoch).with_log(Arc::new(LeaderChangeLog(leader)))
     };
+
     node.lead(&grant(1), InitialState::None).unwrap();
     let first = with_log(1);
     cache.on_own(std::slice::from_ref(&first)).await.unwrap();
+
     let operation = "set".to_owned();
     let key = Bytes::from_static(b"k");
     let payload = Bytes::from_static(br#"{"key":"k","value":1}"#);
     let remaining = Duration::from_secs(1);
     let set = Request { operation, key, payload, form: Form::Plain, remaining, once: None };
+
     cache.handle(&first, set).await.unwrap();
+
     // A handoff is abandoned, then the only remaining member takes over the released partition. The cache is notified
     // of neither.
     node.lead(&grant(2), InitialState::Replica).unwrap();
+
     for epoch in [3, 4] {
         assert_eq!(recover(&node, &grant(epoch), vec![id("me")]).await, Ok(vec![id("me")]));
     }
+
     assert_eq!(replica_version(&node), Some(version(1, 1)), "the replica still has the write");
     cache.on_own(&[with_log(4)]).await.unwrap();
     assert_eq!(cache.stats().owned.entries, 1);
@@ -378,6 +411,7 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
         let node = node(Arc::<PanickingService>::default());
         let leader = node.lead(&grant(1), InitialState::None).unwrap();
         leader.set_survivors(std::iter::once(id("other")).collect());
+
         let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
         for sequence in 1..=1000 {
             log.append(ReplicatedChange {
@@ -386,17 +420,22 @@ async fn catch_up_messages_fit_the_server_payload_limit() {
                 body: vec![0; body_bytes].into(),
             });
         }
+
         let mut acknowledged = version(1, 100);
         while acknowledged != version(1, 1000) {
             let due = due(&leader);
             let [ScheduledSend { number, send: SendKind::Append(request), .. }] = &due[..] else { panic!("{due:?}") };
+
             let message = encode_request(PARTITION, request, Time::ZERO).unwrap();
             assert!(message.len() < MAX_PAYLOAD_BYTES - 1024, "{} bytes with bodies of {body_bytes}", message.len());
+
             if let ReplicationRequest::Append { changes, .. } = request {
                 acknowledged = changes.last().map_or(acknowledged, |last| last.version);
             }
+
             leader.on_response(Time::ZERO, &id("other"), *number, Ok(ReplicationResponse::At(acknowledged)));
         }
+
         leader.end();
     }
 }
@@ -406,6 +445,7 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
     let node = node(Arc::<PanickingService>::default());
     let leader = node.lead(&grant(1), InitialState::None).unwrap();
     let other = id("other");
+
     let set = |learners: &[NodeId]| CopySet {
         in_sync: vec![id("me")],
         pending: None,
@@ -413,18 +453,23 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
         factor: 2,
         consistency: crate::types::Consistency::Eventual,
     };
+
     let first = OpId(1);
     let second = OpId(2);
     let third = OpId(3);
+
     leader.set_replicas(first, &set(std::slice::from_ref(&other)), &id("me"));
     let due = due(&leader);
     leader.on_response(Time::ZERO, &other, due[0].number, Ok(ReplicationResponse::At(version(1, 0))));
+
     // The learner is removed and re-added before the report is delivered. The report must not count for the new set.
     leader.set_replicas(second, &set(&[]), &id("me"));
     leader.set_replicas(third, &set(std::slice::from_ref(&other)), &id("me"));
+
     let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO, &Default::default(), |_| {}) else {
         panic!("the node should be the leader")
     };
+
     assert_eq!(reports, [(LeaderReport::CaughtUp(other), Some(first))]);
     leader.end();
 }
@@ -435,29 +480,36 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
     let leader = node.lead(&grant(1), InitialState::None).unwrap();
     let log: Arc<dyn crate::service::ChangeLog> = Arc::new(LeaderChangeLog(Arc::clone(&leader)));
     let all = |names: &[&str]| names.iter().map(|name| id(name)).collect::<Vec<_>>();
+
     let set = |op, in_sync: &[&str], pending: Option<&[&str]>| {
         let in_sync = all(in_sync);
         let pending = pending.map(all);
         let consistency = crate::types::Consistency::Strong;
+
         leader.set_replicas(
             OpId(op),
             &CopySet { in_sync, pending, learners: Vec::new(), factor: 3, consistency },
             &id("me"),
         );
     };
+
     set(1, &["me", "one", "two"], None);
     log.append(ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() });
+
     // Two of four nodes drain.
     set(2, &["me", "one", "two"], Some(&["me", "new"]));
     assert_eq!(log.copies().in_sync, 2, "a new request may commit on the smaller set");
+
     let reached = || log.committed(version(1, 1)).now_or_never().map(|replication| replication.unwrap().in_sync);
     for ScheduledSend { to, number, .. } in due(&leader) {
         assert_eq!(reached(), None, "{to:?} does not have it");
         leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
     }
+
     assert_eq!(reached(), Some(3));
     set(3, &["me", "new"], None);
     assert_eq!(reached(), Some(2));
+
     leader.end();
 }
 
@@ -465,9 +517,11 @@ async fn write_during_a_set_shrink_commits_on_both_sets() {
 async fn leave_is_retried_until_the_owner_agrees() {
     let (node, network) = node_with_network(Arc::<PanickingService>::default());
     full_sync_empty(&node, 1, version(1, 0));
+
     let owner = network.bus();
     let subject = format!("{}.*", crate::rpc::subject::node(&node.context.ring, &id("owner")));
     let mut requests = owner.subscribe(&subject, None, 8).await.unwrap();
+
     let respond_forever = async {
         for count in 1.. {
             let message = requests.next().await.unwrap();
@@ -476,15 +530,18 @@ async fn leave_is_retried_until_the_owner_agrees() {
             } else {
                 ReplicationResponse::Accepted
             };
+
             let payload = encode_response(PARTITION, &WireResponse::from(response), Time::ZERO).unwrap();
             owner.publish(Message { subject: message.reply.unwrap(), payload, ..Message::default() }).await.unwrap();
         }
     };
+
     let leaving = node.leave(PARTITION, Epoch::new(1), || Some(id("owner")));
     tokio::select! {
         () = respond_forever => panic!("the owner responds indefinitely"),
         () = leaving => {}
     }
+
     assert_eq!(replica_version(&node), None);
 }
 
@@ -528,12 +585,15 @@ async fn a_disk_sync_request_changes_nothing_and_waits_for_the_log_of_the_follow
     let folder = tempfile::tempdir().unwrap();
     let wal = Arc::new(Wal::for_test(folder.path()).unwrap());
     let mut follower = node(Arc::<PanickingService>::default());
+
     follower.wal = Some(Arc::clone(&wal));
     full_sync_empty(&follower, 1, version(1, 0));
+
     let change = ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() };
     follower.respond(PARTITION, append(1, 2, version(1, 0), vec![change]));
     assert_eq!(follower.respond(PARTITION, disk_sync_request(Epoch::new(1))), ReplicationResponse::Fetched(Vec::new()));
     assert_eq!(replica_version(&follower), Some(version(1, 1)));
+
     let mut synced = follower.synced().unwrap();
     assert!(synced.as_mut().now_or_never().is_none() && wal.sync());
     assert!(synced.now_or_never().is_some());
@@ -557,26 +617,33 @@ impl LinkFixture {
         let clock = Arc::new(ManualClock::default());
         let (reports, inputs) = mpsc::channel(8);
         let (mut node, network) = node_with(Arc::<PanickingService>::default(), clock.clone(), reports);
+
         node.slots.resize_with(3, || Mutex::new(ReplicaSlot::follows(Follower::new(Epoch::ZERO, node.bounds))));
         node.facts.set_grouping_peers(takes_groups.then(|| id("other")).into_iter().collect());
+
         let context = Arc::clone(&node.context);
         let facts = Arc::clone(&node.facts);
         Replicator::spawn(context, &node.supervisor, facts, node.bounds.batch_max_bytes);
+
         let peer = network.bus();
         let subject = Intent::Copy.at(&subject::node(&node.context.ring, &id("other")));
         let messages = peer.subscribe(&subject, None, 64).await.unwrap();
+
         let lead = |partition| {
             let mut grant = grant(1);
             grant.partition = PartitionId::new(partition);
+
             let leader = node.lead(&grant, InitialState::None).unwrap();
             leader.set_survivors(std::iter::once(id("other")).collect());
             LeaderChangeLog(leader)
         };
+
         let mut fixture =
             Self { clock, logs: (0..3).map(lead).collect(), peer: Arc::new(peer), messages, node, inputs };
         for probes in fixture.receive().await {
             fixture.acknowledge(probes).await;
         }
+
         assert_eq!(fixture.receive().await, []);
         fixture
     }
@@ -601,14 +668,17 @@ impl LinkFixture {
                 ReplicationMessage::Single(partition, request) => vec![(partition, request)],
                 ReplicationMessage::Group(appends) => appends,
             };
+
             let last_version = |(partition, request): (PartitionId, _)| match request {
                 ReplicationRequest::Append { prev, changes, .. } => {
                     (partition.get(), changes.last().map_or(prev, |change| change.version))
                 }
                 other => panic!("{other:?}"),
             };
+
             received.push((message.reply.unwrap(), appends.into_iter().map(last_version).collect()));
         }
+
         received
     }
 
@@ -623,6 +693,7 @@ impl LinkFixture {
             [response] => encode_response(PARTITION, &response.clone().into(), Time::ZERO),
             responses => encode_group_response(responses),
         };
+
         self.peer.publish(Message { subject, payload: payload.unwrap(), ..Message::default() }).await.unwrap();
     }
 
@@ -636,18 +707,23 @@ async fn writes_made_while_a_message_is_in_flight_leave_together_when_it_is_ackn
     for takes_groups in [true, false] {
         let mut link = LinkFixture::start(takes_groups).await;
         link.write(0, 1);
+
         let first = link.receive_one(&[(0, 1)]).await;
+
         for (partition, sequence) in [(1, 1), (2, 1), (0, 2), (1, 2)] {
             link.write(partition, sequence);
             assert_eq!(link.receive().await, []);
         }
+
         link.acknowledge(first).await;
         let messages = link.receive().await;
         assert_eq!(messages.len(), if takes_groups { 1 } else { 3 });
         assert!(link.is_committed(0, 1) && !link.is_committed(0, 2) && !link.is_committed(2, 1));
+
         for message in messages {
             link.acknowledge(message).await;
         }
+
         assert_eq!(link.receive().await, []);
         assert!(link.is_committed(0, 2) && link.is_committed(1, 2) && link.is_committed(2, 1));
     }
@@ -657,13 +733,16 @@ async fn writes_made_while_a_message_is_in_flight_leave_together_when_it_is_ackn
 async fn a_lost_message_or_a_rejected_append_does_not_stall_the_other_partitions() {
     let mut link = LinkFixture::start(true).await;
     link.write(0, 1);
+
     let _lost = link.receive_one(&[(0, 1)]).await;
     link.write(1, 1);
     link.write(2, 1);
     link.clock.advance(MAX_HOLD);
+
     let (subject, _) = link.receive_one(&[(1, 1), (2, 1)]).await;
     link.reply(subject, &[ReplicationResponse::Refused(String::new()), ReplicationResponse::At(version(1, 1))]).await;
     link.write(2, 2);
+
     let next = link.receive_one(&[(2, 2)]).await;
     link.acknowledge(next).await;
     assert_eq!(link.receive().await, []);
@@ -678,10 +757,12 @@ async fn the_time_for_which_the_owner_was_frozen_does_not_count_as_a_followers_s
     let in_sync = vec![id("me"), id("other")];
     let consistency = crate::types::Consistency::Eventual;
     let set = CopySet { in_sync, pending: None, learners: Vec::new(), factor: 2, consistency };
+
     leader.set_replicas(OpId(1), &set, &id("me"));
     link.write(0, 1);
     link.receive_one(&[(0, 1)]).await;
     link.clock.advance(2 * silent_after);
+
     let step = silent_after / 50;
     let mut waited = Duration::ZERO;
     while link.inputs.try_recv().is_err() {
@@ -690,6 +771,7 @@ async fn the_time_for_which_the_owner_was_frozen_does_not_count_as_a_followers_s
         link.clock.advance(step);
         waited += step;
     }
+
     assert!(waited > silent_after / 2, "{waited:?}");
 }
 
@@ -698,8 +780,10 @@ async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_l
     let node = node(Arc::<PanickingService>::default());
     let leader = node.lead(&grant(1), InitialState::None).unwrap();
     leader.set_survivors(std::iter::once(id("other")).collect());
+
     let change = ReplicatedChange { version: version(1, 1), made: Time::ZERO, body: Bytes::new() };
     LeaderChangeLog(Arc::clone(&leader)).append(change);
+
     let ScheduledSend { to, number, .. } = due(&leader).remove(0);
     leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
     assert!(leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);

@@ -32,10 +32,12 @@ impl WriteTraces {
     /// Adds trace headers for the writes in the request, as far as the message has room for them.
     pub(super) fn add_headers(&self, request: &ReplicationRequest, headers: &mut Headers) {
         let (true, ReplicationRequest::Append { changes, .. }) = (Span::is_recording(), request) else { return };
+
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sent =
             traces.iter().filter(|(version, _)| changes.binary_search_by_key(version, |change| change.version).is_ok());
         let sent = sent.take(MAX_TRACED_WRITES.saturating_sub(headers.len()));
+
         headers.extend(sent.map(|(_, trace_context)| (HEADER.to_owned(), trace_context.clone())));
     }
 }

@@ -39,10 +39,12 @@ impl ReplicaManager {
     /// The check and the drop happen under one lock, or the owner could start relying on the replica in between.
     pub(in crate::node) fn drop_unwanted(&self, partition: PartitionId, epoch: Epoch) -> DropDecision {
         let Some(mut slot) = self.slot(partition) else { return DropDecision::Keep };
+
         let decision = drop_decision(&slot, epoch);
         if decision == DropDecision::Drop && holds(Guard::DiscardAfterLoss) {
             self.reset_slot(partition, &mut slot, epoch);
         }
+
         decision
     }
 
@@ -64,6 +66,7 @@ impl ReplicaManager {
             {
                 return;
             }
+
             tokio::time::sleep(if attempt < LEAVE_FAST_ATTEMPTS {
                 LEAVE_RETRY_INTERVAL
             } else {
@@ -77,11 +80,13 @@ impl ReplicaManager {
     /// meanwhile. Returns `false` if a retry is needed.
     async fn request_leave(&self, partition: PartitionId, epoch: Epoch, owner: &NodeId) -> bool {
         let DropDecision::AskOwner { received } = self.drop_decision(partition, epoch) else { return true };
+
         let request = ReplicationRequest::Leave { epoch, node: self.me.clone() };
         let accepted = self.context.request(partition, owner, &request).await == Ok(ReplicationResponse::Accepted);
         let unchanged =
             |slot: &MutexGuard<'_, ReplicaSlot>| drop_decision(slot, epoch) == DropDecision::AskOwner { received };
         let Some(mut slot) = self.slot(partition).filter(|slot| accepted && unchanged(slot)) else { return false };
+
         self.reset_slot(partition, &mut slot, epoch);
         true
     }

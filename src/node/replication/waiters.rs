@@ -20,6 +20,7 @@ impl<P: Ord, T: Copy> Waiters<P, T> {
             self.0.retain(|(_, sender)| !sender.is_closed());
             self.0.reserve(self.0.len());
         }
+
         let (sender, receiver) = oneshot::channel();
         self.0.insert(self.0.partition_point(|(other, _)| *other <= position), (position, sender));
         receiver
@@ -49,6 +50,7 @@ mod tests {
         let mut receivers = [3, 1, 2].map(|position| waiters.add(position));
         waiters.release(|position| *position <= 2, "reached");
         assert_eq!(receivers.each_mut().map(|receiver| receiver.try_recv().is_ok()), [false, true, true]);
+
         drop(waiters);
         assert_eq!(receivers[0].try_recv(), Err(oneshot::error::TryRecvError::Closed));
     }

@@ -117,7 +117,9 @@ pub(super) fn encode_group(appends: &[(PartitionId, ReplicationRequest)], now: T
             _ => Err(not_an_append()),
         })
         .collect::<Result<_, _>>()?;
+
     let changes = appends.iter().flat_map(|(_, request)| changes_in(request));
+
     // Encoding behind the header spares a copy of all the writes.
     let mut message = Vec::from(seal(&ReplicationHeader { partition: GROUP }, &[])?);
     message.reserve_exact(appends.len() * OVERHEAD_BYTES_HINT + size_hint(changes.clone()));
@@ -136,6 +138,7 @@ pub(super) fn decode_group_response(message: &Bytes, count: usize) -> Result<Vec
     if partition != GROUP || responses.len() != count {
         return Err(EnvelopeError::Malformed(format!("expected responses to {count} appends")));
     }
+
     Ok(responses)
 }
 
@@ -149,9 +152,11 @@ pub(super) fn encode_request(
     now: Time,
 ) -> Result<Bytes, EnvelopeError> {
     let mut body = encode_body(request, changes_in(request).iter(), now)?;
+
     if let ReplicationRequest::Append { committed, .. } = request {
         body = postcard::to_extend(committed, body).map_err(malformed)?;
     }
+
     seal(&ReplicationHeader { partition }, &body)
 }
 
@@ -162,10 +167,12 @@ pub(in crate::node) fn encode_response(
 ) -> Result<Bytes, EnvelopeError> {
     let changes = if let ReplicationResponse::Fetched(changes) = &response.response { &changes[..] } else { &[] };
     let mut body = encode_body(&response.response, changes.iter(), now)?;
+
     if let Some(shortage) = &response.shortage {
         // Appended after the original fields, so that earlier releases ignore it.
         body = postcard::to_extend(shortage, body).map_err(malformed)?;
     }
+
     seal(&ReplicationHeader { partition }, &body)
 }
 
@@ -195,13 +202,16 @@ pub(in crate::node) fn decode_message(message: &Bytes, now: Time) -> Result<Repl
     if partition == GROUP {
         return decode_group(&payload, now).map(ReplicationMessage::Group);
     }
+
     let (WireBody { mut content, ages_ms }, rest) = decode_body::<ReplicationRequest>(&payload)?;
     if let ReplicationRequest::Append { changes, committed, .. } = &mut content {
         set_write_times(changes, &ages_ms, now);
+
         if !rest.is_empty() {
             *committed = postcard::take_from_bytes(rest).map_err(malformed)?.0;
         }
     }
+
     Ok(ReplicationMessage::Single(partition, content))
 }
 
@@ -210,11 +220,14 @@ fn decode_group(payload: &[u8], now: Time) -> Result<Vec<(PartitionId, Replicati
     let mut ages_ms = &ages_ms[..];
     let complete = |GroupedAppend { partition, mut request, committed: version }| {
         let ReplicationRequest::Append { changes, committed, .. } = &mut request else { return Err(not_an_append()) };
+
         *committed = version;
         set_write_times(changes, ages_ms, now);
         ages_ms = ages_ms.get(changes.len()..).unwrap_or_default();
+
         Ok((partition, request))
     };
+
     content.into_iter().map(complete).collect()
 }
 
@@ -224,6 +237,7 @@ pub(super) fn decode_response(message: &Bytes, now: Time) -> Result<WireResponse
     if let ReplicationResponse::Fetched(changes) = &mut content {
         set_write_times(changes, &ages_ms, now);
     }
+
     let shortage = if rest.is_empty() { None } else { Some(postcard::take_from_bytes(rest).map_err(malformed)?.0) };
     Ok(WireResponse { response: content, shortage })
 }
@@ -258,16 +272,20 @@ mod tests {
             }],
             committed,
         };
+
         let partition = PartitionId::new(3);
         let now = Time::ZERO;
         let message = encode_request(partition, &request(version(6)), now).unwrap();
         assert_eq!(decode_message(&message, now), Ok(ReplicationMessage::Single(partition, request(version(6)))));
+
         // Decode and encode as a release that does not know the field.
         let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
         assert_eq!(decode_body::<ReplicationRequest>(&payload).unwrap().0.content, request(Version::default()));
+
         let old_format =
             seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), [].iter(), now).unwrap())
                 .unwrap();
+
         assert_eq!(
             decode_message(&old_format, now),
             Ok(ReplicationMessage::Single(partition, request(Version::default())))
@@ -282,14 +300,17 @@ mod tests {
                 made: Time::ZERO + Duration::from_millis(*made_ms),
                 body: Bytes::from_static(b"b"),
             };
+
             let changes = (8..).zip(made_ms).map(change).collect();
             let committed = version(partition.into());
             let epoch = Epoch::new(2);
+
             (
                 PartitionId::new(partition),
                 ReplicationRequest::Append { epoch, number: 9, prev: version(7), changes, committed },
             )
         };
+
         vec![append(3, &[10, 20]), append(5, &[30])]
     }
 
@@ -301,6 +322,7 @@ mod tests {
         let second = b"\x05\x00\x02\x09\x02\x07\x01\x02\x08\x01b\x02\x05";
         assert_eq!(message, [&b"\x01\x03\x00\xff\xff\x03\x02"[..], first, second, b"\x03\x5a\x50\x46"].concat());
         assert_eq!(decode_message(&message, now), Ok(ReplicationMessage::Group(group_of_two())));
+
         for length in 0..message.len() {
             assert!(decode_message(&message.slice(..length), now).is_err(), "{length}");
         }
@@ -331,12 +353,14 @@ mod tests {
         let partition = PartitionId::new(3);
         let now = Time::ZERO;
         let shortage = Some(MemoryShortage { evicted: 7, bound_bytes: 1 << 20 });
+
         for sent in [
             WireResponse { response: ReplicationResponse::At(Version::default()), shortage },
             WireResponse::from(ReplicationResponse::Accepted),
         ] {
             let message = encode_response(partition, &sent, now).unwrap();
             assert_eq!(decode_response(&message, now), Ok(sent.clone()));
+
             let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
             let (WireBody { content, .. }, rest) = decode_body::<ReplicationResponse>(&payload).unwrap();
             assert_eq!((content, rest.is_empty()), (sent.response, sent.shortage.is_none()));

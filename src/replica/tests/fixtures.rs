@@ -50,9 +50,11 @@ pub(super) fn members(in_sync: &[usize], pending: Option<&[usize]>, learners: &[
 pub(super) fn leader(members: &Members) -> Leader {
     let mut log = Log::starting_at(v(1, 0), BOUNDS.log_bytes);
     (1..=5).for_each(|sequence| log.push(change(1, sequence)));
+
     let mut leader = Leader::new(Epoch::new(2), log, BOUNDS);
     leader.forget_absent();
     leader.set_members(members);
+
     leader
 }
 

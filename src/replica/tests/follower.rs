@@ -44,10 +44,12 @@ fn synced_follower() -> Follower {
     assert_eq!(handle(&mut follower, begin(1, 1, v(1, 1))), (vec![Apply::Clear], ReplicationResponse::Accepted));
     assert_eq!(handle(&mut follower, end(1, 1, 0, v(1, 3))), (vec![], ReplicationResponse::At(v(1, 1))));
     assert!(!follower.is_consistent(), "its chunks may hold what was written up to 1.3");
+
     let changes = [change(1, 2), change(1, 3)];
     let response = handle(&mut follower, append(1, 2, v(1, 1), &changes));
     assert_eq!(response, (vec![Apply::Changes(changes.to_vec())], ReplicationResponse::At(v(1, 3))));
     assert!(follower.is_consistent());
+
     follower
 }
 
@@ -60,18 +62,22 @@ fn a_follower_retains_uncommitted_writes_beyond_the_log_bound() {
     let ReplicationRequest::Append { epoch, number, prev, changes, .. } = append(1, 3, v(1, 3), &changes) else {
         unreachable!()
     };
+
     handle(&mut follower, ReplicationRequest::Append { epoch, number, prev, changes, committed: v(1, 3) });
     let fetch = |after| ReplicationRequest::Fetch { epoch: Epoch::new(2), after };
     let (_, ReplicationResponse::Fetched(fetched)) = handle(&mut follower, fetch(v(1, 3))) else {
         panic!("expected fetched writes")
     };
+
     assert_eq!(fetched.first().map(|change| change.version), Some(v(1, 4)));
+
     // Once the writes are committed, the normal bound applies again.
     let committed = v(1, 3 + write_count);
     handle(
         &mut follower,
         ReplicationRequest::Append { epoch: Epoch::new(2), number: 1, prev: committed, changes: vec![], committed },
     );
+
     let (_, response) = handle(&mut follower, fetch(v(1, 3)));
     assert_eq!(response, ReplicationResponse::Fetched(vec![]));
 }
@@ -80,6 +86,7 @@ fn a_follower_retains_uncommitted_writes_beyond_the_log_bound() {
 fn a_released_replica_rejects_a_full_sync_from_a_replaced_owner() {
     let mut emptied = synced_follower().without_replica(Epoch::new(5));
     assert_eq!(emptied.at(), None);
+
     let stale = ReplicationResponse::Stale { promised: Epoch::new(5) };
     assert_eq!(
         handle(&mut emptied, begin(3, 9, v(3, 1))),
@@ -87,6 +94,7 @@ fn a_released_replica_rejects_a_full_sync_from_a_replaced_owner() {
         "the sender does not know that it was replaced"
     );
     assert_eq!(handle(&mut emptied, begin(5, 1, v(5, 1))), (vec![Apply::Clear], ReplicationResponse::Accepted));
+
     // The promised epoch never decreases.
     assert_eq!(emptied.without_replica(Epoch::new(4)).promised(), Epoch::new(5));
 }
@@ -97,13 +105,17 @@ fn a_log_keeps_the_newest_writes_and_more_only_while_they_are_needed() {
     let mut log = Log::starting_at(v(1, 0), 2 * weight);
     (1..=3).for_each(|sequence| log.push(change(1, sequence)));
     assert_eq!((log.base(), log.tail(), log.contains(v(1, 0)), log.bytes()), (v(1, 1), v(1, 3), false, 2 * weight));
+
     log.pin(Some(v(1, 1)), 4 * weight);
     (4..=5).for_each(|sequence| log.push(change(1, sequence)));
     assert!(log.contains(v(1, 1)));
+
     log.push(change(2, 1));
     assert!(!log.contains(v(1, 1)), "a pin retains nothing beyond its bound");
+
     log.pin(None, 0);
     assert_eq!((log.base(), log.bytes()), (v(1, 4), 2 * weight));
+
     let huge = ReplicatedChange { version: v(2, 2), made: Time::ZERO, body: vec![0; 5000].into() };
     log.push(huge.clone());
     assert_eq!(log.after(v(2, 1), 1), Some(vec![huge]), "the newest write is retained, and is sent alone");
@@ -115,6 +127,7 @@ fn duplicates_are_applied_once_and_delayed_messages_are_rejected() {
     let mut follower = synced_follower();
     let both = [change(1, 2), change(1, 3)];
     assert_eq!(handle(&mut follower, append(1, 2, v(1, 1), &both)), (vec![], ReplicationResponse::At(v(1, 3))));
+
     let overlapping = [change(1, 3), change(1, 4)];
     let (apply, response) = handle(&mut follower, append(1, 5, v(1, 2), &overlapping));
     assert_eq!((apply, response), (vec![Apply::Changes(vec![change(1, 4)])], ReplicationResponse::At(v(1, 4))));
@@ -128,11 +141,14 @@ fn a_mismatched_follower_reports_its_position_and_applies_nothing() {
     let mut follower = synced_follower();
     let response = handle(&mut follower, append(1, 3, v(1, 7), &[change(1, 8)]));
     assert_eq!(response, (vec![], ReplicationResponse::Elsewhere { at: Some(v(1, 3)) }));
+
     // The owner of epoch 2 continued from 1.2, so 1.3 is not in its history.
     let response = handle(&mut follower, append(2, 1, v(1, 2), &[change(2, 1)]));
     assert_eq!(response, (vec![], ReplicationResponse::Elsewhere { at: Some(v(1, 3)) }));
+
     let gap = append(2, 2, v(1, 3), &[change(2, 2)]);
     assert_rejected(&mut follower, gap);
+
     let (apply, response) = handle(&mut follower, append(2, 3, v(1, 3), &[change(2, 1)]));
     assert_eq!(
         (apply.len(), response),
@@ -153,12 +169,15 @@ fn a_promise_rejects_every_lower_epoch() {
     for _ in 0..2 {
         assert_eq!(handle(&mut follower, promise(3)), (vec![], ReplicationResponse::Promised { at: Some(v(1, 3)) }));
     }
+
     let stale = ReplicationResponse::Stale { promised: Epoch::new(3) };
     for late in [append(2, 9, v(1, 3), &[]), begin(2, 9, v(1, 3)), promise(2), end(2, 9, 0, v(1, 3))] {
         assert_eq!(handle(&mut follower, late), (vec![], stale.clone()));
     }
+
     let fetch = ReplicationRequest::Fetch { epoch: Epoch::new(3), after: v(1, 2) };
     assert_eq!(handle(&mut follower, fetch), (vec![], ReplicationResponse::Fetched(vec![change(1, 3)])));
+
     let unknown = ReplicationRequest::Fetch { epoch: Epoch::new(3), after: v(1, 9) };
     assert_eq!(handle(&mut follower, unknown), (vec![], ReplicationResponse::Fetched(vec![])));
     assert!(follower.clone().into_leader(Epoch::new(2)).is_none());
@@ -169,18 +188,23 @@ fn a_promise_rejects_every_lower_epoch() {
 fn chunks_are_applied_in_order_with_bounded_buffering() {
     let mut follower = Follower::new(Epoch::new(1), BOUNDS);
     handle(&mut follower, begin(1, 1, v(1, 1)));
+
     for number in [1, 2, 7] {
         assert_eq!(handle(&mut follower, chunk(1, 1, number, b"x")), (vec![], ReplicationResponse::Accepted));
     }
+
     for rejected in [chunk(1, 1, 8, b"x"), chunk(1, 1, 3, &[0; 120]), end(1, 1, 1, v(1, 1)), chunk(1, 2, 0, b"x")] {
         assert_rejected(&mut follower, rejected);
     }
+
     let ReplicationRequest::CopyChunk { epoch, stream, number, checksum, age_ms, .. } = chunk(1, 1, 0, b"a") else {
         panic!()
     };
+
     let corrupt =
         ReplicationRequest::CopyChunk { epoch, stream, number, checksum, age_ms, body: Bytes::from_static(b"b") };
     assert!(assert_rejected(&mut follower, corrupt).contains("corrupt"));
+
     let (apply, response) = follower.handle(Time::ZERO + Duration::from_millis(10), chunk(1, 1, 0, b"first"));
     let ages: Vec<_> = apply
         .iter()
@@ -189,18 +213,22 @@ fn chunks_are_applied_in_order_with_bounded_buffering() {
             _ => panic!("{apply:?}"),
         })
         .collect();
+
     assert_eq!(
         (ages, response),
         (vec![5, 15, 15], ReplicationResponse::Accepted),
         "buffering time adds to a chunk's age"
     );
     assert_eq!(handle(&mut follower, chunk(1, 1, 1, b"x")), (vec![], ReplicationResponse::Accepted));
+
     for number in 3..7 {
         handle(&mut follower, chunk(1, 1, number, b"x"));
     }
+
     for _ in 0..2 {
         assert_eq!(handle(&mut follower, end(1, 1, 8, v(1, 1))), (vec![], ReplicationResponse::At(v(1, 1))));
     }
+
     assert_eq!(handle(&mut follower, chunk(1, 1, 7, b"x")), (vec![], ReplicationResponse::Accepted));
     assert_eq!(
         handle(&mut follower, begin(1, 1, v(1, 1))),
@@ -215,9 +243,11 @@ fn a_restarted_full_sync_rejects_chunks_of_the_previous_one() {
     handle(&mut follower, begin(1, 1, v(1, 1)));
     handle(&mut follower, chunk(1, 1, 0, b"old"));
     assert_eq!(handle(&mut follower, begin(1, 2, v(1, 5))), (vec![Apply::Clear], ReplicationResponse::Accepted));
+
     for late in [chunk(1, 1, 1, b"old"), end(1, 1, 2, v(1, 3)), begin(1, 1, v(1, 1))] {
         assert_rejected(&mut follower, late);
     }
+
     assert_eq!(handle(&mut follower, chunk(1, 2, 0, b"new")).1, ReplicationResponse::Accepted);
     assert_eq!(handle(&mut follower, end(1, 2, 1, v(1, 6))).1, ReplicationResponse::At(v(1, 5)));
 }
@@ -249,6 +279,7 @@ fn message_encoding_is_stable() {
         postcard::from_bytes::<ReplicationRequest>(&encoded(&chunk(2, 7, 1, b"x"))).unwrap(),
         chunk(2, 7, 1, b"x")
     );
+
     let response = [
         (ReplicationResponse::At(v(1, 9)), vec![0, 1, 9]),
         (ReplicationResponse::Elsewhere { at: Some(v(1, 9)) }, vec![1, 1, 1, 9]),
@@ -258,6 +289,7 @@ fn message_encoding_is_stable() {
         (ReplicationResponse::Fetched(vec![]), vec![5, 0]),
         (ReplicationResponse::Refused("no".to_owned()), vec![6, 2, b'n', b'o']),
     ];
+
     for (response, bytes) in response {
         assert_eq!(postcard::to_stdvec(&response).unwrap(), bytes, "{response:?}");
     }

@@ -27,6 +27,7 @@ fn each_replication_guard_has_a_seed_that_fails_without_it() {
             let _off = without(&[*guard]);
             run_seed(*seed)
         };
+
         assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
         assert!(run_seed(*seed).is_ok(), "seed {seed}");
     }
@@ -45,6 +46,7 @@ fn search_for_seeds_that_need_each_replication_guard() {
             let violation = reason.split(": ").nth(1).unwrap_or(&reason).to_owned();
             found.entry(violation).or_insert((0, seed)).0 += 1;
         }
+
         eprintln!("{:24} {found:?}", guard.name());
     }
 }

@@ -16,19 +16,25 @@ use crate::types::guard::{self, Guard};
 /// Applies an input, then reconciles. Returns the actions that both produced.
 pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Action> {
     state.now = state.now.max(now);
+
     if state.stage != Stage::Over {
         if !input.is_about_partitions() {
             coordinator::mark_membership_dirty(&mut state.coordination);
         }
+
         handle_input(state, input);
+
         if restore::has_outlived_files(state) {
             shutdown::restart_without_replicas(state);
         }
+
         advance(state);
+
         while pacing::resume(state) {
             advance(state);
         }
     }
+
     std::mem::take(&mut state.actions)
 }
 
@@ -38,12 +44,14 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::RingSnapshot(updates) => {
             for update in updates {
                 apply_update(state, update);
+
                 // Only tests switch the guard off, to show that acting on part of a snapshot is unsafe.
                 if !guard::holds(Guard::SnapshotAsUnit) {
                     state.ring_seen = true;
                     advance(state);
                 }
             }
+
             state.ring_seen = true;
         }
         Input::RingChange(update) => apply_update(state, update),
@@ -88,34 +96,44 @@ fn apply_update(state: &mut MachineState, update: Update) {
         if meta.generation != state.identity.generation {
             shutdown::store_reset(state, format!("the ring has moved to generation {}", meta.generation));
         }
+
         state.restoring.generation_began_at.get_or_insert(revision);
         return;
     }
+
     let is_own_lease = matches!(&key, Key::Lease(node) if *node == state.identity.node);
+
     if let Key::Lease(node) = &key {
         state.observer.saw(node, revision, state.now);
     }
+
     let partition = match &key {
         Key::Own(partition) => Some(*partition),
         _ => None,
     };
+
     let is_config = key == Key::Config;
     let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
+
     if !state.view.apply(key, revision, record) {
         return;
     }
+
     if is_config {
         config_changed(state);
     }
+
     // Partitions may be waiting for that node's files, or for its return.
     if (is_forgotten && state.identity.replicates) || is_awaited_successor {
         state.slots.touch_all();
     }
+
     if is_own_lease {
         own_lease::record_changed(state, known_incarnation);
     }
+
     if let Some(partition) = partition.filter(|partition| state.identity.partitions.contains(*partition)) {
         state.slots.touch(partition);
         state.emit_route(partition);
@@ -137,6 +155,7 @@ fn cas_done(state: &mut MachineState, op: OpId, result: Result<Revision, CasErro
         || coordinator::cas_done(state, op, &result)
         || restore::cas_done(state, op, &result)
         || records::member_cas_done(state, op, &result);
+
     if !handled {
         partition::cas_done(state, op, &result);
     }
@@ -147,30 +166,38 @@ fn advance(state: &mut MachineState) {
     if !matches!(state.stage, Stage::Losing { .. } | Stage::GivingUp { .. }) {
         restore::advance(state);
     }
+
     shutdown::leave_without_lease(state);
     lifecycle::advance(state);
+
     if state.lease.is_none() || (guard::holds(Guard::SnapshotAsUnit) && !state.ring_seen) {
         return;
     }
+
     if !state.is_participating() {
         return;
     }
+
     coordinator::advance(state);
     records::announce(state);
     touch_affected(state);
     state.slots.touch_due(state.now);
+
     let mut reconciled = Vec::new();
     while let Some(partition) = state.slots.next_touched(reconciled.last().copied(), state.timing.parallel_moves) {
         if hooks::check_time_limit(state, partition) {
             shutdown::give_up(state, IncarnationOutcome::HookHung);
         }
+
         partition::reconcile(state, partition);
         reconciled.push(partition);
+
         // A hook that reached its time limit ends the incarnation.
         if !state.is_participating() {
             return;
         }
     }
+
     hooks::start_owned(state, &reconciled);
     state.slots.reschedule(&reconciled, state.now, &state.timing);
     shutdown::advance_drain(state);
@@ -181,6 +208,7 @@ fn touch_affected(state: &mut MachineState) {
     let plan = state.view.plan.as_ref().map(|plan| plan.revision);
     let context = ReconcileContext { plan, participating: state.is_participating(), draining: state.is_draining() };
     let allowed = LeasePermissions { to_act: state.may_act(), to_claim: state.may_claim() };
+
     match state.last_reconcile_context.replace((context, allowed)) {
         Some((previous, _)) if previous != context => state.slots.touch_all(),
         Some((_, previous)) if previous != allowed => state.slots.touch_lease_dependent(),
@@ -197,5 +225,6 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
     restore::add_wakes(state, &mut wakes);
     pacing::add_wakes(state, &mut wakes);
     wakes.extend(state.slots.next_wake(&state.timing, state.now));
+
     wakes.next
 }

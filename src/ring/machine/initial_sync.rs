@@ -16,19 +16,24 @@ pub(super) fn awaited_partitions(state: &MachineState) -> Option<impl Iterator<I
     let plan = state.current_plan()?;
     let draining: Vec<&NodeId> =
         plan.members.iter().filter(|member| member.draining).map(|member| &member.id).collect();
+
     let is_awaited = move |partition: &PartitionId| {
         let (Some(row), Some(claim)) = (plan.rows.get(partition.index()), state.view.claims.get(partition)) else {
             return false;
         };
+
         let live = || claim.record.replicas.iter().filter(|id| state.view.is_live_target(id));
+
         // Without a live replica there is nothing to sync from, as when the whole ring starts.
         if live().next().is_none() || live().any(|id| *id == me) {
             return false;
         }
+
         // Syncs to other nodes matter only while the data is at risk, so that one stuck node cannot hold up all others.
         let needed = if row.contains(&me.node) { row.len() } else { row.len().min(SURVIVES_ONE_LOSS) };
         live().filter(|id| !draining.contains(id)).count() < needed
     };
+
     let is_replicating = state.is_replicating();
     Some(state.identity.partitions.ids().filter(move |_| is_replicating).filter(is_awaited))
 }

@@ -33,6 +33,7 @@ fn has_room(state: &MachineState, priority: Priority) -> bool {
     let max = max_window(state);
     let floor = if priority == Priority::Unowned { max / UNOWNED_DIVISOR } else { 0 };
     let as_urgent = state.pacing.admitted.values().filter(|admission| admission.priority <= priority);
+
     as_urgent.count() < state.pacing.window.limit(max).max(floor)
 }
 
@@ -49,6 +50,7 @@ fn admit(state: &mut MachineState, partition: PartitionId, priority: Priority) -
     if state.pacing.admitted.contains_key(&partition) {
         return true;
     }
+
     drop_outdated_queue(state);
     let must_yield = state.pacing.waiting.first().is_some_and(|(most_urgent, _)| *most_urgent < priority);
     if must_yield || !has_room(state, priority) {
@@ -56,12 +58,14 @@ fn admit(state: &mut MachineState, partition: PartitionId, priority: Priority) -
         state.pacing.waiting.insert((priority, partition));
         return false;
     }
+
     let expires_at = state.now + state.timing.lease;
     let move_failures = state.slot(partition).move_failures;
     state
         .pacing
         .admitted
         .insert(partition, Admission { priority, expires_at, move_failures, defers_set_change: false });
+
     true
 }
 
@@ -86,14 +90,17 @@ pub(super) fn admit_learners(
     if wanted.iter().all(|id| is_learner(state, id)) {
         return wanted;
     }
+
     let priority = match () {
         () if state.is_draining() => Priority::Drain,
         () if lacks_replicas(state, partition) => Priority::Repair,
         () => Priority::Balance,
     };
+
     if !admit(state, partition, priority) {
         wanted.retain(|id| is_learner(state, id));
     }
+
     wanted
 }
 
@@ -102,6 +109,7 @@ fn lacks_replicas(state: &MachineState, partition: PartitionId) -> bool {
     let view = &state.view;
     let in_sync = view.claims.get(&partition).into_iter().flat_map(|seen| &seen.record.replicas);
     let row = view.plan.as_ref().and_then(|plan| plan.record.rows.get(partition.index()));
+
     in_sync.filter(|id| view.is_live_target(id)).count() < row.map_or(0, Vec::len)
 }
 
@@ -110,6 +118,7 @@ fn lacks_replicas(state: &MachineState, partition: PartitionId) -> bool {
 pub(super) fn defer_set_change(state: &mut MachineState, partition: PartitionId) -> bool {
     let is_catching_up = state.slot(partition).replication.learners().any(|(_, caught_up)| !caught_up);
     let Some(admission) = state.pacing.admitted.get_mut(&partition) else { return false };
+
     admission.defers_set_change = is_catching_up && !state.pacing.waiting.is_empty();
     admission.defers_set_change
 }
@@ -131,9 +140,11 @@ pub(super) fn note_write_result(state: &mut MachineState, result: &Result<Revisi
 pub(super) fn resume(state: &mut MachineState) -> bool {
     let has_due_change = end_admissions(state);
     drop_outdated_queue(state);
+
     // With little of the lease left, the partition could not start its work and the whole queue would be tried.
     let next = state.pacing.waiting.first().filter(|(priority, _)| state.may_claim() && has_room(state, *priority));
     let Some(&(priority, partition)) = next else { return has_due_change };
+
     state.pacing.waiting.remove(&(priority, partition));
     state.slots.touch(partition);
     true
@@ -150,6 +161,7 @@ fn end_admissions(state: &mut MachineState) -> bool {
             _ => !is_busy(slot) || state.now >= admission.expires_at,
         }
     };
+
     let ended: Vec<(PartitionId, Admission)> =
         state.pacing.admitted.iter().filter(has_ended).map(|(partition, admission)| (*partition, *admission)).collect();
     let max = max_window(state);
@@ -160,11 +172,14 @@ fn end_admissions(state: &mut MachineState) -> bool {
             // Work that has merely expired counts too: a long full sync is no sign of overload.
             state.pacing.window.succeeded(state.now, max);
         }
+
         state.pacing.admitted.remove(partition);
+
         if admission.defers_set_change {
             state.slots.touch(*partition);
         }
     }
+
     ended.iter().any(|(_, admission)| admission.defers_set_change)
 }
 

@@ -69,6 +69,7 @@ impl Machine {
         let names = |ids: &[NodeId]| ids.iter().map(|id| id.node.clone()).collect();
         let claim = self.state.view.claims.get(&partition).map(|seen| &seen.record);
         let replication = &self.state.slot(partition).replication;
+
         CopiesReport {
             in_sync: claim.map(|claim| names(&claim.replicas)).unwrap_or_default(),
             live: claim.map_or(0, |claim| claim.replicas.iter().filter(|id| self.state.view.is_planned(id)).count()),
@@ -123,6 +124,7 @@ impl Machine {
             .claims
             .iter()
             .filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.state.is_me(id)));
+
         owned
             .filter(|(id, _)| {
                 self.state.view.planned_owner(**id).is_some_and(|planned| *planned != self.state.identity.node)
@@ -143,6 +145,7 @@ impl Machine {
         let unplanned: Vec<&NodeId> = self.state.view.named().filter(|id| !self.state.view.is_planned(id)).collect();
         let sets = self.state.view.claims.values().map(|seen| &seen.record.replicas);
         let complete = sets.filter(|set| set.iter().filter(|id| !unplanned.contains(id)).count() >= wanted).count();
+
         if wanted == 0 { 0 } else { partition_count.saturating_sub(complete) }
     }
 
@@ -179,6 +182,7 @@ impl Machine {
         let learners_of = |partition| {
             self.state.slot(partition).replication.learners().map(move |(id, _)| (partition, id.node.clone()))
         };
+
         self.state.identity.partitions.ids().flat_map(learners_of).collect()
     }
 
@@ -209,6 +213,7 @@ impl Machine {
         let plan = self.state.view.plan.as_ref()?;
         let lacks_it =
             |node: &&NodeName| view.members.get(*node).is_none_or(|seen| !capability.is_in(&seen.record.version));
+
         plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
@@ -263,6 +268,7 @@ impl Machine {
         let config = self.state.view.config.as_ref();
         let members = self.state.view.members.values().map(|seen| seen.revision);
         let revisions = members.chain(plan.map(|seen| seen.revision)).chain(config.map(|seen| seen.revision));
+
         (self.state.view.claims_version, revisions.max())
     }
 
@@ -296,6 +302,7 @@ fn member_reports(state: &MachineState) -> Vec<MemberReport> {
         owned: owned.get(node).copied().unwrap_or(0),
         coordinator: coordinator.as_ref().is_some_and(|id| id.node == *node),
     };
+
     state.view.members.iter().map(report).collect()
 }
 
@@ -304,6 +311,7 @@ fn owned_counts(view: &View) -> BTreeMap<NodeName, usize> {
     for (id, count) in view.held_by() {
         *owned.entry(id.node.clone()).or_default() += count;
     }
+
     owned
 }
 
@@ -314,6 +322,7 @@ fn member_state(state: &MachineState, node: &NodeName, member: &Member) -> &'sta
         .leases
         .get(node)
         .is_some_and(|seen| seen.record.incarnation == member.incarnation && seen.record.state == LeaseState::Evicted);
+
     // Most nodes watch few leases, and see no eviction. But members are ordered by `since`, so one that is no younger
     // than a planned one has had its turn to be planned, unless it is held back.
     let was_planned = view.youngest_planned.is_some_and(|youngest| member.since <= youngest);
@@ -331,6 +340,7 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
     let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
     let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
     let holder = claim.and_then(|claim| claim.holder());
+
     let status = match (&state.slot(partition).phase, holder) {
         (PartitionPhase::Moving(_), _) => OwnershipStatus::Moving,
         (PartitionPhase::Recovering { .. } | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }, _) => {
@@ -355,6 +365,7 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
         (_, Some(_)) if claim.is_some_and(|claim| claim.state == ClaimState::Recovering) => OwnershipStatus::Starting,
         (_, Some(_)) => OwnershipStatus::Serving,
     };
+
     (holder.map(|id| id.node.clone()), epoch, status)
 }
 
@@ -365,6 +376,7 @@ fn attainable_replicas(view: &View) -> usize {
     if !members.iter().all(|member| member.replicates) {
         return 1;
     }
+
     let staying = members.iter().filter(|member| !member.draining).count();
     view.config_in_force().factor().get().min(staying)
 }
@@ -384,6 +396,7 @@ fn move_reports(state: &MachineState) -> Vec<MoveReport> {
         }),
         _ => None,
     };
+
     state.identity.partitions.ids().filter_map(report).collect()
 }
 

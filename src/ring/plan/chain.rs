@@ -27,9 +27,11 @@ pub(super) fn improve(rules: &Rules<'_>, mut placement: Placement) -> Placement 
     let nodes = rules.nodes();
     let edges = nodes * nodes;
     let mut graph = Graph { rules, placement, cost: vec![INFINITE; edges], via: vec![NO_PARTITION; edges] };
+
     for edge in 0..edges {
         graph.recompute_edge(edge / nodes, edge % nodes);
     }
+
     while graph.improve_once() {}
     graph.placement
 }
@@ -56,15 +58,18 @@ impl Graph<'_> {
         let holders = &self.placement.holders[partition];
         let costs = rules.costs(partition);
         let fixed = || rules.is_fixed(partition, from) || rules.is_fixed(partition, to);
+
         if costs[to] == FORBIDDEN || fixed() || holders.contains(&to) {
             return None;
         }
+
         let zone = rules.zones[from];
         let to_zone = rules.zones[to];
         let others = holders.iter().filter(|&&other| other != from).map(|&other| rules.zones[other]);
         let is_covered =
             |zone: usize| rules.used_zones[partition].contains(&zone) || others.clone().any(|other| other == zone);
         let keeps_zones = zone == to_zone || is_covered(zone) || !is_covered(to_zone);
+
         keeps_zones.then(|| i64::from(costs[to]) - i64::from(costs[from]))
     }
 
@@ -81,6 +86,7 @@ impl Graph<'_> {
         let exchanges = self.placement.held[from]
             .iter()
             .filter_map(|&partition| Some((self.exchange_cost(partition, from, to)?, partition)));
+
         let best = exchanges.min_by_key(|&(cost, partition)| order(cost, partition));
         let edge = from * self.rules.nodes() + to;
         (self.cost[edge], self.via[edge]) = best.unwrap_or((INFINITE, NO_PARTITION));
@@ -98,6 +104,7 @@ impl Graph<'_> {
         let (before, after) = held.split_at(held.partition_point(|&partition| partition < via));
         let later = after.iter().chain(before).take_while(|&&partition| order(cost, partition) >= order(cost, via));
         let mut exchanges = later.filter_map(|&partition| Some((self.exchange_cost(partition, from, to)?, partition)));
+
         match exchanges.find(|(other_cost, _)| *other_cost <= cost) {
             Some(next) => (self.cost[edge], self.via[edge]) = next,
             None => self.recompute_edge(from, to),
@@ -139,6 +146,7 @@ impl Graph<'_> {
             (0..self.rules.nodes()).filter(|&node| paths.predecessor[node].is_some()).collect();
         targets
             .sort_by_key(|&node| (self.rules.shares[node].cost_of_adding(self.slots_held(node)), paths.distance[node]));
+
         let mut improved = false;
         for target in targets {
             let path = paths.path_to(target);
@@ -147,6 +155,7 @@ impl Graph<'_> {
                 improved = true;
             }
         }
+
         improved
     }
 
@@ -155,7 +164,9 @@ impl Graph<'_> {
         let mut paths = ShortestPaths { distance: vec![INFINITE; nodes], predecessor: vec![None; nodes] };
         let mut queue = self.sources(&mut paths.distance);
         let mut queued = vec![false; nodes];
+
         queue.iter().for_each(|&node| queued[node] = true);
+
         while let Some(from) = queue.pop_front() {
             queued[from] = false;
             let start = paths.distance[from];
@@ -164,12 +175,14 @@ impl Graph<'_> {
                 if start + length < paths.distance[to] {
                     paths.distance[to] = start + length;
                     paths.predecessor[to] = Some(from);
+
                     if !std::mem::replace(is_queued, true) {
                         queue.push_back(to);
                     }
                 }
             }
         }
+
         paths
     }
 
@@ -179,29 +192,36 @@ impl Graph<'_> {
         let shares = &self.rules.shares;
         let nodes = || 0..self.rules.nodes();
         let cheapest_add = nodes().map(|node| shares[node].cost_of_adding(self.slots_held(node))).min();
+
         let mut sources: Vec<_> = nodes()
             .filter_map(|node| Some((shares[node].saving_from_removing(self.slots_held(node))?, node)))
             .filter(|(saved, _)| Some(*saved) >= cheapest_add)
             .collect();
+
         sources.sort_by(|(a, _), (b, _)| b.cmp(a));
         let mut rank = 0;
         for (i, &(saved, node)) in sources.iter().enumerate() {
             rank += i64::from(i > 0 && sources[i - 1].0 != saved);
             distance[node] = rank * GAIN_UNIT;
         }
+
         sources.into_iter().map(|(_, node)| node).collect()
     }
 
     /// Whether the chain is still a cheapest one between its ends and improves the placement.
     fn improves(&self, paths: &ShortestPaths, path: &[usize]) -> bool {
         let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return false };
+
         let is_tight = |ends: &[usize]| {
             self.edge_length(ends[0], ends[1]) == Some(paths.distance[ends[1]] - paths.distance[ends[0]])
         };
+
         let Some(saved) = self.rules.shares[first].saving_from_removing(self.slots_held(first)) else { return false };
+
         let balance = self.rules.shares[last].cost_of_adding(self.slots_held(last)).cmp(&saved);
         let cheaper = paths.distance[last] < paths.distance[first];
         let better = balance == Ordering::Less || (balance == Ordering::Equal && cheaper);
+
         better && path.windows(2).all(is_tight)
     }
 
@@ -218,15 +238,19 @@ impl Graph<'_> {
             let to = ends[1];
             let partition = self.via[from * self.rules.nodes() + to];
             let Placement { holders, held } = &mut self.placement;
+
             holders[partition].iter_mut().filter(|holder| **holder == from).for_each(|holder| *holder = to);
+
             if let Ok(index) = held[from].binary_search(&partition) {
                 held[from].remove(index);
             }
+
             let index = held[to].partition_point(|&other| other < partition);
             held[to].insert(index, partition);
             stale.insert((from, partition));
             stale.extend(holders[partition].iter().map(|&holder| (holder, partition)));
         }
+
         stale.into_iter().for_each(|(node, partition)| self.update_edges(node, partition));
     }
 }

@@ -23,26 +23,33 @@ pub(crate) fn plan_around_degraded<'a>(
     let best = plan_with(config)?;
     let mut config = config.clone();
     let mut restricted = None;
+
     loop {
         let plan: &Planned = restricted.as_ref().unwrap_or(&best);
         let gains =
             |node: &&NodeName| (0..).zip(&plan.rows).any(|(id, row)| is_new_to(node, row, claim(PartitionId::new(id))));
         let gaining: Vec<NodeName> = degraded.difference(&config.cordoned).filter(gains).cloned().collect();
+
         if gaining.is_empty() {
             break;
         }
+
         config.cordoned.extend(gaining);
         restricted = Some(plan_with(&config)?);
     }
+
     let Some(mut restricted) = restricted else { return Ok(best) };
+
     let zones = members.iter().map(|member| (&member.id.node, member.zone.as_deref())).collect();
     for ((partition, row), wanted) in (0..).map(PartitionId::new).zip(&mut restricted.rows).zip(best.rows) {
         // A replica that is added takes the place that was reserved.
         if row.len() < wanted.len() {
             restricted.kept.iter_mut().for_each(|kept| kept.partitions.retain(|other| *other != partition));
         }
+
         restore_redundancy(row, wanted, &zones);
     }
+
     restricted.kept.retain(|kept| !kept.partitions.is_empty());
     Ok(restricted)
 }
@@ -54,11 +61,13 @@ fn restore_redundancy(row: &mut Vec<NodeName>, best: Vec<NodeName>, zones: &BTre
     if row.len() >= best.len() && zone_count(row) >= zone_count(&best) {
         return;
     }
+
     let replicas = best.len().max(row.len());
     let mut seen = BTreeSet::new();
     let additional: Vec<NodeName> = best.into_iter().filter(|node| !row.contains(node)).collect();
     let (first_of_zone, others): (Vec<_>, Vec<_>) =
         row.drain(..).chain(additional).partition(|node| seen.insert(zones.get(node)));
+
     row.extend(first_of_zone.into_iter().chain(others).take(replicas));
     row[1..].sort_unstable();
 }

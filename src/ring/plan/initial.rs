@@ -11,8 +11,10 @@ pub(super) fn place(rules: &Rules<'_>) -> Placement {
     let partitions = rules.slots.len();
     let mut placement = Placement { holders: vec![Vec::new(); partitions], held: vec![Vec::new(); rules.nodes()] };
     let mut order: Vec<usize> = (0..partitions).collect();
+
     // Most constrained partitions first, because the others can adapt.
     order.sort_by_key(|&partition| count_cheapest_nodes(rules.costs(partition)));
+
     for partition in order {
         for _ in 0..rules.slots[partition] {
             if let Some(node) = next_holder(rules, &placement, partition) {
@@ -21,6 +23,7 @@ pub(super) fn place(rules: &Rules<'_>) -> Placement {
             }
         }
     }
+
     placement
 }
 
@@ -38,20 +41,25 @@ fn next_holder(rules: &Rules<'_>, placement: &Placement, partition: usize) -> Op
             holders.iter().map(|&other| rules.zones[other]).chain(rules.used_zones[partition].iter().copied());
         used_zones.into_iter().any(|zone| zone == rules.zones[node])
     };
+
     let rank_of = |node: usize, cost: u32| (Reverse(rules.is_fixed(partition, node)), zone_used(node), cost);
     let marginal_cost = |node: usize| rules.shares[node].cost_of_adding(placement.held[node].len());
     let mut best = None;
+
     for (node, &cost) in rules.costs(partition).iter().enumerate() {
         if cost == FORBIDDEN || holders.contains(&node) {
             continue;
         }
+
         let rank = rank_of(node, cost);
         let better = best.is_none_or(|(chosen, best_rank)| {
             rank < best_rank || (rank == best_rank && marginal_cost(node) < marginal_cost(chosen))
         });
+
         if better {
             best = Some((node, rank));
         }
     }
+
     best.map(|(node, _)| node)
 }

@@ -56,20 +56,25 @@ impl<'a> Problem<'a> {
         check(input)?;
         let mut nodes: Vec<&Candidate> = input.candidates.iter().filter(|candidate| !candidate.draining).collect();
         nodes.sort_unstable_by(|a, b| a.node.cmp(&b.node));
+
         let node_indexes: BTreeMap<&NodeName, usize> =
             nodes.iter().enumerate().map(|(i, candidate)| (&candidate.node, i)).collect();
         let (returned, mut absent): (Vec<&Absent>, Vec<&Absent>) =
             input.absent.iter().partition(|absent| node_indexes.contains_key(&absent.node));
         absent.sort_unstable_by(|a, b| a.node.cmp(&b.node));
+
         let rows = input.partitions.ids().zip(input.current).map(|(partition, row)| {
             let pin = input.pins.get(&partition).and_then(|name| node_indexes.get(name).copied());
+
             // A returned node is the cheapest choice for its vacant assignment, as if it were in sync.
             let returned = returned
                 .iter()
                 .filter(|returned| returned.places.contains(&partition))
                 .map(|returned| node_indexes[&returned.node]);
+
             PartitionRow::new(partition, row, pin, &node_indexes).with_returned(returned, input.replicas)
         });
+
         let rows = rows.collect();
         let zones_of_absent = absent.iter().map(|absent| absent.zone.as_deref());
         let names: BTreeSet<Option<&str>> =
@@ -80,6 +85,7 @@ impl<'a> Problem<'a> {
         let absent = absent.into_iter().map(indexed).collect();
         let mut problem = Self { nodes, zones, rows, replicas: input.replicas, paused: input.paused, absent };
         let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.allowed_owners(row)).collect();
+
         problem.rows.iter_mut().zip(owners).for_each(|(row, owners)| row.owners = owners);
         Ok(problem)
     }
@@ -94,9 +100,11 @@ impl<'a> Problem<'a> {
         let frozen_owner = owner.filter(|&node| frozen(node));
         let pinned = row.pin.filter(usable).filter(|&node| !frozen(node));
         let retained = owner.filter(|&node| keeps(node));
+
         if let Some(node) = frozen_owner.or(pinned).or(retained) {
             return AllowedOwners::Only(node);
         }
+
         let open = |node: usize| usable(&node) && !frozen(node) && !self.nodes[node].cordoned;
         if (0..self.nodes.len()).any(open) { AllowedOwners::Open } else { AllowedOwners::EvenCordoned }
     }
@@ -138,6 +146,7 @@ impl<'a> Problem<'a> {
     /// unless enough replicas are in sync (`is_safe_to_reserve`) and other nodes would otherwise take the assignments.
     pub(super) fn reserved_assignments(&self, row: &PartitionRow, owner: Option<usize>) -> Vec<usize> {
         let Some(owner) = owner else { return Vec::new() };
+
         let count = |holds: &dyn Fn(usize) -> bool| (0..self.nodes.len()).filter(|&node| holds(node)).count();
         let filled = count(&|node| node == owner || self.has_replica(row, node));
         let possible = count(&|node| node == owner || self.may_replicate(row, node));
@@ -145,6 +154,7 @@ impl<'a> Problem<'a> {
             (0..self.absent.len()).filter(|&index| self.absent[index].node.places.contains(&row.partition));
         let reserved: Vec<usize> = previous_holders.take(self.replicas.saturating_sub(filled)).collect();
         let safe = self.is_safe_to_reserve(count(&|node| row.is_in_sync(node) && self.has_replica(row, node)));
+
         if safe && possible + reserved.len() > self.replicas { reserved } else { Vec::new() }
     }
 
@@ -164,6 +174,7 @@ impl PartitionRow {
         let index_of = |name: &NodeName| node_indexes.get(name).copied();
         let owner = current.owner.as_ref().and_then(index_of);
         let in_sync = owner.into_iter().chain(current.replicas.iter().filter_map(index_of)).collect();
+
         Self { partition, owner, in_sync, returned: Vec::new(), pin, owners: AllowedOwners::EvenCordoned }
     }
 
@@ -181,6 +192,7 @@ impl PartitionRow {
                 self.returned.push(node);
             }
         }
+
         self
     }
 }
@@ -190,17 +202,21 @@ fn check(input: &PlanInput<'_>) -> Result<(), PlanError> {
     if input.current.len() != partitions {
         return Err(PlanError::Rows { given: input.current.len(), partitions });
     }
+
     if input.replicas == 0 {
         return Err(PlanError::NoReplicas);
     }
+
     let mut seen = BTreeSet::new();
     for Candidate { node, weight, .. } in input.candidates {
         if *weight == 0 {
             return Err(PlanError::ZeroWeight { node: node.clone() });
         }
+
         if !seen.insert(node) {
             return Err(PlanError::Duplicate { node: node.clone() });
         }
     }
+
     Ok(())
 }

@@ -44,6 +44,7 @@ pub fn plan_rows<'a>(
     let config = constraints.config;
     let live: BTreeMap<&NodeName, &NodeId> = members.iter().map(|member| (&member.id.node, &member.id)).collect();
     let is_live = |id: &&NodeId| live.get(&id.node) == Some(id);
+
     // A later incarnation counts too, if it has inherited the replicas of the one that the claim names.
     let has_successor =
         |id: &&NodeId| live.get(&id.node).is_some_and(|current| current.incarnation.continues(&id.incarnation));
@@ -56,20 +57,24 @@ pub fn plan_rows<'a>(
         cordoned: config.cordoned.contains(&member.id.node),
         excluded: member.excluded.iter().copied().collect(),
     };
+
     let candidates: Vec<Candidate> = members.iter().map(candidate).collect();
     let current = partitions.ids().map(|partition| {
         let claim = claim(partition);
         let owner = claim.and_then(Claim::holder).filter(is_live);
+
         // Included even if the owner is gone, because a node with a replica is the cheapest successor.
         let replicas = claim.into_iter().flat_map(|claim| &claim.replicas).filter(has_successor);
         let replicas = replicas.filter(|id| Some(*id) != owner).map(|id| id.node.clone()).collect();
         CurrentRow { owner: owner.map(|id| id.node.clone()), replicas }
     });
+
     let current: Vec<CurrentRow> = current.collect();
     let all_replicate = members.iter().all(|member| member.replicates);
     let may_reserve = all_replicate && config.consistency != Consistency::Strong;
     let kept = if may_reserve { constraints.kept } else { &[] };
     let absent: Vec<Absent> = kept.iter().map(absent).collect();
+
     let input = PlanInput {
         partitions,
         replicas: if all_replicate { config.factor().get() } else { 1 },
@@ -79,8 +84,10 @@ pub fn plan_rows<'a>(
         pins: &config.pins,
         absent: &absent,
     };
+
     let mut assignment = plan(&input)?;
     fill_with_cordoned(&input, &mut assignment);
+
     let kept = kept.iter().map(|reservation| still_reserved(reservation, &candidates, &assignment, partitions));
     let kept = kept.filter(|reservation| !reservation.partitions.is_empty()).collect();
     Ok(Planned { rows: assignment.rows, kept })
@@ -94,7 +101,9 @@ fn fill_with_cordoned(input: &PlanInput<'_>, assignment: &mut Assignment) {
     if spare.is_empty() {
         return;
     }
+
     spare.sort_by_key(|candidate| &candidate.node);
+
     for (partition, row) in input.partitions.ids().zip(&mut assignment.rows) {
         let reserved = assignment.kept.get(partition.index()).map_or(0, Vec::len);
         for candidate in &spare {
@@ -103,6 +112,7 @@ fn fill_with_cordoned(input: &PlanInput<'_>, assignment: &mut Assignment) {
                 row.push(candidate.node.clone());
             }
         }
+
         // Spreads the replicas over several cordoned nodes.
         spare.rotate_left(1);
     }
@@ -123,10 +133,12 @@ fn still_reserved(
     let name = &reservation.id.node;
     let has_returned = candidates.iter().any(|candidate| candidate.node == *name && !candidate.draining);
     let names_by_partition = if has_returned { &plan.rows } else { &plan.kept };
+
     let is_still_reserved = |partition: &PartitionId| {
         partitions.contains(*partition)
             && names_by_partition.get(partition.index()).is_some_and(|names| names.contains(name))
     };
+
     PlanReservation {
         partitions: reservation.partitions.iter().copied().filter(is_still_reserved).collect(),
         ..reservation.clone()

@@ -49,6 +49,7 @@ impl<'a> Rules<'a> {
                 None => full_sync,
             }
         };
+
         let count = problem.rows.len();
         Self::new(problem, vec![Vec::new(); count], &vec![1; count], cost, |_, _| false)
     }
@@ -64,11 +65,13 @@ impl<'a> Rules<'a> {
                 u32::from(!row.in_sync.contains(&node))
             }
         };
+
         let fixed = |row: &PartitionRow, node: usize| problem.keeps_replica(row, node);
         let zones_of = |(owner, reserved): (&Option<usize>, &Vec<usize>)| {
             let owner = owner.iter().map(|&owner| problem.zones[owner]);
             owner.chain(reserved.iter().map(|&absent| problem.absent[absent].zone)).collect()
         };
+
         let used_zones = owners.iter().zip(reserved).map(zones_of).collect();
         let wanted: Vec<usize> = reserved.iter().map(|reserved| problem.replicas - 1 - reserved.len()).collect();
         Self::new(problem, used_zones, &wanted, cost, fixed)
@@ -91,6 +94,7 @@ impl<'a> Rules<'a> {
         let slots: Vec<usize> =
             (0..problem.rows.len()).map(|partition| available(partition).min(wanted[partition])).collect();
         let weights: Vec<u32> = problem.nodes.iter().map(|node| node.weight).collect();
+
         Self { zones: &problem.zones, shares: Share::of(slots.iter().sum(), &weights), slots, used_zones, costs, fixed }
     }
 

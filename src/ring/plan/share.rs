@@ -47,6 +47,7 @@ impl Share {
         } else {
             odd(count - self.ceil)
         };
+
         Marginal { numerator, weight: i64::from(self.weight) }
     }
 
@@ -93,6 +94,7 @@ mod tests {
     fn shares_are_the_quota_rounded_down_and_up() {
         let bounds: Vec<_> = Share::of(64, &[1, 1, 1]).iter().map(|share| (share.floor, share.ceil)).collect();
         assert_eq!(bounds, [(21, 22); 3]);
+
         let bounds: Vec<_> = Share::of(64, &[1, 3]).iter().map(|share| (share.floor, share.ceil)).collect();
         assert_eq!(bounds, [(16, 16), (48, 48)]);
     }

@@ -14,9 +14,11 @@ pub fn plan(input: &PlanInput<'_>) -> Result<Assignment, PlanError> {
     let is_offline = |absent: &Absent| {
         !input.candidates.iter().any(|candidate| candidate.node == absent.node && !candidate.draining)
     };
+
     if !input.absent.iter().any(is_offline) || planned.kept.iter().any(|reserved| !reserved.is_empty()) {
         return Ok(planned);
     }
+
     // No assignment was reserved, so replan without the offline nodes to let replicas rebalance.
     let returned: Vec<Absent> = input.absent.iter().filter(|absent| !is_offline(absent)).cloned().collect();
     solve_owners_and_replicas(&Problem::new(&PlanInput { absent: &returned, ..*input })?)
@@ -28,16 +30,19 @@ fn solve_owners_and_replicas(problem: &Problem<'_>) -> Result<Assignment, PlanEr
     let mut rows: Vec<Vec<usize>> = owners.iter().map(|owner| owner.iter().copied().collect()).collect();
     let reserved = problem.rows.iter().zip(&owners).map(|(row, owner)| problem.reserved_assignments(row, *owner));
     let reserved: Vec<Vec<usize>> = reserved.collect();
+
     if problem.replicas > 1 {
         for (row, mut others) in rows.iter_mut().zip(solve(&Rules::for_replicas(problem, &owners, &reserved))) {
             others.sort_unstable();
             row.append(&mut others);
         }
     }
+
     validate::check(problem, &rows, &reserved)?;
     let named = |row: Vec<usize>| row.into_iter().map(|node| problem.nodes[node].node.clone()).collect();
     let absent =
         |reserved: Vec<usize>| reserved.into_iter().map(|index| problem.absent[index].node.node.clone()).collect();
+
     Ok(Assignment { rows: rows.into_iter().map(named).collect(), kept: reserved.into_iter().map(absent).collect() })
 }
 

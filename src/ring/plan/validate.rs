@@ -13,6 +13,7 @@ pub(super) fn check(problem: &Problem<'_>, rows: &[Vec<usize>], reserved: &[Vec<
             return Err(PlanError::Invalid { rule, at: format!("partition {}", row.partition) });
         }
     }
+
     check_balance(problem, rows)
 }
 
@@ -27,22 +28,29 @@ fn broken_rule(
         let could_be_owned = nodes.into_iter().any(|node| problem.may_own(row, node));
         return could_be_owned.then_some("a partition is assigned if any node may own it");
     };
+
     if problem.excludes(row, owner) {
         return Some("the planned owner is allowed to own the partition");
     }
+
     if others.iter().any(|&node| !problem.may_replicate(row, node)) {
         return Some("planned replicas are allowed to hold the partition");
     }
+
     if planned.iter().collect::<BTreeSet<_>>().len() != planned.len() {
         return Some("replicas are on distinct nodes");
     }
+
     if let Some(rule) = broken_owner_rule(problem, row, owner) {
         return Some(rule);
     }
+
     let possible = nodes.into_iter().filter(|&node| node == owner || problem.may_replicate(row, node)).count();
+
     if let Some(rule) = broken_reservation_rule(problem, row, planned, reserved) {
         return Some(rule);
     }
+
     let wanted = problem.replicas - reserved.len();
     (planned.len() != wanted.min(possible)).then_some("as many replicas as configured and possible")
 }
@@ -58,6 +66,7 @@ fn broken_reservation_rule(
     if !reserved.iter().all(held_replica) {
         return Some("replica assignments are reserved only for their previous holders");
     }
+
     let in_sync = planned.iter().filter(|&&node| row.is_in_sync(node)).count();
     let enough = problem.is_safe_to_reserve(in_sync) && in_sync + reserved.len() <= problem.replicas;
     (!reserved.is_empty() && !enough).then_some("replica assignments are reserved only if enough replicas remain")
@@ -70,20 +79,25 @@ fn broken_owner_rule(problem: &Problem<'_>, row: &PartitionRow, owner: usize) ->
     if let Some(current_owner) = current_owner.filter(|&node| problem.nodes[node].frozen) {
         return (owner != current_owner).then_some("frozen nodes keep their partitions");
     }
+
     if problem.nodes[owner].frozen {
         return Some("frozen nodes get no new partitions");
     }
+
     if let Some(pin) = row.pin.filter(|&node| is_allowed(node) && !problem.nodes[node].frozen) {
         return (owner != pin).then_some("a pinned partition goes to its pinned node");
     }
+
     let stays = |node: usize| problem.paused || problem.nodes[node].cordoned;
     if let Some(current_owner) = current_owner.filter(|&node| stays(node)) {
         return (owner != current_owner)
             .then_some("partitions stay put while the ring is paused or their owner is cordoned");
     }
+
     let others = (0..problem.nodes.len()).filter(|&node| is_allowed(node));
     let mut others = others.filter(|&node| !problem.nodes[node].frozen && !problem.nodes[node].cordoned);
     let is_avoidable = problem.nodes[owner].cordoned && others.next().is_some();
+
     is_avoidable.then_some("cordoned nodes get no new partitions while other nodes can take them")
 }
 
@@ -94,6 +108,7 @@ fn check_balance(problem: &Problem<'_>, rows: &[Vec<usize>]) -> Result<(), PlanE
     if has_bindings || problem.nodes.iter().any(|node| node.frozen || node.cordoned || !node.excluded.is_empty()) {
         return Ok(());
     }
+
     let weights: Vec<u32> = problem.nodes.iter().map(|node| node.weight).collect();
     for (node, share) in Share::of(rows.len(), &weights).iter().enumerate() {
         let count = rows.iter().filter(|row| row.first() == Some(&node)).count();
@@ -104,6 +119,7 @@ fn check_balance(problem: &Problem<'_>, rows: &[Vec<usize>]) -> Result<(), PlanE
             });
         }
     }
+
     Ok(())
 }
 
@@ -132,6 +148,7 @@ mod tests {
             cordoned: *name == "d",
             excluded: BTreeSet::from([PartitionId::new(0)]).into_iter().filter(|_| *name == "b").collect(),
         };
+
         let candidates: Vec<Candidate> = names.iter().map(node).collect();
         let owned_by = |name| CurrentRow { owner: Some(NodeName::new(name).unwrap()), replicas: vec![] };
         let current = &[CurrentRow::default(), owned_by("c"), owned_by("d")][..rows.len()];
@@ -141,6 +158,7 @@ mod tests {
         let replicas = if rows.len() == 2 { 2 } else { 1 };
         let candidates = &candidates[..];
         let input = PlanInput { partitions, replicas, candidates, current, paused, pins: &pins, absent: &[] };
+
         match check(&Problem::new(&input).unwrap(), rows, &vec![vec![]; rows.len()]) {
             Err(PlanError::Invalid { rule, .. }) => Some(rule),
             _ => None,
@@ -166,6 +184,7 @@ mod tests {
         let broken = |paused, pins: &[(u16, &str)], rows: [usize; 3]| {
             broken_by(&["a", "b", "c", "d"], paused, pins, &rows.map(|owner| vec![owner]))
         };
+
         assert_eq!(broken(false, &[], [0, 2, 3]), None);
         assert_eq!(
             broken(false, &[], [3, 2, 3]),
@@ -194,6 +213,7 @@ mod tests {
             cordoned: false,
             excluded: BTreeSet::new(),
         };
+
         let candidates = names.map(node);
         let current = [const { CurrentRow { owner: None, replicas: vec![] } }; 2];
         let partitions = PartitionCount::new(2).unwrap();

@@ -84,10 +84,12 @@ impl Router {
         let unsent = requests.iter().zip(&results).filter(|(request, result)| result.is_none() && is_write(request));
         let writes: Vec<OneCall> = unsent.map(|(request, _)| request.clone()).collect();
         let mut write_results = self.call_batch(&writes, timeout, usize::MAX).await.into_iter().flatten();
+
         let complete = |(request, result): (&OneCall, Option<_>)| {
             let result = result.or_else(|| is_write(request).then(|| write_results.next()).flatten());
             result.unwrap_or(Err(CallError::TooLarge { size, limit: RESPONSES_MAX_BYTES }))
         };
+
         requests.iter().zip(results).map(complete).collect()
     }
 
@@ -103,6 +105,7 @@ impl Router {
         let mut messages = self.build_batches(requests, &mut calls);
         let responses = join_all(messages.iter_mut().map(|batch| self.send_batch(batch))).await;
         let mut outcomes: Vec<Option<AttemptOutcome>> = calls.iter().map(|_| None).collect();
+
         for (batch, responses) in messages.iter().zip(responses) {
             for ((index, _), outcome) in batch.calls.iter().zip(responses) {
                 if let AttemptOutcome::Done(Ok(reply)) = &outcome
@@ -110,9 +113,11 @@ impl Router {
                 {
                     batch.route.link.record_read_response(reply.payload.len());
                 }
+
                 outcomes[*index] = Some(outcome);
             }
         }
+
         let sizes = ResponseSizes { max_bytes, total_bytes: AtomicUsize::new(0), largest_bytes: AtomicUsize::new(0) };
         let mut results: Vec<Option<Result<Reply, CallError>>> = Vec::with_capacity(calls.len());
         for outcome in &mut outcomes {
@@ -127,6 +132,7 @@ impl Router {
                 }
             });
         }
+
         // The unfinished calls stay in place, and each gets its future, which takes kilobytes, only when it starts.
         // A large batch would otherwise hold every call twice.
         let mut not_started = calls.into_iter().zip(outcomes).enumerate();
@@ -136,9 +142,11 @@ impl Router {
             for (index, (call, outcome)) in unfinished.take(sizes.concurrency().saturating_sub(running.len())) {
                 running.push(self.finish_individually(call, outcome, &sizes).map(move |result| (index, result)));
             }
+
             let Some((index, result)) = running.next().await else { break };
             results[index] = result;
         }
+
         results
     }
 
@@ -159,6 +167,7 @@ impl Router {
         if sizes.free_bytes().is_none() && matches!(outcome, None | Some(AttemptOutcome::Retry(_))) {
             return None;
         }
+
         // The usual cause is a response that did not fit in the batch's reply, so retry at once. A backoff for each
         // such call would use up the time of a large batch.
         let attempt = match outcome {
@@ -166,6 +175,7 @@ impl Router {
             Some(outcome) => StartedAttempt::Ended(outcome),
             None => self.start_attempt(&mut call, self.now()),
         };
+
         let result = self.finish(&mut call, attempt).await;
         sizes.add(&result);
         Some(result)
@@ -178,6 +188,7 @@ impl Router {
         let mut calls_by_owner: BTreeMap<Arc<str>, Vec<usize>> = BTreeMap::new();
         for (index, (request, call)) in requests.iter().zip(&*calls).enumerate() {
             let is_here = server.as_ref().is_some_and(|server| server.is_here(call.partition));
+
             if request.resend != Resend::Never
                 && !is_here
                 && let Some(route) = self.table().route(call.partition)
@@ -185,6 +196,7 @@ impl Router {
                 calls_by_owner.entry(route.subject).or_default().push(index);
             }
         }
+
         let batched = calls_by_owner.into_values().filter(|indices| indices.len() > 1);
         batched.flat_map(|indices| self.build_batches_for(&indices, calls)).collect()
     }
@@ -195,19 +207,23 @@ impl Router {
         let mut messages = Vec::new();
         let mut frames = BatchFrames::default();
         let mut included = Vec::new();
+
         for index in indices {
             let call = &mut calls[*index];
+
             // A quarter of `ENVELOPE_BYTES` is the allowance for the rest of this call's own head.
             let size = call.payload.len() + call.key.len() + ENVELOPE_BYTES / 4;
             if !included.is_empty() && (frames.len_with(size) > max_bytes || included.len() == CALLS_MAX) {
                 messages.extend(self.address_batch(std::mem::take(&mut frames), std::mem::take(&mut included), calls));
             }
+
             // A call that cannot be encoded reports the error when it is sent individually.
             if let Some(frame) = self.encode_frame(&mut calls[*index]) {
                 frames.add(&frame);
                 included.push(*index);
             }
         }
+
         messages.extend(self.address_batch(frames, included, calls));
         messages
     }
@@ -217,6 +233,7 @@ impl Router {
         let epoch = self.table().route(call.partition).map_or(Epoch::ZERO, |route| route.epoch);
         let now = self.now();
         let dedup = call.record_attempt(now, &self.resends);
+
         call.seal(epoch, now, CallTiming::from_arrival(now, call.deadline), dedup, None).ok()
     }
 
@@ -272,11 +289,13 @@ impl Router {
             if let Ok(response) = tokio::time::timeout(wait, &mut response).await {
                 return response;
             }
+
             if self.remote().has_path_changed(*partition, path)
                 || route.link.take_resend(self.link_io(), sent_at, *demand)
             {
                 return Err(RequestError::Timeout(route.call_subject.clone(), self.now().since(sent_at)));
             }
+
             wait = POLL_INTERVAL;
         }
     }

@@ -74,6 +74,7 @@ impl CallState<'_> {
             trace,
             once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
         };
+
         head.seal(&self.payload)
     }
 
@@ -82,6 +83,7 @@ impl CallState<'_> {
         if self.retry.may_have_executed() {
             resends.fetch_add(1, Ordering::Relaxed);
         }
+
         self.retry.record_attempt(now)
     }
 
@@ -102,6 +104,7 @@ impl CallState<'_> {
             Err(RequestError::Timeout(..)) => return None,
             Err(RequestError::NoResponders(_) | RequestError::NotSent(_)) => AttemptOutcome::Retry(String::new()),
         };
+
         match outcome {
             AttemptOutcome::Done(Ok(reply)) => return Some(reply),
             AttemptOutcome::Rejected(error) if error.code == UNKNOWN => {}
@@ -111,6 +114,7 @@ impl CallState<'_> {
             | AttemptOutcome::Rejected(_)
             | AttemptOutcome::Overloaded(_) => self.retry.record_not_executed(),
         }
+
         None
     }
 }

@@ -198,6 +198,7 @@ impl Router {
                 None => Ok(Box::pin(call.resume(key, operation, payload, ReadFrom::Owner)).await?.0),
             };
         }
+
         let call = &mut self.begin(key, operation, payload, options);
         let attempt = self.start_attempt(call, call.started_at);
         self.finish(call, attempt).await
@@ -227,6 +228,7 @@ impl Router {
         let retry = RetryState::new(resend, operation, || RequestId::generate_at(&self.parts.chance, now));
         let earlier_attempts = EarlierAttempts::default();
         let replica_fallback = false;
+
         CallState {
             partition,
             key,
@@ -253,6 +255,7 @@ impl Router {
             StartedAttempt::Remote(attempt) => Box::pin(self.remote().call_remote(attempt, call)).await,
             StartedAttempt::Held(route) => Box::pin(self.remote().call_when_admitted(route, call)).await,
         };
+
         match outcome {
             AttemptOutcome::Done(Ok(reply)) => Ok(reply),
             outcome => Box::pin(self.retry_loop(call, Some(outcome))).await,
@@ -270,17 +273,21 @@ impl Router {
         let mut changes = None;
         let mut backoff = INITIAL_BACKOFF;
         let mut unanswered_attempts = 0;
+
         loop {
             let outcome = match first_outcome.take() {
                 Some(outcome) => outcome,
                 None => self.retry(call).await,
             };
+
             let (reason, delay) = match self.next_step(call, outcome, backoff) {
                 RetryDecision::End(result) => return result,
                 RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
                 RetryDecision::Retry(reason, delay) => (reason, delay),
             };
+
             unanswered_attempts += u32::from(delay.is_none());
+
             if call.replica_fallback
                 && (unanswered_attempts >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.is_owner_down())
             {
@@ -293,31 +300,39 @@ impl Router {
                         .now_or_never()
                         .flatten()
                         .and_then(|response| call.resolve_earlier(response));
+
                     call.staleness = owner_reply.is_none().then_some(staleness);
                     return Ok(owner_reply.unwrap_or(reply));
                 }
             }
+
             let now = self.parts.clock.now();
             if let Some(loss_reason) = self.parts.table.loss_reason(partition, now, deadline) {
                 let waited = timeout.saturating_sub(deadline.since(now));
                 return Err(self.give_up(call, waited, loss_reason));
             }
+
             let remaining = self.time_left(call);
             if remaining <= INITIAL_BACKOFF {
                 return Err(self.give_up(call, timeout, reason));
             }
+
             let changes = changes.get_or_insert_with(|| self.parts.table.subscribe());
+
             if let Some(delay) = delay {
                 let jittered = self.parts.chance.jittered(delay);
+
                 // A route change triggers an immediate retry; this sleep bounds their rate.
                 tokio::time::sleep(INITIAL_BACKOFF / 4).await;
                 let _ = tokio::time::timeout(jittered.min(remaining), changes.changed()).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
+
                 // An attempt without time for its response would turn "not executed" into "unknown".
                 if self.time_left(call) <= INITIAL_BACKOFF {
                     return Err(self.give_up(call, timeout, reason));
                 }
             }
+
             changes.mark_unchanged();
         }
     }
@@ -325,9 +340,11 @@ impl Router {
     /// Builds the error for a call that cannot complete by its deadline, and records it in the journal and the metrics.
     fn give_up(&self, call: &mut CallState<'_>, waited: Duration, reason: String) -> CallError {
         let error = call.retry.timeout_error(call.partition, waited, reason);
+
         if let Some(journal) = self.journal_buffer() {
             journal.record_rejection(call.operation, call.partition, error.code(), &error);
         }
+
         self.observer.answered(call.operation, error.code(), waited);
         error
     }
@@ -339,6 +356,7 @@ impl Router {
                 return AttemptOutcome::Done(Ok(reply));
             }
         }
+
         match self.start_attempt(call, self.now()) {
             StartedAttempt::Ended(outcome) => outcome,
             StartedAttempt::Local(server) => self.call_local(server, call).await,
@@ -390,6 +408,7 @@ impl Router {
         let max_wait = if may_be_isolated { CONFIRM_TIMEOUT } else { Duration::MAX };
         let remaining = call.deadline.since(now).min(max_wait);
         let dedup = call.record_attempt(now, &self.resends);
+
         let job = Job {
             partition: call.partition,
             epoch: Epoch::ZERO,
@@ -407,12 +426,15 @@ impl Router {
             // `submit` replaces this with its own channel.
             answer: ResponseTarget::Nobody,
         };
+
         let response = server.submit(job).await;
+
         // The margin lets the server's own, more specific, timeout error arrive first.
         let response = lazy_timeout(remaining + MAX_BACKOFF, response).await;
         if may_be_isolated && !matches!(response, Some(Ok(Ok(_)))) {
             call.unreachable = UnreachableCount::OWNER_DOWN;
         }
+
         match response {
             Some(Ok(Ok(reply))) => AttemptOutcome::Done(Ok(reply)),
             Some(Ok(Err(rejection))) => outcome_of_rejection(rejection),
@@ -427,6 +449,7 @@ impl Router {
         if let Some(timeout) = RetryState::earlier_response_timeout(&error) {
             call.deadline = call.deadline.min(self.now() + timeout);
         }
+
         while call.retry.is_inconclusive(&error) {
             match tokio::time::timeout(self.time_left(call), call.earlier_attempts.next()).await {
                 Ok(Some(response)) => match call.resolve_earlier(response) {
@@ -436,6 +459,7 @@ impl Router {
                 Ok(None) | Err(_) => break,
             }
         }
+
         Err(call.retry.rejection_error(call.partition, error))
     }
 
@@ -444,6 +468,7 @@ impl Router {
         let partition = call.partition;
         let may_have_executed = call.retry.may_have_executed();
         let may_resend = call.retry.may_resend();
+
         // The caller cannot repeat this call in an older form itself: a new call would not be a retry of this one.
         if may_have_executed
             && let AttemptOutcome::Rejected(error) = &outcome
@@ -453,6 +478,7 @@ impl Router {
             call.payload = payload;
             return RetryDecision::Retry(error.message.clone(), Some(backoff));
         }
+
         match outcome {
             // A retry can be slightly larger than the first attempt: its head carries the time since that attempt
             // (`DedupHead::age_ms`) as a variable-length integer. `TooLarge` would claim "not executed", but the

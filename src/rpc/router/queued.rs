@@ -154,17 +154,22 @@ impl QueuedCall<'_> {
     #[inline]
     pub(crate) fn poll_success(&mut self, context: &mut Context<'_>) -> Poll<Option<Reply>> {
         let Some(mut payload) = ready!(self.request.poll_until_late(context)) else { return Poll::Ready(None) };
+
         let Route { owner, epoch, .. } = &self.route.route;
         let partition = self.partition;
+
         if self.route.take_sample(self.sent_at) {
             self.router.replicas.latencies.record(owner, self.sent_at, self.router.now());
         }
+
         if matches!(self.options.resend, Resend::Read) {
             self.route.link.record_read_response(payload.len());
         }
+
         if self.route.strip_success_head(&mut payload) {
             return Poll::Ready(Some(Reply { partition, node: owner.node.clone(), epoch: *epoch, payload }));
         }
+
         self.ended = Some(Box::new(StartedAttempt::Ended(read_reply(partition, &payload))));
         Poll::Ready(None)
     }
@@ -182,13 +187,16 @@ impl QueuedCall<'_> {
         let mut call = router.begin_at(sent_at, key, operation, payload, options);
         call.replica_fallback = from != ReadFrom::Owner;
         call.record_attempt(sent_at, &router.resends);
+
         let path = AttemptPath { epoch: route.route.epoch, connects };
         let response_timeout = call.retry.response_timeout(path);
         let request = RemoteRequest::Queued(request);
+
         let attempt = match ended {
             Some(ended) => *ended,
             None => StartedAttempt::Remote(RemoteAttempt { route, path, sent_at, response_timeout, request }),
         };
+
         let reply = router.finish(&mut call, attempt).await?;
         Ok((reply, call.staleness))
     }

@@ -104,6 +104,7 @@ impl RemoteCaller<'_> {
         let RemoteAttempt { route: prepared, path, sent_at, response_timeout, request } = attempt;
         let route = &prepared.route;
         let remaining = call.deadline.since(sent_at);
+
         // Jitter yields half to all of its argument, so 4/3 centres the result on the nominal timeout.
         let response_timeout = response_timeout
             .map_or(remaining, |response_timeout| self.chance.jittered(response_timeout * 4 / 3).min(remaining));
@@ -117,11 +118,13 @@ impl RemoteCaller<'_> {
                 async move { bus.request(&subject, Vec::new(), message.into(), remaining).await }.boxed()
             }
         };
+
         let response = match self.await_response(in_flight, &prepared, path, sent_at, response_timeout, call).await {
             AttemptWait::Current(response) => response,
             AttemptWait::Earlier(reply) => return AttemptOutcome::Done(Ok(reply)),
             AttemptWait::NoResponse => return no_response(format!("owner {} did not respond", route.owner)),
         };
+
         match response {
             Ok(message) => {
                 self.latencies.record(&route.owner, sent_at, self.io.clock.now());

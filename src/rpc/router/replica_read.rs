@@ -121,9 +121,11 @@ impl Router {
             }
             ReadFrom::Owner | ReadFrom::Available => None,
         };
+
         if let Some((reply, age)) = replica_reply {
             return Ok((reply, Some(age)));
         }
+
         let options = CallOptions { timeout: self.time_left(&call), resend: Resend::Read };
         if let Some(mut queued) = RouterRef::Borrowed(self).queue_encoded(&call.key, operation, options, &call.payload)
         {
@@ -132,9 +134,11 @@ impl Router {
                 None => Box::pin(queued.resume(call.key, operation, call.payload, from)).await,
             };
         }
+
         call.replica_fallback = from != ReadFrom::Owner;
         let attempt = self.start_attempt(&mut call, self.now());
         let reply = self.finish(&mut call, attempt).await?;
+
         Ok((reply, call.staleness))
     }
 
@@ -154,12 +158,14 @@ impl Router {
         if let Some(reply) = self.query_local_replica(&in_sync, query) {
             return Some(reply);
         }
+
         let owner = self.table().route(query.partition).map(|route| route.owner);
         for replica in in_sync.iter().filter(|replica| Some(*replica) != owner.as_ref()).take(MAX_REPLICAS_QUERIED) {
             if let Some(reply) = self.query_replica(replica, query).await {
                 return Some(reply);
             }
         }
+
         None
     }
 
@@ -179,14 +185,17 @@ impl Router {
         if self.serves(query.partition) {
             return None;
         }
+
         let in_sync = self.in_sync_by_load(query);
         if let Some(reply) = self.query_local_replica(&in_sync, query) {
             return Some(reply);
         }
+
         // This tolerance spans every load step, so it only removes degraded nodes. Latency decides among the rest.
         let in_sync = self.least_loaded(in_sync, LOAD_STEPS);
         let nearest = self.replicas.latencies.nearest(&in_sync, self.now())?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
+
         if owner.as_ref() == Some(nearest) { None } else { self.query_replica(nearest, query).await }
     }
 
@@ -196,9 +205,11 @@ impl Router {
         let random = usize::try_from(self.parts.chance.number() >> 1).unwrap_or_default();
         let chosen = in_sync.get(random.checked_rem(in_sync.len())?)?;
         let owner = self.table().route(query.partition).map(|route| route.owner);
+
         if owner.as_ref() == Some(chosen) {
             return None;
         }
+
         match self.query_local_replica(std::slice::from_ref(chosen), query) {
             Some(reply) => Some(reply),
             None => self.query_replica(chosen, query).await,
@@ -211,6 +222,7 @@ impl Router {
             read_cloned(&self.replicas.in_sync_lookup).map(|lookup| lookup(query.partition)).unwrap_or_default();
         let now = self.now();
         in_sync.sort_by_cached_key(|replica| self.health().load_step(&replica.node, now));
+
         in_sync
     }
 
@@ -220,6 +232,7 @@ impl Router {
         let now = self.now();
         let load_step = |replica: &NodeId| self.health().load_step(&replica.node, now);
         let lowest_step = in_sync.first().map_or(0, load_step);
+
         in_sync.retain(|replica| load_step(replica) <= lowest_step.saturating_add(tolerance));
         in_sync
     }
@@ -236,6 +249,7 @@ impl Router {
             remaining: query.deadline.since(self.now()),
             once: None,
         };
+
         let ReplicaResponse { payload, staleness: age } = local.read(query.partition, &request).ok()?;
         let node = local.node_id().node.clone();
         Some((Reply { partition: query.partition, node, epoch: Epoch::ZERO, payload }, age))
@@ -254,12 +268,15 @@ impl Router {
             trace: trace_context(),
             once: None,
         };
+
         let message = seal(&head, &query.payload).ok()?;
         let subject = Intent::Call.at(&subject::node(self.table().ring(), replica));
         let sent_at = self.now();
         let response = self.parts.bus.request(&subject, Vec::new(), message, remaining).await.ok()?;
+
         self.replicas.latencies.record(replica, sent_at, self.now());
         let AttemptOutcome::Done(Ok(reply)) = read_reply(query.partition, &response.payload) else { return None };
+
         let ReplicaResponse { payload, staleness: age } = ReplicaResponse::decode(&reply.payload)?;
         Some((Reply { payload, ..reply }, age))
     }

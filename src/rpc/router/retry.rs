@@ -49,6 +49,7 @@ impl RetryState {
             Resend::Once(id) => Some(id.unwrap_or_else(generate_id)),
             Resend::Never | Resend::Read => None,
         };
+
         Self {
             id,
             may_resend: resend != Resend::Never,
@@ -84,6 +85,7 @@ impl RetryState {
             Some(first) if is_retry => first,
             _ => *self.first_sent.insert(now),
         };
+
         self.id.map(|id| DedupInfo { id, first_sent, again: is_retry })
     }
 
@@ -92,6 +94,7 @@ impl RetryState {
         if self.path.replace(path) != Some(path) {
             self.attempts_on_path = 0;
         }
+
         self.attempts_on_path += 1;
         (self.may_resend && self.attempts_on_path < MAX_ATTEMPTS)
             .then(|| FIRST_RESPONSE_TIMEOUT * 2u32.pow(self.attempts_on_path - 1))
@@ -111,6 +114,7 @@ impl RetryState {
     /// Records that one of the unresolved attempts was definitely not executed.
     pub(super) fn record_not_executed(&mut self) {
         self.unresolved_attempts = self.unresolved_attempts.saturating_sub(1);
+
         if self.unresolved_attempts == 0 {
             self.unresolved_reason = None;
         }
@@ -127,6 +131,7 @@ impl RetryState {
             || error.code == ErrorCode::Loading.as_str()
             || error.code == ErrorCode::WriteRefused.as_str()
             || error.message.ends_with(FINAL_REJECTION_SUFFIX);
+
         self.may_have_executed() && self.may_write && !conclusive
     }
 
@@ -154,6 +159,7 @@ impl RetryState {
                     error.code,
                     error_cause(&error.message)
                 );
+
                 CallError::Unknown { partition, reason }
             }
             _ => CallError::Service(error),
@@ -185,12 +191,15 @@ impl RetryState {
 /// executed.
 pub(crate) fn error_cause(message: &str) -> &str {
     const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
+
     // Older versions say "nothing was executed".
     const SUFFIXES: [&str; 4] =
         ["; not executed", "; outcome unknown", "; nothing was executed", ": nothing was executed"];
+
     if let Some(rest) = PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {
         return rest.rsplit_once("; ").map_or(rest, |(cause, _advice)| cause);
     }
+
     SUFFIXES.iter().find_map(|suffix| message.split_once(suffix)).map_or(message, |(cause, _verdict)| cause)
 }
 
@@ -216,6 +225,7 @@ mod tests {
         let mut writes = retry_state(Resend::Once(None));
         let waits: Vec<_> = (0..5).map(|_| writes.response_timeout(path).map(|wait| wait.as_millis())).collect();
         assert_eq!(waits, [Some(250), Some(500), Some(1000), None, None]);
+
         let next = AttemptPath { epoch: Epoch::new(2), ..path };
         assert_eq!(writes.response_timeout(next), Some(FIRST_RESPONSE_TIMEOUT), "another owner");
         assert_eq!(
@@ -232,8 +242,10 @@ mod tests {
         let mut writes = retry_state(Resend::Once(None));
         let rejected = writes.record_attempt(at(10)).unwrap();
         assert!(!writes.may_have_executed());
+
         let first = writes.record_attempt(at(20)).unwrap();
         assert_eq!((first.id, first.first_sent), (rejected.id, at(20)));
+
         writes.record_unanswered("silence".to_owned());
         assert!(writes.may_have_executed() && !first.again);
         assert_eq!(writes.record_attempt(at(300)), Some(DedupInfo { again: true, ..first }));
@@ -249,15 +261,20 @@ mod tests {
             writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),
             "unavailable"
         );
+
         writes.record_unanswered("silence".to_owned());
         assert_eq!(writes.rejection_error(PARTITION, rejection()).code(), "unknown");
         assert_eq!(writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unknown");
+
         let reused = ServiceError::new(REQUEST_ID_REUSED, "another request");
         assert_eq!(writes.rejection_error(PARTITION, reused).code(), REQUEST_ID_REUSED);
+
         let refused = ServiceError::new(ErrorCode::WriteRefused, "check constraint");
         assert_eq!(writes.rejection_error(PARTITION, refused).code(), "write_refused");
+
         let response_gone = ServiceError::new(ErrorCode::AnswerGone, "not kept");
         assert_eq!(writes.rejection_error(PARTITION, response_gone).code(), "answer_gone");
+
         let mut reads = retry_state(Resend::Read);
         reads.record_unanswered("silence".to_owned());
         assert_eq!(reads.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(), "unavailable");
@@ -276,6 +293,7 @@ mod tests {
     fn the_message_of_a_retried_call_has_one_verdict() {
         let mut writes = retry_state(Resend::Once(None));
         writes.record_unanswered("owner a did not respond".to_owned());
+
         for message in [
             "the key exists",
             "not executed: the key exists; read it first",
@@ -288,6 +306,7 @@ mod tests {
                  exists (partition 0); the request may have been executed, so check its effect before retrying"
             );
         }
+
         writes.record_unanswered("outcome unknown: the first attempt is too old; read the key".to_owned());
         assert_eq!(
             writes
@@ -303,11 +322,14 @@ mod tests {
         let rejection = || ServiceError::new("precondition_failed", "another version");
         let mut writes = retry_state(Resend::Once(None));
         let first = writes.record_attempt(at(10)).unwrap();
+
         for _ in 0..2 {
             writes.record_unanswered("silence".to_owned());
         }
+
         writes.record_not_executed();
         assert!(writes.may_have_executed() && writes.is_inconclusive(&rejection()));
+
         writes.record_not_executed();
         assert!(!writes.may_have_executed() && !writes.is_inconclusive(&rejection()));
         assert_eq!(writes.rejection_error(PARTITION, rejection()).code(), "precondition_failed");

@@ -96,6 +96,7 @@ mod tests {
             let payload = Bytes::from(format!("{key:?} {operation} {payload:?} {timeout:?}"));
             let partition = PartitionId::new(0);
             let node = NodeName::new("n").unwrap();
+
             Ok(Reply { partition, node, epoch: Epoch::ZERO, payload })
         }
     }

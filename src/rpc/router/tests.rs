@@ -41,6 +41,7 @@ impl QueuedRequest for QueueingBus {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Message, RequestError>> {
         assert_eq!((waited, timeout), (LATE_AFTER, TIMEOUT));
+
         match self.late {
             Some(payload) => std::future::ready(Ok(Message { payload, ..Message::default() })).boxed(),
             None => std::future::pending().boxed(),
@@ -63,6 +64,7 @@ impl Bus for QueueingBus {
         if message != LINK_PROBE {
             self.sent.lock().unwrap().push(message);
         }
+
         Ok(Message { payload: success("a", 1, crate::rpc::wire::subject::last_token(subject)), ..Message::default() })
     }
 
@@ -145,6 +147,7 @@ async fn a_late_request_notices_a_new_owner_one_poll_interval_after_it_was_sent(
     let router = router(QueueingBus::default()).await;
     let mut call = std::pin::pin!(write(&router, TIMEOUT));
     assert!(futures::poll!(&mut call).is_pending());
+
     set_owner(&router, 2);
     let reply = tokio::time::timeout(POLL_INTERVAL - LATE_AFTER + Duration::from_millis(5), call).await;
     assert_eq!((reply.unwrap().unwrap().as_str(), router.resends()), ("a 1 again", 1));
@@ -162,11 +165,14 @@ async fn the_retry_of_a_queued_write_has_its_request_id_payload_and_age() {
     let options = CallOptions { timeout: TIMEOUT, resend: Resend::Once(None) };
     let mut call = std::pin::pin!(router.call_owner("k".into(), "set", "value".into(), options));
     assert!(futures::poll!(&mut call).is_pending());
+
     set_owner(&router, 2);
     tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap();
+
     let sent: Vec<_> = bus.sent.lock().unwrap().iter().map(|message| open::<CallHead>(message).unwrap()).collect();
     let first = sent[0].0.clone();
     let mut retry = CallHead { epoch: Epoch::new(2), remaining_ms: first.remaining_ms - 40, ..first.clone() };
+
     retry.once.as_mut().unwrap().age_ms = 40;
     assert_eq!(sent, [(first, "value".into()), (retry, "value".into())]);
 }

@@ -49,6 +49,7 @@ impl LatencyTracker {
             Some(estimate) if now.since(estimate.measured_at) <= SAMPLE_TTL => estimate.latency,
             _ => Duration::ZERO,
         };
+
         nodes.iter().min_by_key(latency)
     }
 }
@@ -67,15 +68,19 @@ mod tests {
             node: NodeName::new(name).unwrap(),
             incarnation: Incarnation { start: 1, id: Uuid::nil() },
         };
+
         let nodes = [node("far"), node("near")];
         let tracker = LatencyTracker::default();
         let at = |millis| Time::ZERO + Duration::from_millis(millis);
         assert_eq!(tracker.nearest(&nodes, at(0)), Some(&nodes[0]), "no node is measured");
+
         tracker.record(&nodes[0], at(0), at(20));
         assert_eq!(tracker.nearest(&nodes, at(20)), Some(&nodes[1]), "an unmeasured node is probed");
+
         tracker.record(&nodes[1], at(20), at(22));
         tracker.record(&nodes[1], at(30), at(60));
         assert_eq!(tracker.nearest(&nodes, at(60)), Some(&nodes[1]), "one slow response is damped");
+
         tracker.record(&nodes[1], at(9_000), at(9_002));
         assert_eq!(tracker.nearest(&nodes, at(10_500)), Some(&nodes[0]), "an old measurement is discarded");
     }

@@ -277,6 +277,7 @@ mod tests {
     fn probed_link() -> LinkState {
         let mut link = LinkState::new();
         assert!(link.admit(at(0), write(1)).is_none(), "a write needs the node's clock");
+
         answer_probe(&mut link, at(0), 0);
         link
     }

@@ -66,6 +66,7 @@ impl PreparedRoute {
         if is_due {
             self.sampled_at_nanos.store(sent_at.as_nanos(), Ordering::Relaxed);
         }
+
         is_due
     }
 }
@@ -144,6 +145,7 @@ impl RouteChanges {
             if std::mem::replace(&mut self.seen_version, version) != version {
                 return;
             }
+
             changed.await;
         }
     }
@@ -172,6 +174,7 @@ impl RouteTable {
             read_preference: AtomicUsize::new(usize::MAX),
             changed: Notify::new(),
         };
+
         Self { ring, shared: Arc::new(shared) }
     }
 
@@ -226,6 +229,7 @@ impl RouteTable {
         if !self.shared.any_lost.load(Ordering::Relaxed) {
             return None;
         }
+
         let lost = self.shared.lost.read().unwrap_or_else(PoisonError::into_inner);
         let loss = lost.get(&partition)?;
         loss.starts_empty_at.is_none_or(|until| until > deadline).then(|| loss.reason(now))
@@ -283,11 +287,13 @@ mod tests {
         let healthy = PartitionId::new(3);
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
         let loss = |until| Loss { nodes: "a and b".to_owned(), starts_empty_at: until };
+
         table.set_lost(BTreeMap::from([(lost, loss(Some(at(12)))), (accepted, loss(None))]));
         let reason = |partition, deadline| table.loss_reason(partition, at(2), at(deadline));
         assert!(reason(lost, 7).unwrap().ends_with("on a and b) and the partition starts empty in 11 s"));
         assert_eq!((reason(lost, 13), reason(healthy, 7)), (None, None));
         assert!(reason(accepted, 900).unwrap().contains("accept"));
+
         table.set_lost(BTreeMap::new());
         assert_eq!(reason(lost, 7), None);
     }

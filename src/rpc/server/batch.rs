@@ -28,11 +28,13 @@ struct BatchResponses<'a> {
 impl<'a> BatchResponses<'a> {
     fn new(me: &'a NodeId, only_reads: &[bool], max_bytes: usize) -> Self {
         let reason = || "the response did not fit in one message with the rest of the batch".to_owned();
+
         // A read has no effect, so it can be reported as not executed even if it was.
         let [read, write] = [Refusal::NotExecuted(reason()), Refusal::Unknown(reason())]
             .map(|rejection| native_message(String::new(), me, Epoch::ZERO, Err(rejection)).payload);
         let frames: Vec<_> = only_reads.iter().map(|is_read| if *is_read { &read } else { &write }.clone()).collect();
         let used_bytes: usize = frames.iter().map(|frame| BatchFrames::default().len_with(frame.len())).sum();
+
         Self { me, frames, free_bytes: max_bytes.saturating_sub(used_bytes), has_overflowed: false }
     }
 
@@ -41,6 +43,7 @@ impl<'a> BatchResponses<'a> {
         let result = result.unwrap_or_else(|| Err(Refusal::Unknown("execution was interrupted".to_owned())));
         let epoch = result.as_ref().map_or(Epoch::ZERO, |reply| reply.epoch);
         let frame = native_message(String::new(), self.me, epoch, result.map(|reply| reply.payload)).payload;
+
         match (self.free_bytes + self.frames[index].len()).checked_sub(frame.len()) {
             Some(free_bytes) => (self.frames[index], self.free_bytes) = (frame, free_bytes),
             None => self.has_overflowed = true,
@@ -66,12 +69,14 @@ impl Server {
         let max_bytes = self.parts.bus.max_payload().saturating_sub(ENVELOPE_BYTES);
         let frames = split_frames(payload)?;
         let now = self.parts.clock.now();
+
         // Decode every frame before submitting any, because an error reports the whole batch as not executed.
         let calls = frames.iter().map(open::<CallHead>).collect::<Result<Vec<_>, _>>()?;
         let only_reads: Vec<_> = calls.iter().map(|(head, _)| self.parts.service.only_reads(&head.operation)).collect();
         let last_write = only_reads.iter().rposition(|is_read| !is_read);
         let mut responses = BatchResponses::new(&self.parts.me, &only_reads, max_bytes);
         let mut in_flight = Vec::new();
+
         for (index, (mut head, payload)) in calls.into_iter().enumerate() {
             // The message is full and only reads remain, whose responses would be dropped too.
             if responses.has_overflowed && last_write < Some(index) {
@@ -90,9 +95,11 @@ impl Server {
                 result => responses.set(index, result.ok()),
             }
         }
+
         for (index, receiver) in in_flight {
             responses.set(index, receiver.await.ok());
         }
+
         Ok(responses.into_payload())
     }
 }

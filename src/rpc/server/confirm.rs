@@ -30,6 +30,7 @@ pub(super) fn premature_confirmation(grant: &Grant) -> Option<Confirmation> {
     if guard::holds(Guard::ConfirmAfterExecution) || grant.is_current() {
         return None;
     }
+
     request_confirmation(grant)
 }
 
@@ -69,9 +70,11 @@ async fn wait_for(
     loop {
         let remaining = confirm_by.since(parts.clock.now());
         let result = tokio::time::timeout(POLL_INTERVAL.min(remaining), &mut confirmation).await;
+
         if grant.is_current() {
             return Ok(());
         }
+
         match result {
             Ok(Ok(())) if grant.may_be_confirmed() => return Ok(()),
             Ok(_) => {

@@ -31,8 +31,10 @@ impl CallDelay {
                 // The retry is behind this call in the same lane.
                 Duration::MAX
             };
+
             dedup.first_sent = dedup.first_sent - self.waited.saturating_sub(uncounted);
         }
+
         request.remaining = request.remaining.saturating_sub(self.waited);
     }
 }

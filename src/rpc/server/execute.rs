@@ -50,6 +50,7 @@ impl CallScratch {
     /// Call this before the task waits.
     pub(crate) fn pause(&mut self) {
         self.now = None;
+
         if self.response.capacity() > SCRATCH_MAX_BYTES {
             self.response = Vec::new();
         }
@@ -60,6 +61,7 @@ impl CallScratch {
         if self.response.len() < self.response.capacity() / 2 {
             return Bytes::copy_from_slice(&self.response[start..]);
         }
+
         Bytes::from(std::mem::take(&mut self.response)).slice(start..)
     }
 }
@@ -99,15 +101,19 @@ impl Server {
         let started = scratch.now.take().unwrap_or_else(|| self.parts.clock.now());
         let waited = head.sent_at.or(queued_at).map(|since| started.since(since));
         let remaining = Duration::from_millis(head.remaining_ms.into());
+
         if head.plain || head.trace.is_some() || remaining <= waited.unwrap_or_default() {
             return false;
         }
+
         let partition = head.partition;
         let bytes = Some(waiting_bytes(payload));
+
         // Parked requests go first.
         let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
         let admitted = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
         let Some(Ok(grant)) = admitted else { return false };
+
         let mut request = Request {
             operation: std::mem::take(&mut scratch.operation),
             key: message.slice_ref(head.key),
@@ -116,16 +122,20 @@ impl Server {
             remaining,
             once: head.once.map(|dedup| dedup.arrived(started, false)),
         };
+
         if let Some(waited) = waited {
             let is_at_owner = head.epoch == grant.epoch();
             CallDelay { waited, hops: head.hops, is_batched: false, is_at_owner }.apply(&mut request);
         }
+
         request.operation.clear();
         request.operation.push_str(head.operation);
         begin_ok_reply(&mut scratch.response, &self.parts.me.node, grant.epoch());
+
         let head_bytes = scratch.response.len();
         let step = self.execute_now(&grant, &request, &mut scratch.response);
         scratch.operation = request.operation;
+
         let now = self.parts.clock.now();
         let is_small = scratch.response.len() < LARGE_ROUTED_RESPONSE_BYTES;
         match step {
@@ -141,19 +151,23 @@ impl Server {
                 let target = ResponseTarget::Native(reply.subject());
                 let pending =
                     PendingResponse { grant, operation, target, started, deadline: started + request.remaining };
+
                 self.respond_after_step(pending, step, scratch.take_response(head_bytes), bytes);
             }
         }
+
         true
     }
 
     /// Backdates a job that was built as if it had just arrived, if it has been in transit since an earlier time.
     pub(crate) fn count_delay(&self, job: &mut Job, since: Option<Time>, is_batched: bool) {
         let Some(since) = since else { return };
+
         let waited = job.deadline.since(since + job.request.remaining);
         let is_at_owner = self
             .slot(job.partition)
             .is_some_and(|slot| matches!(&slot.mode, PartitionMode::Serving(grant) if grant.epoch() == job.epoch));
+
         CallDelay { waited, hops: job.hops, is_batched, is_at_owner }.apply(&mut job.request);
         job.deadline = job.deadline - waited;
     }
@@ -172,20 +186,25 @@ impl Server {
         let partition = head.partition;
         let running = RunningGuard { server: self, partition };
         self.parts.observer.answered(head.operation, "ok", now.since(started));
+
         if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
             scratch.now = Some(now);
             return;
         }
+
         // The future below ends the execution.
         std::mem::forget(running);
         let message = Message { subject: reply.subject(), payload: scratch.take_response(0), ..Message::default() };
         let server = Arc::clone(self);
+
         let send = async move {
             let _running = RunningGuard { server: &server, partition };
+
             if let Err(error) = server.parts.bus.reply(message).await {
                 tracing::debug!(%partition, %error, "failed to send a response");
             }
         };
+
         self.poll_or_queue(partition, send.boxed(), waiting_bytes);
     }
 
@@ -196,6 +215,7 @@ impl Server {
         if !guard::holds(Guard::ConfirmAfterExecution) {
             return None;
         }
+
         let execute = || {
             Some(match self.parts.service.execute_now(grant, request, response)? {
                 ExecutedNow::Finished(result) => FirstStep::Finished(result),
@@ -206,6 +226,7 @@ impl Server {
                 },
             })
         };
+
         catch_unwind(AssertUnwindSafe(execute)).unwrap_or(Some(FirstStep::Panicked))
     }
 
@@ -220,6 +241,7 @@ impl Server {
         let server = Arc::clone(self);
         let partition = pending.grant.partition;
         let is_waiting = matches!(step, FirstStep::Waiting(_));
+
         let rest = async move {
             let running = RunningGuard { server: &server, partition };
             let result = match step {
@@ -229,12 +251,15 @@ impl Server {
                     let clock = &*server.parts.clock;
                     let limit = server.parts.limits.execution;
                     let wait = AssertUnwindSafe(wait).catch_unwind();
+
                     finished_within(limit, until_swept(clock, pending.started + limit, wait).await)
                 }
             };
+
             let outcome = result.map(|result| (result.map(|()| response), None));
             server.conclude(pending, running, outcome, None, Span::NONE).await;
         };
+
         match is_waiting {
             true => self.queue_waiting(partition, rest.boxed(), waiting_bytes),
             false => self.poll_or_queue(partition, rest.boxed(), waiting_bytes),
@@ -277,8 +302,10 @@ impl Server {
                 let span = Span::child_of(Some(trace), SpanRole::Internal, || {
                     format!("{:.64} at owner", job.request.operation)
                 });
+
                 span.set_number("nats_ring.partition", job.partition.get().into());
                 span.set_text("nats_ring.epoch", &grant.epoch());
+
                 let context = span.context().unwrap_or_else(|| trace.clone());
                 with_trace_context(Some(context), Arc::clone(self).execute(grant, job, started, span)).boxed()
             }
@@ -298,16 +325,20 @@ impl Server {
         let partition = job.partition;
         let remaining = job.deadline.since(started);
         let running = RunningGuard { server: &self, partition };
+
         if remaining.is_zero() {
             drop(running);
             return Box::pin(self.reject(job, Refusal::NotExecuted(DEADLINE_PASSED.into()))).await;
         }
+
         if let Some(preparation) = self.parts.service.prepare(&grant, &job.request) {
             drop(running);
             return self.await_preparation(preparation, job, remaining, span);
         }
+
         let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
+
         // `None`, unless a test deliberately breaks the rule that a suspended owner asks its followers for confirmation
         // only after the execution.
         let test_only_confirmation = premature_confirmation(&grant);
@@ -315,6 +346,7 @@ impl Server {
         let work = AssertUnwindSafe(self.parts.service.perform(&grant, request)).catch_unwind();
         let outcome = finished_within(limit, lazy_timeout(limit, work).await);
         let pending = PendingResponse { grant, operation, target, started, deadline };
+
         self.conclude(pending, running, outcome, test_only_confirmation, span).await;
     }
 
@@ -329,9 +361,11 @@ impl Server {
     ) {
         let PendingResponse { grant, operation, target, started, deadline } = pending;
         let partition = grant.partition;
+
         if let Some(logged) = log_wait(&grant) {
             logged.await;
         }
+
         if outcome.is_ok()
             && !is_still_owner(&grant)
             && let Err(reason) =
@@ -339,6 +373,7 @@ impl Server {
         {
             outcome = Err(unconfirmed_error(&self.parts, &operation, reason));
         }
+
         let (running, result) = match outcome {
             Err(rejection) => (Some(running), Err(rejection)),
             Ok((result, None)) => (Some(running), result.map_err(Refusal::Service)),
@@ -348,17 +383,21 @@ impl Server {
                 (None, Box::pin(respond_after(dependency, result.map_err(Refusal::Service), remaining)).await)
             }
         };
+
         let elapsed = self.parts.clock.now().since(started);
+
         if let Err(rejection) = &result {
             self.observe_error(&target, &operation, partition, rejection, elapsed);
             let code = rejection.code();
             span.set_text("nats_ring.outcome", &code);
+
             if http_status_of(code) >= 500 {
                 span.fail(code);
             }
         } else {
             self.parts.observer.answered(&operation, "ok", elapsed);
         }
+
         let is_read = || self.parts.service.only_reads(&operation);
         target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result, is_read).await;
         drop(running);
@@ -370,11 +409,13 @@ impl Server {
         let server = Arc::clone(self);
         let wait = async move {
             let _span = span;
+
             match job.reserve_parked() {
                 Ok(_memory) => server.dispatch_after(preparation, job, remaining).await,
                 Err(rejection) => server.reject(job, rejection).await,
             }
         };
+
         let mut wait = with_trace_context(trace_context(), wait).boxed();
         if (&mut wait).now_or_never().is_none() {
             self.spawn(wait);
@@ -396,13 +437,16 @@ impl Server {
                 "a dependency, such as the backing database, was not ready before the deadline".to_owned(),
             ),
         };
+
         self.reject(job, rejection).await;
     }
 
     pub(super) fn execution_ended(&self, partition: PartitionId) {
         self.running.fetch_sub(1, Ordering::Relaxed);
         let Some(mut slot) = self.slot(partition) else { return };
+
         slot.running -= 1;
+
         if let PartitionMode::Parked(epoch) = slot.mode
             && slot.running == 0
         {

@@ -48,6 +48,7 @@ impl Job {
         let epoch = head.epoch;
         let hops = head.hops;
         let trace = head.trace;
+
         Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer: target }
     }
 
@@ -70,6 +71,7 @@ impl Job {
     /// Reserves the memory for a wait before the execution.
     pub(super) fn reserve_parked(&self) -> Result<Option<BudgetPermit>, Refusal> {
         let Some(bytes) = self.waiting_bytes() else { return Ok(None) };
+
         let budget = AdmissionBudget::process();
         budget.try_reserve(BudgetShare::Parked, bytes).map(Some).ok_or_else(|| {
             budget.record_rejection(BudgetShare::Parked);
@@ -102,6 +104,7 @@ impl Job {
             trace: self.trace.as_deref(),
             once: dedup.map(|dedup| DedupHead::leaving(dedup, now)),
         };
+
         head.seal(payload).map(Bytes::from)
     }
 }

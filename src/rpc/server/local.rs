@@ -26,13 +26,16 @@ impl<'a> LocalExecution<'a> {
         // Parked requests go first.
         let mut slot = server.slot(partition).filter(|slot| slot.resuming.is_none())?;
         let PartitionMode::Serving(grant) = &slot.mode else { return None };
+
         let must_wait = grant.log().is_some_and(|log| log.has_write_ahead_log() || log.is_far_ahead());
         if must_wait || !grant.is_current() || server.running.load(Ordering::Relaxed) >= server.parts.limits.running {
             return None;
         }
+
         let grant = grant.clone();
         server.running.fetch_add(1, Ordering::Relaxed);
         slot.running += 1;
+
         Some(Self { server, grant })
     }
 
@@ -49,6 +52,7 @@ impl<'a> LocalExecution<'a> {
         if self.grant.is_current() {
             return Ok(());
         }
+
         Box::pin(await_confirmation(&self.server.parts, &self.grant, None, deadline)).await
     }
 
@@ -56,6 +60,7 @@ impl<'a> LocalExecution<'a> {
     pub(crate) fn observe(&self, operation: &str, error: Option<&CallError>, elapsed: Duration) {
         let observer = &self.server.parts.observer;
         observer.answered(operation, error.map_or("ok", CallError::code), elapsed);
+
         if let Some(error) = error {
             let rejection = Refusal::Service(ServiceError::new(error.code(), error.to_string()));
             observer.refused(operation, self.grant.partition, &rejection);

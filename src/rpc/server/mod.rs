@@ -135,6 +135,7 @@ impl Server {
         let runtime = Handle::try_current().ok();
         let threads = runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers());
         let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };
+
         Arc::new(Self {
             parts,
             slots,
@@ -172,8 +173,10 @@ impl Server {
         {
             return;
         }
+
         self.parts.observer.answered(operation, rejection.code(), elapsed);
         self.parts.observer.refused(operation, partition, rejection);
+
         if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
             micro.record_error(operation, rejection.message());
         }
@@ -230,6 +233,7 @@ impl Server {
             DispatchDecision::Reject(job, rejection) => return Some(Box::pin(self.reject(job, rejection))),
             DispatchDecision::Parked => {}
         }
+
         None
     }
 
@@ -281,9 +285,11 @@ impl Server {
         waiting_bytes: Option<usize>,
     ) -> Option<Result<Grant, RunDenial>> {
         let PartitionMode::Serving(grant) = &slot.mode else { return None };
+
         if epoch > grant.epoch() && guard::holds(Guard::EpochOfRequest) {
             return None;
         }
+
         if guard::holds(Guard::GateBefore) && !grant.is_current() {
             if !grant.may_be_confirmed() {
                 return Some(Err(RunDenial::Suspended));
@@ -294,13 +300,16 @@ impl Server {
                 return Some(Err(RunDenial::FollowersUnreached(grant.clone())));
             }
         }
+
         if waiting_bytes.is_some_and(|bytes| !job::is_admissible(&*self.parts.service, operation, bytes)) {
             return Some(Err(RunDenial::NoMemory));
         }
+
         if self.running.fetch_add(1, Ordering::Relaxed) >= self.parts.limits.running {
             self.running.fetch_sub(1, Ordering::Relaxed);
             return Some(Err(RunDenial::TooManyRunning));
         }
+
         slot.running += 1;
         Some(Ok(grant.clone()))
     }
@@ -324,11 +333,13 @@ impl Server {
 
     fn decide_by_mode(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
         let partition = job.partition;
+
         match self.start_running(slot, job.epoch, &job.request.operation, job.waiting_bytes()) {
             Some(Ok(grant)) => return DispatchDecision::Run(grant, job),
             Some(Err(denial)) => return self.decide_denied(job, denial),
             None => {}
         }
+
         match &slot.mode {
             // A serving node also parks a request whose sender knows a later epoch, because its own view is then stale.
             PartitionMode::Serving(_) | PartitionMode::Parked(_) => self.park(slot, job),
@@ -361,6 +372,7 @@ impl Server {
         let prepared = self.parts.table.prepared_route(partition)?;
         let route = &prepared.route;
         let not_behind = route.epoch >= sender_epoch || !guard::holds(Guard::EpochOfRequest);
+
         (not_behind && route.owner != self.parts.me).then_some(prepared)
     }
 
@@ -369,11 +381,13 @@ impl Server {
         let decision = self.enqueue(&mut slot.parked, job);
         if matches!(decision, DispatchDecision::Parked) {
             self.parts.observer.held_back(partition, slot.parked.len());
+
             // Warn the node while a quarter of the queue is still free.
             if slot.parked.len() == self.parts.limits.parked * 3 / 4 {
                 self.notify(Notice::Pressure(partition));
             }
         }
+
         decision
     }
 
@@ -419,10 +433,12 @@ impl Server {
             }
             ResponseTarget::Native(reply) | ResponseTarget::Plain(reply) => Some(reply.clone()),
         };
+
         if guard::holds(Guard::HopLimit) && job.hops >= MAX_HOPS {
             let reason = format!("the request was forwarded {MAX_HOPS} times without reaching the owner");
             return self.reject(job, Refusal::NotExecuted(reason)).await;
         }
+
         let sent = match job.encode_forwarded(route, self.parts.clock.now(), timing) {
             Ok(payload) => {
                 let intent =
@@ -432,6 +448,7 @@ impl Server {
             }
             Err(error) => return self.reject(job, Refusal::NotExecuted(error.to_string())).await,
         };
+
         if let Err(error) = sent {
             self.reject(job, Refusal::NotExecuted(error.to_string())).await;
         }
@@ -448,7 +465,9 @@ impl Server {
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
     pub fn park_partition(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
+
         slot.mode = PartitionMode::Parked(epoch);
+
         if slot.running == 0 {
             self.notify(Notice::Idle(partition, epoch));
         }
@@ -470,6 +489,7 @@ impl Server {
             if matches!(mode, PartitionMode::Remote) && !guard::holds(Guard::ForwardAfterSwitch) {
                 slot.parked.clear();
             }
+
             slot.mode = mode;
             self.resume(partition, slot);
         }
@@ -503,13 +523,16 @@ impl Server {
         mut parked: VecDeque<ParkedJob>,
     ) {
         let has_task = slot.resuming.is_some();
+
         // A write that was parked again has already left `resuming`, so it is older than those that remain.
         parked.extend(slot.resuming.take().into_iter().flatten());
         slot.resuming = Some(parked);
         drop(slot);
+
         if has_task {
             return;
         }
+
         let server = Arc::clone(self);
         self.spawn(async move {
             while let Some(decision) = server.decide_next_resuming(partition) {
@@ -518,10 +541,12 @@ impl Server {
                         send.await;
                     }
                 };
+
                 // If this task ended, the partition's writes would queue for ever.
                 if std::panic::AssertUnwindSafe(dispatch).catch_unwind().await.is_err() {
                     tracing::error!(%partition, "the service panicked on a request that had been parked");
                 }
+
                 // New writes can keep the queue from emptying.
                 tokio::task::coop::consume_budget().await;
             }
@@ -535,6 +560,7 @@ impl Server {
             slot.resuming = None;
             return None;
         };
+
         drop(memory);
         Some(self.decide_by_mode(&mut slot, job))
     }
@@ -589,9 +615,11 @@ impl Server {
     pub async fn submit(self: &Arc<Self>, mut job: Job) -> oneshot::Receiver<Result<Reply, Refusal>> {
         let (sender, receiver) = oneshot::channel();
         job.answer = ResponseTarget::Here(sender);
+
         if let Some(send) = self.admit(job) {
             send.await;
         }
+
         receiver
     }
 
@@ -618,12 +646,14 @@ impl Server {
         // Nothing is parked after this. A request being parked right now holds its slot's lock, so the sweep below
         // finds it.
         self.closed.store(true, Ordering::SeqCst);
+
         for partition in self.parts.partitions.ids() {
             let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();
             for (job, _) in parked {
                 self.reject(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
             }
         }
+
         self.tasks.close();
         let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
     }

@@ -38,6 +38,7 @@ impl Notices {
             if !taken.is_empty() {
                 return taken.into_iter().collect();
             }
+
             self.wake.notified().await;
         }
     }

@@ -104,6 +104,7 @@ impl ResponseTarget {
         let sent = match self {
             Self::Here(sender) => {
                 let reply = |payload| Reply { partition, node: me.node.clone(), epoch, payload };
+
                 // The requesting task may have given up.
                 let _ = sender.send(result.map(reply));
                 return;
@@ -119,6 +120,7 @@ impl ResponseTarget {
             }
             Self::Plain(subject) => return respond_plain(bus, plain_message(subject, result), is_read).await,
         };
+
         if let Err(error) = sent {
             tracing::debug!(%partition, %error, "failed to send a response");
         }
@@ -160,6 +162,7 @@ async fn send_large(bus: &dyn Bus, response: Message, is_read: bool) -> Result<(
         None => Refusal::link_saturated(),
         Some(Err(BusError::TooLarge { size, limit })) => {
             let reason = format!("the response of {size} bytes exceeds the NATS max_payload of {limit} bytes");
+
             if is_read {
                 Refusal::Service(ServiceError::new(ErrorCode::TooLarge, format!("{reason}; raise that limit")))
             } else {
@@ -181,6 +184,7 @@ pub(super) fn native_message(subject: String, me: &NodeId, epoch: Epoch, result:
         Err(Refusal::Overloaded(reason)) => (ReplyHead::Overloaded(reason), Bytes::new()),
         Err(Refusal::Unknown(reason)) => (ReplyHead::Unknown(reason), Bytes::new()),
     };
+
     // This head always fits. If it did not, the reader would reject the empty response.
     let payload = seal(&head, &payload).unwrap_or_default();
     Message { subject, payload, ..Message::default() }
@@ -212,6 +216,7 @@ pub(crate) fn relayed_response(
         let reason = loss_reason().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
         return plain_message(client, Err(Refusal::NotExecuted(reason)));
     }
+
     Message { subject: client, reply: None, ..message }
 }
 
@@ -221,9 +226,11 @@ fn error_headers(rejection: &Refusal) -> Headers {
         ("Nats-Service-Error".to_owned(), message),
         ("Nats-Service-Error-Code".to_owned(), http_status_of(rejection.code()).to_string()),
     ];
+
     if rejection.code() == ErrorCode::Overloaded.as_str() {
         headers.push(("Retry-After".to_owned(), "1".to_owned()));
     }
+
     headers
 }
 
@@ -242,6 +249,7 @@ mod tests {
     fn no_responders_is_relayed_as_an_error_not_an_empty_response() {
         let response = Message { payload: "1".into(), ..Message::default() };
         assert_eq!(relayed_response("c".to_owned(), response, || None).payload, "1");
+
         for (loss_reason, expected) in
             [(None, "not reachable"), (Some("all replicas are lost".to_owned()), "all replicas are lost")]
         {

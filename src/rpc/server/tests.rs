@@ -67,13 +67,16 @@ impl Node {
             node: NodeName::new(name).unwrap(),
             incarnation: Incarnation { start: 1, id: Uuid::from_u128(name.len() as u128) },
         };
+
         let bus: Arc<dyn Bus> = Arc::new(switch.bus());
         let messages = bus.subscribe(&format!("{}.>", subject::node(&ring, &me)), None, 64).await.unwrap();
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
         let gate = Gate::closed(Arc::clone(&clock));
+
         gate.open_until(Time::from_nanos(u64::MAX));
         let partitions = PartitionCount::new(1).unwrap();
         let table = RouteTable::new(ring, partitions);
+
         let server = Server::new(ServerParts {
             me: me.clone(),
             partitions,
@@ -87,6 +90,7 @@ impl Node {
             notices: Arc::default(),
             observer: Arc::new(Unobserved),
         });
+
         Self { me, server, table, gate, messages }
     }
 
@@ -103,6 +107,7 @@ impl Node {
             epoch: Epoch::new(epoch),
             incarnation: self.me.incarnation,
         };
+
         self.server.serve_partition(Grant::new(PARTITION, token, Validity::new(Arc::clone(&self.gate))));
     }
 
@@ -120,6 +125,7 @@ impl Node {
             remaining,
             once: None,
         };
+
         self.server
             .dispatch(Job {
                 partition: PARTITION,
@@ -136,6 +142,7 @@ impl Node {
     /// Dispatches one forwarded request. Returns false if there was none.
     async fn dispatch_next(&mut self) -> bool {
         let Some(Some(message)) = self.messages.next().now_or_never() else { return false };
+
         let (head, _) = open::<CallHead>(&message.payload).unwrap();
         self.dispatch(head.epoch.get(), head.hops).await;
         true
@@ -148,6 +155,7 @@ async fn count_forwards(first: &mut Node, second: &mut Node, max_forwards: usize
     while count < max_forwards && (first.dispatch_next().await || second.dispatch_next().await) {
         count += 1;
     }
+
     count
 }
 
@@ -164,11 +172,13 @@ async fn forwards_in_routing_loop() -> usize {
     a.set_owner(&b.me, 5);
     b.set_owner(&a.me, 5);
     a.dispatch(0, 0).await;
+
     let count = count_forwards(&mut a, &mut b, 100).await;
     if count < 100 {
         let response = responses.next().now_or_never().flatten().expect("the caller gets a response");
         assert!(format!("{:?}", response.headers).contains("forwarded 8 times"), "{response:?}");
     }
+
     count
 }
 
@@ -185,11 +195,14 @@ async fn forwards_to_lagging_owner() -> usize {
     a.set_owner(&b.me, 6);
     b.set_owner(&a.me, 5);
     a.dispatch(0, 0).await;
+
     let count = count_forwards(&mut a, &mut b, 100).await;
     b.set_owner(&b.me.clone(), 6);
     b.serve(6);
+
     let response = tokio::time::timeout(Duration::from_secs(10), responses.next()).await.unwrap().unwrap();
     assert!(count > 1 || response.payload == "bb", "{response:?}");
+
     count
 }
 
@@ -205,6 +218,7 @@ async fn a_request_with_a_newer_epoch_is_parked_and_then_executed() {
 async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
     let (node, _, _) = pair().await;
     node.server.slot(PARTITION).unwrap().mode = PartitionMode::Parked(Epoch::new(1));
+
     let head = CallHead {
         partition: PARTITION,
         epoch: Epoch::new(1),
@@ -216,9 +230,11 @@ async fn no_request_of_a_batch_with_a_malformed_frame_is_submitted() {
         trace: None,
         once: None,
     };
+
     let mut frames = BatchFrames::default();
     frames.add(&seal(&head, b"").unwrap());
     frames.add(b"not an envelope");
+
     let timing = CallTiming { sent_at: None, remaining_ms: head.remaining_ms };
     assert!(node.server.execute_batch(&frames.into_payload(), None, timing).await.is_err());
     assert_eq!(node.server.slot(PARTITION).unwrap().parked.len(), 0);
@@ -230,11 +246,13 @@ async fn a_new_write_does_not_overtake_parked_writes() {
     let node = Node::start(&switch, "a").await;
     let client = switch.bus();
     let responses = client.subscribe("order.*", None, 64).await.unwrap();
+
     node.server.park_partition(PARTITION, Epoch::new(1));
     node.dispatch_operation("set", 1, 0, "order.1").await;
     node.dispatch_operation("set", 1, 0, "order.2").await;
     node.serve(1);
     node.dispatch_operation("set", 1, 0, "order.3").await;
+
     let order = responses.take(3).map(|response| response.subject).collect::<Vec<_>>();
     let order = tokio::time::timeout(Duration::from_secs(1), order).await.unwrap();
     assert_eq!(order, ["order.1", "order.2", "order.3"]);
@@ -246,11 +264,13 @@ async fn a_panic_on_a_parked_request_does_not_hold_up_later_writes() {
     let node = Node::start(&switch, "a").await;
     let client = switch.bus();
     let mut responses = client.subscribe("order.*", None, 64).await.unwrap();
+
     node.server.park_partition(PARTITION, Epoch::new(1));
     node.dispatch_operation("set", 1, 0, "order.1").await;
     PANICS_ONCE.set(true);
     node.serve(1);
     node.dispatch_operation("set", 1, 0, "order.2").await;
+
     let response = tokio::time::timeout(Duration::from_secs(1), responses.next()).await.unwrap();
     assert_eq!(response.unwrap().subject, "order.2");
 }

@@ -28,16 +28,20 @@ pub(super) async fn drive_responses(mut queue: QueueConsumer<WaitingResponse>) {
     let mut sweep = pin!(tokio::time::sleep(SWEEP_INTERVAL));
     poll_fn(|context| {
         queue.wake_on_push(context.waker());
+
         while sweep.as_mut().poll(context).is_ready() {
             sweep.set(tokio::time::sleep(SWEEP_INTERVAL));
             // A set polls each future that is added to it.
             responses = std::mem::take(&mut responses).into_iter().collect();
         }
+
         let Some(added) = queue.take(responses.is_empty()) else { return Poll::Ready(()) };
+
         for (response, memory) in added {
             // Once the task's cooperative budget ran out, each further response would be polled in vain.
             responses.push(AssertUnwindSafe(unconstrained(response)).catch_unwind().map(move |_| drop(memory)));
         }
+
         for _ in 0..RESPONSES_PER_POLL {
             match responses.poll_next_unpin(context) {
                 Poll::Pending => return Poll::Pending,
@@ -45,6 +49,7 @@ pub(super) async fn drive_responses(mut queue: QueueConsumer<WaitingResponse>) {
                 Poll::Ready(None) => break,
             }
         }
+
         context.waker().wake_by_ref();
         Poll::Pending
     })

@@ -37,6 +37,7 @@ impl<T> WorkQueue<T> {
         items.get_or_insert_default().push(item);
         drop(items);
         self.added.wake();
+
         was_idle.then(|| QueueConsumer(Some(Arc::clone(self))))
     }
 }
@@ -50,9 +51,11 @@ impl<T> QueueConsumer<T> {
         if !is_done || !taken.is_empty() {
             return Some(taken);
         }
+
         *items = None;
         drop(items);
         self.0 = None;
+
         None
     }
 

@@ -89,6 +89,7 @@ pub(crate) fn sampled_context() -> Option<String> {
             .and_then(|flags| u8::from_str_radix(flags, 16).ok())
             .is_some_and(|flags| flags & 1 == 1)
     };
+
     Span::is_recording().then(trace_context).flatten().filter(is_sampled)
 }
 

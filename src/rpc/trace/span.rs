@@ -92,13 +92,16 @@ fn propagated_baggage(context: &Context) -> impl Iterator<Item = KeyValue> {
 fn encode_context(context: &Context) -> Option<String> {
     let mut carrier = Carrier::default();
     TraceContextPropagator::new().inject_context(context, &mut carrier);
+
     let baggage = Context::new().with_baggage(propagated_baggage(context).collect::<Baggage>());
     BaggagePropagator::new().inject_context(&baggage, &mut carrier);
+
     // The text goes into headers, and the SDK does not filter control characters.
     let is_printable = carrier.0[TRACESTATE_LINE].bytes().all(|byte| (b' '..=b'~').contains(&byte));
     if !is_printable || carrier.0.iter().map(|line| line.len() + 1).sum::<usize>() > CONTEXT_MAX_BYTES {
         carrier.0[TRACESTATE_LINE].clear();
     }
+
     (!carrier.0[TRACEPARENT_LINE].is_empty()).then(|| carrier.0.join("\n").trim_end().to_owned())
 }
 
@@ -123,17 +126,20 @@ impl Span {
         header: impl Fn(&'static str) -> Vec<&'h str>,
     ) -> Self {
         let Some(tracer) = TRACER.get() else { return Self::NONE };
+
         let [parent, state, baggage] = LINES.map(|name| header(name).join(","));
         let context = Carrier([parent, state, with_padding_escaped(&baggage)]).context();
         let request_id =
             REQUEST_ID_HEADERS.into_iter().flat_map(header).next().map(|id| KeyValue::new(REQUEST_ID, id.to_owned()));
         let baggage: Baggage = request_id.into_iter().chain(propagated_baggage(&context)).collect();
+
         Self::begin(tracer, &context.with_baggage(baggage), name(), SpanRole::Server)
     }
 
     /// Starts a child span of `parent`, if given. An empty string starts a new trace.
     pub(crate) fn child_of(parent: Option<&str>, role: SpanRole, name: impl FnOnce() -> String) -> Self {
         let Some((parent, tracer)) = parent.zip(TRACER.get()) else { return Self::NONE };
+
         let mut lines = parent.lines();
         let context = Carrier(LINES.map(|_| lines.next().unwrap_or_default().to_owned())).context();
         Self::begin(tracer, &context, name(), role)
@@ -145,6 +151,7 @@ impl Span {
             SpanRole::Client => SpanKind::Client,
             SpanRole::Internal => SpanKind::Internal,
         };
+
         let span = tracer.span_builder(name).with_kind(kind).with_attributes(propagated_baggage(parent));
         Self(Some(Box::new(parent.with_span(span.start_with_context(tracer, parent)))))
     }

@@ -129,7 +129,9 @@ impl MicroService {
         for text in [&mut info.name, &mut info.id] {
             *text = text.chars().map(|c| if allowed(c) { c } else { '-' }).collect();
         }
+
         let counters = info.endpoints.iter().map(|_| EndpointCounters::default()).collect();
+
         // For display only. Formatting fails only for years outside 0 to 9999.
         let started = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
         Arc::new(Self { info, started, counters })
@@ -138,9 +140,11 @@ impl MicroService {
     /// Counts one request to `endpoint`, and its error if it ended in one.
     pub fn record(&self, endpoint: &str, elapsed: Duration, error: Option<&str>) {
         let Some(counters) = self.counters_of(endpoint) else { return };
+
         let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         counters.requests.fetch_add(1, Ordering::Relaxed);
         counters.processing_nanos.fetch_add(nanos, Ordering::Relaxed);
+
         if let Some(error) = error {
             self.record_error(endpoint, error);
         }
@@ -187,15 +191,18 @@ impl MicroService {
                 subscriptions.push(requests.map(move |request| (verb, request)));
             }
         }
+
         let mut requests = select_all(subscriptions);
         while let Some((verb, request)) = requests.next().await {
             let Some(reply) = request.reply else { continue };
+
             let payload = self.response_for(verb, &accepts_key);
             let response = Message { subject: reply, payload, ..Message::default() };
             if let Err(error) = bus.answer(response).await {
                 tracing::debug!(%error, "failed to respond to a discovery request");
             }
         }
+
         Ok(())
     }
 
@@ -206,6 +213,7 @@ impl MicroService {
             DiscoveryVerb::Info => "io.nats.micro.v1.info_response",
             DiscoveryVerb::Stats => "io.nats.micro.v1.stats_response",
         };
+
         let identity = DiscoveryIdentity {
             kind,
             name: &info.name,
@@ -213,6 +221,7 @@ impl MicroService {
             version: &info.version,
             metadata: &info.metadata,
         };
+
         let json = match verb {
             DiscoveryVerb::Ping => serde_json::to_vec(&identity),
             DiscoveryVerb::Info => {
@@ -221,6 +230,7 @@ impl MicroService {
                 for endpoint in endpoints.iter_mut().filter(|endpoint| !accepts_key(&endpoint.name)) {
                     endpoint.metadata.remove(KEY_SUBJECT);
                 }
+
                 serde_json::to_vec(&MicroInfoResponse { identity, description, endpoints })
             }
             DiscoveryVerb::Stats => {
@@ -229,6 +239,7 @@ impl MicroService {
                 serde_json::to_vec(&MicroStatsResponse { identity, started: &self.started, endpoints: stats.collect() })
             }
         };
+
         // Plain data with string keys: serialising it cannot fail.
         json.unwrap_or_default().into()
     }
@@ -279,6 +290,7 @@ mod tests {
             queue_group: "ring".to_owned(),
             metadata: BTreeMap::new(),
         };
+
         ServiceInfo {
             name: name.to_owned(),
             id: id.to_owned(),
@@ -301,6 +313,7 @@ mod tests {
         let shutdown = CancellationToken::new();
         let running = service.run(Arc::new(switch.bus()), shutdown.clone());
         let bus = switch.bus();
+
         let querying = async {
             for verb in ["PING", "INFO", "STATS"] {
                 for suffix in ["", ".ring", ".ring.i1"] {
@@ -309,10 +322,13 @@ mod tests {
                     assert_eq!((&response["type"], &response["id"]), (&json!(kind), &json!("i1")));
                 }
             }
+
             shutdown.cancel();
         };
+
         let (ended, ()) = tokio::join!(running, querying);
         assert_eq!(ended, Ok(()));
+
         let after = bus.request("$SRV.PING", Vec::new(), Bytes::new(), TIMEOUT).await;
         assert!(matches!(after, Err(RequestError::NoResponders(_))));
     }
@@ -324,11 +340,13 @@ mod tests {
         let identity = json!({"name": "ring", "id": "i1", "version": "1.2.3", "metadata": {"node": "node-1"},
             "type": "io.nats.micro.v1.ping_response"});
         assert_eq!(read(DiscoveryVerb::Ping), identity);
+
         let endpoint = json!({"name": "set", "subject": "ring.set", "queue_group": "ring", "metadata": {}});
         assert_eq!(
             (&read(DiscoveryVerb::Info)["description"], &read(DiscoveryVerb::Info)["endpoints"][1]),
             (&json!("a ring"), &endpoint)
         );
+
         let started = read(DiscoveryVerb::Stats)["started"].as_str().unwrap().to_owned();
         assert!(OffsetDateTime::now_utc().format(&Rfc3339).unwrap() >= started && started.ends_with('Z'), "{started}");
     }
@@ -340,10 +358,12 @@ mod tests {
         service.record("set", Duration::from_nanos(100), Some("too large"));
         service.record("no such endpoint", Duration::from_nanos(1), None);
         service.set_data("set", json!({"partitions": [1, 2]}));
+
         let stats: Value = serde_json::from_slice(&service.response_for(DiscoveryVerb::Stats, |_| true)).unwrap();
         let expected = json!({"name": "set", "subject": "ring.set", "queue_group": "ring", "num_requests": 2,
             "num_errors": 1, "last_error": "too large", "processing_time": 400, "average_processing_time": 200,
             "data": {"partitions": [1, 2]}});
+
         assert_eq!(stats["endpoints"][1], expected);
         assert_eq!(stats["endpoints"][0]["num_requests"], 0);
     }

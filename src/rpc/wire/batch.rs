@@ -43,20 +43,25 @@ impl BatchFrames {
 /// Splits a batch payload into its frames, without copying.
 pub(in crate::rpc) fn split_frames(payload: &Bytes) -> Result<Vec<Bytes>, EnvelopeError> {
     let malformed = || EnvelopeError::Malformed("truncated batch of requests".to_owned());
+
     if payload.first() != Some(&BATCH_MARKER) {
         return Err(malformed());
     }
+
     let mut frames = Vec::new();
     let mut offset = 1;
     while offset < payload.len() {
         let start = offset + LENGTH_BYTES;
         let length = payload.get(offset..start).and_then(|bytes| bytes.try_into().ok()).ok_or_else(malformed)?;
         offset = start + u32::from_le_bytes(length) as usize;
+
         if offset > payload.len() {
             return Err(malformed());
         }
+
         frames.push(payload.slice(start..offset));
     }
+
     Ok(frames)
 }
 
@@ -74,11 +79,14 @@ mod tests {
             frames.add(frame);
             assert_eq!(frames.0.len(), expected);
         }
+
         let payload = frames.into_payload();
         assert_eq!(split_frames(&payload).unwrap(), originals);
+
         for length in [0, 2, 6, payload.len() - 1] {
             assert!(split_frames(&payload.slice(..length)).is_err(), "{length}");
         }
+
         assert!(split_frames(&Bytes::from_static(b"\x01\0\0\0\0")).is_err());
     }
 }

@@ -130,6 +130,7 @@ fn describe_too_large(size: usize, limit: usize) -> String {
              keys at once, or send less data"
         );
     }
+
     format!(
         "request of {size} bytes exceeds the limit of {limit} bytes; send less data or raise the NATS server's \
          max_payload"
@@ -318,6 +319,7 @@ pub trait Caller: Send + Sync + 'static {
         let requests = calls.into_iter().map(|OneCall { key, operation, payload, resend, .. }| async move {
             self.call_with(key, &operation, payload, CallOptions { timeout, resend }).await
         });
+
         futures::stream::iter(requests).buffered(MAX_CONCURRENT_CALLS).collect().await
     }
 

@@ -176,7 +176,9 @@ pub(crate) fn partition_of(message: &[u8]) -> Option<PartitionId> {
 pub(crate) fn upcoming_key(message: &[u8]) -> Option<UpcomingKey<'_>> {
     /// The fields of a head before `once`, with texts as bytes, which need no validation.
     type LeadingFields<'a> = (PartitionId, Epoch, u8, bool, u32, &'a [u8], &'a [u8], Option<&'a [u8]>);
+
     let [FORMAT, low, high, rest @ ..] = message else { return None };
+
     let head = rest.get(..usize::from(u16::from_le_bytes([*low, *high])))?;
     let ((partition, .., key, _), once) = postcard::take_from_bytes::<LeadingFields<'_>>(head).ok()?;
     Some(UpcomingKey { partition, key, request_id: postcard::from_bytes(once).unwrap_or(None) })
@@ -190,13 +192,16 @@ pub(crate) fn begin_ok_reply(message: &mut Vec<u8>, node: &NodeName, epoch: Epoc
             message.push(number as u8 | 0x80);
             number >>= 7;
         }
+
         message.push(number as u8);
     }
+
     message.clear();
     message.extend_from_slice(&[FORMAT, 0, 0, OK_VARIANT]);
     push_varint(message, node.as_str().len() as u64);
     message.extend_from_slice(node.as_str().as_bytes());
     push_varint(message, epoch.get());
+
     // A node's name is short.
     let length = (message.len() - PREFIX_BYTES) as u16;
     message[1..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
@@ -289,10 +294,12 @@ pub enum EnvelopeError {
 pub fn seal<T: Serialize>(head: &T, payload: &[u8]) -> Result<Bytes, EnvelopeError> {
     let mut message = Vec::with_capacity(PREFIX_BYTES + TYPICAL_HEAD_BYTES + payload.len());
     message.extend([FORMAT, 0, 0]);
+
     let mut message =
         postcard::to_extend(head, message).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
     let head_bytes = message.len() - PREFIX_BYTES;
     let length = u16::try_from(head_bytes).map_err(|_| EnvelopeError::HeadTooLarge(head_bytes))?;
+
     message[1..PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
     message.extend_from_slice(payload);
     Ok(message.into())
@@ -308,9 +315,11 @@ pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), Envelope
     if format != FORMAT {
         return Err(EnvelopeError::Format(format));
     }
+
     let length: [u8; 2] = message.get(1..PREFIX_BYTES).and_then(|bytes| bytes.try_into().ok()).ok_or_else(truncated)?;
     let end = PREFIX_BYTES + usize::from(u16::from_le_bytes(length));
     let head = message.get(PREFIX_BYTES..end).ok_or_else(truncated)?;
+
     // Trailing bytes are fields from a later version.
     let (head, _) = postcard::take_from_bytes(head).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
     Ok((head, message.slice(end..)))
@@ -357,6 +366,7 @@ mod tests {
             assert_eq!((read.partition, read.epoch, read.plain), (sent.partition, sent.epoch, sent.plain));
             assert_eq!((read.remaining_ms, read.operation, read.key), (2000, "get", &sent.key[..]));
             assert_eq!((read.trace, read.once, payload), (sent.trace.as_deref(), sent.once, &b"\x01payload"[..]));
+
             let partition = sent.partition;
             let request_id = sent.once.map(|once| once.id);
             assert_eq!(upcoming_key(&message), Some(UpcomingKey { partition, key: &sent.key, request_id }));
@@ -382,13 +392,17 @@ mod tests {
             first_sent: Time::from_nanos(7_000_000_000),
             again: false,
         };
+
         let sent = DedupHead::leaving(dedup, Time::from_nanos(8_500_000_000));
         assert_eq!(sent.age_ms, 1500);
+
         let with_id = CallHead { once: Some(sent), ..head() };
         let (opened, payload) = open::<CallHead>(&seal(&with_id, b"payload").unwrap()).unwrap();
         assert_eq!((&opened, &payload[..]), (&with_id, &b"payload"[..]));
+
         let arrived = sent.arrived(Time::from_nanos(2_000_000_000), true);
         assert_eq!(arrived, DedupInfo { id: dedup.id, first_sent: Time::from_nanos(500_000_000), again: true });
+
         let (without_id, _) = open::<CallHead>(&seal(&head(), b"payload").unwrap()).unwrap();
         assert_eq!(without_id.once, None);
     }
@@ -399,6 +413,7 @@ mod tests {
         for length in 0..message.len() {
             assert!(open::<CallHead>(&message.slice(..length)).is_err(), "{length} bytes were accepted");
         }
+
         let mut other_format = message.to_vec();
         other_format[0] = 2;
         assert_eq!(open::<CallHead>(&other_format.into()), Err(EnvelopeError::Format(2)));

@@ -41,6 +41,7 @@ impl OutgoingHead<'_> {
         let mut message = Vec::new();
         self.begin(&mut message, payload.len())?;
         message.extend_from_slice(payload);
+
         Ok(message)
     }
 
@@ -85,6 +86,7 @@ mod tests {
         let epoch = Epoch::new(u64::MAX);
         let remaining_ms = u32::MAX;
         let dedup = DedupHead { id: RequestId::named(b"n", "set", b"k").unwrap(), age_ms: u32::MAX };
+
         for (bytes, once) in [(0, None), (5, Some(dedup)), (20_000, Some(dedup)), (40_000, None)] {
             let text = "x".repeat(bytes);
             let operation = text.as_str();

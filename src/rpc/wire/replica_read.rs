@@ -36,6 +36,7 @@ impl ReplicaResponse {
         let mut message = BytesMut::with_capacity(4 + self.payload.len());
         message.put_u32_le(u32::try_from(self.staleness.as_millis()).unwrap_or(u32::MAX));
         message.put_slice(&self.payload);
+
         message.freeze()
     }
 

@@ -33,6 +33,7 @@ pub(in crate::rpc) fn relay_subject(
     let ring = owner_subject.split('.').next().unwrap_or_default();
     let incarnation = relay_node.incarnation.token();
     let client = BASE64.encode(reply);
+
     format!("{ring}.node.{}.{incarnation}.{TOKEN_PREFIX}{partition}-{client}", relay_node.node)
 }
 

@@ -136,9 +136,11 @@ impl CatchUpProgress {
             total.total_bytes += learner.total_bytes.unwrap_or(learner.copied_bytes);
             total.bytes_per_second += learner.bytes_per_second.unwrap_or(0);
         }
+
         listed.sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
         listed.truncate(listed_max);
         total.listed = listed;
+
         total.with_estimate()
     }
 
@@ -153,6 +155,7 @@ impl CatchUpProgress {
             total.bytes_per_second += report.bytes_per_second;
             total.listed.extend(report.listed);
         }
+
         total.listed.sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
         total.listed.truncate(listed_max);
         total.with_estimate()
@@ -256,6 +259,7 @@ mod tests {
             bytes_per_second: rate,
             remaining_seconds: None,
         };
+
         PartitionLearner { partition: PartitionId::new(partition), from: NodeName::new("a").unwrap(), learner }
     }
 
@@ -267,6 +271,7 @@ mod tests {
         assert_eq!((total.learners, total.copied_bytes, total.total_bytes, total.bytes_per_second), (2, 50, 250, 40));
         assert_eq!(total.remaining_seconds, Some(5.0));
         assert_eq!(total.listed.iter().map(|entry| entry.partition.get()).collect::<Vec<_>>(), [3]);
+
         let twice = CatchUpProgress::merge([total.clone(), total], 8);
         assert_eq!((twice.learners, twice.copied_bytes, twice.remaining_seconds), (4, 100, Some(5.0)));
         assert_eq!(CatchUpProgress::of([learner(1, 0, None, None)], 8).remaining_seconds, None);
@@ -287,9 +292,11 @@ mod tests {
                 waits: LossWait::until_accepted(vec![NodeName::new("c").unwrap()]),
             }],
         };
+
         let mut json: serde_json::Value = serde_json::from_slice(&status.encode()).unwrap();
         assert_eq!(json["waiting"][0]["for"], "acceptance", "{json}");
         assert_eq!(json["copies_under_way"]["listed"][0]["node"], "b", "{json}");
+
         json["colour"] = "red".into();
         assert_eq!(StatusAnswer::decode(json.to_string().as_bytes()), Ok(status));
         assert!(StatusAnswer::decode(b"hello").unwrap_err().contains("cannot decode"));

@@ -68,6 +68,7 @@ pub fn parse_plain(subject: &str) -> PlainSubject<'_> {
         Some((PARTITION_TOKEN, rest)) => rest.split_once('.').map_or(rest, |(_, rest)| rest),
         _ => return PlainSubject { operation: rest, key: None },
     };
+
     match rest.split_once('.') {
         Some((operation, key)) => PlainSubject { operation, key: Some(key) },
         None => PlainSubject { operation: rest, key: None },

@@ -52,12 +52,14 @@ fn to_ascii(text: &str) -> String {
             ascii.extend(character.escape_unicode());
         }
     }
+
     ascii
 }
 
 impl RejectedWrite {
     pub(in crate::sql) fn new(write: &Written, reason: &str, at: String, escape: Escape) -> Self {
         let escaped = |text: String| if escape == Escape::Nothing { text } else { to_ascii(&text) };
+
         // Database text cannot contain NUL bytes.
         let key = String::from_utf8_lossy(&write.key).replace('\0', "\u{fffd}");
         let key = if escape == Escape::All { to_ascii(&key) } else { key };
@@ -65,15 +67,19 @@ impl RejectedWrite {
         let encode_if_lossy = |bytes: &[u8], text: &str| {
             (text.as_bytes() != bytes || text.contains(char::REPLACEMENT_CHARACTER)).then(|| STANDARD.encode(bytes))
         };
+
         let mut exact = ExactWrite { key: encode_if_lossy(&write.key, &key), ..ExactWrite::default() };
+
         if let (Some((bytes, content_type)), Some(text)) = (&write.entry, &value) {
             exact.value = encode_if_lossy(bytes, text);
             exact.content_type = (*content_type != implied_type(text)).then(|| content_type.to_string());
         }
+
         let version = match serde_json::to_string(&exact) {
             Ok(exact) if exact != "{}" => format!("{} {exact}", write.version),
             _ => write.version.to_string(),
         };
+
         Self { row: RefusedRow { key, value, reason: escaped(reason.replace('\0', "")), at }, version }
     }
 
@@ -86,6 +92,7 @@ impl RejectedWrite {
         let malformed = |error: &dyn std::fmt::Display| format!("the record is malformed: {error}");
         let (version, exact) = self.version.split_once(' ').unwrap_or((&self.version, "{}"));
         let exact: ExactWrite = serde_json::from_str(exact).map_err(|error| malformed(&error))?;
+
         let decode = |encoded: &Option<String>, text: &str| match encoded {
             Some(encoded) => STANDARD.decode(encoded).map(Bytes::from).map_err(|error| malformed(&error)),
             None if text.contains(char::REPLACEMENT_CHARACTER) => {
@@ -93,13 +100,16 @@ impl RejectedWrite {
             }
             None => Ok(Bytes::copy_from_slice(text.as_bytes())),
         };
+
         let entry = self.row.value.as_deref().map(|text| {
             let content_type = match &exact.content_type {
                 Some(content_type) => ContentType::new(content_type).map_err(|error| malformed(&error))?,
                 None => implied_type(text),
             };
+
             Ok::<_, String>((decode(&exact.value, text)?, content_type))
         });
+
         Ok(Written {
             key: decode(&exact.key, &self.row.key)?,
             entry: entry.transpose()?,
@@ -156,6 +166,7 @@ mod tests {
             let row = RefusedRow { key: "k".into(), value: Some(value.into()), reason: "no".into(), at: String::new() };
             RejectedWrite { row, version: "4.17".into() }.written()
         };
+
         assert_eq!(restore("[1]"), Ok(write(b"k", Some((b"[1]", "application/json")))));
         assert_eq!(restore("a b"), Ok(write(b"k", Some((b"a b", "text/plain; charset=utf-8")))));
         assert!(restore("\u{fffd}PNG").is_err());

@@ -57,6 +57,7 @@ impl Rows {
         if let RowSource::Table { value, .. } = &mut self.source {
             *value = Some(column.into());
         }
+
         self
     }
 
@@ -93,10 +94,12 @@ impl Rows {
     #[cfg(feature = "cli")]
     pub(crate) fn with_ascii_case_folding(&self) -> Option<Self> {
         let RowSource::Table { table, key, value } = &self.source else { return None };
+
         let respell = |name: &String| match quote_folded(name, str::to_ascii_lowercase) {
             Ok(quoted) if quote_identifier(name).as_ref() != Ok(&quoted) => quoted,
             _ => name.clone(),
         };
+
         let source = RowSource::Table { table: respell(table), key: respell(key), value: value.as_ref().map(respell) };
         (source != self.source).then(|| Self { source, ..self.clone() })
     }
@@ -148,6 +151,7 @@ impl Rows {
                     // Without `.*`, a column named `t` would take the place of the row.
                     None => "to_jsonb(t.*)::text, 'jsonb'".to_owned(),
                 };
+
                 // The cast of an `inet` appends a netmask that its usual form lacks.
                 format!(
                     "SELECT {value}, ARRAY[t.{key}::text, CASE WHEN pg_typeof(COALESCE(t.{key}, NULL)) = \
@@ -173,6 +177,7 @@ impl Rows {
                 let table = quote_identifier(table)?;
                 let key = quote_identifier(key)?;
                 let is_key = sqlite_key_condition(&format!("t.{key}"), "?1");
+
                 format!("SELECT CAST(t.{key} AS text), t.{value} FROM {table} t WHERE {is_key} LIMIT 1")
             }
             RowSource::Query(query) => format!("SELECT NULL, * FROM (\n{}\n) LIMIT 1", strip_terminator(query)),
@@ -196,6 +201,7 @@ fn quoted_len(text: &str) -> Option<usize> {
     while let Some(rest) = text[len..].strip_prefix('"') {
         len += 2 + rest.find('"')?;
     }
+
     (len > 2).then_some(len)
 }
 
@@ -203,22 +209,26 @@ fn quote_folded(text: &str, fold: fn(&str) -> String) -> Result<String, InvalidI
     let invalid = || InvalidIdentifier(text.to_owned());
     let mut parts = Vec::new();
     let mut rest = text.trim();
+
     loop {
         let end = match rest.strip_prefix('"') {
             Some(_) => quoted_len(rest).ok_or_else(invalid)?,
             None => rest.find('.').unwrap_or(rest.len()),
         };
+
         let part = &rest[..end];
         let is_simple = |part: &str| {
             !part.is_empty()
                 && !part.starts_with(|c: char| c.is_ascii_digit())
                 && part.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '$')
         };
+
         match part.strip_prefix('"') {
             Some(_) => parts.push(part.to_owned()),
             None if is_simple(part) => parts.push(format!("\"{}\"", fold(part))),
             None => return Err(invalid()),
         }
+
         rest = match rest[end..].strip_prefix('.') {
             Some(tail) => tail,
             None if end == rest.len() => return Ok(parts.join(".")),
@@ -243,6 +253,7 @@ mod tests {
         ] {
             assert_eq!(quote_identifier(text).unwrap(), expected);
         }
+
         for text in
             ["", "a b", "1st", "a;drop", r#"a"b"#, r#""a"#, r#""""#, "a.", ".a", r#""a"b"#, "a--", "a\"; drop table x"]
         {

@@ -43,6 +43,7 @@ impl ColumnValue {
             Self::Text(text) => (text.into(), ContentType::TEXT),
             Self::Bytes(bytes) => (bytes, ContentType::BINARY),
         };
+
         NewEntry { value: value.into(), content_type: content_type.cloned().unwrap_or(implied), ttl: None }
     }
 
@@ -100,8 +101,10 @@ impl StoreFence<'_> {
             let written_epoch = last_version.epoch.get().to_string();
             let sequence = last_version.sequence.to_string();
             let parameters = vec![store, partition, ring, epoch, written_epoch, sequence];
+
             return vec![(statements::RECORD_WRITTEN_VERSION, parameters)];
         };
+
         vec![
             (statements::LOCK_FENCE, vec![store.clone(), partition, ring]),
             (statements::CLAIM_REJECTED, vec![store, key.to_owned(), version.to_owned()]),

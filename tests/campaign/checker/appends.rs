@@ -21,6 +21,7 @@ pub fn check(writes: &[Write], operations: &[Operation]) -> Vec<String> {
             None => wrong.push(format!("the sink holds a value that nobody wrote: {}", write.value)),
         }
     }
+
     for Operation { action, outcome, .. } in operations {
         let Action::Append(value) = action else { continue };
         match (outcome, accepted.get(value).copied().unwrap_or(0)) {
@@ -30,6 +31,7 @@ pub fn check(writes: &[Write], operations: &[Operation]) -> Vec<String> {
             _ => {}
         }
     }
+
     wrong
 }
 
@@ -39,6 +41,7 @@ fn tokens(writes: &[Write]) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut owners: HashMap<(u64, Generation, Epoch), Incarnation> = HashMap::new();
     let mut highest: HashMap<u64, (Generation, Epoch)> = HashMap::new();
+
     for Write { partition, token, accepted, .. } in writes {
         let order = (token.generation, token.epoch);
         let owner = owners.entry((*partition, order.0, order.1)).or_insert(token.incarnation);
@@ -48,13 +51,16 @@ fn tokens(writes: &[Write]) -> Vec<String> {
                 order.1, token.incarnation
             ));
         }
+
         let highest = highest.entry(*partition).or_insert(order);
         if *accepted && order < *highest {
             wrong.push(format!("partition {partition}: the sink took epoch {} after {}", order.1, highest.1));
         }
+
         if *accepted {
             *highest = order.max(*highest);
         }
     }
+
     wrong
 }

@@ -25,6 +25,7 @@ pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) ->
 
     let describe_if_late = |write: &Operation| {
         let (Action::Set(value), Outcome::Unknown(_)) = (write.action, &write.outcome) else { return None };
+
         let version = versions.get(&value)?;
         let timeout = if write.through == "nats" { NATS_TIMEOUT } else { HTTP_TIMEOUT };
         let overtook = |other: &&Operation| {
@@ -33,6 +34,7 @@ pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) ->
                 && other.asked > write.asked + nanos(timeout + SLACK)
                 && other.version.is_some_and(|other| other < *version)
         };
+
         let other = operations.iter().find(overtook)?;
         Some(format!("a write began after its deadline, as {version:?}: {write:?}, after {other:?}"))
     };

@@ -38,16 +38,19 @@ pub fn judge(evidence: &Evidence<'_>) -> Vec<String> {
     wrong.extend(appends::check(evidence.writes, evidence.operations));
     wrong.extend(versions::check(evidence.operations, evidence.partitions, evidence.cache));
     wrong.extend(deadlines::check(evidence.operations, evidence.partitions, evidence.cache));
+
     let mut keys: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
     for operation in evidence.operations.iter().filter(|o| !matches!(o.action, Action::Append(_))) {
         keys.entry(operation.key).or_default().push(operation);
     }
+
     for (key, operations) in keys {
         let losses = evidence.cache.losses(key % evidence.partitions);
         if let Err(why) = register::check(&operations, &losses) {
             wrong.push(format!("key {key}: {why}"));
         }
     }
+
     wrong
 }
 

@@ -66,6 +66,7 @@ impl Ownership {
                 What::Claim(partition, claim) => ownership.claim(*at, *partition, claim),
             }
         }
+
         ownership
     }
 
@@ -75,9 +76,11 @@ impl Ownership {
             // last time it was seen live as a lower bound.
             self.ended.entry(before.incarnation).or_insert(seen);
         }
+
         if lease.state != LeaseState::Live {
             self.ended.entry(lease.incarnation).or_insert(at);
         }
+
         let already = before.is_some_and(|(_, b)| b.incarnation == lease.incarnation && b.state == LeaseState::Evicted);
         if lease.state == LeaseState::Evicted && !already {
             self.evictions.push(Eviction { node: node.to_owned(), at });
@@ -91,12 +94,14 @@ impl Ownership {
             if order(claim) < order(last) {
                 self.wrong.push(format!("partition {partition}: epoch {} came after {}", claim.epoch, last.epoch));
             }
+
             if order(claim) == order(last) && claim.owner != last.owner {
                 let one = &last.owner;
                 let other = &claim.owner;
                 self.wrong.push(format!("partition {partition}: two owners at epoch {}: {one}, {other}", claim.epoch));
             }
         }
+
         claims.push((at, claim.clone()));
     }
 
@@ -146,6 +151,7 @@ impl Ownership {
     /// faulty node allows none, whatever the in-sync set said.
     pub fn losses(&self, partition: usize) -> Vec<Loss> {
         let Some(claims) = self.claims.get(&partition) else { return Vec::new() };
+
         let slack = nanos(SLACK);
         let pairs = claims.windows(2).filter(|two| two[0].1.epoch != two[1].1.epoch);
         let lost = pairs.filter_map(|two| {
@@ -154,14 +160,17 @@ impl Ownership {
             let member = before.replicas.contains(&claim.owner) && claim.owner != before.owner;
             let unseen = claim.epoch.get() > before.epoch.get() + 1 || claim.generation != before.generation;
             let ended = self.ended.get(&before.owner.incarnation).copied().filter(|ended| *ended <= at + slack);
+
             let from = match (unseen || before.state == ClaimState::Released, ended) {
                 (true, Some(ended)) => Some(ended.min(*before_at)),
                 (true, None) => Some(*before_at),
                 (false, ended) => ended,
             };
+
             let from = from.filter(|_| unseen || !member);
             from.map(|from| Loss { from: from - slack, to: at + slack })
         });
+
         lost.filter(|loss| !self.has_single_fault(loss.to - slack)).collect()
     }
 }

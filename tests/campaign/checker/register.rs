@@ -57,10 +57,12 @@ impl State {
     fn with(&self, step: usize, value: Option<Value>) -> Self {
         let mut next = Self { value, ..self.clone() };
         let Err(at) = next.beyond.binary_search(&step) else { return next };
+
         next.beyond.insert(at, step);
         let run = next.beyond.iter().enumerate().take_while(|(n, step)| **step == next.done_below + n).count();
         next.beyond.drain(..run);
         next.done_below += run;
+
         next
     }
 }
@@ -70,6 +72,7 @@ pub fn check(operations: &[&Operation], losses: &[Loss]) -> Result<(), String> {
     let mut steps = steps(operations)?;
     steps.extend(losses.iter().map(|loss| Step { asked: loss.from, answered: loss.to, effect: Effect::Lose }));
     steps.sort_by_key(|step| (step.asked, step.answered));
+
     search(&steps)
 }
 
@@ -82,6 +85,7 @@ fn steps(operations: &[&Operation]) -> Result<Vec<Step>, String> {
             *first = operation.answered.min(*first);
         }
     }
+
     let mut steps = Vec::new();
     let mut written = HashSet::new();
     for Operation { action, outcome, asked, answered, .. } in operations.iter().copied() {
@@ -94,11 +98,14 @@ fn steps(operations: &[&Operation]) -> Result<Vec<Step>, String> {
             },
             _ => continue,
         };
+
         if let Effect::Write(value) = effect {
             written.insert(value);
         }
+
         steps.push(Step { asked: *asked, answered, effect });
     }
+
     match read_first.keys().find(|value| !written.contains(value)) {
         Some(value) => Err(format!("value {value} was read, and surely never written")),
         None => Ok(steps),
@@ -110,22 +117,27 @@ fn search(steps: &[Step]) -> Result<(), String> {
     let mut seen = HashSet::from([start.clone()]);
     let mut open = vec![start];
     let mut furthest: Option<State> = None;
+
     while let Some(state) = open.pop() {
         if state.done_below == steps.len() {
             return Ok(());
         }
+
         if seen.len() > STATES_MAX {
             return Err(format!("undecided: more than {STATES_MAX} states"));
         }
+
         for next in followers(steps, &state) {
             if seen.insert(next.clone()) {
                 open.push(next);
             }
         }
+
         if furthest.as_ref().is_none_or(|known| known.done_below < state.done_below) {
             furthest = Some(state);
         }
     }
+
     Err(furthest.map_or_else(String::new, |state| stuck(steps, &state)))
 }
 
@@ -137,13 +149,17 @@ fn followers(steps: &[Step], state: &State) -> Vec<State> {
         if steps[step].asked > first_answer {
             break;
         }
+
         first_answer = first_answer.min(steps[step].answered);
     }
+
     let candidates: Vec<usize> = pending().take_while(|step| steps[*step].asked <= first_answer).collect();
+
     // A read changes nothing, so taking a matching read first never rules out another step.
     if let Some(step) = candidates.iter().find(|step| steps[**step].effect == Effect::Read(state.value)) {
         return vec![state.with(*step, state.value)];
     }
+
     let mut next = Vec::new();
     for step in candidates {
         match steps[step].effect {
@@ -151,12 +167,14 @@ fn followers(steps: &[Step], state: &State) -> Vec<State> {
             Effect::Read(_) => {}
             Effect::Lose => {
                 next.push(state.with(step, None));
+
                 if steps[step].answered == first_answer {
                     next.push(state.with(step, state.value));
                 }
             }
         }
     }
+
     next
 }
 
@@ -170,5 +188,6 @@ fn stuck(steps: &[Step], state: &State) -> String {
             format!("  {done} {asked}..{answered} {effect:?}")
         })
         .collect();
+
     format!("not linearizable; no order gets beyond value {:?} here:\n{}", state.value, around.join("\n"))
 }

@@ -23,16 +23,19 @@ pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) ->
     for operation in operations {
         let (Action::Set(_), Outcome::Ok { .. }) = (operation.action, &operation.outcome) else { continue };
         let (Some(version), Some(by)) = (operation.version, &operation.by) else { continue };
+
         let asked = operation.asked;
         let answered = operation.answered;
         written.entry(operation.key % partitions).or_default().push(Acknowledged { version, asked, answered, by });
     }
+
     let mut wrong = Vec::new();
     for (partition, mut written) in written {
         let said = |why: String| format!("partition {partition}: {why}");
         wrong.extend(executors(&written, partition, owners).into_iter().map(said));
         wrong.extend(in_order(&mut written).into_iter().map(said));
     }
+
     wrong
 }
 
@@ -44,16 +47,19 @@ fn executors(written: &[Acknowledged<'_>], partition: usize, owners: &Ownership)
         if !by_its_owner && owners.owns_later(partition, *epoch, by) {
             continue;
         }
+
         let first = executors.entry(*epoch).or_insert(by);
         if first != by {
             wrong.push(format!("two executors at epoch {epoch}: {first}, {by}"));
         }
     }
+
     for (epoch, by) in executors {
         if let Some(owner) = owners.owner(partition, epoch).filter(|owner| owner.node.as_str() != by) {
             wrong.push(format!("{by} executed at epoch {epoch}, which {} had claimed", owner.node));
         }
     }
+
     wrong
 }
 
@@ -66,18 +72,22 @@ fn in_order(written: &mut [Acknowledged<'_>]) -> Vec<String> {
             wrong.push(format!("two writes have version {:?}", write.version));
         }
     }
+
     let mut answers: Vec<(Moment, Version)> = written.iter().map(|write| (write.answered, write.version)).collect();
     answers.sort_unstable();
     written.sort_by_key(|write| write.asked);
+
     let mut answered = answers.into_iter().peekable();
     let mut highest = None;
     for write in written.iter() {
         while let Some((_, version)) = answered.next_if(|(at, _)| *at < write.asked) {
             highest = highest.max(Some(version));
         }
+
         if highest.is_some_and(|highest| highest > write.version) {
             wrong.push(format!("version {:?} was given after {:?} was acknowledged", write.version, highest));
         }
     }
+
     wrong
 }

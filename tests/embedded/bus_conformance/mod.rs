@@ -44,6 +44,7 @@ impl Fixture for Real {
         let server = NatsServer::start();
         let connection = server.connect().await;
         let bus = NatsBus::new(connection.clone());
+
         Self { server, connection, bus }
     }
 
@@ -131,8 +132,10 @@ async fn arrived(bus: &Arc<dyn Bus>, subscriptions: &mut [Subscription]) -> Vec<
         while tokio::time::timeout(SHORT, subscription.next()).await.is_ok() {
             count += 1;
         }
+
         counts.push(count);
     }
+
     counts
 }
 
@@ -167,9 +170,11 @@ async fn disconnect_after_sending_causes_a_timeout_and_subscriptions_are_restore
     let mut requests = subscribe(&bus, "deaf", None).await;
     let caller = Arc::clone(&bus);
     let asking = tokio::spawn(async move { caller.request("deaf", Vec::new(), Bytes::new(), SHORT * 5).await });
+
     next(&mut requests).await;
     real.cut().await;
     assert_eq!(asking.await.unwrap(), Err(RequestError::Timeout("deaf".to_owned(), SHORT * 5)));
+
     real.server.start_again();
     let mut connected = real.connection.connected();
     tokio::time::timeout(TIMEOUT, connected.wait_for(|up| *up)).await.unwrap().unwrap();
@@ -185,10 +190,13 @@ async fn messages_dropped_by_the_client_buffer_are_counted() {
     let receiver: Arc<dyn Bus> = Arc::new(NatsBus::new(Connection::open(&options).await.unwrap()));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let mut slow = receiver.subscribe("slow", None, 1024).await.unwrap();
+
     receiver.flush().await.unwrap();
+
     for n in 0..12 {
         sender.publish(message("slow", &n.to_string())).await.unwrap();
     }
+
     sender.flush().await.unwrap();
     receiver.flush().await.unwrap();
     assert_eq!(arrived(&receiver, std::slice::from_mut(&mut slow)).await, [4]);
@@ -204,31 +212,40 @@ async fn a_subscription_released_after_a_reconnect_loses_nothing() {
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::new(leaving));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(sender));
     let mut old = subscribe(&leaving, "moving", Some("group")).await;
+
     for number in 0..200 {
         sender.publish(message("moving", &number.to_string())).await.unwrap();
         next(&mut old).await;
     }
+
     server.restart();
     common::eventually::eventually(TIMEOUT * 3, "both are connected again", || async {
         if leaving.flush().await.is_ok() && sender.flush().await.is_ok() { Ok(()) } else { Err("not yet") }
     })
     .await;
+
     // In production a reader always polls the subscription, and so detects the reconnect without receiving a message.
     assert!(tokio::time::timeout(SHORT, old.next()).await.is_err());
     leaving.flush().await.unwrap();
+
     let mut new = subscribe(&leaving, "moving", Some("group")).await;
     old.let_go(16);
+
     // Ensure that the server has processed the release before the first message arrives.
     leaving.flush().await.unwrap();
+
     for number in 0..500 {
         sender.publish(message("moving", &number.to_string())).await.unwrap();
     }
+
     sender.flush().await.unwrap();
     let mut count = 0;
     let mut both = futures::stream::select(&mut old, &mut new);
+
     while let Ok(Some(_)) = tokio::time::timeout(SHORT * 5, both.next()).await {
         count += 1;
     }
+
     assert_eq!(count, 500);
 }
 
@@ -239,25 +256,31 @@ async fn a_subscription_released_while_disconnected_loses_nothing() {
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let mut old = subscribe(&leaving, "moving", Some("group")).await;
+
     for number in 0..200 {
         sender.publish(message("moving", &number.to_string())).await.unwrap();
         next(&mut old).await;
     }
+
     server.stop();
     common::eventually::eventually(TIMEOUT, "the connection is away", || async {
         if leaving.is_connected() { Err("not yet") } else { Ok(()) }
     })
     .await;
+
     old.let_go(16);
     server.start_again();
     connected_again(&[&leaving, &sender]).await;
     assert!(tokio::time::timeout(SHORT, old.next()).await.is_err());
+
     leaving.flush().await.unwrap();
     let mut new = subscribe(&leaving, "moving", Some("group")).await;
     leaving.flush().await.unwrap();
+
     for number in 0..500 {
         sender.publish(message("moving", &number.to_string())).await.unwrap();
     }
+
     sender.flush().await.unwrap();
     assert_eq!(count(futures::stream::select(&mut old, &mut new)).await, 500);
     assert_eq!(tokio::time::timeout(TIMEOUT, old.next()).await.unwrap(), None);
@@ -270,9 +293,11 @@ async fn unread_messages_survive_a_reconnect() {
     let receiver: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let mut subscription = subscribe(&receiver, "behind", Some("group")).await;
+
     for number in 0..1000 {
         sender.publish(message("behind", &number.to_string())).await.unwrap();
     }
+
     sender.flush().await.unwrap();
     receiver.flush().await.unwrap();
     server.restart();
@@ -286,26 +311,34 @@ async fn a_listener_released_after_a_reconnect_or_while_disconnected_loses_nothi
     let mut server = NatsServer::start();
     let leaving: Arc<dyn Bus> = Arc::new(NatsBus::from(&Connections::open(&server.connect_options()).await.unwrap()));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
+
     for away in [false, true] {
         let mut old = leaving.listen("moving", Some("group"), 1024).await.unwrap();
         for number in 0..200 {
             sender.publish(message("moving", &number.to_string())).await.unwrap();
             next(&mut old).await;
         }
+
         server.stop();
+
         if away {
             old.let_go(16);
         }
+
         server.start_again();
         connected_again(&[&leaving, &sender]).await;
+
         let mut new = leaving.listen("moving", Some("group"), 1024).await.unwrap();
+
         if !away {
             old.let_go(16);
             drop(leaving.listen("round trip", None, 1).await.unwrap());
         }
+
         for number in 0..500 {
             sender.publish(message("moving", &number.to_string())).await.unwrap();
         }
+
         sender.flush().await.unwrap();
         assert_eq!(count(futures::stream::select(&mut old, &mut new)).await, 500, "let go of while away: {away}");
         assert_eq!(tokio::time::timeout(TIMEOUT, old.next()).await.unwrap(), None);
@@ -318,9 +351,11 @@ async fn messages_dropped_by_a_listener_are_counted() {
     let receiver: Arc<dyn Bus> = Arc::new(NatsBus::from(&Connections::open(&server.connect_options()).await.unwrap()));
     let sender: Arc<dyn Bus> = Arc::new(NatsBus::new(server.connect().await));
     let mut slow = receiver.listen("slow", None, 4).await.unwrap();
+
     for n in 0..12 {
         sender.publish(message("slow", &n.to_string())).await.unwrap();
     }
+
     sender.flush().await.unwrap();
     drop(receiver.listen("round trip", None, 1).await.unwrap());
     assert_eq!((count(&mut slow).await, receiver.dropped()), (4, 8));
@@ -341,5 +376,6 @@ async fn count(mut messages: impl futures::Stream<Item = Message> + Unpin) -> us
     while let Ok(Some(_)) = tokio::time::timeout(SHORT * 5, messages.next()).await {
         count += 1;
     }
+
     count
 }

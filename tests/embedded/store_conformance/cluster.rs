@@ -20,14 +20,18 @@ async fn a_cluster_keeps_three_replicas_and_survives_the_loss_and_return_of_a_se
     let jetstream = async_nats::jetstream::new(async_nats::connect(cluster.server(1).url()).await.unwrap());
     let stream = jetstream.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
     assert_eq!(stream.cached_info().config.num_replicas, 3);
+
     let first = create(&store, "own.1").await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
+
     // The snapshot may come from a lagging server, in which case the missing writes follow as changes.
     until_seen(&mut watch, "own.1", first).await;
     cluster.server(0).kill9();
+
     let second = put_in_the_end(&store, "own.1", first).await;
     until_seen(&mut watch, "own.1", second).await;
     cluster.server(0).start_again();
+
     let third = put_in_the_end(&store, "own.1", second).await;
     until_seen(&mut watch, "own.1", third).await;
 }
@@ -41,6 +45,7 @@ async fn write(store: &dyn Store, key: &str, at: &mut Revision) -> bool {
         Ok(revision) => revision,
         Err(_) => store.get_latest(key).await.ok().flatten().map_or(*at, |last| last.revision.max(*at)),
     };
+
     acknowledged
 }
 
@@ -59,12 +64,14 @@ async fn go_on(store: &NatsStore, at: Revision) {
         loop {
             let position = Position::default();
             position.saw(at);
+
             match store.watch_from(WatchScope::Ring, position).await {
                 Ok(mut watch) => return next(&mut watch).await,
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     };
+
     let first = tokio::time::timeout(SOON * 2, opened).await.expect("no watch could be opened");
     assert!(matches!(first, WatchItem::Snapshot(_)), "taken for another store: {first:?}");
 }
@@ -77,9 +84,11 @@ async fn an_isolated_server_is_not_mistaken_for_a_rollback() {
     let everywhere = NatsStore::open(&cluster.connect().await, &ring(), None).await.unwrap();
     let mut at = create(&everywhere, "own.1").await;
     let mut stores = Vec::new();
+
     for n in 0..3 {
         stores.push(NatsStore::open(&cluster.server(n).connect().await, &ring(), None).await.unwrap());
     }
+
     for cut_off in [0, 1, 2] {
         routes.set(cut_off, Link::Swallowing);
         write_for(&everywhere, "own.1", &mut at, Duration::from_secs(5)).await;

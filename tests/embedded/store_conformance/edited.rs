@@ -18,6 +18,7 @@ async fn edit(server: &NatsServer, description: &str) -> String {
     let stream = jetstream.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
     let config = stream.cached_info().config.clone();
     let edited = Config { description: Some(description.to_owned()), ..config };
+
     jetstream.update_stream(edited).await.unwrap().created.to_string()
 }
 
@@ -26,12 +27,14 @@ async fn a_bucket_edited_between_restarts_keeps_its_identity_despite_a_new_creat
     let program = other_creation_server();
     let mut server = NatsServer::start_with(ServerOptions { program: Some(program), ..ServerOptions::default() });
     let store = NatsStore::open(&server.connect().await, &ring(), None).await.unwrap();
+
     create(&store, "meta").await;
     let mut at = create(&store, "own.1").await;
     let lease = create(&store, "lease.a").await;
     let identity = store.identity().await.unwrap();
     let mut claims = store.watch(WatchScope::Ring).await.unwrap();
     let mut leases = store.watch(WatchScope::AllLeases).await.unwrap();
+
     until_seen(&mut claims, "own.1", at).await;
     let mut created = BTreeSet::new();
     for restart in ["first", "second"] {
@@ -41,6 +44,7 @@ async fn a_bucket_edited_between_restarts_keeps_its_identity_despite_a_new_creat
         until_seen(&mut claims, "own.1", at).await;
         until_seen(&mut leases, "lease.a", lease).await;
     }
+
     assert_eq!(created.len(), 2, "this server keeps the time of creation: the test shows nothing");
     assert_eq!(store.identity().await.unwrap(), identity);
 }

@@ -54,6 +54,7 @@ impl Fixture for Real {
         let server = NatsServer::start();
         let connection = server.connect().await;
         let store = NatsStore::open(&connection, &ring(), None).await.unwrap();
+
         Self { server, connection, store }
     }
 

@@ -24,6 +24,7 @@ pub(crate) async fn until_seen(watch: &mut WatchStream, key: &str, revision: Rev
             WatchItem::Gap(_) => continue,
             WatchItem::Reset(reason) => panic!("taken for another store: {reason}"),
         };
+
         if entries.iter().any(|entry| entry.key == key && entry.revision == revision) {
             return;
         }
@@ -51,13 +52,16 @@ async fn a_new_watch_recovers_within_five_seconds_of_a_server_restart() {
     let store = real.store();
     let before = create(&*store, "own.1").await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
+
     snapshot(&mut watch).await;
     real.server.kill9();
     real.server.start_again();
+
     let restarted = tokio::time::Instant::now();
     let after = put_in_the_end(&*store, "own.1", before).await;
     until_seen(&mut watch, "own.1", after).await;
     assert!(restarted.elapsed() < Duration::from_secs(5), "{:?}", restarted.elapsed());
+
     let later = put(&*store, "own.1", after, "later").await.unwrap();
     until_seen(&mut watch, "own.1", later).await;
 }
@@ -68,16 +72,20 @@ async fn a_server_that_lost_its_last_writes_ends_the_watch_with_a_reset() {
     let store = real.store();
     create(&*store, "own.1").await;
     real.server.stop();
+
     let backup = real.server.copy_files();
     real.server.start_again();
+
     let before = store.get_in_the_end("own.1").await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
     snapshot(&mut watch).await;
+
     let seen = put(&*store, "own.1", before.revision, "to be lost").await.unwrap();
     until_seen(&mut watch, "own.1", seen).await;
     real.server.kill9();
     real.server.restore_files(backup);
     real.server.start_again();
+
     // Write up to the same revision again, so that the revision number alone cannot reveal the rollback.
     assert_eq!(put_in_the_end(&*store, "own.1", before.revision).await, seen);
     let reset = async {
@@ -89,6 +97,7 @@ async fn a_server_that_lost_its_last_writes_ends_the_watch_with_a_reset() {
             }
         }
     };
+
     tokio::time::timeout(SOON, reset).await.expect("no reset");
     assert_eq!(watch.next().await, None);
 }
@@ -106,9 +115,11 @@ impl Patient for Arc<dyn Store> {
                 if let Ok(Some(entry)) = self.get(key).await {
                     return entry;
                 }
+
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
+
         tokio::time::timeout(SOON, got).await.expect("the store did not come back")
     }
 }
@@ -118,14 +129,17 @@ async fn a_timed_out_cas_is_unknown_and_may_have_been_applied() {
     let real = Real::open().await;
     let store = real.store();
     let first = create(&*store, "own.1").await;
+
     real.server.pause();
     let timeout = Duration::from_millis(300);
     let started = tokio::time::Instant::now();
     let outcome = store.cas("own.1", first, Bytes::from_static(b"late"), timeout).await;
     let took = started.elapsed();
+
     real.server.resume();
     assert!(matches!(outcome, Err(CasError::Unknown(_))), "{outcome:?}");
     assert!(took < timeout * 3, "took {took:?}");
+
     // The timed-out CAS is still in the server's socket buffer, so it is applied before this one.
     assert_eq!(put(&*store, "own.1", first, "second").await, Err(CasError::Conflict));
     assert_eq!(store.get("own.1").await.unwrap().unwrap().value.unwrap(), "late");
@@ -136,11 +150,14 @@ async fn a_frozen_server_is_reported_as_a_gap_and_the_watch_resumes() {
     let real = Real::open().await;
     let store = real.store();
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
+
     snapshot(&mut watch).await;
     real.server.pause();
+
     let gap = tokio::time::timeout(SOON, watch.next()).await;
     real.server.resume();
     assert!(matches!(gap, Ok(Some(WatchItem::Gap(_)))), "{gap:?}");
+
     let revision = put_in_the_end(&*store, "own.1", Revision::NONE).await;
     until_seen(&mut watch, "own.1", revision).await;
 }
@@ -150,11 +167,13 @@ async fn a_relist_yields_the_state_again_and_leaves_no_consumer_behind() {
     let real = Real::open().await;
     let tuning = WatchTuning { relist_every: Duration::from_millis(100), ..WatchTuning::default() };
     let store = real.store.clone().with_watch_tuning(tuning);
+
     create(&store, "own.1").await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
     for _ in 0..10 {
         assert_eq!(keys(&snapshot(&mut watch).await), ["own.1"]);
     }
+
     // One consumer each for claims, members and the remaining keys.
     assert_consumers_come_down_to(&real, 3).await;
     drop(watch);
@@ -168,6 +187,7 @@ async fn assert_consumers_come_down_to(real: &Real, most: usize) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
+
     // The timeout is well below the time after which the server would remove them itself.
     tokio::time::timeout(Duration::from_secs(5), down).await.expect("consumers were left behind");
 }
@@ -179,6 +199,7 @@ async fn an_oversized_value_is_rejected_and_the_store_stays_usable() {
     let huge = Bytes::from(vec![0; real.connection.max_payload() + 1]);
     let outcome = store.cas("plan", Revision::NONE, huge, TIMEOUT).await;
     assert!(matches!(outcome, Err(CasError::Refused(_))), "{outcome:?}");
+
     create(&*store, "plan").await;
 }
 
@@ -190,6 +211,7 @@ async fn nodes_opening_the_bucket_concurrently_see_the_same_identity() {
         let store = NatsStore::open(&connection, &ring(), None).await.unwrap();
         store.identity().await.unwrap()
     });
+
     let identities = futures::future::join_all(opening).await;
     assert!(identities.windows(2).all(|pair| pair[0] == pair[1]), "{identities:?}");
 }
@@ -199,9 +221,11 @@ async fn an_existing_bucket_with_other_settings_is_used_as_it_is() {
     let server = NatsServer::start();
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let config = async_nats::jetstream::kv::Config { bucket: bucket_name(&ring()), history: 5, ..Default::default() };
+
     jetstream.create_key_value(config).await.unwrap();
     let store = NatsStore::open(&server.connect().await, &ring(), Some(1)).await.unwrap();
     create(&store, "meta").await;
+
     let stream = jetstream.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
     assert_eq!(stream.cached_info().config.max_messages_per_subject, 5);
 }
@@ -214,10 +238,12 @@ async fn a_bucket_with_interest_retention_is_rejected() {
     let name = format!("KV_{bucket}");
     let subjects = vec![format!("$KV.{bucket}.>")];
     let retention = async_nats::jetstream::stream::RetentionPolicy::Interest;
+
     jetstream
         .create_stream(Config { name, subjects, retention, max_messages_per_subject: 1, ..Config::default() })
         .await
         .unwrap();
+
     let error = NatsStore::open(&server.connect().await, &ring(), Some(1)).await.err().unwrap().to_string();
     assert!(error.contains("retention Interest"), "{error}");
 }
@@ -259,8 +285,10 @@ async fn three_replicas_on_a_single_server_are_rejected_with_advice() {
 /// second stream info request with "stream not found", as a lagging server in a cluster can.
 async fn deny_the_stream_once(asked: &async_nats::Client, real: &async_nats::Client) {
     const NOT_FOUND: &str = r#"{"type":"io.nats.jetstream.api.v1.stream_info_response","error":{"code":404,"err_code":10059,"description":"stream not found"}}"#;
+
     let mut questions = asked.subscribe("$JS.API.>").await.unwrap();
     asked.flush().await.unwrap();
+
     let asked = asked.clone();
     let real = real.clone();
     tokio::spawn(async move {
@@ -273,6 +301,7 @@ async fn deny_the_stream_once(asked: &async_nats::Client, real: &async_nats::Cli
             } else {
                 real.request(question.subject, question.payload).await.unwrap().payload
             };
+
             asked.publish(question.reply.unwrap(), answer).await.unwrap();
         }
     });
@@ -284,8 +313,10 @@ async fn opening_retries_when_a_lagging_server_reports_an_existing_bucket_as_mis
     let real = NatsServer::start();
     let client = async_nats::connect(real.url()).await.unwrap();
     NatsStore::open(&real.connect().await, &ring(), Some(1)).await.unwrap();
+
     let relay = NatsServer::start_with(ServerOptions { jetstream: false, ..ServerOptions::default() });
     deny_the_stream_once(&async_nats::connect(relay.url()).await.unwrap(), &client).await;
+
     let connection = Connection::open(&relay.connect_options()).await.unwrap();
     NatsStore::open(&connection, &ring(), Some(1)).await.unwrap();
 }

@@ -31,6 +31,7 @@ fn the_same_seed_twice_gives_the_same_history_to_the_byte() {
     for (seed, one) in SEEDS.zip(&*PLAYED) {
         assert_same(seed, &one.lines, &scenario::play(seed).lines);
     }
+
     assert_ne!(PLAYED[1].digest(), PLAYED[2].digest());
 }
 
@@ -40,13 +41,16 @@ fn another_process_gives_the_same_history() {
         SEEDS.zip(&*PLAYED).for_each(|(seed, played)| println!("{}", digest_line(seed, played)));
         return;
     }
+
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "determinism::another_process_gives_the_same_history", "--nocapture"])
         .env(CHILD, "1")
         .output()
         .unwrap();
+
     let printed = String::from_utf8(child.stdout).unwrap();
     assert!(child.status.success(), "{printed}");
+
     for (seed, played) in SEEDS.zip(&*PLAYED) {
         let expected = digest_line(seed, played);
         assert!(printed.contains(&expected), "{expected} is not among what the other process says: {printed}");
@@ -64,10 +68,12 @@ fn scenario_injects_every_fault_and_moves_partitions() {
     for (seed, history) in SEEDS.zip(&*PLAYED) {
         assert!(history.lines.len() > 1000, "seed {seed}: {} lines", history.lines.len());
         assert!(history.lines.iter().any(|line| line.contains("Handoff")), "seed {seed}: nothing was handed over");
+
         for (kind, count) in &history.fired {
             *fired.entry(kind).or_insert(0) += count;
         }
     }
+
     println!("{fired:?}");
     let never: Vec<_> = fired.iter().filter(|(_, count)| **count == 0).collect();
     assert!(never.is_empty(), "never fired: {never:?}");

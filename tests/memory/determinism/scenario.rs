@@ -28,9 +28,11 @@ async fn run(seed: u64) -> History {
     let trace = Arc::new(Trace::default());
     let ring = TestRing::builder().seed(seed).partitions(8).store_delay(5 * MS).observer(trace.clone()).build();
     let chance = ring.fork_rng();
+
     for name in &NAMES[..3] {
         add(&ring, name, &trace).await;
     }
+
     ring.settled().await;
     let callers = (0..CALLERS).map(|n| call_for_ever(&ring, n, chance.fork()));
     tokio::select! {
@@ -38,9 +40,11 @@ async fn run(seed: u64) -> History {
         () = happen(&ring, &trace, &chance) => {}
         _ = futures::future::join_all(callers) => {}
     }
+
     if let Err(unsettled) = ring.settles_within(120 * SECOND).await {
         panic!("seed {seed}: {unsettled}");
     }
+
     let fired = ring.fault_counts();
     drop(ring);
     History { lines: trace.take(), fired }
@@ -53,6 +57,7 @@ async fn add(ring: &TestRing, name: &str, trace: &Arc<Trace>) {
     let node = name.to_owned();
     let trace = Arc::clone(trace);
     let clock = ring.clock();
+
     ring.add_node(name, Arc::new(Traced { inner, node, trace, clock })).await;
 }
 
@@ -62,11 +67,14 @@ async fn call_for_ever(ring: &TestRing, caller: usize, chance: RandomSource) {
     loop {
         count += 1;
         let key = Bytes::from(format!("key-{}", chance.up_to(40)));
+
         if ring.participating_nodes().is_empty() {
             ring.advance(SECOND).await;
             continue;
         }
+
         let cache = CacheClient::new(ring.caller(), LIMITS);
+
         // Results are ignored here because the trace records them.
         let value = Bytes::from(format!("{caller}{count}"));
         match chance.up_to(3) {
@@ -75,6 +83,7 @@ async fn call_for_ever(ring: &TestRing, caller: usize, chance: RandomSource) {
             2 => drop(cache.set(key, value, None).await),
             _ => drop(ring.plain("get", format!(r#"{{"key":"key-{count}"}}"#)).await),
         }
+
         ring.advance(MS * u32::try_from(10 + chance.up_to(40)).unwrap()).await;
     }
 }
@@ -83,10 +92,12 @@ async fn call_for_ever(ring: &TestRing, caller: usize, chance: RandomSource) {
 async fn happen(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
     add(ring, NAMES[3], trace).await;
     ring.settled().await;
+
     for _ in 0..STEPS {
         one_thing(ring, trace, chance).await;
         ring.advance(MS * u32::try_from(200 + chance.up_to(2000)).unwrap()).await;
     }
+
     ring.set_store_faults(StoreFaults::default());
     ring.set_bus_faults(BusFaults::default());
     ring.advance(SECOND).await;
@@ -97,7 +108,9 @@ async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
     let nodes = ring.nodes();
     let name = nodes[usize::try_from(chance.up_to(nodes.len() as u64 - 1)).unwrap()].to_string();
     let kind = FaultKind::ALL[usize::try_from(chance.up_to(FaultKind::ALL.len() as u64 - 1)).unwrap()];
+
     trace.add(ring.elapsed(), &format!("{kind:?} {name} {span:?}"));
+
     match kind {
         FaultKind::Crash => {
             ring.crash(&name).await;
@@ -113,6 +126,7 @@ async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
                 FaultKind::LinkDeaf => Link::Deaf,
                 _ => Link::Silent,
             };
+
             during(ring, span, || ring.set_link(&name, link), || ring.set_link(&name, Link::Up)).await;
         }
         FaultKind::DataLinkAlone => {
@@ -138,6 +152,7 @@ async fn one_thing(ring: &TestRing, trace: &Arc<Trace>, chance: &RandomSource) {
             let delay = 30 * MS;
             let delay_in = 5 * MS;
             let subscribe = 30 * MS;
+
             ring.set_bus_faults(BusFaults { delay, delay_in, subscribe, ..BusFaults::default() });
             ring.set_bus_delay(&name, 20 * MS);
         }

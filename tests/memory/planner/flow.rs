@@ -38,9 +38,11 @@ impl Network {
                 self.arcs[arc].room -= room;
                 self.arcs[arc ^ 1].room += room;
             }
+
             amount += room;
             cost += room * length;
         }
+
         (amount, cost)
     }
 
@@ -49,14 +51,18 @@ impl Network {
         let mut by = vec![None; self.out.len()];
         let mut queue = VecDeque::from([source]);
         let mut queued = vec![false; self.out.len()];
+
         distance[source] = 0;
+
         while let Some(from) = queue.pop_front() {
             queued[from] = false;
+
             for &arc in &self.out[from] {
                 let Arc { to, room, cost } = self.arcs[arc];
                 if room > 0 && distance[from] + cost < distance[to] {
                     distance[to] = distance[from] + cost;
                     by[to] = Some(arc);
+
                     if !queued[to] {
                         queued[to] = true;
                         queue.push_back(to);
@@ -64,12 +70,14 @@ impl Network {
                 }
             }
         }
+
         let mut path = Vec::new();
         let mut at = sink;
         while let Some(arc) = by[at] {
             path.push(arc);
             at = self.arcs[arc ^ 1].to;
         }
+
         (distance[sink] < FAR).then_some((path, distance[sink]))
     }
 }

@@ -30,6 +30,7 @@ impl<'a> View<'a> {
         let unbound = |node: &&Candidate| !node.frozen && !node.cordoned && node.excluded.is_empty();
         let is_free = eligible.iter().all(unbound) && !input.paused && input.pins.is_empty();
         let total_weight = eligible.iter().map(|node| i64::from(node.weight)).sum();
+
         Self { input, eligible, is_free, total_weight, waits: false }
     }
 
@@ -60,16 +61,20 @@ impl<'a> View<'a> {
         let copies = |in_sync: &dyn Fn(&Candidate) -> bool| {
             self.eligible.iter().filter(|node| in_sync(node) && !self.excludes(p, node)).count()
         };
+
         let now = copies(&|node| self.is_in_sync_now(p, node));
         let new_owner = usize::from(!self.in_sync(p, self.eligible[owner]));
         let missing = self.input.replicas.saturating_sub(copies(&|node| self.in_sync(p, node)) + new_owner);
         let away = |absent: &&Absent| self.eligible.iter().all(|node| node.node != absent.node);
         let mut had_one: Vec<_> = self.input.absent.iter().filter(away).filter(|absent| has_place(absent, p)).collect();
+
         had_one.sort_by(|a, b| a.node.cmp(&b.node));
         had_one.truncate(missing);
+
         let could = |node: &Candidate| !self.excludes(p, node) && (!self.is_bound(node) || self.in_sync(p, node));
         let nodes = (0..self.eligible.len()).filter(|&n| n == owner || could(self.eligible[n])).count();
         let for_others = nodes > self.input.replicas - had_one.len();
+
         if now < 2 || 2 * now <= self.input.replicas || !for_others { Vec::new() } else { had_one }
     }
 
@@ -81,6 +86,7 @@ impl<'a> View<'a> {
         let those = |wanted: &dyn Fn(&Candidate) -> bool| -> Vec<usize> {
             able.iter().copied().filter(|&n| wanted(self.eligible[n])).collect()
         };
+
         let tiers = [
             those(&|node| node.frozen && self.owns(p, node)),
             those(&|node| !node.frozen && self.input.pins.get(&id) == Some(&node.node)),
@@ -88,6 +94,7 @@ impl<'a> View<'a> {
             those(&|node| !node.frozen && !node.cordoned),
             those(&|node| !node.frozen),
         ];
+
         tiers.into_iter().find(|tier| !tier.is_empty()).unwrap_or_default()
     }
 
@@ -112,6 +119,7 @@ impl<'a> View<'a> {
         let node = self.eligible[n];
         let owner = &self.input.current[p].owner;
         let moved = self.input.candidates.iter().any(|c| Some(&c.node) == owner.as_ref() && c.node != node.node);
+
         i64::from(moved) * self.move_unit() + i64::from(!self.in_sync(p, node))
     }
 
@@ -120,6 +128,7 @@ impl<'a> View<'a> {
         let count = count as i64;
         let (low, high) = self.quota(n, places);
         let distance = (low - count).max(count - high).max(0);
+
         // If the quota is attainable, any penalty for missing it works, and a linear one gives a smaller graph.
         let penalty = if self.is_free && self.input.replicas == 1 { distance } else { distance * distance };
         penalty * (WEIGHTS_LCM / i64::from(self.eligible[n].weight)) * self.balance_unit()
@@ -140,6 +149,7 @@ impl<'a> View<'a> {
             let costs: Vec<i64> = (0..=places).map(|count| self.imbalance(n, count, places)).collect();
             let marginals: Vec<i64> = costs.windows(2).map(|pair| pair[1] - pair[0]).collect();
             let mut start = 0;
+
             for end in 1..=places {
                 if end == places || marginals[end] != marginals[start] {
                     network.arc(first_node + n, sink, (end - start) as i64, marginals[start]);
@@ -147,6 +157,7 @@ impl<'a> View<'a> {
                 }
             }
         }
+
         nothing_held
     }
 }
@@ -165,21 +176,26 @@ pub(crate) fn owners_by_flow(input: &PlanInput<'_>) -> i64 {
             *kinds.entry(options).or_default() += 1;
         }
     }
+
     let source = 0;
     let sink = 1;
     let first_node = 2;
     let first_kind = first_node + view.eligible.len();
     let mut network = Network::new(first_kind + kinds.len());
     let places: i64 = kinds.values().sum();
+
     for (kind, (options, &count)) in kinds.iter().enumerate() {
         network.arc(source, first_kind + kind, count, 0);
+
         for &(n, cost) in options {
             network.arc(first_kind + kind, first_node + n, count, cost);
         }
     }
+
     let nothing_held = view.node_arcs(&mut network, first_node, sink, usize::try_from(places).unwrap());
     let (amount, cost) = network.cheapest_flow(source, sink);
     assert_eq!(amount, places);
+
     nothing_held + cost
 }
 
@@ -188,6 +204,7 @@ pub(crate) fn owners_cost(view: &View<'_>, owners: &[Option<usize>]) -> i64 {
     let held = |n: usize| owners.iter().filter(|&&owner| owner == Some(n)).count();
     let places = owners.iter().flatten().count();
     let balance: i64 = (0..view.eligible.len()).map(|n| view.imbalance(n, held(n), places)).sum();
+
     balance + owners.iter().enumerate().filter_map(|(p, owner)| Some(view.owner_cost(p, (*owner)?))).sum::<i64>()
 }
 
@@ -200,9 +217,11 @@ pub(crate) fn owners_by_brute_force(input: &PlanInput<'_>) -> i64 {
         if options.is_empty() {
             options.push(None);
         }
+
         let extend = |owners: &Vec<Option<usize>>, &option: &Option<usize>| [owners.clone(), vec![option]].concat();
         all = all.iter().flat_map(|owners| options.iter().map(move |option| extend(owners, option))).collect();
     }
+
     all.iter().map(|owners| owners_cost(&view, owners)).min().unwrap()
 }
 
@@ -226,34 +245,44 @@ pub(crate) fn replicas_by_flow(view: &View<'_>, owners: &[Option<usize>], places
     let total: usize = places.iter().map(|place| place.kept.len() + place.open).sum();
     let mut kept_cost = 0;
     let mut wanted = 0;
+
     for (p, place) in places.iter().enumerate() {
         let partition = first_node + nodes + p * (1 + nodes);
         wanted += place.open + place.kept.len();
         network.arc(source, partition, place.open as i64, 0);
+
         let used = owners[p].iter().chain(&place.kept).map(|&n| &view.eligible[n].zone);
         let used: Vec<_> = used.chain(&place.vacant).collect();
         let mut zones: Vec<_> = place.options.iter().map(|&n| &view.eligible[n].zone).collect();
+
         zones.sort();
         zones.dedup();
+
         for (z, zone) in zones.into_iter().enumerate() {
             let vertex = partition + 1 + z;
+
             if !used.contains(&zone) {
                 network.arc(partition, vertex, 1, -zone_unit(view));
             }
+
             network.arc(partition, vertex, nodes as i64, 0);
+
             for &n in place.options.iter().filter(|&&n| &view.eligible[n].zone == zone) {
                 network.arc(vertex, first_node + n, 1, i64::from(!view.in_sync(p, view.eligible[n])));
             }
         }
+
         for &n in &place.kept {
             // This reward outweighs every other cost, which forces the flow through the arc.
             network.arc(source, first_node + n, 1, -kept_unit(view));
             kept_cost += kept_unit(view);
         }
     }
+
     let nothing_held = view.node_arcs(&mut network, first_node, sink, total);
     let (amount, cost) = network.cheapest_flow(source, sink);
     assert_eq!(amount, wanted as i64);
+
     nothing_held + cost + kept_cost
 }
 
@@ -262,12 +291,14 @@ pub(crate) fn replicas_cost(view: &View<'_>, rows: &[Vec<usize>], places: &[Plac
     let total: usize = places.iter().map(|place| place.kept.len() + place.open).sum();
     let held = |n: usize| rows.iter().filter(|row| row.iter().skip(1).any(|&other| other == n)).count();
     let mut cost: i64 = (0..view.eligible.len()).map(|n| view.imbalance(n, held(n), total)).sum();
+
     for (p, row) in rows.iter().enumerate().filter(|(_, row)| !row.is_empty()) {
         let before: Vec<usize> = row[..1].iter().chain(&places[p].kept).copied().collect();
         let zones = |nodes: &[usize]| distinct_zones(view, nodes, &places[p].vacant);
         cost -= zone_unit(view) * (zones(row) - zones(&before)) as i64;
         cost += row[1..].iter().filter(|&&n| !view.in_sync(p, view.eligible[n])).count() as i64;
     }
+
     cost
 }
 
@@ -275,6 +306,7 @@ pub(crate) fn distinct_zones(view: &View<'_>, nodes: &[usize], vacant: &[Option<
     let mut zones: Vec<_> = nodes.iter().map(|&n| &view.eligible[n].zone).chain(vacant).collect();
     zones.sort();
     zones.dedup();
+
     zones.len()
 }
 

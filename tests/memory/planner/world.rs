@@ -21,6 +21,7 @@ impl Random {
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+
         z ^ (z >> 31)
     }
 
@@ -78,6 +79,7 @@ pub(crate) fn rows_of(plan: &Assignment) -> Vec<CurrentRow> {
         owner: row.first().cloned(),
         replicas: row.iter().skip(1).cloned().collect(),
     };
+
     plan.rows.iter().map(row).collect()
 }
 
@@ -88,6 +90,7 @@ impl World {
             _ if random.percent(60) => 64,
             _ => random.between(1, 128),
         };
+
         Self::of_size(profile, partitions, NODES_MAX, random)
     }
 
@@ -101,9 +104,11 @@ impl World {
             row.owner = names.pop().filter(|_| random.percent(80));
             row.replicas = names.into_iter().filter(|_| random.percent(40)).collect();
         }
+
         for _ in 0..random.between(0, 3) {
             world.change(random);
         }
+
         world
     }
 
@@ -129,9 +134,11 @@ impl World {
             absent: Vec::new(),
             names_used: 0,
         };
+
         for _ in 0..random.between(1, nodes_max) {
             world.join(random);
         }
+
         world
     }
 
@@ -152,6 +159,7 @@ impl World {
         let mut candidates = self.candidates.clone();
         let mut current = self.current.clone();
         random.shuffle(&mut candidates);
+
         let absent = self.absent.iter().rev().cloned().collect();
         current.iter_mut().for_each(|row| random.shuffle(&mut row.replicas));
         (candidates, current, absent)
@@ -165,6 +173,7 @@ impl World {
             Profile::Replicated | Profile::Operated => 18,
             Profile::Returning => 28,
         };
+
         match random.between(1, kinds) {
             19..=22 => self.go_to_return(random),
             23..=26 => self.come_back(random),
@@ -198,10 +207,12 @@ impl World {
             0 => NodeName::new("nobody").unwrap(),
             count => self.candidates[random.between(0, count - 1)].node.clone(),
         };
+
         let share = [2, 10, 60][random.between(0, 2)];
         for partition in (0..self.partitions).filter(|_| random.percent(share)).collect::<Vec<_>>() {
             self.pins.insert(PartitionId::new(u16::try_from(partition).unwrap()), node.clone());
         }
+
         "pin"
     }
 
@@ -214,10 +225,12 @@ impl World {
         if self.candidates.len() == NODES_MAX {
             return self.remove(random, "crash");
         }
+
         // Names vary in length and do not sort by age.
         self.names_used += 1;
         let node = NodeName::new(format!("n{}-{}", random.between(0, 20), self.names_used)).unwrap();
         let zone = random.between(0, self.zones);
+
         self.candidates.push(Candidate {
             node,
             zone: (zone > 0).then(|| format!("zone-{zone}")),
@@ -227,6 +240,7 @@ impl World {
             cordoned: false,
             excluded: BTreeSet::new(),
         });
+
         "join"
     }
 
@@ -234,6 +248,7 @@ impl World {
         if self.candidates.is_empty() {
             return self.join(random);
         }
+
         let gone = self.candidates.swap_remove(random.between(0, self.candidates.len() - 1)).node;
         self.forget(&gone);
         what
@@ -243,6 +258,7 @@ impl World {
         let Some(at) = self.candidates.iter().position(|candidate| candidate.draining) else {
             return self.remove(random, "crash");
         };
+
         let gone = self.candidates.swap_remove(at).node;
         self.forget(&gone);
         "leave"
@@ -253,9 +269,11 @@ impl World {
         if self.candidates.is_empty() {
             return self.join(random);
         }
+
         let gone = self.candidates.swap_remove(random.between(0, self.candidates.len() - 1));
         self.is_absent(&gone);
         self.forget(&gone.node);
+
         "go to return"
     }
 
@@ -264,9 +282,11 @@ impl World {
         if self.candidates.is_empty() {
             return self.join(random);
         }
+
         let at = random.between(0, self.candidates.len() - 1);
         self.candidates[at].draining = true;
         self.is_absent(&self.candidates[at].clone());
+
         "drain to return"
     }
 
@@ -274,6 +294,7 @@ impl World {
         let has = |row: &CurrentRow| row.owner.as_ref() == Some(&gone.node) || row.replicas.contains(&gone.node);
         let ids = (0..).map(PartitionId::new);
         let places = ids.zip(&self.current).filter(|(_, row)| has(row)).map(|(partition, _)| partition).collect();
+
         self.absent.retain(|absent| absent.node != gone.node);
         self.absent.push(Absent { node: gone.node.clone(), zone: gone.zone.clone(), places });
     }
@@ -282,13 +303,17 @@ impl World {
     fn come_back(&mut self, random: &mut Random) -> &'static str {
         let away = |absent: &&Absent| !self.candidates.iter().any(|candidate| candidate.node == absent.node);
         let Some(absent) = self.absent.iter().find(away).cloned() else { return self.go_to_return(random) };
+
         if self.candidates.len() == NODES_MAX {
             return self.go_to_return(random);
         }
+
         self.join(random);
+
         if let Some(candidate) = self.candidates.last_mut() {
             (candidate.node, candidate.zone) = (absent.node, absent.zone);
         }
+
         "come back"
     }
 
@@ -313,6 +338,7 @@ impl World {
         if self.candidates.is_empty() {
             return self.join(random);
         }
+
         let at = random.between(0, self.candidates.len() - 1);
         change(&mut self.candidates[at], random);
         what
@@ -333,6 +359,7 @@ impl World {
             row.owner = row.owner.take().filter(|_| random.percent(90));
             row.replicas.retain(|_| random.percent(80));
         }
+
         "release"
     }
 

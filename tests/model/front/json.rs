@@ -26,7 +26,9 @@ fn options(request: &Request) -> Json {
         "new_ttl": request.new_ttl_ms.map(seconds),
         "tags": Some(&request.tags).filter(|tags| !tags.is_empty()),
     });
+
     fields.as_object_mut().unwrap().retain(|_, field| !field.is_null());
+
     match &request.value {
         None => {}
         Some(Value::Json(json)) => fields["value"] = json.clone(),
@@ -36,6 +38,7 @@ fn options(request: &Request) -> Json {
             fields["content_type"] = value.content_type().into();
         }
     }
+
     match request.condition {
         None => {}
         Some(Precondition::Absent) => fields["if_absent"] = true.into(),
@@ -43,6 +46,7 @@ fn options(request: &Request) -> Json {
             fields["if_version"] = version.to_string().into();
         }
     }
+
     fields
 }
 
@@ -50,6 +54,7 @@ fn body(request: &Request) -> Json {
     let mut fields = options(request);
     fields["key"] = request.key.clone().into();
     fields["consistency"] = request.consistency.to_string().into();
+
     fields
 }
 
@@ -61,10 +66,12 @@ pub(super) fn outcome(command: Command, body: &Json) -> Outcome {
     if let Some(error) = body.get("error") {
         return Err(Failure::new(error["code"].as_str().unwrap(), &error["message"]));
     }
+
     let flags = ["found", "exists", "deleted", "evicted", "touched", "persisted", "given_up"];
     let existed = flags.into_iter().find_map(|flag| body[flag].as_bool());
     let version = |field: &str| body[field].as_str().map(|version| version.parse().unwrap());
     let tags = body["tags"].as_array().into_iter().flatten().map(|tag| tag.as_str().unwrap().to_owned());
+
     Ok(Response {
         existed: existed.or(body["stored"].as_bool().map(|stored| !stored)),
         value: body.get("value").map(|value| match body["encoding"].as_str() {
@@ -81,9 +88,11 @@ pub(super) fn outcome(command: Command, body: &Json) -> Outcome {
 
 pub(super) async fn send_http(node: &Node, request: &Request) -> Outcome {
     let mut query = format!("key={}&consistency={}", request.key, request.consistency);
+
     if let Some(Precondition::Version(version)) = request.condition {
         query += &format!("&if_version={version}");
     }
+
     let response = match request.command {
         Command::Get => call(node, http("GET", &format!("/get?{query}")), "").await,
         Command::Delete => call(node, http("DELETE", &format!("/delete?{query}")), "").await,
@@ -91,6 +100,7 @@ pub(super) async fn send_http(node: &Node, request: &Request) -> Outcome {
             call(node, http("POST", "/set").header("content-type", "application/json"), body(request).to_string()).await
         }
     };
+
     outcome(request.command, &parse(&response.body))
 }
 
@@ -110,6 +120,7 @@ pub(super) async fn send_nats_key(ring: &TestRing, request: &Request) -> Outcome
         request.new_ttl_ms.map(|ms| ("Nats-Ring-New-Ttl", seconds(ms).to_string())),
         (!request.tags.is_empty()).then(|| ("Nats-Ring-Tags", request.tags.join(","))),
     ];
+
     let headers = headers.into_iter().flatten().map(|(name, value)| (name.to_owned(), value)).collect();
     let payload = match (&request.value, request.by, request.condition) {
         (Some(value), ..) => value.bytes(),
@@ -117,6 +128,7 @@ pub(super) async fn send_nats_key(ring: &TestRing, request: &Request) -> Outcome
         (.., Some(_)) => options(&Request { ttl_ms: None, ..request.clone() }).to_string().into(),
         _ => Bytes::new(),
     };
+
     let subject = format!("key.{}.{}", request.command.name(), request.key);
     request_nats(ring, request.command, &subject, headers, payload).await
 }
@@ -127,6 +139,7 @@ fn batch_body(requests: &[Request]) -> String {
         fields["command"] = request.command.name().into();
         fields
     });
+
     commands.collect::<Json>().to_string()
 }
 

@@ -56,11 +56,13 @@ pub(super) async fn send(cache: &CacheClient, request: &Request) -> Outcome {
     let key = key(request);
     let ttl = request.ttl_ms.map(Duration::from_millis);
     let by = request.by.unwrap_or(1);
+
     let condition = match request.condition {
         None => Condition::NONE,
         Some(Precondition::Absent) => Condition::if_absent(),
         Some(Precondition::Version(version) | Precondition::Permit(version)) => Condition::if_version(version),
     };
+
     let sum = |value, version| Response { value: Some(value), version: Some(version), ..Response::default() };
     let result = match request.command {
         Command::Get => cache.get(key).await.map(got),
@@ -89,6 +91,7 @@ pub(super) async fn send(cache: &CacheClient, request: &Request) -> Outcome {
         Command::GetAndTouch => cache.get_and_touch(key, ttl.unwrap()).await.map(got),
         Command::GetOrLoad | Command::GiveUp => unreachable!("the library does not expose permits"),
     };
+
     result.map_err(failure)
 }
 
@@ -97,6 +100,7 @@ pub(super) async fn send_batch(cache: &CacheClient, requests: &[Request]) -> Vec
     fn outcomes<T>(results: Vec<Result<T, CallError>>, convert: fn(T) -> Response) -> Vec<Outcome> {
         results.into_iter().map(|result| result.map(convert).map_err(failure)).collect()
     }
+
     let cache = cache.clone().with_consistency(requests[0].consistency);
     let keys = requests.iter().map(key);
     match requests[0].command {
@@ -118,5 +122,6 @@ pub(super) async fn invalidate(cache: &CacheClient, invalidation: &Invalidation)
         Invalidation::Prefix(prefix) => Selection::Prefix(prefix.into()),
         Invalidation::Tag(tag) => Selection::Tag(tag.to_owned()),
     };
+
     cache.invalidate(&selection).await.map(|()| Response::default()).map_err(failure)
 }

@@ -50,6 +50,7 @@ impl Front {
         if (has_misplaced_value && !self.is_json()) || (request.max_age_seconds.is_some() && self != Self::Rest) {
             return false;
         }
+
         match self {
             Self::Library => match command {
                 Command::GetOrLoad | Command::GiveUp => false,
@@ -87,13 +88,16 @@ impl Front {
             Self::Replica => vec![rest::read_replica(node, request).await],
             Self::NearCache => vec![library::read_near(&node.near_cache, request).await],
         };
+
         assert_eq!(outcomes.len(), requests.len(), "{self:?} must respond to each command");
+
         for (outcome, request) in outcomes.iter_mut().zip(requests) {
             if let (Ok(response), true) = (outcome, request.command.removes() || request.command == Command::GiveUp) {
                 // No entry is left whose version this could be.
                 response.version = None;
             }
         }
+
         outcomes
     }
 

@@ -56,11 +56,13 @@ pub(super) async fn send(node: &Node, request: &Request) -> Outcome {
         Command::Delete => ("DELETE", String::new()),
         other => ("POST", format!("/{}", other.name())),
     };
+
     let parameters = [
         request.ttl_ms.map(|ms| format!("ttl={}", seconds(ms))),
         request.new_ttl_ms.map(|ms| format!("new_ttl={}", seconds(ms))),
         request.by.map(|by| format!("by={by}")),
     ];
+
     let query = parameters.into_iter().flatten().collect::<Vec<_>>().join("&");
     let uri = format!("/v1/keys/{}{action}?{query}", request.key);
     let headers = [
@@ -73,6 +75,7 @@ pub(super) async fn send(node: &Node, request: &Request) -> Outcome {
             Precondition::Version(version) | Precondition::Permit(version) => ("if-match", format!("\"{version}\"")),
         }),
     ];
+
     let builder = http(method, uri.trim_end_matches('?'));
     let builder = headers.into_iter().flatten().fold(builder, |builder, (name, value)| builder.header(name, value));
     outcome(request.command, &call(node, builder, request.value.as_ref().map(Value::bytes).unwrap_or_default()).await)
@@ -111,6 +114,7 @@ pub(super) async fn invalidate(node: &Node, invalidation: &Invalidation) -> Outc
         Invalidation::Prefix(prefix) => format!("prefix={prefix}"),
         Invalidation::Tag(tag) => format!("tag={tag}"),
     };
+
     let response = call(node, http("DELETE", &format!("/v1/keys?{query}")).header("consistency", "quorum"), "").await;
     if response.status == 200 { Ok(Response::default()) } else { Err(response.failure()) }
 }

@@ -7,9 +7,11 @@ async fn bench(ring: &Ground, flags: &[&str]) -> Run {
     let mut run = ring.run(&[&["bench"], flags].concat()).await;
     let notice = std::mem::take(&mut run.err);
     assert_eq!(notice.lines().count(), usize::from(cfg!(debug_assertions)), "{notice} {run:?}");
+
     for part in ["unoptimised build", "cargo install --locked --path .", "cargo build --release"] {
         assert_eq!(notice.contains(part), cfg!(debug_assertions), "{notice}");
     }
+
     assert!(run.code == Some(0) && !run.out.contains("unoptimised"), "{run:?}");
     run
 }
@@ -33,6 +35,7 @@ async fn bench_measures_each_transport_and_honours_a_fixed_rate() {
                 "quorum",
             ])
             .await;
+
         let count = |of: &str| measured[of]["count"].as_u64().unwrap_or_default();
         assert!(count("reads") > 50 && count("writes") > 50, "{way}: {measured}");
         assert!(measured["errors"].as_object().unwrap().is_empty() && measured["not_found"] == 0, "{way}: {measured}");

@@ -10,6 +10,7 @@ async fn nodes_drain_remotely_and_the_last_requires_force() {
     let ring = Ground::start().await;
     let set = ring.run(&["set", "kept", "1"]).await;
     assert_eq!(set.code, Some(0), "{set:?}");
+
     its_steps_are_told_as_json(&ring).await;
     its_steps_are_told_as_text(&ring).await;
     ring.run(&["get", "kept"]).await.assert_says(&["1\n"]);
@@ -48,18 +49,24 @@ async fn its_steps_are_told_as_text(ring: &Ground) {
 async fn the_last_one_is_not_safe_to_stop(ring: &Ground) {
     let run = ring.run(&["safe-to-stop", "a-1", "--json"]).await;
     run.assert_failed(11, &["a-1 is not safe to stop"]);
+
     let safety = &run.documents()[0];
     assert_eq!((&safety["safe"], &safety["reasons"][0]["code"]), (&false.into(), &"nobody_else".into()), "{safety}");
+
     ring.run(&["drain", "a-1"]).await.assert_failed(11, &["'a-1'", "force"]);
     assert!(ring.nodes[0].is_running());
+
     let forced = ring.run(&["drain", "a-1", "--force"]).await;
     assert_eq!(forced.code, Some(0), "{forced:?}");
     assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0));
+
     let status = ring.json(&["status"]).await;
     assert_eq!((&status["healthy"], &status["unowned"]), (&false.into(), &64.into()), "{status}");
+
     let text = ring.run(&["status"]).await;
     text.assert_says(&[": unavailable: ", "0 of 64", "none alive"]);
     assert!(!text.out.contains("syncing"), "{text:?}");
+
     ring.run(&["status", "--check"])
         .await
         .assert_failed(11, &["is unavailable", "64 of 64 partitions have no serving owner"]);
@@ -94,6 +101,7 @@ async fn assert_is_needed(ring: &Ground, node: &str, level: &str) {
     let check = ring.run(&["safe-to-stop", node, "--json"]).await;
     check.assert_failed(11, &["too few replicas", &format!("consistency {level}")]);
     assert!(check.out.contains(r#""code":"not_enough_replicas""#), "{check:?}");
+
     ring.run(&["drain", node]).await.assert_failed(11, &["consistency level", "--force"]);
 }
 

@@ -31,6 +31,7 @@ async fn every_command_times_out_with_an_error_without_nats() {
     let mut server = NatsServer::start();
     let url = server.url();
     server.stop();
+
     for command in COMMANDS {
         let run = finish(program(&[*command, &["--nats", &url, "--timeout", "300ms"]].concat()), "").await;
         run.assert_failed(3, &[&server.port().to_string(), "300ms", "nats-server -js"]);
@@ -45,6 +46,7 @@ async fn every_command_reports_an_unknown_ring() {
         let url = server.url();
         let arguments = [*command, &["--nats", &url, "--platform", "elsewhere"]].concat();
         let run = finish(program(&arguments), "").await;
+
         run.assert_failed(12, &["'elsewhere'", "check"]);
         assert_eq!(run.out, "");
     }
@@ -55,6 +57,7 @@ async fn wrong_credentials_use_the_same_exit_code_as_a_node() {
     let extra = "authorization { user: ring, password: right }".to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     let wrong = ["get", "k", "--nats", &server.url(), "--nats-user", "ring", "--nats-password", "wrong"];
+
     finish(program(&wrong), "").await.assert_failed(4, &["rejected the credentials"]);
     let right = ["get", "k", "--nats", &server.url(), "--nats-user", "ring", "--nats-password", "right"];
     finish(program(&right), "").await.assert_failed(12, &["no node of ring"]);
@@ -91,8 +94,10 @@ async fn help_succeeds_on_a_closed_pipe() {
     for arguments in [&["--help"][..], &["plan", "--help"], &["--version"], &["completion", "bash"]] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
+
         let mut command = program(arguments);
         command.stdout(writer).stderr(std::process::Stdio::piped());
+
         let run = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
         assert_eq!((run.status.code(), run.stderr), (Some(0), Vec::new()), "{arguments:?}");
     }

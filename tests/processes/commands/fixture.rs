@@ -28,10 +28,12 @@ impl Ground {
             .into_iter()
             .map(|(name, zone)| NodeProcess::spawn(name, &server.url(), &["--zone", zone, "--lease", "2s"]))
             .collect();
+
         let ring = Self { nodes, server };
         for node in &ring.nodes {
             node.wait_ready(READY).await;
         }
+
         eventually(READY, "all nodes see the partitions shared out evenly, with their copies", || ring.shared_out())
             .await;
         ring
@@ -42,6 +44,7 @@ impl Ground {
         let url = self.nodes[node].url("/ring").await;
         let body = Http::new().get(&url).await.unwrap().json();
         let partitions = body["partitions"].as_array().unwrap();
+
         partitions.iter().map(|one| one["owner"].as_str().map(str::to_owned)).collect()
     }
 
@@ -58,7 +61,9 @@ impl Ground {
             let count = first.iter().flatten().filter(|owner| **owner == node.name).count();
             even &= (21..=22).contains(&count) && self.owners(number).await == first;
         }
+
         even &= self.copies().await.iter().all(|copies| *copies == self.nodes.len());
+
         if even { Ok(()) } else { Err(first) }
     }
 
@@ -79,6 +84,7 @@ impl Ground {
         let run = self.run(&[arguments, &["--json"]].concat()).await;
         assert_eq!(run.code, Some(0), "{arguments:?}: {run:?}");
         assert_eq!(run.out.lines().count(), 1, "{arguments:?}: {run:?}");
+
         run.documents().remove(0)
     }
 }
@@ -104,6 +110,7 @@ impl Run {
         assert_eq!(self.code, Some(code), "{self:?}");
         assert_eq!(self.err.lines().count(), 1, "{self:?}");
         assert!(self.err.starts_with("nats-ring: "), "{self:?}");
+
         for text in says {
             assert!(self.err.contains(text), "'{text}' is not in: {}", self.err);
         }
@@ -113,6 +120,7 @@ impl Run {
     #[track_caller]
     pub(crate) fn assert_says(&self, says: &[&str]) {
         assert_eq!((self.code, self.err.as_str()), (Some(0), ""), "{self:?}");
+
         for text in says {
             assert!(self.out.contains(text), "'{text}' is not in:\n{}", self.out);
         }
@@ -123,9 +131,11 @@ impl Run {
 pub(crate) fn program(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
     command.args(arguments).env_remove("RUST_LOG").env_remove("NO_COLOR");
+
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NATS_")) {
         command.env_remove(name);
     }
+
     command
 }
 
@@ -136,8 +146,10 @@ pub(crate) async fn finish(mut command: Command, stdin: &str) -> Run {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
+
         child.wait_with_output().unwrap()
     };
+
     let output = tokio::task::spawn_blocking(wait).await.unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     Run { code: output.status.code(), out: text(output.stdout), err: text(output.stderr) }

@@ -21,6 +21,7 @@ fn counts(owners: &[String]) -> BTreeMap<String, usize> {
     for owner in owners {
         *counts.entry(owner.clone()).or_default() += 1;
     }
+
     counts
 }
 
@@ -61,9 +62,11 @@ async fn the_status_is_that_of_a_ring_at_rest(ring: &Ground) {
     ] {
         assert_eq!(status[field], value, "{field}: {status}");
     }
+
     assert_eq!(texts(&status["nodes"], "node"), ["a-1", "a-2", "b-1"]);
     let coordinator = status["coordinator"].as_str().unwrap();
     let text = ring.run(&["status"]).await;
+
     text.assert_says(&[
         "cache-platform: healthy\n",
         "64 of 64 have a live owner",
@@ -76,17 +79,20 @@ async fn the_nodes_are_those_that_were_started(ring: &Ground, owners: &[String])
     let nodes = ring.json(&["nodes"]).await;
     let counts = counts(owners);
     let text = ring.run(&["nodes"]).await;
+
     for (node, process) in nodes["nodes"].as_array().unwrap().iter().zip(&ring.nodes) {
         let address = process.address().await.to_string();
         assert_eq!(node["node"], process.name.as_str());
         assert_eq!(node["zone"], process.name[..1]);
         assert_eq!(node["owned"], counts[&process.name]);
         assert_eq!((&node["state"], &node["weight"], &node["http"]), (&json!("active"), &json!(1), &json!(address)));
+
         let line = text.out.lines().find(|line| line.starts_with(&process.name)).unwrap();
         for part in ["active", &address, &counts[&process.name].to_string()] {
             assert!(line.contains(part), "{part}: {text:?}");
         }
     }
+
     assert_eq!(Vec::from_iter(text.out.lines().skip(4)), ["", "cache-platform: healthy"], "{}", text.out);
 }
 
@@ -120,6 +126,7 @@ async fn a_node_that_goes_moves_what_it_owns_and_no_more(ring: &Ground, owners: 
     let owned: Vec<u64> = (0..64).filter(|p| owners[usize::try_from(*p).unwrap()] == "b-1").collect();
     assert_eq!(moved, owned);
     assert!(moves.iter().all(|one| one["from"] == "b-1" && one["to"].as_str().unwrap().starts_with("a-")), "{preview}");
+
     let text = ring.run(&["plan", "--without", "b-1"]).await;
     text.assert_says(&[&format!("{} partitions would move", owned.len())]);
 }
@@ -128,7 +135,9 @@ async fn a_node_that_comes_gets_its_share(ring: &Ground) {
     let preview = ring.json(&["plan", "--with", "c-1:c"]).await;
     assert_eq!(preview["moves"].as_array().unwrap().len(), 16, "{preview}");
     assert!(texts(&preview["moves"], "to").iter().all(|to| to == "c-1"), "{preview}");
+
     let twice = ring.json(&["plan", "--with", "c-1", "--weight", "2"]).await;
+
     // Weight 2 out of a total of 5 gets 25 or 26 of the 64 partitions.
     assert!((25..=26).contains(&twice["moves"].as_array().unwrap().len()), "{twice}");
     ring.run(&["plan", "--with", "a-1:a"]).await.assert_failed(2, &["'a-1'", "already"]);
@@ -140,6 +149,7 @@ async fn each_node_can_be_stopped(ring: &Ground) {
         let safety = ring.json(&["safe-to-stop", node]).await;
         assert_eq!(safety, json!({ "node": node, "safe": true, "reasons": [] }));
     }
+
     ring.run(&["safe-to-stop", "a-1"]).await.assert_says(&["a-1 can be stopped"]);
     ring.run(&["safe-to-stop", "z-9"]).await.assert_failed(10, &["'z-9'"]);
 }
@@ -151,6 +161,7 @@ async fn a_reader_that_goes_is_no_failure(ring: &Ground) {
         let mut shell = Command::new("bash");
         shell.args(["-c", &line]).env("PROGRAM", env!("CARGO_BIN_EXE_nats-ring"));
         shell.env("NATS_RING_NATS", ring.server.url()).env_remove("RUST_LOG");
+
         let run = finish(shell, "").await;
         assert_eq!((run.out.as_str(), run.err.as_str()), ("0\n", ""), "{command}");
     }

@@ -30,11 +30,14 @@ async fn texts_and_json_come_back_as_they_were(ring: &Ground) {
     ring.run(&["set", "user:1", "Alice"]).await.assert_says(&["stored 'user:1'", "version"]);
     let alice = ring.run(&["get", "user:1"]).await;
     assert_eq!((alice.code, alice.out.as_str()), (Some(0), "Alice\n"));
+
     for value in ["42", "-5", "12345678901234567890.10", r#"{"b":1,"a":[true,null]}"#, r#""42""#] {
         let set = ring.json(&["set", "user:2", value]).await;
         assert_eq!(set["success"], true, "{set}");
+
         let get = ring.run(&["get", "user:2", "--json"]).await;
         assert!(get.out.contains(&format!(r#""value":{value},"#)), "{value}: {}", get.out);
+
         let found = &get.documents()[0];
         assert_eq!((&found["found"], &found["node"], &found["version"]), (&json!(true), &set["node"], &set["version"]));
     }
@@ -61,9 +64,11 @@ async fn stdin_is_a_value(ring: &Ground) {
     let set = finish(ring.command(&["set", "piped", "-"]), "two\nlines\n").await;
     assert_eq!(set.code, Some(0), "{set:?}");
     assert_eq!(ring.json(&["get", "piped"]).await["value"], "two\nlines");
+
     let typed = finish(ring.command(&["set", "piped", "-", "--content-type", "image/png"]), "1\n").await;
     assert_eq!(typed.code, Some(0), "{typed:?}");
     assert_eq!(ring.json(&["get", "piped"]).await["value"], "MQo=");
+
     let exact = r#"{"b":12345678901234567890.10,"a":1}"#;
     ring.run(&["mset", "piped", exact]).await.assert_says(&["stored"]);
     ring.run(&["get", "piped"]).await.assert_says(&[exact]);
@@ -75,6 +80,7 @@ async fn the_owner_is_who_stored_it(ring: &Ground) {
         let set = ring.json(&["set", &key, "1"]).await;
         let owner = ring.json(&["owner", &key]).await;
         assert_eq!((&owner["key"], &owner["owner"]), (&json!(key), &set["node"]), "{owner}");
+
         let text = ring.run(&["owner", &key]).await;
         let replicas: Vec<&str> = owner["replicas"].as_array().unwrap().iter().map(|r| r.as_str().unwrap()).collect();
         let expected = format!(
@@ -84,6 +90,7 @@ async fn the_owner_is_who_stored_it(ring: &Ground) {
             owner["epoch"],
             replicas[1..].join(", ")
         );
+
         assert_eq!((text.out, replicas.len(), &set["node"]), (expected, 3, &json!(replicas[0])));
     }
 }
@@ -96,9 +103,11 @@ async fn an_entry_is_inspected(ring: &Ground) {
     assert_eq!((&seen["node"], &seen["version"]), (&set["node"], &set["version"]), "{seen}");
     assert_eq!(seen["partition"], owner["partition"], "{seen}");
     assert_eq!((&seen["replicas"], &seen["in_sync"], &seen["consistency"]), (&json!(3), &json!(3), &json!("eventual")));
+
     let age = seen["age"].as_f64().unwrap();
     let ttl = seen["ttl"].as_f64().unwrap();
     assert!((0.0..60.0).contains(&age) && (3540.0..=3600.0).contains(&ttl), "{seen}");
+
     ring.run(&["inspect", "looked:at"]).await.assert_says(&["node", "version", "ttl", " s\n", "application/json"]);
     let missing = ring.run(&["inspect", "nothing", "--json"]).await;
     missing.assert_failed(10, &["'nothing' not found"]);
@@ -108,10 +117,12 @@ async fn an_entry_is_inspected(ring: &Ground) {
 async fn what_is_not_there_has_a_code_of_its_own(ring: &Ground) {
     assert_eq!(ring.json(&["delete", "user:1"]).await["deleted"], true);
     assert_eq!(ring.json(&["delete", "user:1"]).await["deleted"], false);
+
     ring.run(&["delete", "user:1"]).await.assert_says(&["did not exist"]);
     let missing = ring.run(&["get", "user:1"]).await;
     missing.assert_failed(10, &["'user:1' not found"]);
     assert_eq!(missing.out, "");
+
     let missing = ring.run(&["get", "user:1", "--json"]).await;
     missing.assert_failed(10, &["'user:1'"]);
     assert_eq!(missing.documents()[0]["found"], false);
@@ -131,9 +142,11 @@ async fn numbers_are_added_to(ring: &Ground) {
         let run = ring.run(arguments).await;
         assert_eq!((run.code, run.out.as_str()), (Some(0), sum), "{run:?}");
     }
+
     let sum = ring.json(&["incr", "n", "2", "--ttl", "1h", "--consistency", "strong"]).await;
     assert_eq!(sum["value"], 42, "{sum}");
     assert!(ring.json(&["inspect", "n"]).await["ttl"].as_f64().unwrap() > 3000.0);
+
     ring.run(&["set", "word", "hello"]).await.assert_says(&["stored"]);
     ring.run(&["incr", "word"]).await.assert_failed(2, &["needs a number", "hello"]);
     ring.run(&["incr", "n", "9223372036854775807"]).await.assert_failed(2, &["out of range"]);
@@ -162,6 +175,7 @@ async fn entries_are_changed_in_every_way_of_the_table(ring: &Ground) {
             "{arguments:?}: {run:?}"
         );
     }
+
     for arguments in [
         &["take", "nothing"][..],
         &["exists", "nothing"],
@@ -170,8 +184,10 @@ async fn entries_are_changed_in_every_way_of_the_table(ring: &Ground) {
     ] {
         ring.run(arguments).await.assert_failed(10, &["'nothing' not found"]);
     }
+
     let set = ring.run(&["set", "k", "[1,]"]).await;
     assert!(set.code == Some(0) && set.err.contains("treating it as text"), "{set:?}");
+
     ring.run(&["set", "k", "[1,]", "--value-json"]).await.assert_failed(2, &["not valid JSON", "column 4"]);
     ring.run(&["set", "k", "1", "--ttl", "5M"]).await.assert_failed(2, &["5m for minutes"]);
 }
@@ -181,6 +197,7 @@ async fn a_value_is_stored_where_there_is_none(ring: &Ground) {
         let run = ring.run(&["get-or-set", "kept", value]).await;
         assert_eq!((run.code, run.out.as_str()), (Some(0), "first\n"), "{run:?}");
     }
+
     assert_eq!(ring.json(&["get-or-set", "kept", "third", "--consistency", "quorum"]).await["stored"], false);
     assert_eq!(ring.json(&["get-or-set", "other", "{}", "--ttl", "1h"]).await["stored"], true);
 }
@@ -189,12 +206,15 @@ async fn several_keys_are_asked_for_at_once(ring: &Ground) {
     ring.run(&["mset", "many:1", "one", "many:2", "[2]", "--ttl", "1h"]).await.assert_says(&["'many:1'", "'many:2'"]);
     let got = ring.run(&["mget", "many:1", "many:2"]).await;
     assert_eq!((got.code, got.out.as_str()), (Some(0), "many:1\tone\nmany:2\t[2]\n"), "{got:?}");
+
     let got = ring.run(&["mget", "many:1", "many:3", "--json"]).await;
     got.assert_failed(10, &["'many:3' not found"]);
     assert_eq!((got.documents().len(), &got.documents()[1]["found"]), (2, &json!(false)));
+
     ring.run(&["mdelete", "many:1", "many:2", "many:3"])
         .await
         .assert_says(&["deleted 'many:1'", "'many:3' did not exist"]);
+
     ring.run(&["mset", "many:1"]).await.assert_failed(2, &["'many:1' has no value"]);
 }
 
@@ -203,6 +223,7 @@ async fn keys_are_listed_counted_and_invalidated(ring: &Ground) {
         let key = format!("page:{n}");
         ring.run(&["set", &key, "1", "--tag", "pages", "--tag", &format!("n:{n}")]).await.assert_says(&["stored"]);
     }
+
     let listed = ring.run(&["keys", "--prefix", "page:"]).await;
     let mut keys: Vec<&str> = listed.out.lines().collect();
     keys.sort_unstable();
@@ -210,10 +231,12 @@ async fn keys_are_listed_counted_and_invalidated(ring: &Ground) {
     assert_eq!(ring.run(&["keys", "--tag", "pages", "--limit", "2"]).await.out.lines().count(), 2);
     assert_eq!(ring.run(&["count", "--tag", "pages"]).await.out, "3\n");
     assert_eq!(ring.json(&["inspect", "page:1"]).await["tags"], json!(["pages", "n:1"]));
+
     ring.run(&["invalidate", "--tag", "pages", "--dry-run"]).await.assert_says(&["would invalidate 3 keys"]);
     ring.run(&["invalidate"]).await.assert_failed(2, &["--prefix, --tag or --all"]);
     ring.run(&["invalidate", "--tag", "n:1"]).await.assert_says(&["invalidated"]);
     assert_eq!(ring.run(&["count", "--prefix", "page:"]).await.out, "2\n");
+
     ring.run(&["get", "page:1"]).await.assert_failed(10, &["not found"]);
 }
 
@@ -274,6 +297,7 @@ async fn a_request_may_name_its_consistency(ring: &Ground) {
         ring.run(&["set", "levelled", level, "--consistency", level]).await.assert_says(&["stored"]);
         ring.run(&["get", "levelled", "--consistency", level]).await.assert_says(&[level]);
     }
+
     ring.run(&["delete", "levelled", "--consistency", "strong"]).await.assert_says(&["deleted"]);
     ring.run(&["get", "k", "--consistency", "most"]).await.assert_failed(2, &["most", "eventual, quorum or strong"]);
 }
@@ -281,6 +305,7 @@ async fn a_request_may_name_its_consistency(ring: &Ground) {
 async fn what_the_ring_refuses_is_a_usage_error(ring: &Ground) {
     ring.run(&["get", ""]).await.assert_failed(2, &["bad_request", "key"]);
     ring.run(&["set", "k", "1", "--ttl", "11y"]).await.assert_failed(2, &["ttl", "10 years"]);
+
     let over_max_payload = finish(ring.command(&["set", "k", "-"]), &"v".repeat(2_000_000)).await;
     over_max_payload.assert_failed(2, &["request not sent", "max_payload", "smaller"]);
     ring.run(&["set", "k", "1", "--ttl", "0"]).await.assert_failed(2, &["ttl", "above 0"]);

@@ -35,6 +35,7 @@ async fn a_pause_is_told_and_undone(ring: &Ground) {
     let change = ring.json(&["pause"]).await;
     assert_eq!((&change["changed"], &change["config"]["paused"]), (&json!(true), &json!(true)));
     assert_eq!(ring.json(&["pause"]).await["changed"], false);
+
     ring.run(&["status"]).await.assert_says(&["paused"]);
     ring.run(&["resume", "--wait", WAIT]).await.assert_says(&["rebalancing is enabled"]);
     assert_eq!(config(ring).await["paused"], false);
@@ -60,11 +61,14 @@ async fn a_cordoned_node_gets_nothing_from_a_node_that_leaves(ring: &Ground) {
     ring.run(&["cordon", "z-9"]).await.assert_failed(10, &["'z-9'", "a-1, a-2, b-1"]);
     ring.run(&["cordon", "b-1", "--wait", WAIT]).await.assert_says(&["b-1", "gets no new ones"]);
     ring.run(&["nodes"]).await.assert_says(&["cordoned"]);
+
     let before = owned(ring).await;
     let drained = ring.run(&["drain", "a-2"]).await;
     assert_eq!(drained.code, Some(0), "{drained:?}");
+
     let after = owned(ring).await;
     assert_eq!((after["b-1"], after["a-1"]), (before["b-1"], 64 - before["b-1"]), "before: {before:?}");
+
     ring.run(&["uncordon", "b-1", "--wait", WAIT]).await.assert_says(&["is not cordoned"]);
     let after = owned(ring).await;
     assert_eq!((after["a-1"], after["b-1"]), (32, 32));

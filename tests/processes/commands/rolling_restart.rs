@@ -39,6 +39,7 @@ async fn assert_has_entries(node: &NodeProcess, entries: usize) {
             if response.status < 500 { Ok(response) } else { Err(response.text()) }
         })
         .await;
+
         assert!(response.json()["value"] == value(number), "key-{number}: status {}", response.status);
     }
 }
@@ -47,18 +48,23 @@ async fn assert_has_entries(node: &NodeProcess, entries: usize) {
 #[tokio::test]
 async fn a_rolling_restart_that_waits_for_readiness_loses_nothing_when_syncs_are_slow() {
     const ENTRIES: usize = 160;
+
     let server = NatsServer::start();
     let start = |name| NodeProcess::spawn(name, &server.url(), &["--partitions", "16", "--copy-rate", "100KB"]);
     let mut nodes = NODES.map(start);
+
     for node in &nodes {
         node.wait_ready(LIMIT).await;
     }
+
     fill(&nodes[0], ENTRIES).await;
+
     for (node, name) in nodes.iter_mut().zip(NODES) {
         node.kill9();
         *node = start(name);
         node.wait_ready(LIMIT).await;
     }
+
     assert_has_entries(&nodes[0], ENTRIES).await;
 }
 
@@ -66,21 +72,26 @@ async fn a_rolling_restart_that_waits_for_readiness_loses_nothing_when_syncs_are
 #[tokio::test]
 async fn a_stopped_ring_becomes_ready_when_its_nodes_start_one_at_a_time() {
     const ENTRIES: usize = 20;
+
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
     let start = async |name: &str| {
         let data_dir = folder.path().join(name);
         let flags = ["--partitions", "8", "--consistency", "quorum", "--on-loss", "wait", "--data-dir"];
         let node = NodeProcess::spawn(name, &server.url(), &[&flags[..], &[data_dir.to_str().unwrap()]].concat());
+
         node.wait_ready(LIMIT).await;
         node
     };
+
     let nodes = [start(NODES[0]).await, start(NODES[1]).await, start(NODES[2]).await];
     fill(&nodes[0], ENTRIES).await;
+
     for node in nodes {
         node.sigterm();
         assert_eq!(node.wait_exit(LIMIT).await, Some(0));
     }
+
     let nodes = [start(NODES[0]).await, start(NODES[1]).await, start(NODES[2]).await];
     assert_has_entries(&nodes[0], ENTRIES).await;
 }

@@ -27,6 +27,7 @@ async fn commands_act_on_the_ring_that_the_settings_file_names() {
         let mut command = program(&arguments);
         command.envs(variables.iter().filter_map(|variable| variable.split_once('=')));
         command.current_dir(&folder).env("NATS_RING_CONFIG", "ring.toml").env("XDG_CONFIG_HOME", folder.path());
+
         finish(command, "").await
     };
 

@@ -33,6 +33,7 @@ async fn complete_files_are_used_without_waiting_for_the_node_that_stopped_last(
     for node in &three_nodes(&site, &flags).await {
         stop(node).await;
     }
+
     let nodes = [site.spawn("a", &flags), site.spawn("b", &flags)];
     assert_all(&nodes[1], KEYS, Some("first")).await;
 }
@@ -89,18 +90,23 @@ async fn restore_reports_the_partitions_that_it_skips_and_can_include_them() {
     let flags = ["--return-delay", "1s", "--lease", "10s"];
     stop(&one_node(&site, &flags).await).await;
     std::fs::write(site.files("a", ".0.copy").remove(0), "damaged").unwrap();
+
     let node = site.start("a", &flags).await;
     let unused = site.wait_for_file("a", ".unused-1").await;
     let restore = ["restore", unused.to_str().unwrap(), "--all"];
+
     eventually(LIMIT, "three resumed partitions", || async {
         let report = site.command(&restore[..2]).await;
         (report["resumed"] == json!([1, 2, 3])).then_some(()).ok_or(report)
     })
     .await;
+
     set_all(&node, KEYS, "second", "eventual").await;
+
     for key in KEYS {
         site.command(&["delete", &format!("key-{key}")]).await;
     }
+
     assert_eq!(site.command(&restore[..2]).await["restored"], 0);
     let report = site.command(&restore).await;
     assert_eq!((&report["damaged"], &report["resumed"]), (&json!([0]), &json!([])));
@@ -112,11 +118,14 @@ async fn a_node_without_free_descriptors_keeps_its_files_and_goes_on_logging() {
     let site = Site::new();
     let node = one_node(&site, LOG).await;
     let pid = Pid::from_raw(node.pid().try_into().unwrap());
+
     prlimit(pid, Resource::Nofile, Rlimit { current: Some(3), maximum: Some(3) }).unwrap();
+
     // Logged when the node fails to begin the next log, with the first round of snapshots.
     node.wait_log("failed to write", LIMIT).await;
     site.command(&["set", "key-0", "second"]).await;
     node.kill9();
+
     let node = site.start("a", LOG).await;
     assert_all(&node, 0..1, Some("second")).await;
     assert_all(&node, 1..KEYS.end, Some("first")).await;
@@ -128,9 +137,11 @@ async fn a_read_error_stops_the_start_and_leaves_the_files_for_the_next() {
         let site = Site::new();
         stop(&one_node(&site, flags).await).await;
         site.inject("read-error");
+
         let node = site.spawn("a", flags);
         assert_eq!(node.wait_exit(LIMIT).await, Some(9));
         assert!(node.log().contains("Input/output error"));
+
         site.heal("read-error");
         assert_all(&site.start("a", flags).await, KEYS, Some("first")).await;
     }
@@ -199,6 +210,7 @@ async fn a_drain_rewrites_the_files_once_the_disk_has_space_again() {
     let site = Site::new();
     let flags = ["--snapshot-interval", "1h"];
     let node = one_node(&site, &flags).await;
+
     site.inject("no-space");
     set_all(&node, KEYS, "second", "eventual").await;
     site.heal("no-space");
@@ -211,6 +223,7 @@ async fn a_drain_rewrites_the_files_once_the_disk_has_space_again() {
 async fn a_kill_just_after_enabling_the_log_loses_nothing() {
     let site = Site::new();
     stop(&one_node(&site, &[]).await).await;
+
     let node = site.spawn("a", LOG);
     node.wait_log("lease acquired", LIMIT).await;
     node.kill9();
@@ -221,6 +234,7 @@ async fn a_kill_just_after_enabling_the_log_loses_nothing() {
 async fn stalled_syncs_delay_neither_writes_nor_the_lease() {
     let site = Site::new();
     let node = one_node(&site, LOG).await;
+
     // First the sync of the next log's name stalls, then the sync of the log before it.
     site.inject("stalled-directory-sync");
     eventually(LIMIT, "a second log", || async { (site.files("a", ".log").len() > 1).then_some(()).ok_or("one") })
@@ -242,6 +256,7 @@ async fn a_stalled_write_pauses_the_log_and_the_node_serves_on() {
     let node = one_node(&site, LOG).await;
     site.inject("stalled-write");
     set_all(&node, 0..1, "second", "eventual").await;
+
     // No write is acknowledged before it is in the log, unless the log has been given up.
     node.wait_log("a write has stalled", LIMIT).await;
     site.assert_renews("a").await;
@@ -268,10 +283,12 @@ async fn a_stalled_sync_does_not_keep_a_node_from_rejoining() {
     let site = Site::new();
     let node = one_node(&site, LOG).await;
     site.inject("stalled-file-sync");
+
     // The ring file is rewritten at each interval, whereas the snapshots wait for the sync of the log.
     let before = site.temp_files_synced();
     eventually(LIMIT, "a stalled sync", || async { (site.temp_files_synced() > before).then_some(()).ok_or(before) })
         .await;
+
     let store = async_nats::jetstream::new(async_nats::connect(site.server.url()).await.unwrap());
     store.delete_key_value("ring-cache-platform").await.unwrap();
     node.wait_log("resuming under a new generation", LIMIT).await;
@@ -283,6 +300,7 @@ async fn a_data_directory_without_a_log_is_created_durably_and_locked() {
     let site = Site::new();
     let _node = site.start("a", &[]).await;
     assert!(site.was_synced("nodes"));
+
     let lock = File::open(site.data_dir("a").join("cache-platform.a.lock")).unwrap();
     assert!(matches!(lock.try_lock(), Err(TryLockError::WouldBlock)));
     assert_eq!(site.spawn("a", &[]).wait_exit(LIMIT).await, Some(6));
@@ -293,6 +311,7 @@ async fn a_data_directory_that_is_a_file_stops_the_start() {
     let site = Site::new();
     std::fs::create_dir_all(site.data_dir("")).unwrap();
     std::fs::write(site.data_dir("a"), "").unwrap();
+
     let node = site.spawn("a", &[]);
     assert_eq!(node.wait_exit(LIMIT).await, Some(2));
     assert!(node.log().contains("invalid data directory"));

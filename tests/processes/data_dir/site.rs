@@ -28,14 +28,17 @@ pub fn program() -> PathBuf {
 /// Builds `disk_faults.c` with the compiler that also links Rust programs.
 fn fault_library() -> &'static Path {
     static LIBRARY: OnceLock<PathBuf> = OnceLock::new();
+
     LIBRARY.get_or_init(|| {
         let source = crate::cli::root().join("tests/processes/data_dir/disk_faults.c");
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
         std::fs::create_dir_all(folder).unwrap();
+
         // Renamed into place, because another test process may be using the library.
         let built = tempfile::NamedTempFile::new_in(folder).unwrap().into_temp_path();
         let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(source).status().unwrap();
         assert!(status.success());
+
         let library = folder.join("disk_faults.so");
         built.persist(&library).unwrap();
         library
@@ -74,6 +77,7 @@ impl Site {
         command.arg("--data-dir").arg(self.data_dir(node)).env("LD_PRELOAD", fault_library());
         command.env("DISK_FAULTS", self.faults.path());
         command.env("DISK_FAULTS_DATA", self.data.path().canonicalize().unwrap());
+
         NodeProcess::spawn_command(node, command)
     }
 
@@ -126,8 +130,10 @@ impl Site {
     pub async fn command(&self, arguments: &[&str]) -> Value {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
         command.args(arguments).args(["--json", "--timeout", "60s", "--nats", &self.server.url()]);
+
         let Output { status, stdout, stderr } = command.kill_on_drop(true).output().await.unwrap();
         assert!(status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&stderr));
+
         serde_json::from_slice(&stdout).unwrap()
     }
 
@@ -139,6 +145,7 @@ impl Site {
             let lease = bucket.get(format!("lease.{node}")).await.unwrap().unwrap();
             serde_json::from_slice::<Value>(&lease).unwrap()["beat"].as_u64().unwrap()
         };
+
         let before = beat().await;
         eventually(LIMIT, "three renewals", || async { (beat().await >= before + 3).then_some(()).ok_or(before) })
             .await;
@@ -177,6 +184,7 @@ pub async fn assert_all(node: &NodeProcess, keys: Range<usize>, value: Option<&s
             if matches!(response.status, 200 | 404) { Ok(response.json()) } else { Err(response.text()) }
         })
         .await;
+
         assert_eq!(found["value"].as_str(), value, "key-{key}");
     }
 }
@@ -186,6 +194,7 @@ pub async fn wait_for_alert(node: &NodeProcess, alert: &str, is_active: bool) {
     let http = Http::new();
     let url = node.url("/metrics").await;
     let line = format!("alert_active{{alert=\"{alert}\"}} {}", u8::from(is_active));
+
     eventually(LIMIT, &line, || async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         http.get(&url).await?.text().contains(&line).then_some(()).ok_or_else(String::new)

@@ -76,6 +76,7 @@ async fn a_backup_that_lacks_any_part_of_its_logs_is_rejected() {
             let file = site.files("a", ending).remove(0);
             let copy = backup.path().join(file.file_name().unwrap());
             let len = std::fs::copy(file, &copy).unwrap();
+
             if *ending == ".2.log" {
                 truncate(&copy, len - cut_bytes);
             }

@@ -65,6 +65,7 @@ impl Door for Front {
         let url = format!("{}/v1/keys/{key}/incr?by={by}", self.base());
         let headers = [("idempotency-key", name), ("consistency", "quorum")];
         let answer = self.http.request_with(Method::POST, &url, &headers, None).await?;
+
         if answer.status == 200 { Ok(()) } else { Err(format!("{} {}", answer.status, answer.text())) }
     }
 }
@@ -75,10 +76,12 @@ impl Plain {
     pub async fn ask(&self, subject: &str, body: &str, headers: &[(&str, &str)]) -> Result<Value, String> {
         let mut map = async_nats::HeaderMap::new();
         headers.iter().for_each(|(name, value)| map.insert(*name, *value));
+
         let request =
             async_nats::Request::new().payload(body.to_owned().into()).headers(map).timeout(Some(PLAIN_LIMIT));
         let answer = self.0.send_request(subject.to_owned(), request).await.map_err(|error| error.to_string())?;
         let answer: Value = serde_json::from_slice(&answer.payload).map_err(|error| error.to_string())?;
+
         if answer["error"].is_null() { Ok(answer) } else { Err(answer.to_string()) }
     }
 }

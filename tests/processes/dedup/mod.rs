@@ -45,9 +45,11 @@ impl Ground {
         for name in ["node-1", "node-2", "node-3"] {
             ground.spawn(name).await;
         }
+
         for node in ground.nodes.values() {
             node.wait_ready(READY).await;
         }
+
         ground.whole().await;
         ground
     }
@@ -70,10 +72,12 @@ impl Ground {
                 let copies = |partition: &serde_json::Value| partition["replicas"].as_array().map_or(0, Vec::len);
                 let partitions = ring["partitions"].as_array().ok_or("no partitions")?;
                 let few = partitions.iter().filter(|one| one["state"] != "serving" || copies(one) < 3).count();
+
                 if few == 0 { Ok(()) } else { Err(format!("{few} partitions are not whole")) }
             })
             .await;
         }
+
         sleep(BETWEEN).await;
     }
 
@@ -92,12 +96,15 @@ impl Ground {
             let ring = RingName::new("cache-platform").unwrap();
             let client = RingClient::connect(options.clone(), ring).await.unwrap();
             let cache = CacheClient::new(Arc::new(client), Limits::default());
+
             doors.push(Arc::new(Library(cache.with_consistency(Consistency::Quorum))));
             doors.push(Arc::new(Front::new(Arc::clone(&self.bases))));
         }
+
         for _ in 0..2 {
             doors.push(Arc::new(Plain(async_nats::connect(self.server.url()).await.unwrap())));
         }
+
         doors
     }
 }
@@ -110,18 +117,22 @@ async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, re
         if stop.load(Ordering::SeqCst) {
             break;
         }
+
         let counter = (number * 7 + client) % COUNTERS;
         let key = format!("counter:{counter}");
         let name = format!("{client}-{number}");
         let by = 1 + (number % 5) as i64;
         let end = Instant::now() + PATIENCE;
+
         while let Err(why) = door.add(&key, by, &name).await {
             assert!(Instant::now() < end, "client {client}: {name} is not acknowledged: {why}");
             *repeats.lock().unwrap() += 1;
             sleep(Duration::from_millis(50)).await;
         }
+
         added[counter] += by;
     }
+
     added
 }
 
@@ -131,9 +142,11 @@ async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
     let stop = Arc::<AtomicBool>::default();
     let repeats = Arc::<Mutex<u64>>::default();
     let mut clients = JoinSet::new();
+
     for (client, door) in ground.doors().await.into_iter().enumerate() {
         clients.spawn(add_until(Arc::clone(&stop), client, door, Arc::clone(&repeats)));
     }
+
     sleep(BETWEEN).await;
     ground.kill_and_start_again("node-1").await;
     ground.server.kill9();
@@ -147,13 +160,16 @@ async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
     ground.whole().await;
     ground.kill_and_start_again("node-3").await;
     stop.store(true, Ordering::SeqCst);
+
     let mut sums = vec![0; COUNTERS];
     while let Some(added) = clients.join_next().await {
         sums.iter_mut().zip(added.unwrap()).for_each(|(sum, added)| *sum += added);
     }
+
     let total: i64 = sums.iter().sum();
     eprintln!("{total} added in all, {} additions repeated by their clients", repeats.lock().unwrap());
     assert!(total > 500, "{total} is too little to show anything");
+
     let reader = Front::new(Arc::clone(&ground.bases));
     for (counter, expected) in sums.iter().enumerate() {
         assert_eq!(reader.read(&format!("counter:{counter}")).await, *expected, "counter {counter}");
@@ -167,14 +183,17 @@ async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_nod
     for node in &nodes {
         node.wait_ready(READY).await;
     }
+
     let http = Http::new();
     let mut answers = Vec::new();
     for (turn, name) in [(0, "\"order-7\""), (1, "\"order-7\""), (0, "order-7"), (1, "order-8")] {
         let url = nodes[turn].url("/v1/keys/stock/incr?by=-1").await;
         let answer = http.request_with(Method::POST, &url, &[("idempotency-key", name)], None).await.unwrap();
         assert_eq!(answer.status, 200, "{}", answer.text());
+
         answers.push(answer.text());
     }
+
     assert_eq!(answers, ["-1", "-1", "-1", "-2"]);
     let put = |name: &'static str, body: &'static str| {
         let http = http.clone();
@@ -183,15 +202,19 @@ async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_nod
             http.request_with(Method::PUT, &url.await, &[("idempotency-key", name)], Some(body.into())).await.unwrap()
         }
     };
+
     assert_eq!(put("a", "one").await.status, 201);
     assert_eq!(put("a", "one").await.status, 201, "created, as the first time");
     assert_eq!(put("b", "two").await.status, 204);
     assert_eq!(put("a", "one").await.status, 201);
+
     let page = http.get(&nodes[1].url("/v1/keys/page").await).await.unwrap();
     assert_eq!(page.text(), "two", "the first write was not done again");
+
     let other = put("a", "three").await;
     assert_eq!((other.status, other.json()["error"]["code"].as_str()), (422, Some("request_id_reused")));
     assert_eq!(put(" ", "x").await.status, 400);
+
     let url = nodes[0].url("/set").await;
     let name = r#""key":"field","request_id":"a""#;
     for (value, status) in [(1, 200), (1, 200), (2, 422)] {
@@ -205,16 +228,19 @@ async fn plain_clients_pass_the_request_id_in_a_header_or_a_field() {
     let server = NatsServer::start();
     let node = NodeProcess::spawn("node-1", &server.url(), &[]);
     node.wait_ready(READY).await;
+
     let plain = Plain(async_nats::connect(server.url()).await.unwrap());
     for (name, sum) in [("a", 1), ("a", 1), ("b", 2)] {
         let answer = plain.ask("cache-platform.key.incr.n", "", &[("Nats-Ring-Request-Id", name)]).await.unwrap();
         assert_eq!(answer["value"], sum, "{answer}");
     }
+
     for (name, sum) in [("c", 7), ("c", 7), ("d", 12)] {
         let body = format!(r#"{{"key":"n","by":5,"request_id":"{name}"}}"#);
         let answer = plain.ask("cache-platform.incr", &body, &[]).await.unwrap();
         assert_eq!(answer["value"], sum, "{answer}");
     }
+
     let long = "x".repeat(65);
     let refused = plain.ask("cache-platform.key.incr.n", "", &[("Nats-Ring-Request-Id", &long)]).await.unwrap_err();
     assert!(refused.contains("bad_request") && refused.contains("Nats-Ring-Request-Id"), "{refused}");

@@ -33,6 +33,7 @@ impl Stage {
         let switch = MemSwitch::new(7);
         let partitions = PartitionCount::new(1).unwrap();
         let table = RouteTable::new(RingName::new("played").unwrap(), partitions);
+
         let parts = RouterParts {
             bus: Arc::new(switch.bus()),
             table: table.clone(),
@@ -41,6 +42,7 @@ impl Stage {
             key_hash: KeyHash::Xxh3,
             partitions,
         };
+
         let stage = Self { router: Arc::new(Router::new(parts)), table, bus: Arc::new(switch.bus()) };
         stage.owned_by(1);
         stage
@@ -102,9 +104,11 @@ async fn an_unanswered_write_is_retried_with_its_id_and_marked_as_a_retry() {
     let (first, head) = next(&mut owner).await;
     let once = head.once.unwrap();
     assert!(first.subject.ends_with(".call"), "{first:?}");
+
     let (second, head) = next(&mut owner).await;
     let again = head.once.unwrap();
     assert!(second.subject.ends_with(".again") && again.id == once.id && again.age_ms > once.age_ms, "{again:?}");
+
     stage.answer(&second, &ok()).await;
     assert_eq!(call.await.unwrap().unwrap().payload, "done");
     assert_eq!(stage.router.resends(), 1);
@@ -117,7 +121,9 @@ async fn a_response_to_the_first_attempt_counts_after_the_owner_changes() {
     let mut second = stage.owner(2).await;
     let call = stage.call(Resend::Once(None), SOON);
     let (early, _) = next(&mut first).await;
+
     stage.owned_by(2);
+
     // The second owner stays silent, as the previous release does when it receives a retry.
     next(&mut second).await;
     stage.answer(&early, &ok()).await;
@@ -130,6 +136,7 @@ async fn a_non_retryable_call_is_sent_once_and_ends_as_unknown() {
     let mut owner = stage.owner(1).await;
     let error = stage.call(Resend::Never, Duration::from_millis(900)).await.unwrap().unwrap_err();
     assert_eq!(error.code(), "unknown");
+
     let (_, head) = next(&mut owner).await;
     assert_eq!(head.once, None);
     assert!(futures::poll!(owner.next()).is_pending());
@@ -142,15 +149,19 @@ async fn one_owner_gets_a_call_four_times_at_most_and_the_next_owner_at_once() {
     let mut second = stage.owner(2).await;
     let call = stage.call(Resend::Once(None), SOON);
     let mut id = None;
+
     for _ in 0..4 {
         let (_, head) = next(&mut first).await;
         let this = head.once.unwrap().id;
         assert_eq!(*id.get_or_insert(this), this);
     }
+
     assert!(tokio::time::timeout(Duration::from_secs(3), first.next()).await.is_err(), "a fifth time");
     stage.owned_by(2);
+
     let (message, head) = next(&mut second).await;
     assert!(message.subject.ends_with(".again") && head.once.unwrap().id == id.unwrap());
+
     stage.answer(&message, &ok()).await;
     call.await.unwrap().unwrap();
 }
@@ -160,9 +171,11 @@ async fn a_read_is_retried_without_a_request_id() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let call = stage.call(Resend::Read, SOON);
+
     next(&mut owner).await;
     let (again, head) = next(&mut owner).await;
     assert!(again.subject.ends_with(".call") && head.once.is_none());
+
     stage.answer(&again, &ok()).await;
     call.await.unwrap().unwrap();
 }
@@ -207,6 +220,7 @@ async fn a_call_is_rejected_if_all_attempts_are_rejected_in_any_order() {
         let (first, _) = next(&mut owner).await;
         let (second, _) = next(&mut owner).await;
         let both = [first, second];
+
         stage.answer(&both[first_answered], &stale()).await;
         stage.answer(&both[1 - first_answered], &stale()).await;
         assert_eq!(call.await.unwrap().unwrap_err().code(), "precondition_failed");
@@ -226,12 +240,15 @@ async fn a_rejected_retry_waits_for_the_outcome_of_the_earlier_attempt() {
         let mut two = stage.owner(2).await;
         let call = stage.call(Resend::Once(None), Duration::from_secs(if answer.is_some() { 20 } else { 2 }));
         let (first, _) = next(&mut one).await;
+
         stage.owned_by(2);
         let (second, _) = next(&mut two).await;
         stage.answer(&second, &stale()).await;
+
         if let Some(answer) = &answer {
             stage.answer(&first, answer).await;
         }
+
         assert_eq!(call.await.unwrap().err().map(|error| error.code().to_owned()).as_deref(), code, "{answer:?}");
     }
 }
@@ -241,6 +258,7 @@ async fn a_retry_that_no_longer_fits_ends_as_unknown() {
     let stage = Stage::new();
     let mut owner = stage.owner(1).await;
     let id = RequestId::named(b"n", "incr", b"k").unwrap();
+
     let head = |key_len: usize| CallHead {
         partition: ONE,
         epoch: Epoch::new(1),
@@ -252,6 +270,7 @@ async fn a_retry_that_no_longer_fits_ends_as_unknown() {
         trace: None,
         once: Some(DedupHead { id, age_ms: 0 }),
     };
+
     // The longest key that fits. Once the request is 128 ms old, its age needs one more byte.
     let key_len = (65_000..).find(|len| seal(&head(len + 1), b"").is_err()).unwrap();
     let router = Arc::clone(&stage.router);
@@ -259,6 +278,7 @@ async fn a_retry_that_no_longer_fits_ends_as_unknown() {
     let key = Bytes::from(vec![b'k'; key_len]);
     let call = tokio::spawn(async move { router.call_with(key, "incr", Bytes::new(), how).await });
     let (first, _) = next(&mut owner).await;
+
     stage.answer(&first, &ReplyHead::Unknown("interrupted".to_owned())).await;
     assert_eq!(call.await.unwrap().unwrap_err().code(), "unknown");
 }

@@ -41,6 +41,7 @@ impl Dev {
         let temporary = tempfile::tempdir().unwrap();
         let mut command = dev_command(temporary.path());
         command.args(flags);
+
         Self { process: NodeProcess::spawn_command("dev", command), temporary }
     }
 
@@ -56,6 +57,7 @@ impl Dev {
         let listed = Command::new("ps").args(["-A", "-o", "pid=,ppid="]).output().unwrap();
         let text = String::from_utf8(listed.stdout).unwrap();
         let pairs = text.lines().map(|line| line.split_whitespace().map(|n| n.parse().unwrap()).collect::<Vec<u32>>());
+
         pairs.filter(|pair| pair[1] == self.process.pid()).map(|pair| pair[0]).collect()
     }
 
@@ -65,6 +67,7 @@ impl Dev {
             if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
         })
         .await;
+
         eventually(LIMIT, "no folder is left", || async {
             let left: Vec<_> = std::fs::read_dir(self.temporary.path()).unwrap().map(|e| e.unwrap().path()).collect();
             if left.is_empty() { Ok(()) } else { Err(left) }
@@ -75,6 +78,7 @@ impl Dev {
 
 fn dev_command(temporary: &Path) -> Command {
     let mut command = Command::new(PROGRAM);
+
     // `dev` must ignore a `NATS_RING_NATS` that the user set for another purpose.
     command.arg("dev").env("TMPDIR", temporary).env("NATS_RING_NATS", "nats://127.0.0.1:9");
     command
@@ -103,6 +107,7 @@ fn done(nats: &str, words: &[&str]) -> Value {
 fn status(nats: &str) -> BTreeMap<String, Value> {
     let (code, answer, said) = ask(nats, &["status"]);
     assert_eq!(code, 0, "{said}");
+
     let nodes = answer["nodes"].as_array().unwrap();
     nodes.iter().map(|node| (node["node"].as_str().unwrap().to_owned(), node.clone())).collect()
 }
@@ -114,6 +119,7 @@ async fn held(http: &str) -> BTreeMap<String, usize> {
     for partition in ring["partitions"].as_array().unwrap().iter().filter(|p| p["state"] == "serving") {
         *held.entry(partition["owner"].as_str().unwrap().to_owned()).or_default() += 1;
     }
+
     held
 }
 
@@ -124,6 +130,7 @@ async fn wait_shared(http: &str, nodes: &[&str]) {
         let least = held.values().min().copied();
         let most = held.values().max().copied();
         let balanced = most.unwrap_or(0) <= least.unwrap_or(0) + 1 && held.values().sum::<usize>() == 64;
+
         if balanced && held.keys().eq(nodes.iter()) { Ok(()) } else { Err(held) }
     })
     .await;
@@ -203,17 +210,21 @@ async fn a_frozen_node_is_taken_over_and_comes_back_when_it_is_thawed() {
     let dev = Dev::start(&["--nodes", "2"]);
     let nats = dev.ready().await;
     let first = text_of(&status(&nats)["node-1"], "http").to_owned();
+
     done(&nats, &["freeze", "node-2"]);
     assert_eq!(status(&nats)["node-2"]["state"], "frozen");
+
     wait_shared(&first, &["node-1"]).await;
     dev.process.wait_log("all 64 partitions are served again", LIMIT).await;
     done(&nats, &["thaw", "node-2"]);
     wait_shared(&first, &["node-1", "node-2"]).await;
+
     // Shutdown must also stop a frozen node.
     done(&nats, &["freeze", "node-2"]);
     let children = dev.children();
     dev.process.sigterm();
     assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0), "{}", dev.process.log());
+
     dev.assert_nothing_left(&children).await;
 }
 
@@ -222,8 +233,10 @@ async fn killing_dev_leaves_no_processes_or_files_even_with_a_frozen_node() {
     let dev = Dev::start(&["--nodes", "3"]);
     let nats = dev.ready().await;
     done(&nats, &["freeze", "node-3"]);
+
     let children = dev.children();
     assert_eq!(children.len(), 3 + 2);
+
     dev.process.kill9();
     dev.assert_nothing_left(&children).await;
 }
@@ -233,12 +246,15 @@ async fn a_crashed_node_is_reported_and_not_restarted() {
     let dev = Dev::start(&["--nodes", "2"]);
     let nats = dev.ready().await;
     let pid = status(&nats)["node-2"]["pid"].as_i64().unwrap();
+
     kill_process(Pid::from_raw(i32::try_from(pid).unwrap()).unwrap(), Signal::KILL).unwrap();
     let line = dev.process.wait_log("node-2 ended", LIMIT).await;
     assert!(line.contains("node-2 ended (killed: ") && line.contains("INFO"), "with its last log line: {line}");
+
     dev.process.wait_log("all 64 partitions are served again", LIMIT).await;
     let node = status(&nats)["node-2"].clone();
     assert!(node["state"] == "ended" && node["pid"].is_null(), "{node}");
+
     wait_shared(text_of(&status(&nats)["node-1"], "http"), &["node-1"]).await;
 }
 
@@ -247,6 +263,7 @@ async fn refused(dev: &Dev) -> (i32, String) {
     let code = dev.process.wait_exit(REFUSAL_LIMIT).await.unwrap();
     let line = dev.process.wait_log("nats-ring: ", REFUSAL_LIMIT).await;
     dev.assert_nothing_left(&[]).await;
+
     (code, line)
 }
 
@@ -280,6 +297,7 @@ async fn a_busy_nats_port_falls_back_to_another_and_reports_it() {
     let dev = Dev::start_at(&["--nodes", "1", "--http-from", "0", "--nats-port", &port.to_string()]);
     let nats = dev.ready().await;
     assert!(!nats.ends_with(&format!(":{port}")), "{nats}");
+
     dev.process.wait_log(&format!("port {port} is in use"), LIMIT).await;
     assert!(dev.process.log().contains(&format!("dev kill node-1 --nats {nats}")), "{}", dev.process.log());
 }
@@ -289,14 +307,18 @@ async fn an_external_nats_server_is_left_running_and_allows_one_dev_per_ring() {
     let server = NatsServer::start();
     let (code, _, said) = ask(&server.url(), &["status"]);
     assert!(code == 3 && said.contains("cannot reach 'nats-ring dev' for ring 'cache-platform'"), "{code} {said}");
+
     let flags = ["--nodes", "2", "--http-from", "0", "--nats", &server.url()];
     let dev = Dev::start_at(&flags);
     dev.ready().await;
     assert_eq!(status(&server.url()).len(), 2);
+
     let (code, line) = refused(&Dev::start_at(&flags)).await;
     assert!(code == 6 && line.contains("already running for ring 'cache-platform'"), "{code} {line}");
+
     dev.process.sigterm();
     assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0), "{}", dev.process.log());
+
     // The external server is still running.
     server.connect().await;
     let (code, _, said) = ask("nats://me:s3cret@127.0.0.1:9", &["status"]);
@@ -308,8 +330,10 @@ async fn the_demo_passes_within_a_minute_and_cleans_up() {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg("demo").env("TMPDIR", temporary.path()).env("NATS_RING_LEASE", "nonsense");
+
     let dev = Dev { process: NodeProcess::spawn_command("demo", command), temporary };
     assert_eq!(dev.process.wait_exit(2 * LIMIT).await, Some(0), "{}", dev.process.log());
+
     let log = dev.process.log();
     for step in [
         "5 nodes in zones a and b",
@@ -321,9 +345,11 @@ async fn the_demo_passes_within_a_minute_and_cleans_up() {
     ] {
         assert!(log.contains(step), "{step}: {log}");
     }
+
     assert_eq!(log.matches(" 0 failed").count(), 3, "{log}");
     let seconds = log.split("All steps passed in ").nth(1).and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
     assert!(seconds.unwrap() < 60.0, "{log}");
+
     dev.assert_nothing_left(&[]).await;
 }
 
@@ -332,13 +358,17 @@ async fn a_demo_whose_node_dies_names_it(once_it_says: &str) {
     let temporary = tempfile::tempdir().unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg("demo").env("TMPDIR", temporary.path());
+
     let dev = Dev { process: NodeProcess::spawn_command("demo", command), temporary };
     dev.process.wait_log(once_it_says, LIMIT).await;
+
     let node = eventually(LIMIT, "node-4 runs", || async {
         dev.children().into_iter().find(|pid| arguments(*pid).contains("serve --node node-4 ")).ok_or("not yet")
     });
+
     let node = Pid::from_raw(node.await.cast_signed()).unwrap();
     kill_process(node, Signal::KILL).unwrap();
+
     let (code, line) = refused(&dev).await;
     assert!(
         code == 1 && line.contains("the demo failed: ") && line.contains("node-4 ended (killed: "),

@@ -25,6 +25,7 @@ fn screen(written: &str) -> String {
     let mut column = 0;
     let shown = written.rsplit(ALTERNATE_SCREEN).next().unwrap();
     let mut rest = shown.chars();
+
     while let Some(c) = rest.next() {
         if c == '\u{1b}' {
             let mut code = String::new();
@@ -32,6 +33,7 @@ fn screen(written: &str) -> String {
                 let Some(next) = rest.next() else { break };
                 code.push(next);
             }
+
             if let Some(place) = code.strip_prefix('[').and_then(|code| code.strip_suffix('H')) {
                 let numbers: Vec<usize> = place.split(';').filter_map(|n| n.parse().ok()).collect();
                 (row, column) = (numbers.first().map_or(0, |n| n - 1), numbers.get(1).map_or(0, |n| n - 1));
@@ -41,6 +43,7 @@ fn screen(written: &str) -> String {
             column += 1;
         }
     }
+
     cells.into_iter().map(|line| line.into_iter().collect::<String>()).collect::<Vec<_>>().join("\n")
 }
 
@@ -58,23 +61,29 @@ impl Typed {
         grantpt(&keyboard).unwrap();
         unlockpt(&keyboard).unwrap();
         tcsetwinsize(&keyboard, Winsize { ws_row: ROWS, ws_col: COLUMNS, ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
+
         let name = ptsname(&keyboard, Vec::new()).unwrap().into_string().unwrap();
         let terminal = || Stdio::from(File::options().read(true).write(true).open(&name).unwrap());
         command.stdin(terminal()).stdout(terminal()).stderr(terminal());
         command.env("TERM", "xterm-256color").env_remove("NO_COLOR");
+
         let child = command.spawn().unwrap();
+
         // The command holds the terminal open until it is dropped here.
         drop(command);
         let seen = Arc::new(Mutex::new(Vec::new()));
         let mut screen = keyboard.try_clone().unwrap();
         let shown = seen.clone();
+
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
+
             // The read fails once no process has the terminal open.
             while let Ok(count @ 1..) = screen.read(&mut bytes) {
                 shown.lock().unwrap().extend_from_slice(&bytes[..count]);
             }
         });
+
         Self { child, keyboard, seen }
     }
 

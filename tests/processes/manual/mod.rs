@@ -84,18 +84,24 @@ async fn follow_page(path: &str) {
     // The README's `make` commands have their own tests below.
     let mut examples: Vec<Example> = examples(&read(path)).into_iter().filter(|e| !runs(e, "make")).collect();
     assert!(!examples.is_empty(), "{path} has no examples");
+
     let ring = page::examples(&read("README.md")).into_iter().find(|example| runs(example, "nats-server")).unwrap();
     examples.retain(|example| *example != ring);
+
     if !examples.iter().any(|example| runs(example, "nats-server")) {
         examples.insert(0, ring);
     }
+
     let mut reader = Reader::new();
+
     if examples.iter().any(|example| runs(example, "nats")) {
         reader.sandbox.add_nats_cli();
     }
+
     if examples.iter().any(|e| runs(e, "sqlite3")) && Command::new("sqlite3").arg("--version").output().is_err() {
         skip("sqlite3");
     }
+
     for example in &examples {
         reader.follow(example).await;
     }
@@ -109,15 +115,18 @@ fn every_page_with_commands_has_a_test() {
         for other in ["```bash", "```shell", "```console", "    $ ", " ```sh"] {
             assert!(!page.contains(other), "{path}: only ```sh blocks at the left margin are run; found {other:?}");
         }
+
         let examples = examples(&page);
         let untested = examples.iter().filter(|example| runs(example, "make")).flat_map(|example| &example.steps);
         for line in untested.flat_map(|step| text_of(step).lines()) {
             assert!(path == "README.md" && ["make run ", "make test "].iter().any(|c| line.starts_with(c)), "{line}");
         }
+
         if !examples.is_empty() {
             with_commands.push(path);
         }
     }
+
     let mut tested = PAGES.to_vec();
     tested.sort_unstable();
     assert_eq!(with_commands, tested);
@@ -166,13 +175,16 @@ fn make_test_installs_its_tools_and_shares_the_profile_of_make_run() {
         let output = Command::new("make").args(["-n", target, "CARGO=cargo"]).current_dir(root()).output().unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
+
     let run = plan("run");
     let test = plan("test");
     for step in ["nats/install.sh", "scripts/client_deps.sh", "cargo test --locked --test runner"] {
         assert!(test.contains(step), "make test does not run {step}:\n{test}");
     }
+
     for plan in [run, test] {
         assert!(!plan.contains("--release") && !plan.contains("--profile"), "{plan}");
     }
+
     assert!(read(".ci/run").lines().any(|line| line.starts_with("make test")));
 }

@@ -21,19 +21,23 @@ pub fn examples(page: &str) -> Vec<Example> {
     let mut heading = "";
     let mut awaits_output = false;
     let mut lines = page.lines();
+
     while let Some(line) = lines.next() {
         if let Some(language) = line.strip_prefix("```") {
             let body = lines.by_ref().take_while(|line| *line != "```").collect::<Vec<_>>().join("\n");
+
             if language == "sh" {
                 examples.push(Example { heading: heading.to_owned(), steps: steps(&body), shown_output: None });
             } else if language == "text" && awaits_output {
                 examples.last_mut().unwrap().shown_output = Some(body);
             }
+
             awaits_output = language == "sh";
         } else if line.starts_with('#') {
             (heading, awaits_output) = (line.trim_start_matches('#').trim(), false);
         }
     }
+
     examples
 }
 
@@ -48,6 +52,7 @@ fn steps(block: &str) -> Vec<Step> {
             (None, _) => steps.push(Step::Script(line.to_owned())),
         }
     }
+
     steps
 }
 
@@ -59,6 +64,7 @@ pub fn first_missing_line<'a>(shown: &'a str, output: &str) -> Option<&'a str> {
     let squeeze = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
     let output = output.lines().map(squeeze).collect::<Vec<_>>().join("\n");
     let mut rest = output.as_str();
+
     shown.lines().find(|line| match after_match(&squeeze(line), rest) {
         Some(after) => {
             rest = after;
@@ -79,11 +85,14 @@ fn after_match<'a>(pattern: &str, text: &'a str) -> Option<&'a str> {
                 .find(|found| !splits_number(line, found))
                 .map(|found| found.end)
         });
+
         if let Some(end) = end {
             return Some(&text[line_start + end..]);
         }
+
         line_start += line.len() + 1;
     }
+
     None
 }
 

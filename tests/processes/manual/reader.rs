@@ -29,6 +29,7 @@ impl Reader {
     /// Panics if a command fails or its output is not what the page shows.
     pub async fn follow(&mut self, example: &Example) {
         let earlier_bytes = self.sandbox.log(TERMINAL).len();
+
         for step in &example.steps {
             match step {
                 Step::Background(line) => self.start(line).await,
@@ -39,8 +40,10 @@ impl Reader {
                 }
             }
         }
+
         self.wait_for_ring().await;
         let shown = self.sandbox.ports().rewrite(example.shown_output.as_deref().unwrap_or_default());
+
         // Only a command in the background, such as a watch, can still add to the output.
         let limit = if self.sandbox.has_background_output() { STEP_LIMIT } else { Duration::ZERO };
         let what = format!("the output under \"{}\" is as shown", example.heading);
@@ -93,16 +96,20 @@ impl Reader {
                     Ok(response) if response.status == 200 => Ok(Some(response.json())),
                     other => Err(format!("{}{path}: {other:?}", node.name)),
                 };
+
                 get("/ready").await?;
+
                 if let Some(health) = get("/health?scope=ring").await?.filter(|health| health["under_replicated"] != 0)
                 {
                     return Err(format!("{}: {health}", node.name));
                 }
+
                 if let Some(stats) = get("/stats").await? {
                     let of_ring = owned_counts.entry(stats["ring"]["name"].to_string()).or_default();
                     of_ring.push(stats["ring"]["owned"].as_u64().unwrap());
                 }
             }
+
             let is_even = |counts: &Vec<u64>| counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1;
             if owned_counts.values().all(is_even) {
                 Ok(())
@@ -111,6 +118,7 @@ impl Reader {
             }
         })
         .await;
+
         self.sandbox.assert_servers_run();
     }
 }
@@ -120,19 +128,24 @@ fn check_output(shown: &str, terminal: &str) -> Result<(), String> {
     let mut pieces = terminal.split(STATUS_MARKER);
     let mut output = pieces.next().unwrap().to_owned();
     let shows_error = shown.contains("\"error\"");
+
     for piece in pieces {
         let (status, rest) = piece.split_once("]\n").ok_or("curl is still writing")?;
         if !status.starts_with(['2', '3']) && !shown.contains(status) && !shows_error {
             return Err(format!("the page does not show HTTP status {status}:\n{terminal}"));
         }
+
         output.push_str(&format!("\n{rest}"));
     }
+
     if !shows_error && (output.contains("\"error\":{") || output.contains("Nats-Service-Error")) {
         return Err(format!("the page does not show this error:\n{output}"));
     }
+
     if shown.is_empty() && !output.trim().is_empty() {
         return Err(format!("the page shows no output, but there is some:\n{output}"));
     }
+
     first_missing_line(shown, &output).map_or(Ok(()), |line| Err(format!("`{line}` is not in the output:\n{output}")))
 }
 

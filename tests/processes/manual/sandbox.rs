@@ -38,22 +38,28 @@ impl Sandbox {
         for folder in [".bin", ".logs"] {
             fs::create_dir(sandbox.path().join(folder)).unwrap();
         }
+
         std::os::unix::fs::symlink(root().join("examples"), sandbox.path().join("examples")).unwrap();
         let status = format!("write-out = \"%{{stderr}}{STATUS_MARKER}%{{http_code}}]\\n\"");
         fs::write(sandbox.path().join(".curlrc"), format!("silent\nshow-error\nnoproxy = \"*\"\n{status}\n")).unwrap();
+
         let server = nats_server().display().to_string();
         let port = sandbox.ports().get(4222);
         let configured = format!("case \"$*\" in *-c*) exec '{server}' \"$@\" ;; esac");
         let plain = format!("exec '{server}' -a 127.0.0.1 -p {port} -sd nats/.data/plain \"$@\"");
+
         sandbox.shim("nats-server", &format!("{configured}\n{plain}"));
         sandbox.shim("nats-ring", &format!("exec '{}' \"$@\"", env!("CARGO_BIN_EXE_nats-ring")));
+
         let examples = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples");
         let run_example = format!("'run --example counter') exec '{}/counter' ;;", examples.display());
         let unknown = "*) echo \"the test does not know 'cargo $*'\" >&2; exit 99 ;;";
+
         sandbox.shim(
             "cargo",
             &format!("case \"$*\" in\n'build --locked --bin nats-ring'*) ;;\n{run_example}\n{unknown}\nesac"),
         );
+
         sandbox
     }
 
@@ -91,8 +97,10 @@ impl Sandbox {
         command.env("PATH", path).env("HOME", self.path()).env("CURL_HOME", self.path());
         command.env("NO_COLOR", "1").env("NATS_URL", &nats).env("NATS_RING_NATS", &nats);
         command.env_remove("XDG_CONFIG_HOME").env_remove("CARGO").env_remove("MAKEFLAGS").env_remove("MAKELEVEL");
+
         let output = OpenOptions::new().create(true).append(true).open(self.path().join(".logs").join(log)).unwrap();
         command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output).process_group(0);
+
         let child = command.spawn().unwrap_or_else(|error| panic!("`{line}`: {error}"));
         self.processes.push(Process { line: line.to_owned(), child, log: log.to_owned() });
     }
@@ -115,6 +123,7 @@ impl Sandbox {
                 self.processes.remove(position);
                 return status;
             }
+
             assert!(started.elapsed() < STEP_LIMIT, "`{line}` is still running after {STEP_LIMIT:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -151,6 +160,7 @@ impl Drop for Sandbox {
                 eprintln!("---- log of {name}\n{}", self.log(&name));
             }
         }
+
         for process in self.processes.iter_mut().rev() {
             // Fails only if the command has already exited.
             let _ = kill_process_group(Pid::from_child(&process.child), Signal::KILL);

@@ -37,6 +37,7 @@ async fn a_renewed_creds_file_is_used_when_the_old_jwt_expires() {
 async fn a_websocket_url_is_rejected_by_name_before_anything_is_sent() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
+
     for scheme in ["ws", "wss"] {
         let url = format!("{scheme}://ring:s3cr3t@{}", listener.local_addr().unwrap());
         for command in [&["--http", ":0", "--wait", "0s"][..], &["get", "k"]] {
@@ -45,6 +46,7 @@ async fn a_websocket_url_is_rejected_by_name_before_anything_is_sent() {
             assert!(!output.contains("s3cr3t"), "{output}");
         }
     }
+
     assert!(listener.accept().is_err(), "the program connected");
 }
 
@@ -53,17 +55,21 @@ async fn nodes_and_commands_at_a_leaf_use_the_domain_in_the_url() {
     let store = tempfile::tempdir().unwrap();
     let port = free_ports(1)[0];
     let start = |extra| NatsServer::start_with(ServerOptions { jetstream: false, extra, ..ServerOptions::default() });
+
     let hub = start(format!(
         "jetstream {{ store_dir: {:?}, domain: hub }}\nleafnodes {{ listen: \"127.0.0.1:{port}\" }}",
         store.path()
     ));
+
     let leaf = start(format!("server_name: leaf\nleafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{port}\" }}] }}"));
     let hub_url = format!("{}?domain=hub", hub.url());
     let leaf_url = format!("{}?domain=hub", leaf.url());
     let nodes = [node("node-1", &leaf_url, &["--journal", "1h"]), node("node-2", &hub_url, &[])];
+
     wait_replicated(&nodes.each_ref(), 2).await;
     set(&nodes[0], "k", "v").await;
     wait_value(&nodes[1], "k", "v").await;
+
     for (command, expected) in [(&["status", "--check"][..], "2 active"), (&["journal"], "node-1")] {
         eventually(LIMIT, &format!("{command:?} works at the leaf"), || async {
             let (code, output) = run(&leaf_url, command).await;
@@ -71,6 +77,7 @@ async fn nodes_and_commands_at_a_leaf_use_the_domain_in_the_url() {
         })
         .await;
     }
+
     let (code, output) = run(&leaf.url(), &["status"]).await;
     assert!(code == Some(3) && output.contains("?domain="), "{code:?} {output}");
 }
@@ -83,6 +90,7 @@ async fn connection_names(monitors: &[u16]) -> Result<Vec<String>, String> {
         let connections = listed["connections"].as_array().unwrap().iter();
         names.extend(connections.filter_map(|connection| connection["name"].as_str().map(str::to_owned)));
     }
+
     names.sort();
     Ok(names)
 }
@@ -133,6 +141,7 @@ async fn forward(mut client: TcpStream, port: u16, mut refuse: watch::Receiver<b
     let mut connect = Vec::new();
     let (mut from_server, mut to_server) = server.split();
     let (mut from_client, mut to_client) = client.split();
+
     let upstream = async {
         while !connect.contains(&b'\n') && from_client.read_buf(&mut connect).await? > 0 {}
         let is_listener = String::from_utf8_lossy(&connect).contains(" requests\"");
@@ -145,6 +154,7 @@ async fn forward(mut client: TcpStream, port: u16, mut refuse: watch::Receiver<b
             } => copied,
         }
     };
+
     tokio::select! {
         copied = upstream => copied.map(drop),
         copied = tokio::io::copy(&mut from_server, &mut to_client) => copied.map(drop),

@@ -25,14 +25,18 @@ async fn a_joining_node_gets_replicas_within_the_accounts_max_payload() {
     let server = ReloadableServer::start(&account("max_payload: 64KB"));
     let first = node("node-1", &server.url(), &[]);
     let entries = entries(24, 40_000);
+
     for (key, value) in &entries {
         set(&first, key, value).await;
     }
+
     let second = node("node-2", &server.url(), &[]);
     wait_replicated(&[&first, &second], 2).await;
+
     for (key, value) in &entries {
         wait_value(&second, key, value).await;
     }
+
     let too_large = "v".repeat(70_000);
     let answer = Http::new().post(&first.url("/set").await, &json!({ "key": "k", "value": too_large })).await.unwrap();
     assert_eq!(answer.status, 413, "{}", answer.text());
@@ -45,12 +49,15 @@ async fn values_above_a_lowered_max_payload_are_replicated_handed_off_and_read()
         let server = ReloadableServer::start("");
         let first = node("node-1", &server.url(), &["--replicas", &replicas.to_string()]);
         let entries = entries(12, 100_000);
+
         for (key, value) in &entries {
             set(&first, key, value).await;
         }
+
         server.reload("max_payload: 64KB").await;
         let second = node("node-2", &server.url(), &[]);
         wait_replicated(&[&first, &second], replicas).await;
+
         for (key, value) in &entries {
             wait_value(&first, key, value).await;
             wait_value(&second, key, value).await;
@@ -68,15 +75,18 @@ async fn a_connection_follows_max_payload_down_and_up_again() {
         let server = ReloadableServer::start(&original);
         let connection = Connection::open(&server.server.connect_options()).await.unwrap();
         let bus = NatsBus::new(connection.clone());
+
         let wait_limit = async |bytes: usize| {
             eventually(LIMIT, &format!("the limit is {bytes}"), || async {
                 // A lower limit shows only when a message exceeds it.
                 let payload = vec![0; 100_000].into();
                 let _ = bus.publish(Message { subject: "large".to_owned(), payload, ..Message::default() }).await;
+
                 if connection.max_payload() == bytes { Ok(()) } else { Err(connection.max_payload()) }
             })
             .await;
         };
+
         wait_limit(256 * 1024).await;
         server.reload(&lowered).await;
         wait_limit(64 * 1024).await;
@@ -90,14 +100,17 @@ async fn a_reply_subject_near_the_control_line_limit_disconnects_no_node() {
     let server = ReloadableServer::start("");
     let nodes = ["node-1", "node-2"].map(|name| node(name, &server.url(), &[]));
     wait_replicated(&nodes.each_ref(), 2).await;
+
     let client = async_nats::connect(server.url()).await.unwrap();
     let mut responses = client.subscribe("reply.*").await.unwrap();
     let requests = 32;
+
     for number in 0..requests {
         let reply = format!("reply.{number:0>4061}");
         let body = json!({ "key": format!("k{number}"), "value": 1 }).to_string();
         client.publish_with_reply("cache-platform.set", reply, body.into()).await.unwrap();
     }
+
     // A request that is too long to be forwarded gets an error.
     let all = tokio::time::timeout(LIMIT, responses.by_ref().take(requests).count()).await;
     assert_eq!((all, server.logged("maximum control line exceeded")), (Ok(requests), 0));

@@ -31,6 +31,7 @@ fn node(name: &str, url: &str, more: &[&str]) -> NodeProcess {
     let mut command = program();
     command.args(["--node", name, "--nats", url, "--http", ":0", "--lease", "12s"]);
     command.args(["--partitions", &PARTITIONS.to_string()]).args(more);
+
     NodeProcess::spawn_command(name, command)
 }
 
@@ -39,6 +40,7 @@ async fn run(url: &str, arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = tokio::process::Command::from(program());
     let output = command.args(arguments).args(["--nats", url]).kill_on_drop(true).output();
     let output = tokio::time::timeout(LIMIT, output).await.unwrap().unwrap();
+
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
@@ -60,10 +62,12 @@ impl ReloadableServer {
     fn start(lines: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("lines.conf"), lines).unwrap();
+
         // An included path is relative to the server's own temporary directory.
         let included = PathBuf::from("..").join(folder.path().file_name().unwrap()).join("lines.conf");
         let extra = format!("include {included:?}");
         let log = Some(folder.path().join("log"));
+
         Self { server: NatsServer::start_with(ServerOptions { extra, log, ..ServerOptions::default() }), folder }
     }
 
@@ -96,6 +100,7 @@ async fn wait_replicated(nodes: &[&NodeProcess], replicas: usize) {
             let owned = partitions.iter().filter(|partition| partition["owner"] == *node.name).count();
             let is_replicated = |partition: &Value| partition["replicas"].as_array().unwrap().len() == replicas;
             let is_done = owned == PARTITIONS / nodes.len() && partitions.iter().all(is_replicated);
+
             if is_done { Ok(()) } else { Err(ring.to_string()) }
         })
         .await;
@@ -130,6 +135,7 @@ async fn wait_plain_write(client: &async_nats::Client, subject: &str) {
         let request = async_nats::Request::new().payload(body.into()).timeout(Some(Duration::from_secs(2)));
         let response = client.send_request(subject.to_owned(), request).await.map_err(|error| error.to_string())?;
         let response: Value = serde_json::from_slice(&response.payload).unwrap();
+
         if response["success"] == true { Ok(()) } else { Err(response.to_string()) }
     })
     .await;

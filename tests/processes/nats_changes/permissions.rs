@@ -37,10 +37,12 @@ async fn wait_unreachable(node: &NodeProcess, server: &ReloadableServer) {
                 && alert["node"] == *node.name
                 && alert["resolved_seconds_ago"].is_null()
         });
+
         let is_unready = ready.status == 503 && ready.text().contains("unreachable over NATS");
         if is_unready && is_raised { Ok(()) } else { Err(format!("{} {alerts}", ready.text())) }
     })
     .await;
+
     eventually(LIMIT, "status --check fails", || async {
         let (code, output) = run(&server.url(), &["status", "--check", "--timeout", "2s"]).await;
         let names_node = output.contains(&format!("node {} is unreachable over NATS", node.name));
@@ -52,14 +54,18 @@ async fn wait_unreachable(node: &NodeProcess, server: &ReloadableServer) {
 /// Waits until the nodes serve every partition, over HTTP and to plain clients.
 async fn wait_recovered(nodes: &[&NodeProcess], server: &ReloadableServer) {
     wait_replicated(nodes, nodes.len()).await;
+
     for (number, node) in (0..30).zip(nodes.iter().cycle()) {
         set(node, &format!("k{number}"), "v").await;
     }
+
     let client = async_nats::connect(server.url()).await.unwrap();
     wait_plain_write(&client, "cache-platform.set").await;
+
     for partition in 0..PARTITIONS {
         wait_plain_write(&client, &format!("cache-platform.p.{partition}.set")).await;
     }
+
     eventually(LIMIT, "status --check passes", || async {
         let (code, output) = run(&server.url(), &["status", "--check"]).await;
         if code == Some(0) { Ok(()) } else { Err(output) }
@@ -117,10 +123,12 @@ async fn a_node_that_may_not_publish_to_another_is_unready_and_recovers() {
     let nodes = [node("node-1", &server.url(), &[]), restricted_node("node-2", &server)];
     wait_replicated(&nodes.each_ref(), 2).await;
     server.reload(&deny("publish", "cache-platform.node.node-1.>")).await;
+
     // Some of these keys belong to node-1.
     let keys = nodes[1].url("/v1/keys/k").await;
     let reads = (0..30).map(|number| format!("{keys}{number}"));
     let reads = tokio::spawn(futures::future::join_all(reads.map(|url| async move { Http::new().get(&url).await })));
+
     wait_unreachable(&nodes[1], &server).await;
     reads.abort();
     server.reload(&allow_all()).await;
@@ -143,15 +151,18 @@ async fn a_node_on_supplied_clients_is_unready_without_its_subjects_and_recovers
         let options = async_nats::ConnectOptions::with_user_and_password("node".to_owned(), "node".to_owned());
         options.connect(server.url()).await.unwrap()
     };
+
     let connections = Connections::from_clients(client().await, client().await).await.unwrap();
     let builder = NodeBuilder::new(connections, RingName::new("shop").unwrap(), NodeName::new("node-1").unwrap());
     let node = CacheNode::start(builder, 16 << 20).await.unwrap();
+
     server.reload(&deny("subscribe", "shop.>")).await;
     eventually(LIMIT, "the node is unreachable", || async {
         let reason = node.ring().status().not_ready.unwrap_or_default();
         if reason.contains("unreachable over NATS") { Ok(()) } else { Err(reason) }
     })
     .await;
+
     server.reload(&allow_all()).await;
     wait_plain_write(&async_nats::connect(server.url()).await.unwrap(), "shop.set").await;
     tokio::time::timeout(LIMIT, node.ring().ready()).await.unwrap().unwrap();

@@ -57,6 +57,7 @@ impl Claims {
         let begun_by = vec![0; count];
         let begun = HashSet::new();
         let keepers = vec![None; count];
+
         Self {
             claims,
             offered,
@@ -152,6 +153,7 @@ impl Claims {
     fn begins_unowned(&mut self, partition: PartitionId, epoch: Epoch, leases: &Leases) {
         let keeper = &mut self.keepers[partition.index()];
         keeper.take_if(|keeper| keeper.failures >= RESUME_ATTEMPTS || leases.is_live(&keeper.id) != Some(true));
+
         if keeper.is_none() {
             self.forsaken[partition.index()] = epoch;
         }
@@ -161,19 +163,24 @@ impl Claims {
     pub(crate) fn wrote(&mut self, partition: PartitionId, claim: Claim, leases: &Leases) -> Held {
         self.written += 1;
         let before = self.claims[partition.index()].replace(claim.clone());
+
         if self.is_put_back(claim.generation) {
             return Ok(());
         }
+
         let Some(before) = before.filter(|before| before.generation == claim.generation) else {
             return Ok(());
         };
+
         if claim.state == ClaimState::Released {
             if let Some(keeper) = &mut self.keepers[partition.index()] {
                 keeper.failures += u32::from(keeper.id == claim.owner);
             }
+
             let own = before.holder() == Some(&claim.owner) && before.epoch == claim.epoch;
             return ensure(own, HANDS, || format!("partition {partition}: {before:?} is released as {claim:?}"));
         }
+
         // The owner is recording a new in-sync set, or that the previous owner's state is no longer needed.
         if claim.epoch == before.epoch && before.holder() == Some(&claim.owner) && !claim.replicas.is_empty() {
             let confirms = (before.replicas.len(), claim.replicas.len()) == (2, 1);
@@ -181,23 +188,29 @@ impl Claims {
                 format!("partition {partition}: {claim:?} after {before:?}")
             });
         }
+
         ensure(claim.epoch == before.epoch.next(), GROW, || {
             format!("partition {partition}: epoch {} after {}", claim.epoch, before.epoch)
         })?;
+
         let Some(holder) = before.holder() else {
             self.begins_unowned(partition, claim.epoch, leases);
             return Ok(());
         };
+
         let gone = leases.is_live(holder) != Some(true);
         if !gone {
             self.keepers[partition.index()] = Some(Keeper { id: holder.clone(), failures: 0 });
         }
+
         if *holder == claim.owner {
             return Ok(());
         }
+
         if gone {
             self.begins_unowned(partition, claim.epoch, leases);
         }
+
         let offer = (partition, before.epoch, holder.clone(), claim.owner.node.clone());
         ensure(gone || self.offered.contains(&offer), HANDS, || {
             format!("partition {partition}: {} takes epoch {} from {holder}, which lives", claim.owner, claim.epoch)
@@ -216,9 +229,11 @@ impl Claims {
     /// generations or rings.
     pub(crate) fn executed(&self, partition: PartitionId, node: &NodeName, token: &FencingToken) -> Held {
         let Some(claim) = self.claims.get(partition.index()).and_then(Option::as_ref) else { return Ok(()) };
+
         let by = NodeId { node: node.clone(), incarnation: token.incarnation };
         let named = claim.epoch == token.epoch && claim.holder() == Some(&by);
         let same = claim.generation == token.generation && !self.is_of_another_ring(token);
+
         ensure(named || !same, NAMED, || {
             format!("partition {partition}: {by} executes at epoch {}, while the claim is {claim:?}", token.epoch)
         })
@@ -239,6 +254,7 @@ mod tests {
         let generation = Generation::new(1);
         let epoch = Epoch::new(epoch);
         let replicas = vec![owner.clone()];
+
         Claim { generation, epoch, owner, replicas, state: ClaimState::Held }
     }
 
@@ -258,6 +274,7 @@ mod tests {
         let mut claims = Claims::new(1, false);
         let leases = Leases::default();
         let mut of_two = claim(3);
+
         of_two.replicas.push(NodeId { node: NodeName::new("n2").unwrap(), ..of_two.owner.clone() });
         claims.wrote(P, of_two.clone(), &leases).unwrap();
         claims.wrote(P, claim(3), &leases).unwrap();
@@ -269,9 +286,11 @@ mod tests {
         let mut claims = Claims::new(1, true);
         claims.note_begin(P, &claim(3), 1);
         assert!(claims.has_begun(P, 1));
+
         claims.forget();
         claims.note_begin(P, &claim(3), 2);
         assert!(!claims.has_begun(P, 2));
+
         claims.note_begin(P, &claim(4), 3);
         assert!(claims.has_begun(P, 3));
     }
@@ -282,10 +301,12 @@ mod tests {
         let leases = Leases::default();
         let mut of_two = claim(3);
         let other = NodeId { node: NodeName::new("n2").unwrap(), ..of_two.owner.clone() };
+
         of_two.replicas.push(other);
         claims.wrote(P, of_two.clone(), &leases).unwrap();
         claims.forget();
         assert!(!claims.is_a_set_lost(&leases));
+
         claims.finds(P, of_two);
         assert!(claims.is_a_set_lost(&leases));
     }
@@ -296,15 +317,18 @@ mod tests {
         let leases = Leases::default();
         let [before, now] = [1, 2].map(Uuid::from_u128);
         let generation = Generation::new(1);
+
         claims.goes_on(before, generation);
         claims.forget();
         claims.goes_on(now, generation);
         claims.wrote(P, claim(1), &leases).unwrap();
+
         let executed = |ring: Uuid| {
             let Claim { owner, .. } = claim(1);
             let token = FencingToken { ring, generation, epoch: Epoch::new(2), incarnation: owner.incarnation };
             claims.executed(P, &owner.node, &token).map_err(|broken| broken.invariant)
         };
+
         assert_eq!(executed(before), Ok(()));
         assert_eq!(executed(now), Err(NAMED));
     }

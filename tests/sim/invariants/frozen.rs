@@ -18,6 +18,7 @@ impl Frozen {
     pub(super) fn process(&mut self, of: &NodeProcess, change: ProcessChange, at: Duration) {
         self.before = self.until(at);
         self.since = at;
+
         match change {
             ProcessChange::Paused => _ = self.processes.insert(of.clone()),
             ProcessChange::Resumed | ProcessChange::Crashed => _ = self.processes.remove(of),

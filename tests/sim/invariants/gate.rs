@@ -96,6 +96,7 @@ impl Gates {
     /// executed in time and been answered late.
     pub(crate) fn executes_suspended(&mut self, by: &NodeProcess, request: Option<DedupInfo>, replaced: bool) {
         self.executed_suspended += 1;
+
         if let Some(first) = request.filter(|once| replaced && !once.again) {
             self.replaced.insert((by.clone(), first.id));
         }
@@ -135,12 +136,14 @@ impl Gates {
         let reply = message.reply.as_ref().filter(|_| message.subject.ends_with(".call"));
         let Some(call) = reply.and_then(|reply| self.calls.get_mut(reply)) else { return Ok(()) };
         let Ok((head, _)) = open::<CallHead>(&message.payload) else { return Ok(()) };
+
         call.sent_for.insert(head.hops, head.epoch);
         call.is_together = head.operation == TOGETHER;
         call.named = head.once.map(|once| once.id).or(call.named);
         ensure(head.hops <= MAX_HOPS, HOPS, || {
             format!("{} is passed on for the {}th time", message.subject, head.hops)
         })?;
+
         let before = head.hops.checked_sub(1).and_then(|hops| call.sent_for.get(&hops));
         ensure(before.is_none_or(|before| *before <= head.epoch), ONWARDS, || {
             format!("{} for epoch {}, after epoch {before:?} was known", message.subject, head.epoch)
@@ -153,17 +156,22 @@ impl Gates {
             let is_plain_read = message.subject.ends_with(".get");
             self.calls.entry(reply.clone()).or_default().is_plain_read |= is_plain_read;
         }
+
         self.goes_onwards(message)?;
         let Some(by) = by.filter(|_| self.calls.contains_key(&message.subject) && is_result(message)) else {
             return Ok(());
         };
+
         let is_together = self.calls.get(&message.subject).is_some_and(|call| call.is_together);
         ensure(is_together || self.may_go_on(by, local), ANSWERS, || {
             format!("{by} at {local:?} of its clock, its last heartbeat was sent at {:?}", self.beats.get(by))
         })?;
+
         let Some(call) = self.calls.get_mut(&message.subject) else { return Ok(()) };
+
         let replaced = call.named.filter(|id| self.replaced.contains(&(by.clone(), *id)));
         ensure(replaced.is_none(), REPLACED, || format!("{by} at {local:?} of its clock: {replaced:?}"))?;
+
         let first = !std::mem::replace(&mut call.answered, true);
         let may_be_again = self.duplicates || call.is_plain_read;
         ensure(first || may_be_again, ONCE, || format!("{by} answers {} again", message.subject))
@@ -201,6 +209,7 @@ mod tests {
         let by = NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 };
         let epoch = Epoch::new(2);
         let id = RequestId::generate(&RandomSource::seeded(1));
+
         let call = CallHead {
             partition: PartitionId::new(0),
             epoch,
@@ -212,20 +221,24 @@ mod tests {
             trace: None,
             once: Some(DedupHead { id, age_ms: 0 }),
         };
+
         let message = |subject: &str, reply: Option<&str>, payload| Message {
             subject: subject.to_owned(),
             reply: reply.map(str::to_owned),
             payload,
             ..Message::default()
         };
+
         let asked = message("ring.node.n1.1-a.call", Some("_INBOX.1"), seal(&call, b"v").unwrap());
         let executed = ReplyHead::Ok { node: by.node.clone(), epoch };
         let answer = message("_INBOX.1", None, seal(&executed, b"").unwrap());
         let mut gates = Gates::new(ACT, true);
         let suspended = Time::ZERO + ACT;
+
         gates.beat(&by, Time::ZERO);
         gates.published(None, suspended, &asked)?;
         gates.executes_suspended(&by, Some(DedupInfo { id, first_sent: Time::ZERO, again }), true);
+
         gates.published(Some(&by), suspended, &answer)
     }
 

@@ -42,9 +42,11 @@ impl Grants {
     pub(crate) fn given(&mut self, process: ProcessId, grant: &Grant) -> Held {
         let known = self.given.entry(grant.partition).or_default();
         known.retain(|(by, grant)| *by != process && grant.is_current());
+
         let of_another = |other: &Grant| self.forgot && other.token.ring != grant.token.ring;
         let other = known.iter().find(|(_, other)| !of_another(other)).map(|(by, other)| (*by, other.epoch()));
         known.push((process, grant.clone()));
+
         ensure(other.is_none(), ONE_GRANT, || {
             let partition = grant.partition;
             let epoch = grant.epoch();

@@ -52,19 +52,23 @@ impl Hooks {
         (ring, term): (Option<Uuid>, Term),
     ) -> Held {
         let place = self.places.entry((process, partition)).or_default();
+
         // Forget another ring's releases, and its failed `on_own` calls, which are released without a hook. A partition
         // still owned in that ring must be released first.
         if ring.is_some() && place.ring != ring && !matches!(place.calls, Calls::Owned { ok: true, .. }) {
             (place.ring, place.calls) = (ring, Calls::None);
         }
+
         let how = |place: &Place| format!("partition {partition}: {hook:?} at {term} after {place:?}");
         ensure(place.running.is_none(), OVERLAP, || how(place))?;
         ensure(alternates(place.calls, hook, term), ALTERNATE, || how(place))?;
+
         match hook {
             Hook::Own => place.calls = Calls::Owned { term, ok: false },
             Hook::Release(_) => place.calls = Calls::Released { term },
             Hook::Snapshot | Hook::Restore | Hook::Discard => {}
         }
+
         place.running = Some(hook);
         Ok(())
     }
@@ -75,6 +79,7 @@ impl Hooks {
         if let (Some(Hook::Own), Calls::Owned { ok, .. }) = (place.running, &mut place.calls) {
             *ok = success;
         }
+
         (place.running, place.ended) = (None, Some(at));
     }
 

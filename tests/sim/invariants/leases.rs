@@ -114,6 +114,7 @@ impl Leases {
             ProcessChange::Wedged => health.wedged = true,
             ProcessChange::Unwedged => health.wedged = false,
         }
+
         health.stopped = at;
         health.ill = at;
     }
@@ -187,20 +188,25 @@ impl Leases {
     ) -> Held {
         let by = &write.by;
         let before = self.written.get(node).cloned();
+
         // A write that matched a reused revision is exempt, but later writes are checked against it.
         let meant = before.as_ref().filter(|before| !before.is_met_by_chance(write));
         let held = meant.filter(|before| !self.is_given_up(before, &lease, write)).map_or(Ok(()), |before| {
             follows(before, &lease, at)?;
+
             if lease.state == LeaseState::Evicted {
                 self.outage.evicted(node, before.lease.lease_ms, (write, self.stopped_at(by)))?;
             }
+
             self.is_reachable(before, &lease, write)?;
             self.is_not_evicted_in_health(node, before, &lease, at)
         });
+
         let ended = lease.state != LeaseState::Live;
         let holder = before.filter(|_| ended).map_or_else(|| by.clone(), |before| before.by);
         self.evictions += u32::from(lease.state == LeaseState::Evicted);
         self.written.insert(node.clone(), Written { lease, revision, at, by: holder });
+
         held
     }
 
@@ -211,6 +217,7 @@ impl Leases {
         let dead = health.is_none_or(|health| !health.runs || health.number != write.by.number);
         let same = before.lease.incarnation == after.incarnation && before.lease.state == LeaseState::Live;
         let withdraws = health.is_some_and(|health| health.withdrawn || health.rejoined >= Some(write.sent_at));
+
         (dead || withdraws) && same && before.by == write.by && after.state == LeaseState::Evicted
     }
 
@@ -221,6 +228,7 @@ impl Leases {
         let Some((since, stopped)) = health.and_then(|health| Some((health.unreachable?, health.stopped))) else {
             return Ok(());
         };
+
         let half = Duration::from_millis(before.lease.lease_ms).mul_f64(FASTEST + 0.005) / 2;
         ensure(!renews || write.sent_at <= since.max(stopped) + half, REACHABLE, || {
             format!("{} renews with a heartbeat sent at {:?}, unreachable since {since:?}", write.by, write.sent_at)
@@ -232,13 +240,16 @@ impl Leases {
         let evicted = before.lease.state == LeaseState::Live && after.state == LeaseState::Evicted;
         let health = self.health.get(node).copied().unwrap_or_default();
         let lives = health.number == before.by.number && !health.is_ill();
+
         if !evicted || !lives || self.store_ill {
             return Ok(());
         }
+
         // Allow one full lease of health, plus time for a heartbeat in flight or awaiting retry.
         let lease = Duration::from_millis(before.lease.lease_ms);
         let slow_until = self.slow_until.get(node).map_or(Duration::ZERO, |until| at.min(*until));
         let well_since = health.ill.max(slow_until).max(self.store_was_ill) + BLIND;
+
         ensure(at < well_since + lease.mul_f64(FASTEST) + lease / 2, HEALTHY, || {
             format!("{node} (start {}) is evicted at {at:?}, well since {well_since:?}", before.lease.incarnation.start)
         })
@@ -252,11 +263,14 @@ fn follows(before: &Written, after: &Lease, at: Duration) -> Held {
     let Incarnation { start: was, .. } = old.incarnation;
     let is = after.incarnation.start;
     let same = old.incarnation == after.incarnation;
+
     ensure(!same || old.state == LeaseState::Live, FOLLOWS, || format!("{old:?} is followed by {after:?}"))?;
     ensure(same || is > was, FOLLOWS, || format!("start number {is} after {was}"))?;
+
     let taken = old.state == LeaseState::Live && (!same || after.state == LeaseState::Evicted);
     let silent = at.saturating_sub(*written);
     let least = Duration::from_millis(old.lease_ms).div_f64(FASTEST + 0.001);
+
     ensure(!taken || silent >= least, FOLLOWS, || format!("{old:?} is ended as {after:?} after {silent:?} of silence"))
 }
 
@@ -274,6 +288,7 @@ mod tests {
         let by = NodeProcess { node: NodeName::new("n1").unwrap(), number: 1 };
         let incarnation = Incarnation { start: 1, id: Uuid::from_u128(life) };
         let lease = Lease { incarnation, state: LeaseState::Live, beat: 0, lease_ms: 2000, resumed: None };
+
         let write = ObservedWrite {
             number: 1,
             by: by.clone(),
@@ -284,6 +299,7 @@ mod tests {
             sent_at: Duration::from_secs(sent),
             sent_local: Time::ZERO,
         };
+
         leases.wrote(&by.node, lease, (&write, Revision(revision)), Duration::from_secs(taken))
     }
 
@@ -294,6 +310,7 @@ mod tests {
         writes(&mut leases, 1, [1, 1], [0, 38]).unwrap();
         leases.forget(Duration::from_secs(2));
         writes(&mut leases, 2, [5, 6], [0, 38]).unwrap();
+
         writes(&mut leases, 1, [sent, 7], [expected, 39]).map_err(|broken| broken.invariant)
     }
 
@@ -301,6 +318,7 @@ mod tests {
     fn a_heartbeat_unaware_of_a_rollback_may_match_a_reused_revision() {
         assert_eq!(former_life_beats(1, 38), Ok(()));
         assert_eq!(former_life_beats(3, 38), Ok(()));
+
         // Sent after the new lease existed, or expecting a different revision.
         assert_eq!(former_life_beats(7, 38), Err(FOLLOWS));
         assert_eq!(former_life_beats(3, 37), Err(FOLLOWS));

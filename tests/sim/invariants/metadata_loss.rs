@@ -67,6 +67,7 @@ impl Recalled {
     /// Checks the partition's owner in a later generation.
     pub(super) fn owned(&mut self, partition: PartitionId, held: impl Fn(&Bytes) -> Option<Version>) -> Held {
         let Some(Expected { entries, members, .. }) = self.expected.remove(&partition) else { return Ok(()) };
+
         self.regained += 1;
         let lacking = entries.iter().find(|(key, version)| held(key).is_none_or(|held| held < **version));
         ensure(lacking.is_none(), OUTLIVES, || {

@@ -133,6 +133,7 @@ impl Judge {
         let partitions = scenario.partitions;
         let act = scenario.timing.act();
         let seen_in_time = scenario.watch_lag + scenario.timing.beat() < scenario.timing.lease / 2;
+
         Self {
             // Gates close after 3/4 of a lease; the rest allows for slow clocks.
             owners: Owners::new(partitions, act * 4 / 3),
@@ -200,17 +201,21 @@ impl Judge {
         if self.claims.is_of_another_ring(token) {
             self.register.executed_elsewhere(partition);
         }
+
         self.register.executed(partition, Term::from(token));
+
         if self.gates.is_suspended(of, local) {
             // For a suspended node, the gate is checked on the response.
             let replaced = self.owners.is_replaced(partition, token);
             self.gates.executes_suspended(of, request, replaced);
             return self.hooks.served(process, partition, Term::from(token));
         }
+
         self.owners.executed(partition, token, at)?;
         self.hooks.served(process, partition, Term::from(token))?;
         self.gates.executes(of, local)?;
         self.leases.executed(&NodeId { node: of.node.clone(), incarnation: token.incarnation })?;
+
         self.claims.executed(partition, &of.node, token)
     }
 
@@ -223,11 +228,14 @@ impl Judge {
     ) -> Held {
         if let Some(copies) = &mut self.copies {
             self.register.begins((process, partition), term, copies.began(partition, term.epoch));
+
             if let Some(kept) = copies.owned(partition, term, of)? {
                 self.register.kept(partition, term.epoch, kept);
             }
+
             return Ok(());
         }
+
         let began_empty = self.register.owned(process, partition, term);
         let forsaken = self.claims.was_forsaken(partition, term.epoch);
         ensure(!began_empty || forsaken, register::NO_LOSS, || {
@@ -248,6 +256,7 @@ impl Judge {
                 if let Some(Key::Lease(node)) = Key::parse(key) {
                     self.leases.removed(&node);
                 }
+
                 Ok(())
             }
             Observed::Store(change) => {
@@ -259,6 +268,7 @@ impl Judge {
                 self.sizes.forget(at);
                 self.copies.iter_mut().for_each(Copies::store_went_back);
                 self.plans.latest = None;
+
                 Ok(())
             }
             Observed::Connection { of, link, heartbeat } => {
@@ -276,16 +286,19 @@ impl Judge {
                 if let Some((Key::Own(partition), Record::Own(claim))) = self.decoded_own(write) {
                     self.sizes.seen(partition, &claim, (false, at));
                 }
+
                 // A cheap filter, to avoid decoding every heartbeat.
                 let leaves = write.key.starts_with("lease.") && write.value.windows(4).any(|part| part == b"left");
                 if leaves && let Some((Key::Lease(_), Record::Lease(lease))) = decoded(write) {
                     self.leases.sent(&write.by, &lease);
                     self.grants.lease_released(lease.incarnation)?;
                 }
+
                 Ok(())
             }
             Observed::Answered { write, outcome: Ok(_), local } if write.key.starts_with("own.") => {
                 let stopped = self.leases.stopped_at(&write.by) >= write.sent_at;
+
                 // Decode last, because most writes do not begin an epoch.
                 let begins = || match Key::parse(&write.key) {
                     Some(Key::Own(partition)) if self.claims.has_begun(partition, write.number) => {
@@ -294,6 +307,7 @@ impl Judge {
                     }
                     _ => false,
                 };
+
                 if stopped || !begins() { Ok(()) } else { self.gates.claimed(write, *local) }
             }
             Observed::Process { of, change } => {
@@ -321,16 +335,20 @@ impl Judge {
             self.sizes.seen(partition, &claim, (true, at));
             let written = Written { claim: &claim, expected: write.expected, revision };
             let came = copies.wrote(partition, &written, (&self.leases, self.plans.latest.as_ref()))?;
+
             if came == Came::TakenOver {
                 self.register.taken_over(partition);
             }
+
             if came == Came::Empty && self.keeps_quorum_writes {
                 self.register.has_no_quorum_write(partition)?;
             }
         }
+
         if self.saturation.is_some() {
             Saturation::claimed(partition, &claim)?;
         }
+
         self.claims.wrote(partition, claim, &self.leases)
     }
 
@@ -340,13 +358,16 @@ impl Judge {
             (Key::Lease(node), Record::Lease(lease)) => {
                 if lease.state == LeaseState::Live && node == write.by.node {
                     self.gates.beat(&write.by, write.sent_local);
+
                     if let Some(copies) = &mut self.copies {
                         copies.is(NodeId { node: node.clone(), incarnation: lease.incarnation }, &write.by);
                     }
                 }
+
                 if let (LeaseState::Evicted, Some(copies)) = (lease.state, &mut self.copies) {
                     copies.evicted(&NodeId { node: node.clone(), incarnation: lease.incarnation });
                 }
+
                 self.leases.wrote(&node, lease, (write, revision), at)
             }
             (Key::Own(partition), Record::Own(claim)) => {
@@ -358,6 +379,7 @@ impl Judge {
             (Key::Plan, Record::Plan(plan)) => {
                 self.plans.keeps_who_lives(&plan, |id| self.leases.is_live(id) == Some(true))?;
                 self.sizes.planned(&plan, at);
+
                 let holder = |p: usize| self.claims.holder(PartitionId::new(u16::try_from(p).unwrap_or(0)));
                 self.plans.wrote(plan, holder, (self.calm, write.sent_at))
             }
@@ -365,12 +387,14 @@ impl Judge {
                 self.claims.goes_on(meta.nonce, meta.generation);
                 self.leases.begins_anew(at);
                 self.plans.input_changed(at);
+
                 Ok(())
             }
             (key, record) => {
                 if let (Key::Member(node), Record::Member(member)) = (key, record) {
                     self.plans.announced(&node, &member);
                 }
+
                 self.plans.input_changed(at);
                 Ok(())
             }
@@ -382,10 +406,12 @@ impl Judge {
         if !switch && !message.subject.ends_with(".offer") {
             return;
         }
+
         let to = message.subject.split('.').nth(2).and_then(|token| NodeName::new(token).ok());
         if let (true, Some(to), Ok((offer, _))) = (switch, &to, open::<SwitchHead>(&message.payload)) {
             self.claims.offered(offer.partition, offer.epoch, offer.from, to.clone());
         }
+
         if let (false, Some(to), Ok((offer, _))) = (switch, to, open::<OfferHead>(&message.payload)) {
             self.claims.offered(offer.partition, offer.epoch, offer.from, to);
         }

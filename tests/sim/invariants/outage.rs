@@ -39,6 +39,7 @@ impl Outage {
     fn set(&mut self, which: usize, away: bool, at: Duration) {
         let was = self.away.contains(&true);
         self.away[which] = away;
+
         let is = self.away.contains(&true);
         if is && !was {
             (self.from, self.until) = (Some(at), None);
@@ -50,14 +51,18 @@ impl Outage {
     /// Checks the eviction of `node` by `write`, whose sender was last stopped or resumed at `stopped`.
     pub(crate) fn evicted(&self, node: &NodeName, lease_ms: u64, (write, stopped): (&ObservedWrite, Duration)) -> Held {
         let (Some(from), sent) = (self.from, write.sent_at) else { return Ok(()) };
+
         let lease = Duration::from_millis(lease_ms);
         let how = || format!("{node} is evicted by {}, sent at {sent:?}: {self:?}", write.by);
+
         // A node may evict for a sixth of a lease after its last acknowledged heartbeat. A sender that was stopped
         // meanwhile is exempt.
         let deaf = from + lease.div_f64(6.0 * SLOWEST) + SLACK;
         let within = self.until.is_none_or(|until| sent < until);
         ensure(sent <= deaf || !within || stopped >= from, DEAF, how)?;
+
         let Some(until) = self.until else { return Ok(()) };
+
         // After a third of a lease without an acknowledgement, on any clock, every node restarts its observation.
         let all_noticed = until - from > lease.div_f64(3.0 * SLOWEST) + SLACK;
         let early = sent >= until && sent + SLACK < until + lease.div_f64(FASTEST);

@@ -97,6 +97,7 @@ impl Owners {
             let then = Term::from(&*before);
             let by = token.incarnation;
             let first = before.incarnation;
+
             format!("partition {partition}: executed at {now} by {by:?} after it was executed at {then} by {first:?}")
         })
     }
@@ -140,12 +141,16 @@ mod tests {
         let mut owners = Owners::new(1, SECOND * 3);
         let mut changes = |token: FencingToken, at: Duration| {
             owners.executed(PartitionId::new(0), &token, at).unwrap();
+
             if at.is_zero() {
                 owners.store_went_back(false, SECOND);
             }
+
             (owners.changes, owners.excused_for(at))
         };
+
         assert_eq!(changes(token(1, 2), Duration::ZERO), (0, SECOND * 4));
+
         // A new ring, started after the old one was lost. Its first ownership change is not counted.
         assert_eq!(changes(token(2, 1), SECOND * 2), (0, SECOND * 2));
         assert_eq!(changes(token(2, 2), SECOND * 3), (0, SECOND));

@@ -47,6 +47,7 @@ impl Plans {
             let kept = plan.members.iter().any(|member| member.id == **id);
             !kept && lives(id) && !self.leaving.contains(*id)
         });
+
         ensure(dropped.is_none(), KEEPS, || format!("plan {} by {} is without {dropped:?}", plan.version, plan.author))
     }
 
@@ -67,6 +68,7 @@ impl Plans {
         let next = before.is_none_or(|before| plan.version == before.version + 1);
         ensure(next, FOLLOWS, || format!("version {} after {:?}", plan.version, before.map(|before| before.version)))?;
         places_are_safe(&plan)?;
+
         let knew = sent >= self.changed + self.lag + Duration::from_millis(2);
         let held = if calm && knew {
             self.judged += 1;
@@ -74,6 +76,7 @@ impl Plans {
         } else {
             Ok(())
         };
+
         self.latest = Some(plan);
         held
     }
@@ -88,10 +91,12 @@ fn places_are_safe(plan: &PlanRecord) -> Held {
         let kept = plan.kept.iter().filter(|places| !stays(&places.id.node));
         kept.filter(|places| places.partitions.iter().any(|partition| partition.index() == p)).count()
     };
+
     let unsafe_row = plan.rows.iter().enumerate().find(|(p, row)| {
         let vacant = vacant(*p);
         vacant > 0 && (row.len() < 2 || row.len() <= factor / 2 || row.len() + vacant > factor)
     });
+
     ensure(unsafe_row.is_none(), SAFE, || format!("{unsafe_row:?} of {factor}: {plan:?}"))
 }
 
@@ -106,23 +111,28 @@ pub(crate) fn is_best<'a>(plan: &PlanRecord, holder: impl Fn(usize) -> Option<&'
         cordoned: plan.config.cordoned.contains(&member.id.node),
         excluded: member.excluded.iter().copied().collect(),
     };
+
     let candidates: Vec<Candidate> = plan.members.iter().map(candidate).collect();
     let members: BTreeMap<_, _> = plan.members.iter().map(|member| (&member.id.node, &member.id)).collect();
     let owner = |p| holder(p).filter(|id| members.get(&id.node) == Some(id)).map(|id| id.node.clone());
     let current: Vec<CurrentRow> =
         (0..plan.rows.len()).map(|p| CurrentRow { owner: owner(p), replicas: Vec::new() }).collect();
     let Some(partitions) = u16::try_from(plan.rows.len()).ok().and_then(PartitionCount::new) else { return Ok(()) };
+
     let pins = &plan.config.pins;
     let paused = plan.config.paused;
     let absent = &[];
     let input = PlanInput { partitions, replicas: 1, candidates: &candidates, current: &current, paused, pins, absent };
     let view = View::new(input);
+
     if view.eligible.is_empty() {
         return Ok(());
     }
+
     let number = |name: &nats_ring::types::NodeName| view.eligible.iter().position(|node| node.node == *name);
     let owners: Vec<Option<usize>> = plan.rows.iter().map(|row| row.first().and_then(number)).collect();
     let cost = owners_cost(&view, &owners);
     let least = owners_by_flow(&input);
+
     ensure(cost == least, BALANCED, || format!("plan {} costs {cost}, the optimum {least}: {plan:?}", plan.version))
 }

@@ -149,6 +149,7 @@ impl Register {
         let duplicates = false;
         let losses = 0;
         let frozen = Frozen::default();
+
         Self {
             keys,
             partition_of,
@@ -183,6 +184,7 @@ impl Register {
         let kept = owner == Some(process) || known.former == Some(process);
         let begins_empty = !handed && !kept;
         let former = if owner == Some(process) { known.former } else { owner };
+
         self.partitions[partition.index()].former = former.filter(|_| handed);
         self.begins((process, partition), term, Beginning { empty: begins_empty, anew: begins_empty })
     }
@@ -200,20 +202,24 @@ impl Register {
         } else if anew && self.went_back.is_some() {
             self.begin_again(partition.index());
         }
+
         let known = &mut self.partitions[partition.index()];
         known.owned = Some(Own { process, term });
         known.latest = known.latest.max(term);
+
         if empty {
             known.empty_since = known.empty_since.max(term.epoch);
             self.lost[partition.index()].push(Lost { since: term.epoch, beyond: Version::default() });
             self.losses += u32::from(term.epoch > Epoch::new(1));
         }
+
         empty && term.epoch > Epoch::new(1)
     }
 
     /// Records a takeover, which may lose any write acknowledged at `eventual`.
     pub(super) fn taken_over(&mut self, partition: PartitionId) {
         self.partitions[partition.index()].takeovers += 1;
+
         for (key, of) in self.keys.iter_mut().zip(&self.partition_of) {
             if *of == partition {
                 key.floor = key.firm;
@@ -260,11 +266,13 @@ impl Register {
         let known = &mut self.partitions[partition];
         self.lost[partition].clear();
         *known = Partition { resets: known.resets + 1, takeovers: known.takeovers, ..Partition::default() };
+
         for (key, of) in self.keys.iter_mut().zip(&self.partition_of) {
             if of.index() == partition {
                 // Retain issued requests, which may have taken effect after the reset.
                 let mut lives = std::mem::take(&mut key.lives);
                 let deletes = std::mem::take(&mut key.deletes);
+
                 // Versions restart too, so any version observed from now on is a re-execution.
                 lives.values_mut().filter_map(|life| life.done.as_mut()).for_each(|done| done.0 = Version::default());
                 *key = Key { lives, deletes, ..Key::default() };
@@ -284,6 +292,7 @@ impl Register {
             }
             Asked::Set(..) | Asked::Get => {}
         }
+
         Began { at, floor: known.floor, firm: known.firm, is_firm, takeovers, empty_since, resets }
     }
 
@@ -299,12 +308,16 @@ impl Register {
         if began.resets != known.resets {
             return Ok(());
         }
+
         if began.takeovers != known.takeovers {
             began.floor = began.firm;
         }
+
         let Key { floor, firm, .. } = self.keys[key];
         self.keys[key].then.note(at, Then { floor, firm, takeovers: known.takeovers });
+
         let refused = matches!(answered, Answered::Refused | Answered::TooFew);
+
         if asked == Asked::Delete && answered != Answered::Unknown {
             let known = &mut self.keys[key];
             let mine = known.deletes.iter().position(|(from, until)| *from == began.at && *until == Duration::MAX);
@@ -314,11 +327,13 @@ impl Register {
                 None => {}
             }
         }
+
         match (asked, answered) {
             (_, Answered::Unknown | Answered::Refused | Answered::TooFew) => Ok(()),
             (Asked::Set(value, _), Answered::Stored(version)) => {
                 self.not_before(key, began, version, true)?;
                 self.is_of(key, version, value)?;
+
                 let may_end = self.done(key, value, (version, at));
                 self.raise(key, began, Floor { version, there: true, began: began.at, may_end });
                 Ok(())
@@ -326,9 +341,11 @@ impl Register {
             (_, Answered::Found(value, version)) => {
                 self.not_before(key, began, version, false)?;
                 self.is_of(key, version, value)?;
+
                 let may_end = self.done(key, value, (version, at));
                 self.is_in_time(key, value, began)?;
                 self.raise(key, began, Floor { version, there: true, began: began.at, may_end });
+
                 Ok(())
             }
             (_, Answered::Deleted(version)) => {
@@ -351,6 +368,7 @@ impl Register {
         let floor = if before == takeovers { floor } else { firm };
         let is_void = began.resets != resets;
         let began = Began { floor, empty_since: Epoch::ZERO, ..began };
+
         match answered {
             _ if is_void => Ok(()),
             Answered::Found(value, version) => {
@@ -378,6 +396,7 @@ impl Register {
         let ahead = began
             .floor
             .is_none_or(|floor| version > floor.version || version == floor.version && !write && floor.there);
+
         ensure(ahead, NO_STALE, || format!("key {key}: {version} after {:?} was done", began.floor))?;
         ensure(version.epoch >= began.empty_since, NO_STALE, || {
             format!("key {key}: {version}, though its partition was lost before epoch {}", began.empty_since)
@@ -391,9 +410,11 @@ impl Register {
     fn is_of(&mut self, key: usize, version: Version, value: u64) -> Held {
         let first = *self.keys[key].values.entry(version).or_insert(value);
         ensure(first == value, NO_STALE, || format!("key {key}: {version} is {first} and {value}"))?;
+
         let lost = &self.lost[self.partition_of[key].index()];
         let written = self.keys[key].versions.entry(value).or_default();
         written.insert(version);
+
         let mut in_turn = written.iter().zip(written.iter().skip(1));
         let again = in_turn.find(|(before, after)| !lost.iter().any(|lost| lost.is_between(**before, **after)));
         ensure(again.is_none() || self.duplicates, ONCE, || {
@@ -405,10 +426,12 @@ impl Register {
     /// Records that the write of `value` completed. Returns the earliest time at which it may expire.
     fn done(&mut self, key: usize, value: u64, by: (Version, Duration)) -> Option<Duration> {
         let life = self.keys[key].lives.get_mut(&value)?;
+
         // A re-execution restarts the TTL.
         if life.done.is_none_or(|(version, _)| version < by.0) {
             life.done = Some(by);
         }
+
         Some(life.began + life.ttl.div_f64(CLOCKS))
     }
 
@@ -417,6 +440,7 @@ impl Register {
     fn is_in_time(&self, key: usize, value: u64, began: Began) -> Held {
         let Some(life) = self.keys[key].lives.get(&value).copied() else { return Ok(()) };
         let Life { ttl, done: Some((_, done)), frozen, .. } = life else { return Ok(()) };
+
         let waited = self.frozen.until(began.at).saturating_sub(frozen);
         let over = done.max(self.slow_until.min(began.at)) + ttl.mul_f64(CLOCKS) + ON_THE_WAY + waited;
         ensure(began.at <= over, IN_TIME, || {
@@ -427,12 +451,15 @@ impl Register {
     /// An acknowledged entry must be present unless it was deleted, was lost with its holder, or expired.
     fn may_be_missing(&self, key: usize, began: Began, at: Duration) -> Held {
         let Some(floor) = began.floor.filter(|floor| floor.there) else { return Ok(()) };
+
         let lost = self.partitions[self.partition_of[key].index()].empty_since > floor.version.epoch;
         let deleted = self.keys[key].deletes.iter().any(|(_, until)| *until >= floor.began);
+
         // A later, unacknowledged write may have set a TTL.
         let later = self.keys[key].lives.values().filter(|life| life.done.is_none_or(|(_, done)| done >= floor.began));
         let replaced = later.into_iter().any(|life| at >= life.began + life.ttl.div_f64(CLOCKS));
         let over = replaced || floor.may_end.is_some_and(|end| at >= end);
+
         ensure(lost || deleted || over, NO_LOSS, || format!("key {key}: missing after {floor:?} was done"))
     }
 }
@@ -458,10 +485,12 @@ mod tests {
     fn executed_anew(kept: Option<Version>) -> Held {
         let mut register = Register::new(vec![P], 1);
         answered(&mut register, Asked::Get, Answered::Found(7, v(1, 5)))?;
+
         if let Some(kept) = kept {
             register.taken_over(P);
             register.kept(P, Epoch::new(2), kept);
         }
+
         answered(&mut register, Asked::Set(7, None), Answered::Stored(v(2, 1)))
     }
 
@@ -479,9 +508,11 @@ mod tests {
         let [former, latter] = [2, 3].map(|epoch| Term { generation, epoch: Epoch::new(epoch) });
         register.owned(ProcessId(1), P, former);
         register.owned(ProcessId(2), P, latter);
+
         if lost {
             register.store_went_back();
         }
+
         let began = register.began(0, Asked::Get, (false, Duration::ZERO));
         register.executed(P, former);
         register.ended(0, Asked::Get, began, (Answered::Found(7, v(2, 5)), Duration::ZERO))
@@ -493,8 +524,10 @@ mod tests {
         let mut answered = |generation: u64, lost: bool| {
             answered_by_the_former(&mut register, generation, lost).map_err(|broken| broken.invariant)
         };
+
         assert_eq!(answered(1, false), Err(NO_STALE));
         assert_eq!(answered(1, true), Ok(()));
+
         // The next generation is checked as usual.
         assert_eq!(answered(2, false), Err(NO_STALE));
     }
@@ -503,14 +536,18 @@ mod tests {
     fn re_execution_in_the_next_generation_restarts_the_ttl() {
         let mut register = Register::new(vec![P], 1);
         register.began(0, Asked::Set(7, Some(Duration::from_secs(3))), (false, Duration::ZERO));
+
         let found = |register: &mut Register, version: Version, second: u64| {
             let at = Duration::from_secs(second);
             let began = register.began(0, Asked::Get, (false, at));
             let held = register.ended(0, Asked::Get, began, (Answered::Found(7, version), at));
+
             held.map_err(|broken| broken.invariant)
         };
+
         assert_eq!(found(&mut register, v(3, 5), 0), Ok(()));
         register.owned(ProcessId(1), P, Term { generation: Generation::new(2), epoch: Epoch::new(1) });
+
         // Its first version in the new generation is lower than its previous one.
         assert_eq!(found(&mut register, v(2, 1), 10), Ok(()));
         assert_eq!(found(&mut register, v(2, 1), 14), Err(IN_TIME));
@@ -520,9 +557,11 @@ mod tests {
     fn a_response_from_the_previous_ring_does_not_constrain_the_new_one() {
         let mut register = Register::new(vec![P], 1);
         answered(&mut register, Asked::Set(8, None), Answered::Stored(v(1, 1))).unwrap();
+
         let began = register.began(0, Asked::Get, (false, Duration::ZERO));
         register.executed_elsewhere(P);
         register.ended(0, Asked::Get, began, (Answered::Found(7, v(2, 5)), Duration::ZERO)).unwrap();
+
         // The current ring's state is still checked.
         answered(&mut register, Asked::Get, Answered::Found(8, v(1, 1))).unwrap();
         let lost = answered(&mut register, Asked::Get, Answered::Missing);

@@ -166,6 +166,7 @@ impl Copies {
     pub(crate) fn store_went_back(&mut self) {
         self.void = Some(self.newest);
         self.rejoined.clear();
+
         for (n, place) in self.places.iter_mut().enumerate() {
             let place = std::mem::take(place);
             let partition = PartitionId::new(u16::try_from(n).unwrap_or(u16::MAX));
@@ -173,6 +174,7 @@ impl Copies {
                 |id: &NodeId| self.processes.get(id).filter(|process| self.caches.contains_key(process)).cloned();
             let members = place.claim.iter().flat_map(|claim| claim.replicas.iter().map(process));
             let members: Option<Vec<NodeProcess>> = members.collect();
+
             if let Some(members) = members.filter(|members| !members.is_empty()) {
                 self.recalled.expect(partition, members, place.entries());
             }
@@ -214,6 +216,7 @@ impl Copies {
                 place.first_since = Some(claim.epoch);
                 return Ok(Came::Whole);
             }
+
             place.begins_empty(claim.epoch);
             return Ok(Came::Empty);
         };
@@ -226,6 +229,7 @@ impl Copies {
                 ensure(survivor.is_none(), BY_MEMBER, || {
                     format!("partition {partition}: {claim:?} begins empty, though {survivor:?} lives of {before:?}")
                 })?;
+
                 let waits = plan.is_some_and(|plan| plan.config.on_loss == OnLoss::Wait);
                 ensure(!waits, WAITS, || format!("partition {partition}: {claim:?} after {before:?}"))?;
                 place.begins_empty(claim.epoch);
@@ -251,11 +255,13 @@ impl Copies {
     fn wrote_in_the_void(&mut self, partition: PartitionId, claim: &Claim, replaced: Option<Claim>) -> Came {
         let place = &mut self.places[partition.index()];
         let first = place.claim.replace(claim.clone()).is_none();
+
         // A ring that replaced another repeats its generations, and recovers in them from the nodes' data.
         let resumes = replaced.is_none() && claim.state == ClaimState::Recovering;
         let came = replaced.map_or(if resumes { Came::Whole } else { Came::Empty }, |before| came(&before, claim));
         let empty_since = if came == Came::Empty { claim.epoch } else { place.empty_since };
         let first_since = if first || resumes { Some(claim.epoch) } else { place.first_since };
+
         *place = Place { claim: place.claim.take(), empty_since, first_since, ..Place::default() };
         came
     }
@@ -263,15 +269,18 @@ impl Copies {
     /// Checks that a member holds every committed write, or a later write of the same key.
     fn has_all(&self, partition: PartitionId, id: &NodeId, claim: &Claim) -> Held {
         let Some(cache) = self.processes.get(id).and_then(|process| self.caches.get(process)) else { return Ok(()) };
+
         let place = &self.places[partition.index()];
         let lacking = place.committed.iter().find(|(key, (version, there))| match cache.local_entry(partition, key) {
             Some((held, _)) => held < *version,
             None => *there && place.may_be_gone.get(*key).is_none_or(|gone| gone < version),
         });
+
         ensure(lacking.is_none(), HOLDS, || {
             let (key, committed) = lacking.map(|(key, written)| (key.clone(), *written)).unwrap_or_default();
             let held = cache.local_entry(partition, &key).map(|(version, _)| version);
             let key = String::from_utf8_lossy(&key);
+
             format!("partition {partition}: key {key} was committed as {committed:?}, {id} has {held:?}, in {claim:?}")
         })
     }
@@ -290,16 +299,22 @@ impl Copies {
         if self.void.is_some_and(|void| term.generation <= void) {
             return Ok(None);
         }
+
         let (Some(place), Some(cache)) = (self.places.get_mut(partition.index()), self.caches.get(by)) else {
             return Ok(None);
         };
+
         let held = |key: &Bytes| cache.local_entry(partition, key).map(|(version, _)| version);
         self.recalled.owned(partition, held)?;
+
         let Some(claim) = place.claim.clone().filter(|claim| claim.is_of(term)) else { return Ok(None) };
+
         let mut kept = None;
+
         if let Some(epoch) = place.taken_over.filter(|epoch| *epoch <= term.epoch && claim.owner.node == by.node) {
             place.taken_over = None;
             kept = Some(place.kept(held));
+
             let (former, later): (VecDeque<_>, _) = place.tail.drain(..).partition(|wrote| wrote.version.epoch < epoch);
             for wrote in former {
                 if wrote.deletes || held(&wrote.key).is_none_or(|held| held < wrote.version) {
@@ -315,8 +330,10 @@ impl Copies {
                     place.tail.push_back(wrote);
                 }
             }
+
             place.tail.extend(later);
         }
+
         self.has_all(partition, &claim.owner, &claim)?;
         Ok(kept)
     }
@@ -327,14 +344,17 @@ impl Copies {
         if deletes || may_end {
             self.recalled.may_be_gone(partition, &key);
         }
+
         let void = self.void.is_some_and(|void| term.generation <= void);
         let place = &mut self.places[partition.index()];
         if void || !place.is_followed(term) {
             return;
         }
+
         if deletes || may_end {
             place.may_be_gone.insert(key.clone(), version);
         }
+
         place.tail.push_back(Wrote { version, key, deletes });
     }
 
@@ -359,11 +379,13 @@ impl Copies {
     pub(crate) fn all_hold(&self, leases: &Leases) -> Held {
         for (n, place) in self.places.iter().enumerate() {
             let Some(claim) = &place.claim else { continue };
+
             let partition = PartitionId::new(u16::try_from(n).unwrap_or(0));
             for id in claim.replicas.iter().filter(|id| leases.is_live(id) == Some(true)) {
                 self.has_all(partition, id, claim)?;
             }
         }
+
         Ok(())
     }
 
@@ -416,6 +438,7 @@ impl Place {
             let gone = self.may_be_gone.get(key).is_some_and(|gone| gone >= version);
             (*there && !gone).then(|| (key.clone(), *version))
         };
+
         self.committed.iter().filter_map(stays).collect()
     }
 
@@ -469,12 +492,14 @@ mod tests {
         let mut copies = Copies::new(1);
         let of = NodeProcess { node: node("n2").node, number: 1 };
         copies.is(node("n2"), &of);
+
         let config = CacheConfig { memory_bytes: 1 << 20, max_value_bytes: 1 << 10, node: of.node.clone() };
         copies.started(of, Arc::new(CacheService::new(config, Arc::new(BootClock))));
         wrote(&mut copies, &claim(3, "n1", ClaimState::Held));
         writes(&mut copies, 1, false);
         copies.committed(P, term(), version(1));
         wrote(&mut copies, &claim(4, "n2", ClaimState::Recovering));
+
         copies
     }
 
@@ -502,8 +527,10 @@ mod tests {
             copies.store_went_back();
             wrote(&mut copies, &claim(1, "n1", ClaimState::Released));
             wrote(&mut copies, &Claim { generation: Generation::new(2), ..claim(9, "n1", state) });
+
             copies.began(P, Epoch::new(9))
         };
+
         assert_eq!(began(ClaimState::Recovering), Beginning { empty: false, anew: true });
         assert_eq!(began(ClaimState::Held), Beginning { empty: true, anew: true });
     }
@@ -515,6 +542,7 @@ mod tests {
             incarnation: Incarnation { start, ..node(name).incarnation },
             ..node(name)
         };
+
         let mut copies = Copies::new(1);
         let members = ["n1", "n2"].map(|name| NodeProcess { node: node(name).node, number: 1 });
         members.iter().for_each(|of| copies.is(id(of.node.as_str(), 1), of));
@@ -522,6 +550,7 @@ mod tests {
         copies.recalled.expect(P, members.to_vec(), [(Bytes::from_static(b"key"), version(1))].into());
         members.iter().for_each(|of| copies.is(id(of.node.as_str(), 2), of));
         evicted.iter().for_each(|(name, start)| copies.evicted(&id(name, *start)));
+
         copies.recalled.owned(P, |_| None)
     }
 
@@ -536,6 +565,7 @@ mod tests {
     fn a_delete_by_the_former_owner_during_recovery_may_take_effect() {
         let mut copies = taken_over();
         assert_eq!(holds(&copies), Err(HOLDS));
+
         writes(&mut copies, 2, true);
         assert_eq!(holds(&copies), Ok(()));
     }

@@ -81,6 +81,7 @@ impl SetSizes {
         if factor != self.factor {
             (self.factor, self.other_at) = (factor, at);
         }
+
         self.rows(plan.rows.iter().map(Vec::len), at);
     }
 
@@ -141,15 +142,19 @@ mod tests {
         let place = PartitionId::new(0);
         let at = Duration::from_secs;
         let mut sizes = SetSizes::new(1, at(1));
+
         sizes.factor = 3;
         sizes.sizes[0].becomes(3, at(0));
         sizes.rows([3].into_iter(), at(0));
+
         let refused = |sizes: &SetSizes, since| sizes.refused(place, Consistency::Strong, at(since)).is_ok();
         assert!(!refused(&sizes, 2), "all three are there, and stay");
+
         sizes.rows([2].into_iter(), at(10));
         assert!(refused(&sizes, 12));
         assert!(sizes.refused(place, Consistency::Quorum, at(12)).is_err(), "two are enough for it");
         assert!(!sizes.was_small(place, Consistency::Strong, at(12)), "what is executed has three copies");
+
         sizes.rows([3].into_iter(), at(20));
         assert_eq!((refused(&sizes, 21), refused(&sizes, 22)), (true, false));
     }

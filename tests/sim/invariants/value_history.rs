@@ -19,6 +19,7 @@ impl<T: Copy> Past<T> {
     /// Records that `known` was current until `until`.
     pub(super) fn note(&mut self, until: Duration, known: T) {
         self.0.push_back((until, known));
+
         if self.0.len() > KEPT {
             self.0.pop_front();
         }

@@ -77,6 +77,7 @@ impl World {
             }
             Action::Hooks { who, how, lasts } => {
                 let Some(process) = self.pick(who, |_| true) else { return };
+
                 let slow = self.scenario.timing.hook_limit / 3;
                 self.with(process, |member| member.mood.set(Some(how), slow));
                 self.later(lasts, End::Hooks(process));
@@ -92,6 +93,7 @@ impl World {
         if room > 1 {
             self.fire(Kind::SeveralAtOnce);
         }
+
         for _ in 0..room {
             self.fire(Kind::Join);
             self.join();
@@ -104,14 +106,17 @@ impl World {
             // The last node stays, because no other could take its partitions. A node that is not yet in the plan does
             // not count.
             let Some(process) = self.pick(who, |member| !member.draining) else { break };
+
             if !self.is_another_ready(process) {
                 break;
             }
+
             self.leave(process);
             self.note(Some(process), || "is asked to leave".to_owned());
             self.fire(Kind::Drain);
             asked += 1;
         }
+
         if asked > 1 {
             self.fire(Kind::SeveralAtOnce);
         }
@@ -129,6 +134,7 @@ impl World {
             member.calls.close();
             (member.calls.clone(), member.ring.clone())
         });
+
         let Some((calls, ring)) = found else { return };
         tokio::spawn(async move {
             calls.wait().await;
@@ -140,12 +146,15 @@ impl World {
         if count > 1 {
             self.fire(Kind::SeveralAtOnce);
         }
+
         for _ in 0..count {
             let Some(process) = self.pick(who, |_| true) else { return };
             let Some(member) = self.take(process) else { return };
+
             self.collect_mood(&member);
             self.witness.note(Some(process), || What::Ended { how: "killed".to_owned() });
             drop(member.ring);
+
             // Half of the crashes are seen by a watching parent. Derived from `after`, so that other random choices are
             // unaffected.
             if after.as_millis().is_multiple_of(2) {
@@ -154,6 +163,7 @@ impl World {
             } else {
                 self.ring.crash(&member.name).await;
             }
+
             match back {
                 Back::SameName if !member.draining => {
                     self.fire(Kind::RestartSameName);
@@ -170,9 +180,11 @@ impl World {
 
     fn pause(&self, who: usize, lasts: Duration) {
         let Some(process) = self.pick(who, |member| !member.paused) else { return };
+
         if lasts > self.scenario.timing.lease {
             self.fire(Kind::PauseBeyondLease);
         }
+
         self.hit(process, |member| member.paused = true, TestRing::pause);
         self.later(lasts, End::Resume(process));
     }
@@ -186,6 +198,7 @@ impl World {
     /// Recreates the store. With `unheard`, one node learns of it only as the others finish waiting.
     fn reset(&self, unheard: Option<(usize, Duration)>) {
         let Some((who, before)) = unheard else { return self.ring.recreate_store() };
+
         self.fire(Kind::ResetUnheard);
         self.cut(who, (Wires::Both, Link::Silent), self.scenario.timing.lease * 2);
         self.later(before, End::Do(Action::Reset { unheard: None }));
@@ -211,6 +224,7 @@ impl World {
             mark(member);
             member.name.clone()
         });
+
         if let Some(name) = name {
             act(&self.ring, &name);
         }
@@ -242,6 +256,7 @@ impl World {
                 self.witness.ask(|judge| (judge.gates.duplicates, judge.register.duplicates) = (true, true));
             }
         }
+
         self.ring.set_bus_faults(*faults);
         drop(state);
         self.later(lasts, End::Bus);
@@ -251,12 +266,14 @@ impl World {
         let mut state = self.state();
         let chance = f64::from(percent) / 100.0;
         let faults = &mut state.store_faults;
+
         match kind {
             CasTrouble::Lost => faults.write_lost = chance,
             CasTrouble::Unanswered => faults.write_unanswered = chance,
             CasTrouble::Late => (faults.write_late, faults.late_by) = (chance, self.scenario.timing.lease * 2),
             CasTrouble::Conflict => faults.write_conflict = chance,
         }
+
         self.ring.set_store_faults(faults.clone());
         drop(state);
         self.store_ill(true);
@@ -271,6 +288,7 @@ impl World {
             WatchTrouble::Repeat(percent) => faults.watch_repeat = f64::from(percent) / 100.0,
             WatchTrouble::Gap(percent) => faults.watch_gap = f64::from(percent) / 100.0,
         }
+
         self.ring.set_store_faults(faults.clone());
         drop(state);
         self.later(lasts, End::Watch);
@@ -279,10 +297,12 @@ impl World {
     /// The configuration without temporary operator changes.
     fn usual_config(&self) -> RingConfig {
         let mut config = RingConfig::default();
+
         if let Some(rules) = self.scenario.copying.map(|copying| copying.rules) {
             config.replicas = Some(rules.replicas);
             (config.consistency, config.on_loss) = (rules.consistency, rules.on_loss);
         }
+
         config
     }
 
@@ -301,6 +321,7 @@ impl World {
         while !self.has_meta().await {
             tokio::time::sleep(OPERATOR_RETRY).await;
         }
+
         self.ask_for_copies(Some(OnLoss::Accept)).await;
     }
 
@@ -314,6 +335,7 @@ impl World {
             Ok(Some(entry)) if entry.value.is_some() => entry.revision,
             _ => Revision::NONE,
         };
+
         let record = Record::Config(Ok(config)).encode();
         store.cas(&Key::Config.text(), expected, record, Duration::ZERO).await.is_ok()
     }
@@ -321,10 +343,12 @@ impl World {
     /// Writes `config` as the operator CLI does.
     async fn wish(&self, wish: Wish, who: usize) {
         let mut config = self.usual_config();
+
         if let (Wish::Nothing, 1, true) = (wish, who % 2, self.scenario.copying.is_some()) {
             self.fire(Kind::OperatorFactor);
             config.replicas = u8::try_from(1 + who % 5).ok().and_then(|copies| Factor::new(copies).ok());
         }
+
         let names: Vec<NodeName> = self.staying().iter().filter_map(|name| NodeName::new(name).ok()).collect();
         let node = names.get(who % names.len().max(1)).cloned();
         match (wish, node) {
@@ -336,6 +360,7 @@ impl World {
             }
             _ => {}
         }
+
         if self.write_config(config).await {
             self.fire(match wish {
                 Wish::Pause => Kind::OperatorPause,
@@ -349,6 +374,7 @@ impl World {
     /// Executes a deferred step.
     pub(crate) async fn end(self: &Arc<Self>, end: End) {
         self.note(None, || format!("{end:?}"));
+
         match end {
             End::Resume(process) => self.hit(process, |member| member.paused = false, TestRing::resume),
             End::Heal(process, wires) => {
@@ -366,6 +392,7 @@ impl World {
                 let watch_lag = watches.watch_lag;
                 let watch_repeat = watches.watch_repeat;
                 let kept = StoreFaults { watch_lag, watch_repeat, watch_gap: watches.watch_gap, ..Default::default() };
+
                 self.set_store_faults(kept);
                 self.store_ill(false);
             }
@@ -389,6 +416,7 @@ impl World {
         if faults.watch_lag < state.store_faults.watch_lag {
             state.told_by = state.told_by.max(now + state.store_faults.watch_lag);
         }
+
         state.store_faults = faults.clone();
         drop(state);
         self.ring.set_store_faults(faults);
@@ -414,6 +442,7 @@ impl World {
             self.ring.set_jetstream_silent(false);
             self.outage(|outage, at| outage.jetstream(false, at));
         }
+
         self.state().unreadable = false;
         self.store_ill(false);
     }
@@ -425,23 +454,29 @@ impl World {
         self.set_store_faults(usual_store(&self.scenario));
         self.store_back(true);
         self.store_back(false);
+
         let all: Vec<ProcessId> = self.state().members.iter().map(|member| member.process).collect();
         for process in all {
             for end in [End::Hooks(process), End::Resume(process), End::Unwedge(process)] {
                 self.end(end).await;
             }
+
             for wires in [Wires::Both, Wires::Data, Wires::Heartbeat] {
                 self.end(End::Heal(process, wires)).await;
             }
+
             self.end(End::Fast(process)).await;
             links::unshape(self, process);
         }
+
         self.state().only_target = None;
         self.wish(Wish::Nothing, 0).await;
         self.ask_for_copies(Some(OnLoss::Accept)).await;
+
         if self.scenario.copying.is_some() && !self.has_meta().await {
             tokio::spawn(Arc::clone(self).accept_loss_once_the_ring_exists());
         }
+
         if self.staying().is_empty() && self.starting() == 0 {
             self.join();
         }

@@ -18,14 +18,17 @@ pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) 
     {
         return;
     }
+
     let rounds = scenario.heals_at.saturating_sub(elapsed).as_millis() / CHANGES_EVERY.as_millis();
     let own: u64 = ring.name().as_str().bytes().map(u64::from).sum();
     let ring = ring.downgrade();
     let chance = RandomSource::seeded(scenario.seed ^ own);
+
     tokio::spawn(async move {
         for left in (0..rounds).rev() {
             tokio::time::sleep(CHANGES_EVERY).await;
             let Some(ring) = ring.upgrade() else { return };
+
             let members = ring.status().members.into_iter().map(|member| member.node);
             ring.treat_as_degraded(if left == 0 {
                 BTreeSet::new()

@@ -63,6 +63,7 @@ pub(super) fn store_large_values(world: &Arc<World>, clients: usize, bytes: usiz
             let key = world.keys.len() - 1 - client % LARGE_KEYS;
             let level = world.scenario.copying.and(Some(level));
             let writes = (0..WRITES_PER_CLIENT).map(|_| world.figures.next_write(None));
+
             for (turn, asked) in writes.chain([Asked::Get]).enumerate() {
                 let wanted = Wanted { key, asked, level, padded_bytes: bytes };
                 load::request(&world, FIRST_CLIENT + client, wanted, Some(client + turn)).await;

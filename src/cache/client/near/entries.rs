@@ -217,24 +217,30 @@ impl NearEntries {
         let hash = key_hash(key);
         let cached = self.table.get(&hash).filter(|cached| cached.key == key)?;
         let partition = self.partitions.get(cached.partition.index())?;
+
         // Load this first. It pairs with the release store in `apply_changes`, so a reader that sees the new deadline
         // also sees the invalidations made before it.
         let valid_until = Time::from_nanos(partition.valid_until.load(Ordering::Acquire));
+
         if cached.is_invalidated.load(Ordering::Relaxed)
             || cached.generation != partition.generation.load(Ordering::Relaxed)
         {
             return None;
         }
+
         let now = self.clock.now();
         let cached_for = now.since(cached.requested_at);
         if now >= valid_until || cached_for >= MAX_ENTRY_LIFETIME {
             return None;
         }
+
         let needs_refetch =
             cached_for >= refetch_after(&cached.reply, hash) && !cached.is_refetching.swap(true, Ordering::Relaxed);
         let reply = with_elapsed(&cached.reply, cached_for)?;
+
         // Not an atomic increment, which would cost as much as the lookup. Concurrent hits may be undercounted.
         partition.hits.store(partition.hits.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
+
         // The response is no staler than the time since it was requested, or since the last successful poll was sent.
         let staleness = cached_for.min(self.max_staleness.saturating_sub(valid_until.since(now)));
         Some(Hit { reply, staleness, needs_refetch })
@@ -256,14 +262,18 @@ impl NearEntries {
         let Some(validity) = self.partitions.get(partition.index()) else {
             return InFlightRead { partition, invalidations: 0, requested_at, _first_read: None };
         };
+
         let mut progress = validity.progress();
         progress.last_used = Some(requested_at);
+
         if progress.position.is_none() && !progress.is_polled {
             self.poll_needed.notify_one();
         }
+
         let invalidations = progress.invalidations;
         let has_position = progress.position.is_some();
         drop(progress);
+
         InFlightRead {
             partition,
             invalidations,
@@ -279,11 +289,13 @@ impl NearEntries {
     /// write.
     pub(super) fn insert(&self, read: &InFlightRead, key: &Bytes, reply: &GetReply) -> bool {
         let Some(partition) = self.partitions.get(read.partition.index()) else { return false };
+
         let progress = partition.progress();
         let raced_with_write = progress.invalidations != read.invalidations && holds(Guard::NearReading);
         if progress.position.is_none() || raced_with_write {
             return false;
         }
+
         let cached = NearEntry {
             // Copy the key, so that it does not keep a larger buffer alive.
             key: Bytes::copy_from_slice(key),
@@ -294,6 +306,7 @@ impl NearEntries {
             is_invalidated: AtomicBool::new(false),
             is_refetching: AtomicBool::new(false),
         };
+
         self.table.insert(key_hash(key), Arc::new(cached));
         drop(progress);
         true
@@ -309,6 +322,7 @@ impl NearEntries {
     /// Invalidates a key that may have been written, through this client or as reported by a watch.
     pub(super) fn invalidate(&self, partition: PartitionId, key: &[u8]) {
         let Some(partition) = self.partitions.get(partition.index()) else { return };
+
         let mut progress = partition.progress();
         progress.invalidations += 1;
         self.invalidate_hash(key_hash(key));
@@ -336,13 +350,17 @@ impl NearEntries {
     /// the previous poll.
     pub(super) fn apply_changes(&self, id: PartitionId, sent_at: Time, polled: PolledChanges<'_>) {
         let Some(partition) = self.partitions.get(id.index()) else { return };
+
         let sent_at = if holds(Guard::NearSent) { sent_at } else { self.clock.now() };
         self.default_level.store(polled.default_level as u8, Ordering::Relaxed);
+
         let mut progress = partition.progress();
         let previous_epoch = progress.position.replace((polled.epoch, polled.upto)).map(|(epoch, _)| epoch);
+
         if progress.owner.as_ref() != Some(polled.owner) {
             progress.owner = Some(polled.owner.clone());
         }
+
         let is_same_epoch = previous_epoch == Some(polled.epoch) || !holds(Guard::NearEpoch);
         match polled.keys.filter(|_| is_same_epoch) {
             Some(keys) if keys.is_empty() => {}
@@ -355,6 +373,7 @@ impl NearEntries {
                 partition.generation.fetch_add(1, Ordering::Relaxed);
             }
         }
+
         partition.valid_until.store((sent_at + self.max_staleness).as_nanos(), Ordering::Release);
     }
 
@@ -369,17 +388,21 @@ impl NearEntries {
             if hits != progress.hits {
                 (progress.hits, progress.last_used) = (hits, Some(now));
             }
+
             if progress.last_used.is_none_or(|used| now.since(used) > IDLE_TIMEOUT) {
                 (progress.position, progress.is_polled) = (None, false);
                 return None;
             }
+
             if only_new && (progress.position.is_some() || progress.is_polled) {
                 return None;
             }
+
             progress.is_polled = true;
             let since = progress.position.map(|(_, version)| version);
             Some(PollTarget { owner: progress.owner.clone(), partition: id, since })
         });
+
         targets.collect()
     }
 
@@ -420,9 +443,11 @@ fn new_table(max_bytes: u64) -> NearTable {
     let shards = (max_bytes / SHARD_MIN_BYTES).clamp(1, SHARDS_MAX);
     let estimated_entries = usize::try_from(max_bytes / ASSUMED_ENTRY_BYTES).unwrap_or(usize::MAX).max(1);
     let mut builder = OptionsBuilder::new();
+
     // Round down to a power of two, because the builder would round up.
     let shards = 1 << shards.ilog2();
     builder.shards(shards).estimated_items_capacity(estimated_entries).weight_capacity(max_bytes.max(1));
+
     let Ok(options) = builder.build() else { unreachable!("both capacities are set") };
     Cache::with_options(options, SizeWeighter, BuildHasherDefault::default(), DefaultLifecycle::default())
 }
@@ -448,9 +473,11 @@ fn with_elapsed(reply: &GetReply, elapsed: Duration) -> Option<GetReply> {
                 }
                 None => None,
             };
+
             Some(CacheEntry { age: entry.age + elapsed, remaining_ttl, ..entry.clone() })
         }
     };
+
     Some(GetReply { node: reply.node.clone(), found })
 }
 
@@ -477,21 +504,26 @@ mod tests {
         let owner = NodeName::new("node-1").unwrap();
         let key = Bytes::from_static(b"k");
         let upto = Version { epoch: Epoch::new(4), sequence: 9 };
+
         let poll = |epoch| {
             let epoch = Epoch::new(epoch);
             let keys = Some(Vec::new());
             let default_level = Consistency::Eventual;
+
             entries.apply_changes(
                 partition,
                 Time::ZERO,
                 PolledChanges { owner: &owner, epoch, upto, keys, default_level },
             );
         };
+
         poll(4);
         let read = entries.begin(partition, &key);
         assert!(entries.insert(&read, &key, &GetReply { node: owner.clone(), found: None }));
+
         poll(4);
         assert!(entries.get(&key).is_some());
+
         poll(5);
         entries.get(&key).is_some()
     }

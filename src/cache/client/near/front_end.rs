@@ -35,6 +35,7 @@ impl NearCache {
         let mut client = self.client.clone().with_timeouts(timeout, timeout);
         (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(self));
         client.near()?;
+
         Some(client)
     }
 }

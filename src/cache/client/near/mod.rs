@@ -51,6 +51,7 @@ impl NearCache {
             let key = key.clone();
             self.process.spawn(async move { near.refetch(key).await });
         }
+
         Some((reply, staleness))
     }
 
@@ -67,6 +68,7 @@ impl NearCache {
         let Some(partition) = caller.partition_of(key).filter(|partition| !caller.owns(*partition)) else {
             return NearRequestGuard::bypass(self, key);
         };
+
         self.ensure_polling();
         NearRequestGuard {
             near: self,

@@ -28,10 +28,12 @@ impl NearEntries {
     /// Polls forever. Idles while no partition is in use.
     pub(super) async fn poll_loop(self: Arc<Self>, client: CacheClient) {
         let interval = (self.max_staleness / POLLS_PER_STALENESS).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+
         // Owners are polled concurrently, and this timeout bounds the delay that an unresponsive one causes.
         let client = client.with_consistency(Consistency::Eventual).with_timeouts(2 * interval, 2 * interval);
         let mut rounds = tokio::time::interval(interval);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             // A regular round polls every partition in use. A wake-up between rounds polls only the newly read ones.
             let only_new = tokio::select! {
@@ -42,15 +44,18 @@ impl NearEntries {
                     true
                 }
             };
+
             let mut by_owner: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for PollTarget { owner, partition, since } in self.partitions_to_poll(only_new) {
                 by_owner.entry(owner).or_default().push((partition, since));
             }
+
             if by_owner.is_empty() && !only_new {
                 // Sleep until the next read, and leave its notification for the `select!` above.
                 self.poll_needed.notified().await;
                 self.poll_needed.notify_one();
             }
+
             join_all(by_owner.into_values().map(|partitions| self.poll_owner(&client, partitions))).await;
         }
     }
@@ -62,8 +67,10 @@ impl NearEntries {
             let (payload, resend) = client.prepare_payload(&[], &command).ok()?;
             let key = Bytes::new();
             let operation = command.name().to_owned();
+
             Some(OneCall { key, partition: Some(*partition), operation, payload, resend })
         };
+
         let Some(calls) = partitions.iter().map(call).collect() else { return };
         for ((partition, _), reply) in partitions.iter().zip(client.call_many(calls).await) {
             match reply {

@@ -83,6 +83,7 @@ impl Field {
         if self.is_taken_by(spec) {
             return Ok(());
         }
+
         let taken: Vec<_> = FIELDS.iter().filter(|field| field.is_taken_by(spec)).map(|field| field.name).collect();
         Err(ServiceError::bad_request(format!(
             "{}: {kind} \"{name}\" does not apply to this command, whose arguments are \"{}\"",

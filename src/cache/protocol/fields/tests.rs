@@ -17,21 +17,26 @@ fn parsed(spec: &Spec, body: &[u8]) -> Result<String, ServiceError> {
     let request = fields.parse_command(spec, &LIMITS)?;
     let key = fields.key(spec.name)?;
     let is_nearest = fields.reads_from_nearest()?;
+
     Ok(format!("{key:?} {:?} {:?} {:?} {is_nearest}", request.command, request.consistency, request.request_id))
 }
 
 /// The smallest valid request, with `extra` added or replacing a field.
 fn body(spec: &Spec, extra: Option<(&str, &str)>) -> Vec<u8> {
     let mut fields = std::collections::BTreeMap::from([("key", r#""k""#)]);
+
     if spec.takes == Takes::Value {
         fields.insert("value", if spec.name == "merge" { "{}" } else { r#""e30=""# });
     }
+
     if spec.ttl == TakesTtl::Required {
         fields.insert("ttl", "1");
     }
+
     if spec.needs_permit {
         fields.insert("if_version", r#""1.1""#);
     }
+
     fields.extend(extra);
     let fields: Vec<_> = fields.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(",")).into_bytes()
@@ -82,6 +87,7 @@ fn zero_values_and_unknown_fields_are_ignored() {
             }
         }
     }
+
     let incr = find("incr").unwrap();
     assert!(parsed(incr, br#"{"key":"k","value":0,"by":2,"refresh":0}"#).is_ok());
     assert!(parsed(incr, br#"{"key":"k","content_type":"application/json"}"#).is_ok());
@@ -98,15 +104,18 @@ fn every_nats_header_changes_the_request_or_is_rejected() {
             (.., true) => r#"{"if_version":"1.1"}"#,
             _ => "",
         };
+
         let send = |headers: &[(String, String)]| {
             parsed(spec, &keyed::body(spec.name, "k", Bytes::from(payload), headers, &LIMITS)?)
         };
+
         let plain = send(&[]).unwrap();
         for field in FIELDS.iter().filter(|field| !field.is_always_satisfied_by(spec)) {
             for header in field.headers {
                 let value = if field.name == "consistency" { "quorum" } else { "7" };
                 let request = send(&[((*header).to_owned(), value.to_owned())]);
                 assert_ne!(request.as_ref(), Ok(&plain), "{} with {header}", spec.name);
+
                 let beside_json = reject_options_outside_body(spec, br#"{"key":"k"}"#, [("header", *header)]);
                 assert!(beside_json.is_err(), "{} with {header}", spec.name);
             }
@@ -130,11 +139,14 @@ fn a_payload_with_a_content_type_is_stored_byte_for_byte() {
         let body = keyed::body("set", "k", Bytes::from(payload), &headers, &LIMITS).unwrap();
         let fields = RequestFields::read("set", &body).unwrap();
         let command = fields.parse_command(find("set").unwrap(), &LIMITS).unwrap().command;
+
         command.value().map(|(value, content_type)| (value.to_vec(), content_type.to_vec())).unwrap()
     };
+
     for (content_type, payload) in [("image/png", &b"\xef\xbb\xbf\xff\0 "[..]), ("text/html", b""), ("a/b+json", b" 1")]
     {
         assert_eq!(stored(content_type, payload), (payload.to_vec(), content_type.into()));
     }
+
     assert_eq!(stored("text/plain", b"\xef\xbb\xbfa").0, "\"\u{feff}a\"".as_bytes());
 }

@@ -195,13 +195,16 @@ impl<'a> RequestFields<'a> {
     /// `bad_request` if the body is not a JSON object.
     pub(crate) fn read(operation: &str, body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
+
         // Only objects are accepted, never a positional array.
         if !body.trim_ascii_start().starts_with(b"{") {
             return Err(malformed(operation, &format!(": {}", non_object_cause(body))));
         }
+
         let mut fields = Self::default();
         let mut scanner = Scanner::new(body);
         let scanned = fields.scan(operation, &mut scanner).and_then(|accepted| scanner.end().map(|()| accepted));
+
         scanned.map_err(|error| malformed(operation, &format!(": {}", json_error_cause(body, &error))))??;
         Ok(fields)
     }
@@ -217,6 +220,7 @@ impl<'a> RequestFields<'a> {
         if scanner.peek() != Some(b'{') {
             return scanner.skip_value().map(|_| Err(malformed(operation, "")));
         }
+
         let mut duplicate = None;
         scanner.object(|scanner, name| {
             let slot = match name {
@@ -226,11 +230,14 @@ impl<'a> RequestFields<'a> {
                 _ if name.eq_ignore_ascii_case("ttl") => &mut self.ttl,
                 _ => return self.scan_rare(name, scanner, &mut duplicate),
             };
+
             if slot.replace(scanner.value()?).is_some() {
                 duplicate.get_or_insert_with(|| name.to_ascii_lowercase());
             }
+
             Ok(())
         })?;
+
         Ok(duplicate.map_or(Ok(()), |name| Err(malformed(operation, &format!(": duplicate field `{name}`")))))
     }
 
@@ -246,6 +253,7 @@ impl<'a> RequestFields<'a> {
             Some(_) => _ = duplicate.get_or_insert_with(|| name.to_owned()),
             None => return self.scan_unknown(name, scanner),
         }
+
         scanner.skip_value().map(drop)
     }
 
@@ -292,6 +300,7 @@ impl<'a> RequestFields<'a> {
         let missing = || bad_request(format!("{operation}: field \"key\" is missing; it must be a string"));
         let key = borrow_string("key", self.key.ok_or_else(missing)?)?;
         check_key(key.as_bytes())?;
+
         Ok(match key {
             Cow::Borrowed(key) => Cow::Borrowed(key.as_bytes()),
             Cow::Owned(key) => Cow::Owned(key.into_bytes()),
@@ -308,6 +317,7 @@ impl<'a> RequestFields<'a> {
         {
             return Err(bad_request(format!("{}: field \"command\" names another command", spec.name)));
         }
+
         let command = self.parse_arguments(spec, limits)?;
         Ok(ParsedRequest { command, consistency: self.consistency()?, request_id: self.request_id()? })
     }
@@ -318,6 +328,7 @@ impl<'a> RequestFields<'a> {
         if !self.is_plain(spec) {
             return self.parse_with_options(spec, limits);
         }
+
         let value = self.value.map(str::as_bytes);
         value.map_or(Ok(()), |value| limits.check_value(value))?;
         spec.command(CommandInput { value, ..CommandInput::default() })
@@ -343,11 +354,13 @@ impl<'a> RequestFields<'a> {
         self.reject_misspelled(spec)?;
         self.reject_misnamed(spec)?;
         self.reject_inapplicable(spec)?;
+
         // Only validates the field; the read preference is applied elsewhere.
         self.reads_from_nearest()?;
         let ttl = |field, raw: Option<&str>| raw.map_or(Ok(None), |raw| parse_ttl(field, raw));
         let form = if spec.takes == Takes::Value { self.stored_form()? } else { None };
         let decoded = form.and_then(|form| form.decoded.as_deref());
+
         let command = spec.command(CommandInput {
             value: decoded.or(self.value.map(str::as_bytes)),
             content_type: form.map_or(&[], |form| &form.content_type),
@@ -357,24 +370,30 @@ impl<'a> RequestFields<'a> {
             refresh: ttl("refresh", self.rare("refresh").filter(|_| spec.refresh))?,
             condition: if spec.condition { self.condition_for(spec)? } else { Condition::NONE },
         })?;
+
         let is_json_checked = decoded.is_none(); // Such a value was parsed as part of the body.
         command.check(limits, is_json_checked)?;
+
         if let Command::Merge { value, content_type, .. } = command {
             if !is_json(content_type) {
                 return Err(bad_request("merge: field \"content_type\" must be a JSON type"));
             }
+
             ensure_object(value)?;
         }
+
         Ok(command)
     }
 
     /// Rejects the fields that the command would ignore.
     fn reject_inapplicable(&self, spec: &Spec) -> Result<(), ServiceError> {
         let common = [("value", self.value), ("ttl", self.ttl)];
+
         // Without `by`, the caller may mean a `value` of 0 as the amount.
         let is_amount = |name: &str, text: &str| {
             name == "value" && text == "0" && spec.takes == Takes::Number && self.rare("by").is_none()
         };
+
         let common = common.into_iter().filter_map(|(name, raw)| raw.and_then(|raw| Some((Field::named(name)?, raw))));
         common
             .chain(self.rare.iter().copied())
@@ -391,6 +410,7 @@ impl<'a> RequestFields<'a> {
                 return Err(Misspelling::in_json(&misnamed.name, field).suggest_field());
             }
         }
+
         Ok(())
     }
 
@@ -399,12 +419,14 @@ impl<'a> RequestFields<'a> {
         let Some((name, intended)) = options.find(|(_, intended)| intended.affects(spec)) else {
             return Ok(());
         };
+
         let advice = match intended {
             IntendedOption::Ttl => "set the TTL with \"ttl\", in seconds",
             IntendedOption::Consistency => "set the consistency level with \"consistency\": eventual, quorum or strong",
             IntendedOption::Condition => "set a condition with \"if_version\" or \"if_absent\"",
             IntendedOption::Tags => "set tags with \"tags\", a list of strings",
         };
+
         let name = name.escape_debug();
         Err(bad_request(format!("{}: unsupported field \"{name}\"; {advice}", spec.name)))
     }
@@ -426,18 +448,22 @@ impl<'a> RequestFields<'a> {
         if raw_tags.is_none() && !self.rare.iter().any(|(field, _)| describes_value(field.name)) {
             return Ok(None);
         }
+
         let parse_tags = |raw: &str| {
             serde_json::from_str::<Vec<String>>(raw)
                 .map_err(|_| bad_request(format!("field \"tags\": expected a list of strings, got {}", describe(raw))))
         };
+
         let tags = raw_tags.map(parse_tags).transpose()?.unwrap_or_default();
         let declared = self.rare_string("content_type")?.filter(|text| !text.is_empty());
         let declared = declared.as_deref().map(ContentType::new).transpose()?;
+
         let (decoded, media_type) = match (self.base64_value()?, declared) {
             (Some(bytes), declared) => (Some(bytes), declared.unwrap_or(ContentType::BINARY)),
             (None, Some(declared)) if !declared.is_json() => (self.string_value()?.map(String::into_bytes), declared),
             (None, declared) => (None, declared.unwrap_or(ContentType::JSON)),
         };
+
         let content_type = [media_type.stored(), &tags::suffix(tags.iter().map(String::as_str))?].concat();
         Ok(Some(self.stored_form.get_or_init(|| Box::new(StoredForm { decoded, content_type }))))
     }
@@ -466,6 +492,7 @@ impl<'a> RequestFields<'a> {
             (None, "" | "utf-8" | "utf8") => None,
             _ => return Err(bad_request("field \"encoding\": expected \"base64\", or omit the field")),
         };
+
         let decoded = text.map(|text| STANDARD.decode(text)).transpose();
         decoded.map_err(|error| bad_request(format!("the value is not valid base64: {error}")))
     }
@@ -475,6 +502,7 @@ impl<'a> RequestFields<'a> {
         if !spec.needs_permit {
             return self.condition();
         }
+
         Ok(Condition { if_match: self.rare("if_version").map_or(Ok(None), parse_if_version)?, if_none_match: None })
     }
 
@@ -484,15 +512,18 @@ impl<'a> RequestFields<'a> {
         let condition =
             Condition { if_match, if_none_match: self.rare("if_absent").map_or(Ok(None), parse_if_absent)? };
         condition.check_size()?;
+
         Ok(condition)
     }
 
     pub(in crate::cache) fn consistency(&self) -> Result<Option<Consistency>, ServiceError> {
         let Some(raw) = self.rare("consistency").filter(|raw| *raw != "null") else { return Ok(None) };
+
         let text: String = serde_json::from_str(raw).map_err(|_| {
             let got = describe(raw);
             bad_request(format!("field \"consistency\": expected \"eventual\", \"quorum\" or \"strong\", got {got}"))
         })?;
+
         consistency::parse("field \"consistency\"", &text).map(Some)
     }
 
@@ -550,6 +581,7 @@ fn parse_string(field: &str, raw: &str) -> Result<String, ServiceError> {
         let has_lone_surrogate = is_text && raw.to_ascii_lowercase().contains("\\ud");
         let reason = if has_lone_surrogate { "an unpaired UTF-16 surrogate".to_owned() } else { error.to_string() };
         let got = if is_text { format!("an invalid one: {reason}") } else { got };
+
         bad_request(format!("field \"{field}\": expected a string, got {got}"))
     })
 }
@@ -558,6 +590,7 @@ fn parse_ttl(field: &str, raw: &str) -> Result<Option<Duration>, ServiceError> {
     if raw == "null" {
         return Ok(None);
     }
+
     // Every JSON number parses as an `f64`; out-of-range ones become infinite.
     match raw.parse::<f64>().ok().or_else(|| duration_seconds(&borrow_string(field, raw).ok()?)) {
         Some(seconds) => named_ttl_from_seconds("field", field, seconds),
@@ -569,6 +602,7 @@ fn parse_amount(raw: &str) -> Result<Option<Decimal>, ServiceError> {
     if raw == "null" {
         return Ok(None);
     }
+
     parse_number(raw).map(Some).ok_or_else(|| {
         let expected = expected_number(raw);
         let got = describe(raw);
@@ -585,15 +619,18 @@ fn parse_if_version(raw: &str) -> Result<Option<Matching>, ServiceError> {
         One(String),
         Several(Vec<String>),
     }
+
     let parsed = serde_json::from_str(raw).map_err(|_| {
         let got = describe(raw);
         bad_request(format!("field \"if_version\": expected a version such as \"4.17\", or a list of them, got {got}"))
     })?;
+
     let texts = match parsed {
         Versions::None(()) => return Ok(None),
         Versions::One(text) => vec![text],
         Versions::Several(texts) => texts,
     };
+
     let versions: Result<_, _> = texts.iter().map(|text| parse_version(text)).collect();
     Ok(Some(Matching::OneOf(versions?)))
 }
@@ -616,6 +653,7 @@ fn describe(text: &str) -> String {
         Some(b'n') => "null",
         _ => "a number",
     };
+
     if text.len() <= QUOTED_MAX_BYTES && name != "null" { format!("{name} ({text})") } else { name.to_owned() }
 }
 

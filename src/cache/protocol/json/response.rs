@@ -104,6 +104,7 @@ pub(in crate::cache) fn write_response(
             | CacheResponse::Entries { .. },
         ) => String::new(),
     };
+
     body.extend_from_slice(text.as_bytes());
 }
 
@@ -114,6 +115,7 @@ const FOUND_PREFIX: &[u8] = br#"{"found":true,"value":"#;
 fn write_with_value(body: &mut Vec<u8>, prefix: &[u8], found: &FoundEntry<'_>, node: &NodeName, version: Version) {
     let FoundEntry { value, content_type, .. } = *found;
     body.extend_from_slice(prefix);
+
     if is_json(content_type) {
         // Already validated when it was stored.
         body.extend_from_slice(value);
@@ -121,10 +123,12 @@ fn write_with_value(body: &mut Vec<u8>, prefix: &[u8], found: &FoundEntry<'_>, n
         let text = std::str::from_utf8(value).ok().filter(|_| is_text(content_type));
         let encoding = if text.is_some() { "" } else { r#","encoding":"base64""# };
         let quoted = text.map_or_else(|| json_string(&STANDARD.encode(value)), json_string);
+
         body.extend_from_slice(quoted.as_bytes());
         let content_type = json_string(content_type::as_str(content_type));
         body.extend_from_slice(format!(r#","content_type":{content_type}{encoding}"#).as_bytes());
     }
+
     write_last_fields(body, node, version);
 }
 
@@ -132,6 +136,7 @@ fn write_with_value(body: &mut Vec<u8>, prefix: &[u8], found: &FoundEntry<'_>, n
 fn write_last_fields(body: &mut Vec<u8>, node: &NodeName, version: Version) {
     let mut number = itoa::Buffer::new();
     body.extend_from_slice(br#","node":""#);
+
     // Node names contain only letters, digits, `-` and `_`, so they need no escaping.
     body.extend_from_slice(node.as_str().as_bytes());
     body.extend_from_slice(br#"","version":""#);
@@ -163,6 +168,7 @@ fn render_inspected(
     let Some(entry) = entry else {
         return format!(r#"{{"found":false,"partition":{partition},"node":"{node}",{replica_fields}}}"#);
     };
+
     let ttl = entry.remaining_ttl_ms.map_or("null".to_owned(), seconds);
     let content_type = json_string(content_type::as_str(entry.content_type));
     let tags: Vec<String> =
@@ -171,6 +177,7 @@ fn render_inspected(
     let version = entry.version;
     let age = seconds(entry.age_ms);
     let bytes = entry.bytes;
+
     format!(
         r#"{{"found":true,"partition":{partition},"node":"{node}","version":"{version}","age":{age},"ttl":{ttl},"bytes":{bytes},"content_type":{content_type},{tags}{replica_fields}}}"#
     )

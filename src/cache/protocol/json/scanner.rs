@@ -31,6 +31,7 @@ impl<'a> Scanner<'a> {
             if byte > b' ' || !matches!(byte, b' ' | b'\t' | b'\n' | b'\r') {
                 return Some(byte);
             }
+
             self.position += 1;
         }
     }
@@ -56,6 +57,7 @@ impl<'a> Scanner<'a> {
                 }
                 None => return Err(scanner.syntax_error()),
             };
+
             scanner.expect(b':')?;
             field(scanner, name)
         })
@@ -68,6 +70,7 @@ impl<'a> Scanner<'a> {
             Some(range) => range,
             None => self.skip_value()?,
         };
+
         self.text_at(range)
     }
 
@@ -78,6 +81,7 @@ impl<'a> Scanner<'a> {
         let start = self.position;
         let mut values = Deserializer::from_slice(&self.body[start..]).into_iter::<IgnoredAny>();
         let Some(Ok(_)) = values.next() else { return Err(self.syntax_error()) };
+
         self.position += values.byte_offset();
         Ok(start..self.position)
     }
@@ -95,6 +99,7 @@ impl<'a> Scanner<'a> {
             element(self)?;
             has_more = self.consume(b',');
         }
+
         self.expect(close)
     }
 
@@ -116,6 +121,7 @@ impl<'a> Scanner<'a> {
         self.peek().filter(|byte| *byte == b'"')?;
         let start = self.position;
         let last = start + 1 + plain_len(&self.body[start + 1..]);
+
         self.body.get(last).filter(|byte| **byte == b'"')?;
         self.position = last + 1;
         Some(start..self.position)
@@ -151,6 +157,7 @@ fn plain_len(bytes: &[u8]) -> usize {
 #[inline(always)]
 fn special_bytes(word: u64) -> u64 {
     let repeated = |byte: u8| u64::from_le_bytes([byte; 8]);
+
     // A subtraction sets the high bit of each ASCII byte that is too small, and its borrow affects only later bytes.
     // Flipping one bit puts the quote next to the control characters.
     let is_quote_or_control = (word ^ repeated(2)).wrapping_sub(repeated((b'"' ^ 2) + 1));
@@ -167,6 +174,7 @@ fn long_plain_len(bytes: &[u8]) -> usize {
             return 8 * index + found.trailing_zeros() as usize / 8;
         }
     }
+
     8 * words.len() + tail.iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | ..b' ')).count()
 }
 
@@ -185,8 +193,10 @@ mod tests {
             let mut fields = BTreeMap::new();
             scanner.object(|scanner, name| scanner.value().map(|value| _ = fields.insert(name.to_owned(), value)))?;
             objects.push(fields);
+
             Ok(())
         })?;
+
         scanner.end().map(|()| objects)
     }
 
@@ -202,10 +212,12 @@ mod tests {
     fn the_scanner_agrees_with_serde_json_after_any_change_of_one_byte() {
         let body = r#" [{"k\n":"é, and more than two words", "n" : -1.5e3,"o":{"a":[null]}},{},{"":"\"","z":"y"}] "#;
         assert_eq!(scan(body.as_bytes()).unwrap().len(), 3);
+
         for position in 0..body.len() {
             let (before, after) = body.as_bytes().split_at(position);
             let replaced = (0..=u8::MAX).map(|byte| [before, &[byte], &after[1..]].concat());
             let inserted = b",:\"\\{}[] 0".iter().map(|byte| [before, &[*byte], after].concat());
+
             for changed in replaced.chain(inserted).chain([before.to_vec(), [before, &after[1..]].concat()]) {
                 assert_eq!(scan(&changed).ok(), deserialize(&changed).ok(), "{}", changed.escape_ascii());
             }

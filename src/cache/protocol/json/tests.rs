@@ -25,6 +25,7 @@ fn a_value_is_kept_as_the_text_that_was_given() {
         let stored = parse("set", &format!(r#"{{"key":"k","value": {value} }}"#), |_, command| {
             String::from_utf8(command.value().unwrap().0.to_vec()).unwrap()
         });
+
         assert_eq!(stored.unwrap(), value);
     }
 }
@@ -37,16 +38,20 @@ fn absent_null_and_zero_ttl_mean_none_and_unknown_fields_are_ignored() {
             other => panic!("{other:?}"),
         })
     };
+
     for none in ["", r#","ttl":null"#, r#","ttl":0"#, r#","ttl":0.0,"colour":"red""#] {
         assert_eq!(ttl(none).unwrap(), (b"k\n".to_vec(), None));
     }
+
     for fields in [r#","ttl":1.25"#, r#","TTL":1.25"#] {
         assert_eq!(ttl(fields).unwrap().1, Some(1250));
     }
+
     for misnamed in ["ex", "EX", "expires", "expire_in", "max-age", "ttl_ms"] {
         let rejected = ttl(&format!(r#","{misnamed}":60"#)).unwrap_err();
         assert!(rejected.message.contains(misnamed) && rejected.message.contains("\"ttl\""), "{rejected}");
     }
+
     assert!(parse("delete", r#"{"key":"k","expires":1}"#, |_, _| ()).is_ok(), "delete takes no TTL");
 }
 
@@ -55,16 +60,20 @@ fn conditions_are_one_version_several_or_absence() {
     let condition_of = |fields: &str| {
         parse("set", &format!(r#"{{"key":"k","value":1{fields}}}"#), |_, command| command.condition().clone()).unwrap()
     };
+
     assert_eq!(condition_of(""), Condition::NONE);
     assert_eq!(condition_of(r#","if_version":null,"if_absent":false"#), Condition::NONE);
     assert_eq!(condition_of(r#","if_absent":true"#), Condition::if_absent());
     assert_eq!(condition_of(r#","if_version":"4.1""#), Condition::if_version(version(1)));
+
     let both = Some(Matching::OneOf(vec![version(1), version(2)]));
     assert_eq!(condition_of(r#","if_version":["4.1","4.2"]"#).if_match, both);
     assert_eq!(RequestFields::read_without_key("delete", b" ").unwrap().condition().unwrap(), Condition::NONE);
+
     for bad in [r#"{"key":"k"}"#, r#"{"key":"k","ttl":0}"#, r#"{"key":"k","ttl":null}"#, r#"{"key":"k","ttl":-1}"#] {
         assert!(parse("touch", bad, |_, _| ()).unwrap_err().message.contains("\"ttl\""), "{bad}");
     }
+
     let many = format!(r#"{{"key":"k","if_version":[{}]}}"#, vec!["\"4.1\""; 65].join(","));
     assert!(parse("delete", &many, |_, _| ()).unwrap_err().message.contains("65 versions"));
 }
@@ -77,6 +86,7 @@ fn the_increment_defaults_to_one_and_may_have_a_fraction() {
             other => panic!("{other:?}"),
         })
     };
+
     for (fields, expected) in [
         ("", ("1", None, None)),
         (r#","by":null"#, ("1", None, None)),
@@ -86,10 +96,12 @@ fn the_increment_defaults_to_one_and_may_have_a_fraction() {
         let (by, ttl, new_ttl) = by(fields).unwrap();
         assert_eq!((&by[..], ttl, new_ttl), expected, "{fields}");
     }
+
     for bad in ["1e3", "\"1\"", "true", "[1]", "9223372036854775808"] {
         let rejected = by(&format!(r#","by":{bad}"#)).unwrap_err();
         assert!(rejected.code == "bad_request" && rejected.message.contains("field \"by\""), "{bad}: {rejected}");
     }
+
     let rejected = by(r#","by":0.0033333333333333335"#).unwrap_err();
     assert!(rejected.message.contains("at most 18 decimal places (this one has 19)"), "{rejected}");
 }
@@ -119,11 +131,13 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
         (r#"{"key":"k","value":1,"ttl":315360001}"#, "bad_request", "315360000 s (10 years)"),
         (r#"{"key":"k","value":"0123456789012345678901234567890123456789"}"#, "too_large", "42 bytes"),
     ];
+
     for (body, code, fragment) in cases {
         let rejected = parse("set", body, |_, _| ()).unwrap_err();
         assert_eq!(rejected.code, code, "{body}: {rejected}");
         assert!(rejected.message.contains(fragment), "{body}: {rejected}");
     }
+
     let long = format!(r#"{{"key":"{}","value":1}}"#, "k".repeat(1025));
     assert_eq!(parse("set", &long, |_, _| ()).unwrap_err().code, "too_large");
     assert!(parse("get", "{}", |_, _| ()).unwrap_err().message.starts_with("get: "));
@@ -133,6 +147,7 @@ fn bad_bodies_are_rejected_with_the_field_and_the_reason() {
 #[test]
 fn a_byte_order_mark_is_accepted_and_other_encodings_are_named() {
     assert!(parse("get", "\u{feff}{\"key\":\"k\"}", |_, _| ()).is_ok());
+
     for (bytes, fragment) in [(&b"\xff\xfe{\0"[..], "UTF-16"), (b"{\0\"\0k\0", "UTF-16"), (b"\x1f\x8b\x08", "gzip")] {
         let read = RequestFields::read("get", bytes).map(drop);
         for rejected in [read.unwrap_err(), check_json(bytes).unwrap_err()] {
@@ -149,20 +164,24 @@ fn responses_have_the_documented_json_fields() {
     let encode = |command: &Command<'_>, response: &CacheResponse<'_>| {
         String::from_utf8(render_response(command, response, &origin).to_vec()).unwrap()
     };
+
     let render_found = |value: &[u8], content_type: &[u8]| {
         let found = FoundEntry { value, content_type, version, age_ms: 0, remaining_ttl_ms: None };
         encode(&Command::Get, &CacheResponse::Got(Some(found)))
     };
+
     let found_response = |middle: &str| format!(r#"{{"found":true,{middle},"node":"node-2","version":"3.9"}}"#);
     assert_eq!(render_found(br#"{"a":1}"#, b""), found_response(r#""value":{"a":1}"#));
     assert_eq!(render_found(b"[1]", b"x/y+json"), found_response(r#""value":[1]"#));
     assert_eq!(render_found(b"a\"b", b"text/plain"), found_response(r#""value":"a\"b","content_type":"text/plain""#));
+
     for (value, content_type) in
         [(&b"\xff\0"[..], "text/plain"), (b"\xff\0", "image/png"), (b"\xff\0", "text/plain; charset=utf-16le")]
     {
         let base64 = format!(r#""value":"/wA=","content_type":"{content_type}","encoding":"base64""#);
         assert_eq!(render_found(value, content_type.as_bytes()), found_response(&base64));
     }
+
     let condition = Condition::NONE;
     for (command, response, expected) in [
         (

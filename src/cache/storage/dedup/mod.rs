@@ -59,16 +59,19 @@ fn fingerprint(parts: [&[u8]; 3], is_plain: bool) -> u64 {
     let lens = parts.map(|part| (part.len() as u64).to_le_bytes());
     let mut short = [0; SHORT_CONTENT_BYTES];
     let content_len = size_of_val(&lens) + parts.iter().map(|part| part.len()).sum::<usize>() + 1;
+
     if let Some(content) = short.get_mut(..content_len) {
         let rest = lens.iter().zip(parts).fold(&mut *content, |rest, (len, part)| put(put(rest, len), part));
         put(rest, &[is_plain.into()]);
         return xxh3_64(content);
     }
+
     let mut hash = Xxh3::new();
     for (len, part) in lens.iter().zip(parts) {
         hash.update(len);
         hash.update(part);
     }
+
     hash.update(&[is_plain.into()]);
     hash.digest()
 }
@@ -116,21 +119,25 @@ impl DedupTable {
             if record.executed.fingerprint == fingerprint {
                 return Ok(Some((record.version, record.executed.outcome)));
             }
+
             let message =
                 "not executed: the request ID was already used for a different request; use a unique ID per request";
             return Err(ServiceError::new(REQUEST_ID_REUSED, message));
         }
+
         let unknown_until = self.dropped_until.max(self.unrecorded_until);
         let too_old = match is_retry {
             true => unknown_until.is_some_and(|until| first_sent <= until + TRANSIT_TIME_MAX),
             // A delayed first attempt can arrive after its retry was executed and the record was dropped.
             false => self.dropped_until.is_some_and(|until| first_sent < until),
         };
+
         if too_old {
             let message = "outcome unknown: the request is too old to check whether an earlier attempt was \
                            executed; read the key before retrying";
             return Err(ServiceError::new(UNKNOWN, message));
         }
+
         Ok(None)
     }
 
@@ -140,10 +147,12 @@ impl DedupTable {
         if self.records.contains(record.executed.id, record.version) {
             return;
         }
+
         // Evict before inserting, because one extra element would double the queue's capacity.
         while self.records.len() >= self.max_records {
             self.drop_oldest();
         }
+
         self.records.insert(PackedRecord::of(record));
     }
 
@@ -204,6 +213,7 @@ impl DedupTable {
         while self.records.oldest_time().is_some_and(|at| at + DEDUP_RETENTION < now) {
             self.drop_oldest();
         }
+
         self.records.shrink();
     }
 
@@ -213,6 +223,7 @@ impl DedupTable {
         let skipped = self.records.len().saturating_sub(max_records);
         let last_skipped = skipped.checked_sub(1).and_then(|position| self.records.iter_from(position).next());
         let missing_until = self.dropped_until.max(self.unrecorded_until).max(last_skipped.map(|record| record.at));
+
         (self.records.iter_from(skipped), missing_until)
     }
 
@@ -233,10 +244,12 @@ mod tests {
             let parts = [&b"set"[..], b"key", &bytes[..body_len]];
             let is_plain = body_len % 2 == 0;
             let mut hash = Xxh3::new();
+
             for part in parts {
                 hash.update(&(part.len() as u64).to_le_bytes());
                 hash.update(part);
             }
+
             hash.update(&[u8::from(is_plain)]);
             assert_eq!(fingerprint(parts, is_plain), hash.digest(), "{body_len}");
         }

@@ -63,6 +63,7 @@ impl IdIndex {
         let bucket = self.bucket(hash);
         let number = self.next_number();
         let distance = number - std::mem::replace(&mut self.buckets[bucket], number);
+
         self.links.push_back(ChainLink { tag: tag_of(hash), distance: distance.try_into().unwrap_or(u16::MAX) });
     }
 }
@@ -87,11 +88,13 @@ impl DedupQueue {
         let index = self.index.get_or_init(|| self.build_index());
         let hash = self.hasher.hash_one(id);
         let mut position = index.buckets[index.bucket(hash)].checked_sub(index.first_number)? as usize;
+
         loop {
             let ChainLink { tag, distance } = index.links[position];
             if tag == tag_of(hash) && self.records[position].id == id {
                 return Some(&self.records[position]);
             }
+
             position = position.checked_sub(distance.into())?;
         }
     }
@@ -127,11 +130,13 @@ impl DedupQueue {
             self.drop_index();
             return self.records.insert(position, record);
         }
+
         match self.index.get_mut() {
             Some(index) if index.is_full() => self.drop_index(),
             Some(index) => index.push(self.hasher.hash_one(record.id)),
             None => {}
         }
+
         self.records.push_back(record);
     }
 
@@ -139,10 +144,12 @@ impl DedupQueue {
     #[inline]
     pub(super) fn pop_oldest(&mut self) -> Option<Time> {
         let oldest = self.records.pop_front()?;
+
         if let Some(index) = self.index.get_mut() {
             index.links.pop_front();
             index.first_number += 1;
         }
+
         Some(oldest.at)
     }
 
@@ -177,6 +184,7 @@ impl DedupQueue {
         let capacity = self.len().next_power_of_two();
         let buckets = vec![0; BUCKETS_PER_RECORD * capacity];
         let mut index = IdIndex { first_number: 1, buckets, links: VecDeque::with_capacity(capacity) };
+
         self.records.iter().for_each(|record| index.push(self.hasher.hash_one(record.id)));
         index
     }
@@ -204,10 +212,12 @@ mod tests {
             let mut queue = DedupQueue::new(seed);
             let mut model = Vec::<DedupRecord>::new();
             let mut has_shrunk = false;
+
             for step in 0..1500 {
                 let id = RequestId::from_u128(rng.random_range(0..300) << (seed * 35));
                 let position = model.iter().rposition(|record| record.executed.id == id);
                 assert_eq!(queue.get(id).map(PackedRecord::unpack), position.map(|position| model[position]));
+
                 // Phases of growth alternate with phases of expiry.
                 if step % 500 >= 250 && rng.random_bool(0.9) {
                     assert_eq!(queue.pop_oldest(), (!model.is_empty()).then(|| model.remove(0).at));
@@ -223,17 +233,22 @@ mod tests {
                         DedupOutcome::Nothing { entry: None },
                         DedupOutcome::Nothing { entry: Some(any_version(&mut rng)) },
                     ][rng.random_range(0..6)];
+
                     let executed = ExecutedWrite { id, fingerprint: rng.random(), outcome };
                     let record = DedupRecord { version: any_version(&mut rng), at: Time::from_nanos(step), executed };
                     let is_same = |other: &DedupRecord| (other.executed.id, other.version) == (id, record.version);
                     assert_eq!(queue.contains(id, record.version), model.iter().any(is_same));
+
                     queue.insert(PackedRecord::of(record));
                     assert!(queue.contains(id, record.version));
+
                     model.insert(model.partition_point(|other| other.version <= record.version), record);
                 }
+
                 assert_eq!(Vec::from_iter(queue.iter_from(0)), model, "seed {seed}, step {step}");
                 assert_eq!(queue.oldest_time(), model.first().map(|record| record.at));
             }
+
             assert!(has_shrunk, "seed {seed}");
         }
     }
@@ -241,19 +256,24 @@ mod tests {
     #[test]
     fn an_owner_finds_exactly_its_retained_records_even_when_their_numbers_run_out() {
         const RETAINED: u64 = 128;
+
         let mut queue = DedupQueue::new(1);
         let id = |sequence: u64| RequestId::from_u128(sequence.into());
         let buckets = vec![0; BUCKETS_PER_RECORD * RETAINED as usize];
         let links = VecDeque::new();
+
         queue.index = IdIndex { first_number: u32::MAX - 300, buckets, links }.into();
+
         for sequence in 0..600 {
             if sequence >= RETAINED {
                 queue.pop_oldest();
             }
+
             let executed = ExecutedWrite { id: id(sequence), fingerprint: 0, outcome: DedupOutcome::Lifetime };
             let version = Version { epoch: Epoch::new(1), sequence };
             queue.insert(PackedRecord::of(DedupRecord { version, at: Time::ZERO, executed }));
             assert_eq!(queue.index.get().is_none(), sequence == 300, "the index is rebuilt only once");
+
             let found = (0..600).filter_map(|other| queue.get(id(other))).map(|record| record.version().sequence);
             assert!(found.eq(sequence.saturating_sub(RETAINED - 1)..=sequence), "{sequence}");
         }

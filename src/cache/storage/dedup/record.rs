@@ -101,6 +101,7 @@ impl PackedResult {
                 (OutcomeKind::NothingWithEntry, distance.try_into().ok()?, entry_sequence)
             }
         };
+
         Some(Self::Narrow { kind, epoch, sequence, high, low })
     }
 

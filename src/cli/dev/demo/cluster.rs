@@ -45,6 +45,7 @@ impl DemoCluster {
         let (binary, port) = find_server(0).await?;
         let server = workspace.start_server(&binary, port, &mut cleanup).await?;
         let connection = Connection::open(&ConnectOptions::new([server.url.clone()])).await?;
+
         let launch = LaunchConfig {
             program: workspace.program.clone(),
             nats: server.url.clone(),
@@ -52,6 +53,7 @@ impl DemoCluster {
             env_to_remove: std::env::vars_os().map(|(name, _)| name).filter(is_setting).collect(),
             flags: Vec::new(),
         };
+
         let config = FleetConfig { launch, zones: ZONES, http_from: 0, logs: workspace.logs.clone() };
         let cluster = Self {
             fleet: Fleet::new(config, cleanup),
@@ -62,6 +64,7 @@ impl DemoCluster {
             workspace,
             started,
         };
+
         cluster.log(&format!("NATS {} started ({})", binary.version, binary.program.display()));
         Ok(cluster)
     }
@@ -84,17 +87,21 @@ impl DemoCluster {
             if let Some(exit) = self.unexpected_exit() {
                 return Err(self.failure(&format!("{description}: {exit}")));
             }
+
             let remaining = STEP_TIMEOUT.saturating_sub(BootClock.now().since(wait_started));
             let Ok(Some(event)) = tokio::time::timeout(remaining, self.fleet.next()).await else {
                 return Err(self
                     .failure(&format!("{description}: timed out after {STEP_TIMEOUT:?}; {}", self.describe_state())));
             };
+
             self.fleet.handle_event(event);
             let members = self.fleet.members.iter().filter(|member| member.process.is_some());
             let statuses: PolledStatuses<'_> =
                 members.map(|member| (member.name.as_str(), member.polled.as_ref())).collect();
+
             self.ring_state.update(&statuses, BootClock.now());
         }
+
         Ok(BootClock.now().since(wait_started))
     }
 
@@ -114,6 +121,7 @@ impl DemoCluster {
                 self.fleet.handle_event(event);
             }
         };
+
         // A timeout means that no node crashed.
         let _ = tokio::time::timeout(EXIT_DETECTION_TIMEOUT, exit_detected).await;
         match self.unexpected_exit() {
@@ -134,6 +142,7 @@ impl DemoCluster {
                 self.ring_state.owned_count(&member.name)
             )
         };
+
         let nodes: Vec<String> = self.fleet.members.iter().map(describe_node).collect();
         format!(
             "{}; {} of {} partitions served",
@@ -150,6 +159,7 @@ impl DemoCluster {
         } else {
             "run it again with --logs DIR to keep the logs".to_owned()
         };
+
         CliError::new(Code::Internal, format!("the demo failed: {description}; {logs}"))
     }
 
@@ -171,16 +181,21 @@ impl DemoCluster {
         let force_kill = async {
             signals.next().await;
         };
+
         self.fleet.shut_down(force_kill, |_| ()).await;
         let exit = self.unexpected_exit().map(|exit| self.failure(&format!("unclean shutdown: {exit}")));
         let Self { server, workspace, started, .. } = self;
+
         server.stop().await;
         drop(workspace);
+
         let seconds = BootClock.now().since(started).as_secs_f64();
+
         if exit.is_none() {
             let text = "all nodes drained and exited with code 0; NATS stopped and temporary files removed";
             print(&format!("{seconds:>6.1} s  {text}"));
         }
+
         exit.map_or(Ok(seconds), Err)
     }
 }

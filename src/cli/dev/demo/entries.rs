@@ -34,16 +34,19 @@ impl DemoEntries {
         let count = PartitionCount::DEFAULT;
         let mut keys = vec![Vec::new(); count.ids().len()];
         let mut unfilled = keys.len();
+
         for key in (1..).map(|number: u32| format!("user:{number}")) {
             let partition_keys = &mut keys[KeyHash::Xxh3.partition(key.as_bytes(), count).index()];
             if partition_keys.len() < KEYS_PER_PARTITION {
                 partition_keys.push(key);
                 unfilled -= usize::from(partition_keys.len() == KEYS_PER_PARTITION);
             }
+
             if unfilled == 0 {
                 break;
             }
         }
+
         Self { keys }
     }
 
@@ -73,8 +76,10 @@ pub(super) async fn set(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&st
         let body = json!({ "key": key, "value": value(key) }).to_string();
         let response = http.post(*node, "/set", body).await.map_err(|error| format!("set {key}: {error}"))?;
         let text = String::from_utf8_lossy(&response.body).into_owned();
+
         if response.status == 200 { Ok(()) } else { Err(format!("set {key}: HTTP {} {text}", response.status)) }
     });
+
     let outcomes: Vec<Result<(), String>> =
         futures::stream::iter(requests).buffer_unordered(CONCURRENCY).collect().await;
     outcomes.into_iter().collect()
@@ -86,6 +91,7 @@ pub(super) async fn get(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&st
     let requests = pairs.map(|(node, key)| async move { (key, get_one(http, node, key).await) });
     let mut responses = futures::stream::iter(requests).buffer_unordered(CONCURRENCY);
     let mut results = ReadResults::default();
+
     while let Some((key, response)) = responses.next().await {
         match response {
             Ok(Some(actual)) if actual == value(key) => results.correct += 1,
@@ -94,6 +100,7 @@ pub(super) async fn get(http: &NodeHttpClient, nodes: &[SocketAddr], keys: &[&st
             Err(reason) => results.wrong.push(format!("{key}: {reason}")),
         }
     }
+
     results
 }
 
@@ -117,6 +124,7 @@ mod tests {
         let entries = DemoEntries::new();
         assert_eq!(entries.all().len(), 64 * KEYS_PER_PARTITION);
         assert_eq!(entries.one_per_partition().len(), 64);
+
         let partition_3_keys = entries.in_partitions(|partition| partition == 3);
         let hashed = |key: &&str| KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT).index() == 3;
         assert!(

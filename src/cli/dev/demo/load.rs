@@ -49,9 +49,11 @@ impl BackgroundLoad {
         let over_http = nodes.iter().cycle().map(|node| LoadTransport::Http(http.clone(), *node));
         let transports = std::iter::repeat_n(LoadTransport::Nats(bus.clone()), CLIENTS_PER_TRANSPORT)
             .chain(over_http.take(CLIENTS_PER_TRANSPORT));
+
         for (number, transport) in transports.enumerate() {
             clients.spawn(client(number, transport, stop.clone()));
         }
+
         Self { stop, clients }
     }
 
@@ -64,6 +66,7 @@ impl BackgroundLoad {
             totals.failures.extend(stats.failures);
             totals.slowest = totals.slowest.max(stats.slowest);
         }
+
         totals
     }
 }
@@ -74,15 +77,19 @@ async fn client(number: usize, transport: LoadTransport, stop: CancellationToken
         if stop.is_cancelled() {
             break;
         }
+
         let key = format!("load:{number}:{}", round % KEYS_PER_CLIENT as u64);
         let started = BootClock.now();
         let outcome = transport.set_and_get(&key, &json!(round)).await;
+
         stats.slowest = stats.slowest.max(BootClock.now().since(started));
         stats.requests += 2;
         stats.failures.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
+
         // All clients share one thread with the task that monitors the ring.
         tokio::task::yield_now().await;
     }
+
     stats
 }
 
@@ -99,9 +106,11 @@ impl LoadTransport {
                 if response.status != 200 {
                     return Err(format!("HTTP {} {}", response.status, String::from_utf8_lossy(&response.body)));
                 }
+
                 entries::get_one(http, *node, key).await?.unwrap_or_default()
             }
         };
+
         if read_back == *value { Ok(()) } else { Err(format!("wrote {value}, read {read_back}")) }
     }
 }
@@ -110,5 +119,6 @@ async fn request(bus: &NatsBus, operation: &str, body: String) -> Result<Value, 
     let response = bus.request(&format!("{RING}.{operation}"), Vec::new(), Bytes::from(body), REQUEST_TIMEOUT).await;
     let response = response.map_err(|error| error.to_string())?;
     let response: Value = serde_json::from_slice(&response.payload).map_err(|error| error.to_string())?;
+
     if response.get("error").is_some() { Err(response.to_string()) } else { Ok(response) }
 }

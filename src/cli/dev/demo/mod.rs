@@ -19,21 +19,26 @@ use cluster::DemoCluster;
 pub(super) async fn run(args: DemoArgs) -> Result<(), CliError> {
     let mut signals = Signals::listen()?;
     print("nats-ring demo: five nodes in two zones share 64 partitions on a private NATS server\n");
+
     let mut cluster = tokio::select! {
         cluster = DemoCluster::start(args.logs) => cluster?,
         _ = signals.next() => return Err(interrupted()),
     };
+
     let result = tokio::select! {
         result = steps::run_steps(&mut cluster) => result,
         _ = signals.next() => Err(interrupted()),
     };
+
     let result = match result {
         Err(failure) if failure.code == Code::Internal => Err(cluster.with_cause(failure).await),
         result => result,
     };
+
     let shutdown_result = cluster.shut_down(&mut signals).await;
     let summary = result.and_then(|summary| shutdown_result.map(|seconds| (summary, seconds)));
     let (summary, seconds) = summary?;
+
     print(&format!("\nAll steps passed in {seconds:.1} s. {summary}"));
     Ok(())
 }

@@ -28,12 +28,15 @@ pub(super) async fn run_steps(cluster: &mut DemoCluster) -> Result<String, CliEr
     let entries = DemoEntries::new();
     start_nodes(cluster).await?;
     fill(cluster, &entries).await?;
+
     let join_stats = join(cluster, &entries).await?;
     let drain_stats = drain(cluster, &entries).await?;
     let outage = kill(cluster, &entries).await?;
+
     read_all(cluster, &entries).await?;
     freeze(cluster, &entries).await?;
     read_all(cluster, &entries).await?;
+
     Ok(format!(
         "{} requests while nodes joined and drained, 0 failed. kill -9 lost 0 of {} entries, and all 64 partitions \
          were available again after {}.",
@@ -47,11 +50,13 @@ async fn start_nodes(cluster: &mut DemoCluster) -> Result<(), CliError> {
     for _ in 0..NODES {
         cluster.fleet.add(None).map_err(|error| cluster.failure(&error.to_string()))?;
     }
+
     let elapsed = cluster.wait_until("waiting for five ready, balanced nodes", |fleet, ring_state| {
         let ready = fleet.members.iter().all(|member| member.state == DevNodeState::Ready);
         let owned_counts = fleet.members.iter().map(|member| ring_state.owned_count(&member.name));
         ready && ring_state.is_complete() && is_balanced(owned_counts)
     });
+
     let elapsed = elapsed.await?;
     let owned_counts: Vec<String> = cluster.owned_counts().iter().map(ToString::to_string).collect();
     cluster.log(&format!(
@@ -59,6 +64,7 @@ async fn start_nodes(cluster: &mut DemoCluster) -> Result<(), CliError> {
         format_elapsed(elapsed),
         owned_counts.join(", ")
     ));
+
     Ok(())
 }
 
@@ -72,6 +78,7 @@ async fn fill(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), Cl
     let nodes = cluster.addresses(None);
     entries::set(&cluster.http, &nodes, &keys).await.map_err(|reason| cluster.failure(&reason))?;
     cluster.log(&format!("{} entries written, through all nodes in turn", keys.len()));
+
     read_all(cluster, entries).await
 }
 
@@ -80,6 +87,7 @@ async fn read_all(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<()
     let keys = entries.all();
     let nodes = cluster.addresses(None);
     let results = entries::get(&cluster.http, &nodes, &keys).await;
+
     expect_all_correct(cluster, &results, keys.len() * nodes.len())?;
     cluster.log(&format!("{} reads, all correct: every entry through each of {} nodes", results.correct, nodes.len()));
     Ok(())
@@ -89,9 +97,11 @@ fn expect_all_correct(cluster: &DemoCluster, results: &ReadResults, expected: us
     if results.correct == expected {
         return Ok(());
     }
+
     let first = results.wrong.first().or(results.missing.first()).map_or("", String::as_str);
     let missing = results.missing.len();
     let wrong = results.wrong.len();
+
     Err(cluster.failure(&format!("of {expected} reads, {missing} missed and {wrong} failed (first: {first})")))
 }
 
@@ -111,6 +121,7 @@ async fn join(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoLo
     let before: Vec<Option<String>> = cluster.ring_state.cells.iter().map(|cell| cell.owner.clone()).collect();
     let load = BackgroundLoad::start(&cluster.bus, &cluster.http, &cluster.addresses(None));
     let (index, _) = cluster.fleet.add(None).map_err(|error| cluster.failure(&error.to_string()))?;
+
     let elapsed = cluster.wait_until("waiting for a sixth node to join and receive partitions", |fleet, ring_state| {
         let owned_counts = fleet.members.iter().map(|member| ring_state.owned_count(&member.name));
         fleet.members[index].state == DevNodeState::Ready
@@ -118,20 +129,25 @@ async fn join(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoLo
             && ring_state.moves.is_empty()
             && is_balanced(owned_counts)
     });
+
     let elapsed = elapsed.await;
     let stats = load.stop().await;
     let elapsed = elapsed?;
+
     expect_none_failed(cluster, "while a node joined", &stats)?;
     let name = cluster.fleet.members[index].name.clone();
     let moved = cluster.ring_state.cells.iter().zip(&before).filter(|(cell, owner)| cell.owner != **owner).count();
+
     if moved != cluster.ring_state.owned_count(&name) {
         let owned = cluster.ring_state.owned_count(&name);
         return Err(cluster.failure(&format!("{moved} partitions changed owner, but {name} received {owned}")));
     }
+
     cluster.log(&format!(
         "{name} joined under load after {}: {moved} partitions moved, all to the new node",
         format_elapsed(elapsed)
     ));
+
     report_load(cluster, &stats);
     read_all(cluster, entries).await?;
     Ok(stats)
@@ -151,21 +167,27 @@ async fn drain(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<DemoL
     let load = BackgroundLoad::start(&cluster.bus, &cluster.http, &cluster.addresses(Some(DRAINED)));
     let name = cluster.fleet.members[DRAINED].name.clone();
     cluster.fleet.stop(DRAINED).map_err(|error| cluster.failure(&error.to_string()))?;
+
     let elapsed = cluster.wait_until("waiting for a node to drain and exit", |fleet, ring_state| {
         matches!(fleet.members[DRAINED].state, DevNodeState::Exited(_)) && ring_state.is_complete()
     });
+
     let elapsed = elapsed.await;
     let stats = load.stop().await;
     let elapsed = elapsed?;
+
     expect_none_failed(cluster, "while a node drained", &stats)?;
+
     if cluster.fleet.members[DRAINED].failed {
         let detail = cluster.fleet.members[DRAINED].state.detail().unwrap_or_default().to_owned();
         return Err(cluster.failure(&format!("{name} did not drain: {detail}")));
     }
+
     cluster.log(&format!(
         "{name} drained under load (SIGTERM): it handed off all partitions and exited with code 0 after {}",
         format_elapsed(elapsed)
     ));
+
     report_load(cluster, &stats);
     read_all(cluster, entries).await?;
     Ok(stats)
@@ -205,20 +227,25 @@ async fn freeze(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), 
     let before = cluster.ring_state.cells.clone();
     let was_owned_by_frozen = |partition: usize| before[partition].owner.as_deref() == Some(name.as_str());
     let owned = cluster.ring_state.owned_count(&name);
+
     cluster.fleet.freeze(FROZEN).map_err(|error| cluster.failure(&error.to_string()))?;
     let failover_time = cluster.wait_until("waiting for failover from the frozen node", |_, ring_state| {
         ring_state.owned_count(&name) == 0 && ring_state.is_complete()
     });
+
     let failover_time = failover_time.await?;
+
     if let Some(index) = (0..before.len())
         .find(|index| was_owned_by_frozen(*index) && cluster.ring_state.cells[*index].epoch <= before[*index].epoch)
     {
         return Err(cluster.failure(&format!("partition {index} changed owner without a higher epoch")));
     }
+
     cluster.log(&format!(
         "{name} frozen (SIGSTOP): after {} other nodes owned its {owned} partitions, each at a higher epoch",
         format_elapsed(failover_time)
     ));
+
     cluster.fleet.thaw(FROZEN).map_err(|error| cluster.failure(&error.to_string()))?;
     let rejoin_time = cluster.wait_until("waiting for the thawed node to rejoin", |fleet, ring_state| {
         let owned_counts = fleet.members.iter().filter(|member| member.process.is_some());
@@ -228,16 +255,20 @@ async fn freeze(cluster: &mut DemoCluster, entries: &DemoEntries) -> Result<(), 
             && ring_state.moves.is_empty()
             && is_balanced(owned_counts)
     });
+
     let rejoin_time = rejoin_time.await?;
+
     // Read through the thawed node, which must return the ring's data rather than its own stale state.
     let owned_keys = entries.in_partitions(was_owned_by_frozen);
     let thawed_address = cluster.fleet.members[FROZEN].address.map_or_else(Vec::new, |address| vec![address]);
     let results = entries::get(&cluster.http, &thawed_address, &owned_keys).await;
+
     expect_all_correct(cluster, &results, owned_keys.len())?;
     cluster.log(&format!(
         "{name} thawed (SIGCONT): it detected its eviction and rejoined after {}; no data lost",
         format_elapsed(rejoin_time)
     ));
+
     Ok(())
 }
 
@@ -262,6 +293,7 @@ async fn wait_for_responses(
             }
         }
     });
+
     let results: Vec<Result<(), String>> = futures::stream::iter(requests).buffer_unordered(keys.len()).collect().await;
     let first_error = results.into_iter().find_map(Result::err);
     first_error.map_or(Ok(()), |error| {

@@ -40,8 +40,10 @@ fn fingerprints(stores: &[StoreConfig]) -> StoreFingerprints {
             StoreMode::WriteThrough => "through",
             StoreMode::WriteBehind(_) => "behind",
         };
+
         xxh3_64(format!("{} {mode}", describe(&store.lookup)).as_bytes())
     };
+
     stores.iter().map(|store| (store.prefix.clone(), fingerprint(store))).collect()
 }
 
@@ -65,12 +67,14 @@ pub(in crate::cli::serve) async fn check_agreement(
 ) {
     let subject = format!("{ring}.node.stores");
     let local = StoreAnnouncement { node, stores: fingerprints(&configured) };
+
     // Plain data with string keys: serialising it cannot fail.
     let message = Message {
         subject: subject.clone(),
         payload: serde_json::to_vec(&local).unwrap_or_default().into(),
         ..Message::default()
     };
+
     let mut known: BTreeMap<NodeName, StoreFingerprints> = BTreeMap::new();
     loop {
         if let Ok(mut announcements) = bus.subscribe(&subject, None, SUBSCRIPTION_CAPACITY).await {
@@ -83,15 +87,19 @@ pub(in crate::cli::serve) async fn check_agreement(
                         None => break,
                     },
                 };
+
                 let Some(received) = received else {
                     // Best effort: the broadcast repeats periodically.
                     let _ = bus.publish(message.clone()).await;
                     continue;
                 };
+
                 let Ok(received) = serde_json::from_slice::<StoreAnnouncement>(&received.payload) else { continue };
+
                 if known.len() >= KNOWN_NODES_MAX {
                     known.clear();
                 }
+
                 // React only to another node whose fingerprints are new or have changed, so that the replies come to an
                 // end.
                 if received.node != local.node
@@ -103,6 +111,7 @@ pub(in crate::cli::serve) async fn check_agreement(
                 }
             }
         }
+
         tokio::time::sleep(RESUBSCRIBE_DELAY).await;
     }
 }
@@ -134,6 +143,7 @@ mod tests {
         let stores = |pairs: &[(&str, u64)]| {
             pairs.iter().map(|(prefix, hash)| ((*prefix).to_owned(), *hash)).collect::<StoreFingerprints>()
         };
+
         let local = stores(&[("a:", 1), ("b:", 2)]);
         assert_eq!(difference(&local, &local), None);
         assert_eq!(difference(&local, &stores(&[("a:", 1)])), Some("b:"));

@@ -46,12 +46,14 @@ fn store_error(prefix: &str, reason: impl std::fmt::Display) -> CliError {
 pub(in crate::cli) async fn resolve(store: &StoreConfig) -> Result<ResolvedStore, CliError> {
     let database = Database::open(&store.url, store.connections).await;
     let mut resolved = map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)?;
+
     // `Übung` means the table `übung` if there is one, as in earlier releases, and otherwise what it means in SQL.
     if let Some(rows) = resolved.rows.with_ascii_case_folding()
         && let Ok(Err(CheckError::Wrong(_))) = tokio::time::timeout(CHECK_TIMEOUT, resolved.loader()?.check()).await
     {
         resolved.rows = rows;
     }
+
     Ok(resolved)
 }
 
@@ -62,12 +64,14 @@ fn map_rows(store: &StoreConfig, database: Database) -> Result<ResolvedStore, Cl
         Lookup::Table { table, key, value: Some(value) } => Rows::of_table(table, key).value(value),
         Lookup::Query(query) => Rows::of_query(query),
     };
+
     let rows = match &store.content_type {
         Some(text) => {
             rows.with_content_type(ContentType::new(text).map_err(|error| store_error(&prefix, error.message))?)
         }
         None => rows,
     };
+
     Ok(ResolvedStore { database, rows: rows.with_prefix(&prefix), prefix })
 }
 
@@ -76,9 +80,11 @@ pub(in crate::cli) fn check(store: &StoreConfig) -> Result<String, CliError> {
     let database = Database::at(&store.url, store.connections);
     let resolved = map_rows(store, database.map_err(|error| store_error(&store.prefix, error))?)?;
     resolved.loader()?;
+
     if store.mode != StoreMode::Read {
         resolved.writer()?;
     }
+
     Ok(resolved.database.to_string())
 }
 
@@ -97,6 +103,7 @@ pub(super) async fn open(stores: &[StoreConfig]) -> Result<(Vec<BackingStore>, V
     let channels = stores.iter().zip(resolved).filter_map(|(store, ResolvedStore { database, prefix, .. })| {
         Some(ChangeChannel { database, name: store.notify.clone()?, prefix })
     });
+
     Ok((backing, channels.collect()))
 }
 
@@ -105,14 +112,17 @@ async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<Backi
     let writer = if store.mode == StoreMode::Read { None } else { Some(resolved.writer()?) };
     let check = async {
         loader.check().await?;
+
         if store.notify.is_some() {
             resolved.database.check_notify().await?;
         }
+
         match &writer {
             Some(writer) => writer.check().await,
             None => Ok(()),
         }
     };
+
     let ResolvedStore { database, prefix, .. } = resolved;
     match tokio::time::timeout(CHECK_TIMEOUT, check).await {
         Ok(Ok(())) => tracing::info!(%database, prefix, "cache misses are loaded from this database"),
@@ -122,12 +132,14 @@ async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<Backi
         }
         Err(_) => tracing::warn!(%database, prefix, "the backing database is not responding; starting anyway"),
     }
+
     let backing = BackingStore::new(loader);
     let backing = match (store.mode, writer) {
         (StoreMode::WriteThrough, Some(writer)) => backing.write_through(writer).read_back_writes(),
         (StoreMode::WriteBehind(delay), Some(writer)) => backing.write_behind(writer, delay).read_back_writes(),
         _ => backing,
     };
+
     Ok(backing
         .for_keys(store.prefix.clone())
         .ttl(store.ttl)
@@ -143,5 +155,6 @@ pub(super) fn listen(channels: &[ChangeChannel], cache: &CacheClient) -> Vec<Abo
     let listening = channels.iter().cloned().map(|ChangeChannel { database, name, prefix }| {
         AbortOnDropHandle::new(tokio::spawn(database.evict_on_notify(name, prefix, cache.clone())))
     });
+
     listening.collect()
 }

@@ -80,6 +80,7 @@ impl BundledRequest {
             Err(InboxError::Timeout) => lock(&self.sender.peers).forget(subject),
             response => return response,
         }
+
         self.request.response(now + timeout.saturating_sub(waited)).await
     }
 }
@@ -121,6 +122,7 @@ impl Bundler {
         let sender =
             Arc::new(BundleSender { client, payload_limit, statistics, inbox, pending, peers, queue, has_unsent });
         let (wake, wakeups) = mpsc::channel(1);
+
         tokio::spawn(Arc::clone(&sender).run(wakeups));
         Self { sender, wake }
     }
@@ -133,14 +135,17 @@ impl Bundler {
         is_busy: impl FnOnce() -> bool,
     ) -> Option<BundledRequest> {
         let BundleSender { client, payload_limit, pending, peers, .. } = &*self.sender;
+
         // A request that joins a bundle needs no such checks: the bundle fails as a whole if the connection is down.
         let may_start = || is_busy() && is_connected(client) && lock(peers).is_accepted(subject, self.connects());
         let mut queue = lock(&self.sender.queue);
         let bundle = queue.bundle_for(subject, payload.len(), payload_limit.bytes(), may_start)?;
         let token = bundle.next_token(|| pending.reserve());
+
         bundle.add(token, payload);
         let request = pending.add_swept(token);
         self.wake_sender();
+
         Some(BundledRequest { request, sender: Arc::clone(&self.sender) })
     }
 
@@ -175,6 +180,7 @@ impl Bundler {
             let subject = message.subject.as_bytes();
             self.add_to_bundle(inbox, subject.len(), |bundle| bundle.add(ACCEPTANCE, subject));
         }
+
         let addressed = move |(token, payload)| (ReplyTo::Bundled(token).at(inbox), payload);
         matches!(reply_to, ReplyTo::Bundle(_)).then(|| frames(message.payload.clone()).map(addressed))
     }
@@ -195,6 +201,7 @@ impl Bundler {
         let max_bytes = self.sender.payload_limit.bytes().saturating_sub(RESPONSE_MARKS_MAX_BYTES);
         let mut queue = lock(&self.sender.queue);
         let added = add(queue.bundle_for(destination, payload_bytes, max_bytes, || true)?);
+
         self.wake_sender();
         Some(added)
     }
@@ -209,12 +216,14 @@ impl Bundler {
         if !self.sender.has_unsent.load(Ordering::Acquire) {
             return self.sender.send(message, timeout.unwrap_or(SEND_TIMEOUT)).await;
         }
+
         let (result_sender, sent) = oneshot::channel();
         {
             let mut queue = lock(&self.sender.queue);
             queue.0.push(Queued::Single((message, result_sender)));
             self.wake_sender();
         }
+
         let sent = lazy_timeout(timeout.unwrap_or(Duration::MAX), sent).await;
         sent.and_then(Result::ok).unwrap_or(Err(InboxError::Timeout))
     }
@@ -233,6 +242,7 @@ fn response_marks() -> HeaderMap {
     for (name, value) in RESPONSE_MARKS {
         headers.insert(name, value);
     }
+
     headers
 }
 
@@ -277,6 +287,7 @@ impl BundleSender {
             Some(tokens) => (destination, Some(ReplyTo::Bundle(tokens.start).at(&self.inbox))),
             None => (ReplyTo::Responses.at(&destination), None),
         };
+
         let headers = (tokens.is_none() && !self.is_inbox(&subject)).then(response_marks);
         let message = Outbound { subject: subject.into(), reply, headers, payload };
         if let Err(error) = self.send(message, timeout).await {
@@ -288,12 +299,15 @@ impl BundleSender {
     async fn send(&self, message: Outbound, timeout: Duration) -> Result<(), InboxError> {
         let client = &self.client;
         let Outbound { subject, reply, headers, payload } = message;
+
         if !is_connected(client) {
             return Err(InboxError::Disconnected);
         }
+
         if !fits_control_line(&subject, reply.as_deref()) {
             return Err(InboxError::NotSent("the subject or reply subject is too long".to_owned()));
         }
+
         let publish = async {
             match (reply, headers) {
                 (None, None) => client.publish(subject, payload).await,
@@ -302,6 +316,7 @@ impl BundleSender {
                 (Some(reply), Some(map)) => client.publish_with_reply_and_headers(subject, reply, map, payload).await,
             }
         };
+
         InboxError::from_publish(lazy_timeout(timeout, pin!(publish)).await)
     }
 }

@@ -50,13 +50,16 @@ impl Bundle {
     /// they are so short that the length of the NATS client's queue bounds them.
     pub(super) fn into_message(self, budget: &Arc<AdmissionBudget>) -> (String, Bytes) {
         let Self { destination, first_token, mut bytes, .. } = self;
+
         // The message may wait in the NATS client's queue, and the budget counts at most its length.
         if bytes.capacity() > BUNDLE_INITIAL_CAPACITY.max(2 * bytes.len()) {
             bytes.shrink_to_fit();
         }
+
         if first_token.is_some() || bytes.len() <= BUNDLE_INITIAL_CAPACITY {
             return (destination, bytes.into());
         }
+
         (destination, budget.charge(BudgetShare::Outgoing, bytes.len()).attach(bytes.into()))
     }
 
@@ -67,6 +70,7 @@ impl Bundle {
             let expected_bytes = (FRAMES_MAX - self.frames) as usize * (frame_bytes + frame_bytes / 16);
             self.bytes.reserve_exact(expected_bytes.min(BUNDLE_MAX_BYTES - self.bytes.len()));
         }
+
         add_frame(&mut self.bytes, token, payload);
         self.frames += 1;
     }
@@ -95,15 +99,18 @@ impl<S> SendQueue<S> {
         may_start: impl FnOnce() -> bool,
     ) -> Option<&mut Bundle> {
         let max_used_bytes = max_bytes.min(BUNDLE_MAX_BYTES).checked_sub(FRAME_HEAD_BYTES + payload_bytes)?;
+
         if payload_bytes > BUNDLED_PAYLOAD_MAX_BYTES {
             return None;
         }
+
         // The last item that is a single message or a bundle for this destination.
         let last = self
             .0
             .iter()
             .enumerate()
             .rfind(|(_, queued)| !matches!(queued, Queued::Bundle(other) if other.destination != destination));
+
         let index = match last {
             Some((index, Queued::Bundle(last))) if last.frames < FRAMES_MAX && last.bytes.len() <= max_used_bytes => {
                 index
@@ -117,9 +124,11 @@ impl<S> SendQueue<S> {
                     frames: 0,
                     bytes,
                 }));
+
                 self.0.len() - 1
             }
         };
+
         if let Queued::Bundle(bundle) = &mut self.0[index] { Some(bundle) } else { None }
     }
 }
@@ -147,12 +156,15 @@ impl PeerSupport {
         if std::mem::replace(&mut self.connects, connects) != connects || self.subjects.len() > SUBJECTS_MAX {
             self.subjects.clear();
         }
+
         let Some(support) = self.subjects.get_mut(subject) else {
             return *self.subjects.entry(subject.to_owned()).or_insert(BundleSupport::Unknown(1));
         };
+
         if let BundleSupport::Unknown(requests) = support {
             *requests += 1;
         }
+
         *support
     }
 
@@ -179,9 +191,11 @@ mod tests {
     fn bundles_fit_max_payload_and_the_queue_is_bounded() {
         let mut queue = SendQueue::<()>(Vec::new());
         assert!(queue.bundle_for("a", 989, 1000, || true).is_none());
+
         while let Some(bundle) = queue.bundle_for("a", 488, 1000, || true) {
             bundle.add(0, &[0; 488]);
         }
+
         assert_eq!(queue.0.len(), BUNDLES_MAX);
         assert!(queue.0.iter().all(|queued| matches!(queued, Queued::Bundle(bundle) if bundle.bytes.len() == 1000)));
     }
@@ -192,6 +206,7 @@ mod tests {
         peers.accepted("a");
         assert_eq!(peers.support("a", 0), BundleSupport::Unknown(1));
         assert!(!peers.is_accepted("a", 0));
+
         peers.accepted("a");
         assert!(peers.is_accepted("a", 0) && !peers.is_accepted("a", 1));
         assert_eq!(
@@ -205,8 +220,10 @@ mod tests {
         let budget = AdmissionBudget::new(1 << 20);
         let mut bundle = Bundle { destination: String::new(), first_token: None, frames: 0, bytes: Vec::new() };
         bundle.add(0, &[0; 4000]);
+
         let message = bundle.into_message(&budget);
         assert_eq!(budget.used_bytes(BudgetShare::Outgoing), FRAME_HEAD_BYTES + 4000);
+
         drop(message);
         assert_eq!(budget.used_bytes(BudgetShare::Outgoing), 0);
     }

@@ -36,6 +36,7 @@ impl<'a> Iterator for RequestBundle<'a> {
         let token = frames.try_get_u64_le().ok()?;
         let length = frames.try_get_u32_le().ok()? as usize;
         let (request, rest) = frames.split_at_checked(length)?;
+
         self.frames = rest;
         Some((BundledReply { inbox: self.inbox, token }, request))
     }

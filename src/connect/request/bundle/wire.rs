@@ -39,9 +39,11 @@ impl ReplyTo {
     pub(in crate::connect::request) fn parse(subject: &str) -> Option<(&str, Self)> {
         let (start, digits) = subject.split_at(subject.bytes().rposition(|byte| !byte.is_ascii_digit())? + 1);
         let inbox_before = |kind: &str| start.strip_suffix(kind).filter(|inbox| inbox.ends_with('.'));
+
         if digits.is_empty() {
             return Some((inbox_before("answers")?, Self::Responses));
         }
+
         let token = digits.parse().ok()?;
         let parse_as = |kind, reply_to| Some((inbox_before(kind)?, reply_to));
         parse_as("bundled-", Self::Bundled(token))
@@ -61,12 +63,15 @@ impl ReplyTo {
             Self::Part(token) => ("part-", token),
             Self::Responses => return [inbox, "answers"].concat(),
         };
+
         let mut buffer = itoa::Buffer::new();
         let digits = buffer.format(token);
         let mut subject = String::with_capacity(inbox.len() + kind.len() + digits.len());
+
         subject.push_str(inbox);
         subject.push_str(kind);
         subject.push_str(digits);
+
         subject
     }
 }
@@ -77,6 +82,7 @@ pub(crate) fn subject_of_response_parts(reply: &str) -> Option<String> {
     else {
         return None;
     };
+
     // Other subjects end with a number too.
     let has_inbox_id = inbox.rsplit('.').nth(1).is_some_and(|id| id.len() == INBOX_ID_CHARS);
     has_inbox_id.then(|| ReplyTo::Part(token).at(inbox))
@@ -108,6 +114,7 @@ mod tests {
         let mut bundle = Vec::new();
         add_frame(&mut bundle, 258, b"hi");
         assert_eq!(bundle, b"\x02\x01\0\0\0\0\0\0\x02\0\0\0hi");
+
         for (reply_to, subject) in [
             (ReplyTo::Single(7), "in.x.7"),
             (ReplyTo::Offer(7), "in.x.offer-7"),

@@ -51,9 +51,11 @@ impl JournalDraft {
         let mut entry = if self.fields.is_object() { self.fields.clone() } else { json!({}) };
         entry["type"] = json!(self.kind);
         entry["node"] = json!(self.node);
+
         if delay >= LATE_THRESHOLD {
             entry["late_seconds"] = json!(seconds(delay));
         }
+
         entry.to_string().into()
     }
 }
@@ -99,11 +101,13 @@ impl EntryBuilder {
             }
             _ => {}
         }
+
         if let Event::LeaseAcquired { incarnation } = event
             && self.start.replace(incarnation.start) == Some(incarnation.start)
         {
             return None;
         }
+
         self.node_entry(event).or_else(|| self.plan_entry(event)).or_else(|| self.partition_entry(event))
     }
 
@@ -167,6 +171,7 @@ impl EntryBuilder {
             fields["partition"] = json!(partition);
             Some(self.local_entry(kind, fields))
         };
+
         match event {
             Event::Owned { partition, epoch, origin } => {
                 entry("partition.owned", partition, json!({ "epoch": epoch, "why": ownership_reason(*origin) }))
@@ -176,6 +181,7 @@ impl EntryBuilder {
                     Release::Handoff => "handed over",
                     Release::Lost => "lost",
                 };
+
                 entry("partition.released", partition, json!({ "epoch": epoch, "why": reason }))
             }
             Event::MoveFinished { partition, to, pause, bytes } => entry(
@@ -256,6 +262,7 @@ mod tests {
         let is_writable = |kind, bytes| {
             EntryBuilder::new(name("a"), false).local_entry(kind, json!({ "x": "x".repeat(bytes) })).can_be_written()
         };
+
         assert_eq!(
             [is_writable("job.failed", 9), is_writable("job failed", 9), is_writable("job.failed", 1 << 20)],
             [true, false, false]
@@ -268,9 +275,11 @@ mod tests {
         let evicted = Event::Evicted { node: name("b"), silent: Duration::from_millis(3_100) };
         let expected = json!({ "type": "node.failed", "node": "b", "detected_by": "a", "silent_seconds": 3.1 });
         assert_eq!(entry_json(&mut entries, &evicted), Some(expected));
+
         let removed = |node| Event::Member { node: name(node), change: MemberChange::Gone };
         assert_eq!(entry_json(&mut entries, &removed("b")), None, "it is written once");
         assert_eq!(entry_json(&mut entries, &removed("c")).unwrap()["detected_by"], "its supervisor");
+
         let lost = Event::Lost { partition: PartitionId::new(7), accepted: true };
         let expected = json!({ "type": "partition.lost", "node": "a", "partition": 7, "starts_empty": true });
         assert_eq!(entry_json(&mut entries, &lost), Some(expected));

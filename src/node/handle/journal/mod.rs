@@ -49,6 +49,7 @@ pub(super) fn write_journal(
     let parts = &ring.inner.parts;
     ring.inner.router.set_journal_buffer(Arc::clone(&buffer));
     parts.service.note_in(Arc::clone(&buffer));
+
     let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
     let events = ring.events();
     let status = ring.status();
@@ -57,27 +58,33 @@ pub(super) fn write_journal(
     let writer = StreamWriter { stream, retention, write_error, clock: Arc::clone(&clock), rng: parts.chance.clone() };
     let entries = EntryBuilder::new(status.node, is_coordinator);
     let mut collector = Collector { ring: ring.downgrade(), entries, buffer, queue, clock, missed: 0 };
+
     // The lease may have been acquired before the subscription to events.
     if let Some(id) = ring.node_id() {
         collector.event(&Event::LeaseAcquired { incarnation: id.incarnation });
     }
+
     let finished = CancellationToken::new();
     let finish_guard = finished.clone().drop_guard();
     let ended = ring.ended();
+
     parts.process.spawn(log_panic("journal", async move {
         let _finish_guard = finish_guard;
         let node_ended = CancellationToken::new();
         let collecting = async {
             collector.run(events, ended).await;
             node_ended.cancel();
+
             // Give the writer limited time to write what is still queued.
             tokio::time::sleep(JOURNAL_FLUSH_TIMEOUT).await;
         };
+
         tokio::select! {
             () = collecting => {}
             () = writer.run(queued, &node_ended) => {}
         }
     }));
+
     finished
 }
 
@@ -97,6 +104,7 @@ impl Collector {
         let mut ticks = tokio::time::interval(COLLECT_INTERVAL);
         let mut ended = std::pin::pin!(ended);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 biased;
@@ -109,6 +117,7 @@ impl Collector {
                 _ = ticks.tick() => self.collect_buffered(),
             }
         }
+
         self.collect_buffered();
     }
 
@@ -116,22 +125,27 @@ impl Collector {
         let ring = self.ring.upgrade();
         let was_evicted = |node: &NodeName| ring.as_ref().is_some_and(|ring| ring.was_evicted(node));
         let Some(mut draft) = self.entries.entry(event, was_evicted) else { return };
+
         if let (Event::Config { .. }, Some(machine)) = (event, ring.and_then(|ring| ring.shared_machine())) {
             draft.add_settings(&machine.lock().config());
         }
+
         self.enqueue(draft);
     }
 
     fn collect_buffered(&mut self) {
         let (records, missed) = self.buffer.take();
         self.missed += missed;
+
         if self.queue.capacity() < QUEUE_CAPACITY / 2 {
             self.missed += records.len() as u64;
             return;
         }
+
         for (kind, fields) in records {
             self.enqueue(self.entries.local_entry(kind, fields));
         }
+
         if self.missed > 0 {
             let draft = self.entries.missed_entry(std::mem::take(&mut self.missed));
             self.enqueue(draft);
@@ -171,17 +185,21 @@ impl StreamWriter {
                 queued_at,
                 draft,
             });
+
             let mut pending = identified.collect();
             let mut backoff = MIN_BACKOFF;
             loop {
                 let is_last_attempt = node_ended.is_cancelled();
                 let failure = self.write(&mut pending).await.err().map(|error| error.0);
                 self.write_error.send_replace(failure.clone());
+
                 let Some(reason) = failure else { break };
+
                 if is_last_attempt {
                     let entries = pending.len() + queued.len();
                     return tracing::warn!(%reason, entries, "cannot write the journal's last entries");
                 }
+
                 // Warn only about the batch's first failure.
                 if backoff == MIN_BACKOFF {
                     tracing::warn!(
@@ -189,6 +207,7 @@ impl StreamWriter {
                         "cannot write the journal at the moment; the ring keeps running without it"
                     );
                 }
+
                 // The backoff may be longer than the time that an ended node has left.
                 let _ = tokio::time::timeout(backoff, node_ended.cancelled()).await;
                 backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -201,6 +220,7 @@ impl StreamWriter {
         if self.append(pending).await.is_err() {
             self.stream.ensure(self.retention).await?;
         }
+
         self.append(pending).await
     }
 
@@ -211,6 +231,7 @@ impl StreamWriter {
             self.stream.append(draft.kind, dedup_id, draft.json(now.since(*queued_at)))
         }))
         .await;
+
         let mut outcomes = results.iter();
         pending.retain(|_| outcomes.next().is_some_and(Result::is_err));
         results.into_iter().collect()

@@ -80,8 +80,10 @@ pub(in crate::node::replication) fn split_into_messages<T>(
                 free_bytes = max_bytes;
             }
         }
+
         free_bytes = free_bytes.saturating_sub(bytes);
     }
+
     messages
 }
 
@@ -98,10 +100,12 @@ mod tests {
         let mut link = Link::default();
         link.queue(1);
         assert_eq!(link.take_due(at(10)), [1]);
+
         link.on_sent(at(10));
         link.queue(2);
         link.queue(3);
         assert!(link.take_due(at(20)).is_empty());
+
         link.on_reply(at(10));
         assert_eq!(link.take_due(at(30)), [2, 3]);
         assert!(link.is_idle());
@@ -114,6 +118,7 @@ mod tests {
         link.queue(1);
         assert_eq!(link.sends_at(), Some(at(0) + MAX_HOLD));
         assert_eq!(link.take_due(at(2000)), [1]);
+
         link.on_sent(at(2000));
         link.queue(2);
         link.on_reply(at(0));

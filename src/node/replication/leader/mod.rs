@@ -144,11 +144,14 @@ impl LeaderState {
     /// Wakes the requests whose commit or confirmation has arrived.
     fn release_waiters(&mut self) {
         let Some(leader) = &self.leader else { return };
+
         let replicas = self.committed_replicas();
         self.commit_waiters.release(|version| *version <= leader.committed(), replicas);
+
         if !self.confirm_waiters.is_empty() {
             let confirmed = leader.confirmed();
             self.confirm_waiters.release(|ticket| confirmed.covers(*ticket), ());
+
             if confirmed.is_replaced() {
                 self.confirm_waiters = Waiters::default();
             }
@@ -262,6 +265,7 @@ impl LeaderHandle {
     async fn sync_members(&self) -> Result<(), NotCommitted> {
         self.wait_until_replicated().await?;
         let Some(sync_follower) = self.sync_follower.get() else { return Ok(()) };
+
         let members = self.progress().into_iter().filter(|follower| follower.member);
         let syncs = members.map(|Progress { node, .. }| async move {
             tokio::select! {
@@ -270,7 +274,9 @@ impl LeaderHandle {
                 () = self.member_removed(&node) => {}
             }
         });
+
         join_all(syncs).await;
+
         // Once ownership has ended, no node counts as a member.
         if self.ended.is_cancelled() { Err(NotCommitted) } else { Ok(()) }
     }
@@ -278,9 +284,11 @@ impl LeaderHandle {
     async fn member_removed(&self, node: &NodeId) {
         loop {
             let changed = self.members_changed.notified();
+
             if !self.state().leader.as_ref().is_some_and(|leader| leader.is_member(node)) {
                 return;
             }
+
             changed.await;
         }
     }
@@ -340,6 +348,7 @@ impl LeaderHandle {
             pending: set.pending.as_deref().map(others),
             learners: others(&set.learners),
         };
+
         let min_followers = members.pending.as_ref().map_or(usize::MAX, BTreeSet::len).min(members.in_sync.len());
         let replication =
             ReplicationState { in_sync: 1 + min_followers, factor: set.factor, consistency: set.consistency };
@@ -355,9 +364,11 @@ impl LeaderHandle {
         let mut guard = self.state();
         let state = &mut *guard;
         let previous_op = std::mem::replace(&mut state.set_op, op);
+
         (state.replication, state.settled_replicas) = (replication, 1 + members.in_sync.len());
         state.awaiting_catch_up =
             members.pending.iter().flatten().filter(|node| !members.in_sync.contains(node)).cloned().collect();
+
         if let Some(leader) = &mut state.leader {
             // `CaughtUp` refers to a learner of the previous set and says nothing about the new one. Other reports,
             // such as `Silent`, apply to any set.
@@ -365,8 +376,10 @@ impl LeaderHandle {
                 let set_op = if matches!(report, LeaderReport::CaughtUp(_)) { previous_op } else { op };
                 state.pending_reports.push((report, set_op));
             }
+
             leader.set_members(members);
         }
+
         state.release_waiters();
         self.schedule(state);
         drop(guard);
@@ -437,6 +450,7 @@ impl LeaderHandle {
         let state = &mut *self.state();
         let leader = state.leader.as_mut()?;
         let due = leader.take_queued(now, to);
+
         match &due {
             Some((_, SendKind::Append(ReplicationRequest::Append { changes, .. }))) if !leader.is_member(to) => {
                 catch_up_bytes
@@ -446,6 +460,7 @@ impl LeaderHandle {
             // The peer may have turned out to need a full sync, which is reported or has a deadline.
             _ => self.schedule(state),
         }
+
         due
     }
 
@@ -477,6 +492,7 @@ impl LeaderHandle {
     fn advance(&self, change: impl FnOnce(&mut Leader)) {
         let state = &mut *self.state();
         let Some(leader) = &mut state.leader else { return };
+
         change(leader);
         state.release_waiters();
         self.schedule(state);
@@ -494,9 +510,11 @@ impl LeaderHandle {
     pub(super) async fn full_sync_cancelled(&self, to: &NodeId, stream: u64) {
         loop {
             let changed = self.members_changed.notified();
+
             if self.full_sync_tail(to, stream).is_none() && self.outpaced(to, stream).is_none() {
                 return;
             }
+
             changed.await;
         }
     }
@@ -519,6 +537,7 @@ impl LeaderHandle {
         let mut full_syncs = self.full_syncs();
         let progress = full_syncs.get_mut(to)?;
         progress.acknowledged(now, bytes);
+
         Some(*progress)
     }
 
@@ -544,9 +563,11 @@ impl LeaderHandle {
         if self.full_syncs().values().all(|progress| progress.shortage.is_none()) {
             return Vec::new();
         }
+
         let followers: BTreeSet<NodeId> = self.progress().into_iter().map(|follower| follower.node).collect();
         let full_syncs = self.full_syncs();
         let affected = full_syncs.iter().filter(|(id, progress)| progress.shortage.is_some() && followers.contains(id));
+
         affected.map(|(id, progress)| (id.node.clone(), *progress)).collect()
     }
 
@@ -625,6 +646,7 @@ impl LeaderHandle {
         let Some(ticket) = state.leader.as_mut().filter(|_| !state.is_stopped).and_then(Leader::ticket) else {
             return ready(Err(NotCommitted)).boxed();
         };
+
         self.schedule(state);
         state.confirm_waiters.add(ticket).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
     }

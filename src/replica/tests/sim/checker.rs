@@ -29,6 +29,7 @@ impl HistoryChecker {
     pub(super) fn wrote(&mut self, after: Version, change: &ReplicatedChange) -> Result<(), String> {
         let mut service = SimService { entries: self.entries_at(after).cloned().unwrap_or_default() };
         service.change(change);
+
         let entry = HistoryNode { after, entries: service.entries };
         match self.history.insert(change.version, entry) {
             Some(_) => Err(format!("duplicate version: {} identifies two writes", change.version)),
@@ -48,6 +49,7 @@ impl HistoryChecker {
             let Some(entry) = self.history.get(&at) else { return false };
             at = entry.after;
         }
+
         at == through
     }
 
@@ -59,9 +61,11 @@ impl HistoryChecker {
             self.commits += 1;
             return Ok(());
         }
+
         if self.includes(before, version) {
             return Ok(());
         }
+
         Err(format!("commits diverged: {version} does not extend {before}"))
     }
 
@@ -78,6 +82,7 @@ impl HistoryChecker {
                 "request executed after a later owner began: {epoch} at {executed_ms} ms, {later} at {at_ms} ms"
             ));
         }
+
         let committed = self.committed.unwrap_or_default();
         match self.includes(committed, tail) || !self.history.contains_key(&tail) {
             true => Ok(()),
@@ -107,6 +112,7 @@ impl HistoryChecker {
         if *expected == service.entries {
             return Ok(());
         }
+
         Err(format!("at {at} holds {:?} instead of {expected:?}", service.entries))
     }
 }

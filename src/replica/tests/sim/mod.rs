@@ -24,6 +24,7 @@ pub(super) fn env_number(name: &str) -> Option<u64> {
 pub(super) fn run_seed(seed: u64) -> Result<BTreeMap<&'static str, u64>, String> {
     let mut world = ReplicaSim::new(seed, false);
     world.run()?;
+
     let commits = world.checker.commits;
     world.counts.insert("commit", commits);
     Ok(world.counts)
@@ -43,6 +44,7 @@ fn committed_writes_survive_and_replicas_converge() {
             }
         }
     }
+
     eprintln!("{counts:#?}");
 }
 
@@ -50,6 +52,7 @@ fn committed_writes_survive_and_replicas_converge() {
 #[test]
 fn one_seed() {
     let Some(seed) = env_number("REPLICA_SEED") else { return };
+
     let mut world = ReplicaSim::new(seed, true);
     let result = world.run();
     world.history.iter().flatten().for_each(|line| eprintln!("{line}"));

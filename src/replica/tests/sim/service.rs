@@ -49,9 +49,11 @@ impl SimService {
         let op: SimOp = postcard::from_bytes(&change.body).unwrap();
         let (SimOp::Set { key, .. } | SimOp::Delete { key } | SimOp::Add { key, .. }) = op;
         let existing = self.entries.get(&key).copied();
+
         if existing.is_some_and(|(version, _)| version >= change.version) && holds(Guard::NewestWins) {
             return;
         }
+
         match op {
             SimOp::Set { value, .. } => self.entries.insert(key, (change.version, value)),
             SimOp::Delete { .. } => self.entries.remove(&key),

@@ -33,12 +33,15 @@ impl ReplicaSim {
         let interval_ms = self.fault_interval_ms;
         self.schedule(interval_ms, SimEvent::InjectFault);
         self.take_over()?;
+
         if !self.faults_enabled() {
             for node in (0..self.nodes.len()).filter(|node| !self.nodes[*node].alive).collect::<Vec<_>>() {
                 self.restart(node)?;
             }
+
             return Ok(());
         }
+
         let node = self.rng.random_range(0..self.nodes.len());
         match self.rng.random_range(0..100) {
             0 => {
@@ -53,6 +56,7 @@ impl ReplicaSim {
                 self.count("owner evicted unawares");
                 let owner = self.claim.owner.clone();
                 self.evict_owner(&owner);
+
                 let duration_ms = self.rng.random_range(50..=500);
                 self.schedule(duration_ms, SimEvent::Crash { id: owner });
             }
@@ -60,15 +64,18 @@ impl ReplicaSim {
                 let mut all: Vec<usize> = (0..self.nodes.len()).collect();
                 let factor = self.factor;
                 self.row.clear();
+
                 while self.row.len() < factor {
                     let at = self.rng.random_range(0..all.len());
                     self.row.insert(all.swap_remove(at));
                 }
+
                 self.count("plan changed");
             }
             6..=8 => self.discard(node),
             _ => {}
         }
+
         Ok(())
     }
 
@@ -81,16 +88,20 @@ impl ReplicaSim {
             let SimRole::Owner(owner) = &sim_node.role else { return false };
             owner.unsettled || owner.members.in_sync.contains(id) || owner.members.learners.contains(id)
         });
+
         if is_tracked {
             return;
         }
+
         let sim_node = &mut self.nodes[node];
+
         if self.row.contains(&node)
             || self.claim.replicas.contains(&sim_node.id)
             || !matches!(sim_node.role, SimRole::Follower(_))
         {
             return;
         }
+
         (sim_node.role, sim_node.service, sim_node.failed) =
             (SimRole::Follower(Follower::new(epoch, BOUNDS)), SimService::default(), false);
         self.count("discarded");
@@ -104,9 +115,11 @@ impl ReplicaSim {
 
     pub(super) fn crash(&mut self, id: &NodeId) -> Result<(), String> {
         let Some(node) = self.index(id) else { return Ok(()) };
+
         self.trace(|| format!("{id} is gone"));
         self.evict_owner(id);
         self.nodes[node].alive = false;
+
         let downtime_ms = self.rng.random_range(20..=400);
         self.schedule(downtime_ms, SimEvent::Restart { node });
         Ok(())
@@ -121,6 +134,7 @@ impl ReplicaSim {
             sim_node.role = SimRole::Follower(Follower::new(epoch, BOUNDS));
             sim_node.full_syncs.clear();
         }
+
         Ok(())
     }
 
@@ -129,6 +143,7 @@ impl ReplicaSim {
         if !self.owner_gone || self.roll(0.7) {
             return Ok(());
         }
+
         let failed_owner = self.claim.owner.clone();
         let alive = |id: &&NodeId| **id != failed_owner && self.index(id).is_some();
         let survivors: BTreeSet<NodeId> = self.claim.replicas.iter().filter(alive).cloned().collect();
@@ -136,36 +151,47 @@ impl ReplicaSim {
         let candidates: Vec<NodeId> = survivors.iter().filter(candidates).cloned().collect();
         let epoch = self.claim.epoch.next();
         let revision = self.claim.revision + 1;
+
         if candidates.is_empty() && self.index(&failed_owner).is_some() {
             // Accepting data loss does not imply that the old owner has stopped acting.
             return Ok(());
         }
+
         self.owner_gone = false;
+
         if candidates.is_empty() {
             return self.start_empty(epoch, revision);
         }
+
         let me = candidates[self.rng.random_range(0..candidates.len())].clone();
         self.trace(|| format!("{me} takes over at {epoch}, with {survivors:?}"));
         self.count("takeover");
+
         let Some(node) = self.index(&me) else { return Ok(()) };
+
         self.superseded(&me, self.claim.epoch)?;
         self.claim = SimClaim { owner: me.clone(), epoch, recovering: true, replicas: survivors.clone(), revision };
+
         let SimRole::Follower(mut follower) = std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) else {
             return Err("the successor is not a follower".to_owned());
         };
+
         follower.promise(epoch);
         let waits_for: BTreeSet<NodeId> = survivors.into_iter().filter(|id| *id != me).collect();
         let until_ms = self.now_ms + COLLECT_MS;
         let promised = BTreeMap::new();
         let recovery = Recovery { follower, epoch, until_ms, waits_for: waits_for.clone(), promised, fetches: 0 };
+
         self.nodes[node].role = SimRole::Recovering(recovery);
         let requester = Requester { id: me.clone(), epoch };
         for survivor in &waits_for {
             self.request(&requester, survivor, RequestTag::Promise, ReplicationRequest::Promise { epoch });
         }
+
         if waits_for.is_empty() {
             return self.advance_collection(node);
         }
+
         Ok(())
     }
 
@@ -178,18 +204,22 @@ impl ReplicaSim {
             self.owner_gone = true;
             return Ok(());
         };
+
         self.count("all lost");
         self.checker.all_lost();
+
         let owner = self.nodes[node].id.clone();
         self.trace(|| format!("{owner} starts empty at {epoch}"));
         self.claim =
             SimClaim { owner: owner.clone(), epoch, recovering: false, replicas: [owner.clone()].into(), revision };
+
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
         let sim_node = &mut self.nodes[node];
         (sim_node.service, sim_node.failed, sim_node.role) =
             (SimService::default(), false, SimRole::Owner(SimOwner::new(leader, BTreeSet::new())));
         self.checker.began(epoch, self.now_ms);
         self.start_owner(&owner);
+
         Ok(())
     }
 
@@ -203,6 +233,7 @@ impl ReplicaSim {
         let now = self.now_ms;
         let requester = Requester { id: self.nodes[node].id.clone(), epoch: self.claim.epoch };
         let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
+
         let epoch = recovery.epoch;
         match (tag, response) {
             (RequestTag::Promise, Some(ReplicationResponse::Promised { at })) => {
@@ -218,14 +249,17 @@ impl ReplicaSim {
                     self.request(&requester, from, RequestTag::Promise, ReplicationRequest::Promise { epoch });
                     return Ok(());
                 }
+
                 recovery.waits_for.remove(from);
             }
             (RequestTag::Fetch(after), response) if recovery.follower.at() == Some(after) => {
                 recovery.fetches += 1;
+
                 match response {
                     Some(ReplicationResponse::Fetched(changes)) if !changes.is_empty() => {
                         let apply = recovery.follower.fetched(after, changes);
                         recovery.fetches = 0;
+
                         let at = &mut self.nodes[node];
                         apply.iter().for_each(|apply| at.service.apply(apply));
                         self.count("fetched");
@@ -237,6 +271,7 @@ impl ReplicaSim {
             }
             _ => return Ok(()),
         }
+
         self.advance_collection(node)
     }
 
@@ -245,11 +280,14 @@ impl ReplicaSim {
         let now = self.now_ms;
         let id = self.nodes[node].id.clone();
         let SimRole::Recovering(recovery) = &mut self.nodes[node].role else { return Ok(()) };
+
         let epoch = recovery.epoch;
         let at = recovery.follower.at();
+
         if !recovery.waits_for.is_empty() {
             return Ok(());
         }
+
         let ahead = recovery.promised.iter().max_by_key(|(_, at)| **at).filter(|(_, position)| Some(**position) > at);
         if let (Some((ahead, _)), Some(after), true) = (ahead, at, recovery.fetches < 4) {
             let ahead = ahead.clone();
@@ -259,21 +297,27 @@ impl ReplicaSim {
                 RequestTag::Fetch(after),
                 ReplicationRequest::Fetch { epoch, after },
             );
+
             return Ok(());
         }
+
         let SimRole::Recovering(recovery) = std::mem::replace(&mut self.nodes[node].role, SimRole::Replacing) else {
             return Ok(());
         };
+
         let Some(leader) = recovery.follower.into_leader(epoch) else {
             // Another node is already taking over, and this one has promised it a later epoch.
             let replaced = self.claim.owner != id || self.nodes[node].failed;
             return if replaced { self.crash(&id) } else { Err("the successor has no replica".to_owned()) };
         };
+
         let mut owner = SimOwner::new(leader, recovery.promised.keys().cloned().collect());
         owner.phase = OwnerPhase::Recovering { until_ms: now + PUSH_MS };
         owner.promised = recovery.promised.into_iter().collect();
+
         for (survivor, promised_at) in &owner.promised {
             let Some(at) = self.index(survivor).and_then(|at| self.nodes[at].at()) else { continue };
+
             // The survivor may have moved on if a later takeover has replaced this one.
             let replaced = self.claim.epoch > epoch;
             if !replaced && at != *promised_at && !self.checker.includes(owner.leader.tail(), at) {
@@ -282,6 +326,7 @@ impl ReplicaSim {
                 ));
             }
         }
+
         self.nodes[node].role = SimRole::Owner(owner);
         self.start_owner(&id);
         self.check(node)
@@ -291,25 +336,31 @@ impl ReplicaSim {
     pub(super) fn advance_recovery(&mut self, node: usize, until_ms: u64) -> Result<(), String> {
         let now = self.now_ms;
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+
         let tail = owner.leader.tail();
         if owner.unsettled || (owner.leader.committed() != tail && now < until_ms) {
             return Ok(());
         }
+
         let has_tail = |progress: &crate::replica::Progress| progress.acknowledged == Some(tail);
         let in_sync: BTreeSet<NodeId> =
             owner.leader.progress().into_iter().filter(has_tail).map(|progress| progress.node).collect();
         owner.members.in_sync = in_sync.clone();
         owner.leader.set_members(&owner.members);
+
         self.change_set(node, in_sync)
     }
 
     pub(super) fn recovered(&mut self, node: usize) -> Result<(), String> {
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
+
         owner.phase = OwnerPhase::Serving;
         let tail = owner.leader.tail();
         let epoch = owner.leader.epoch();
+
         self.checker.began(epoch, self.now_ms);
         self.count("recovered");
+
         let result = self.checker.has_committed(tail);
         result.map_err(|reason| format!("a later owner lacks a committed write: {reason}"))
     }

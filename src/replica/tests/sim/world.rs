@@ -174,6 +174,7 @@ impl ReplicaSim {
         let count = rng.random_range(2..=5_usize);
         let factor = rng.random_range(2..=4_usize).min(count);
         let epoch = Epoch::new(1);
+
         let fresh = |node| SimReplicaNode {
             id: id(node, 1),
             alive: true,
@@ -182,6 +183,7 @@ impl ReplicaSim {
             failed: false,
             full_syncs: BTreeMap::new(),
         };
+
         let owner = id(0, 1);
         let claim = SimClaim {
             owner: owner.clone(),
@@ -190,6 +192,7 @@ impl ReplicaSim {
             replicas: BTreeSet::from([owner.clone()]),
             revision: 1,
         };
+
         let loss_probability = [0.0, 0.03, 0.15][rng.random_range(0..3_usize)];
         let fault_interval_ms = [15, 40, 100][rng.random_range(0..3_usize)];
         let mut world = Self {
@@ -209,10 +212,12 @@ impl ReplicaSim {
             fault_interval_ms,
             history: history.then(Vec::new),
         };
+
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
         world.nodes[0].role = SimRole::Owner(SimOwner::new(leader, BTreeSet::new()));
         world.start_owner(&owner);
         world.schedule(40, SimEvent::InjectFault);
+
         world
     }
 
@@ -239,6 +244,7 @@ impl ReplicaSim {
 
     pub(super) fn trace(&mut self, line: impl FnOnce() -> String) {
         let now = self.now_ms;
+
         if let Some(history) = &mut self.history {
             history.push(format!("{now:5} {}", line()));
         }
@@ -265,18 +271,22 @@ impl ReplicaSim {
                 .is_exact(version, &sim_node.service)
                 .map_err(|reason| format!("a replica differs from the history: {} {reason}", sim_node.id))?;
         }
+
         let alive = |id: &&NodeId| self.index(id).is_some();
         for id in self.claim.replicas.iter().filter(alive) {
             let Some(member) = self.index(id) else { continue };
+
             let member = &self.nodes[member];
             if member.failed {
                 continue;
             }
+
             let at = member.consistent_position().ok_or_else(|| format!("a member has no consistent replica: {id}"))?;
             self.checker
                 .has_committed(at)
                 .map_err(|reason| format!("a member lacks a committed write: {id}: {reason}"))?;
         }
+
         Ok(())
     }
 
@@ -284,12 +294,15 @@ impl ReplicaSim {
     pub(super) fn run(&mut self) -> Result<(), String> {
         while let Some(Reverse((at, _, key))) = self.queue.pop() {
             self.now_ms = at;
+
             if at > END_MS {
                 return self.check_converged();
             }
+
             let Some(event) = self.events.remove(&key) else { continue };
             self.dispatch(event).map_err(|reason| format!("at {at} ms: {reason}"))?;
         }
+
         self.check_converged()
     }
 
@@ -319,19 +332,23 @@ impl ReplicaSim {
         let SimRole::Owner(owner) = &self.nodes[owner].role else {
             return Err("not converged: the claim's owner is not acting as one".to_owned());
         };
+
         let tail = owner.leader.tail();
         let also_owner: BTreeSet<NodeId> = wanted.iter().chain([&self.claim.owner]).cloned().collect();
         if self.claim.recovering || (self.claim.replicas != wanted && self.claim.replicas != also_owner) {
             return Err(format!("the set did not converge to the plan: {:?}, wanted {wanted:?}", self.claim));
         }
+
         if owner.leader.committed() != tail {
             return Err(format!("writes remain uncommitted: {} of {tail}", owner.leader.committed()));
         }
+
         let behind = self
             .claim
             .replicas
             .iter()
             .find(|id| self.index(id).and_then(|at| self.nodes[at].consistent_position()) != Some(tail));
+
         match behind {
             Some(id) => Err(format!("replicas did not converge: {id} is not at {tail}")),
             None => (0..self.nodes.len()).try_for_each(|node| self.check(node)),
@@ -346,6 +363,7 @@ impl ReplicaSim {
         if self.faults_enabled() && self.roll(0.05) {
             return self.rng.random_range(20..=400);
         }
+
         self.rng.random_range(1..=6)
     }
 
@@ -355,8 +373,10 @@ impl ReplicaSim {
             let wait = if response.is_some() { 1 } else { TIMEOUT_MS };
             return self.schedule(wait, SimEvent::Response { to: from.clone(), from: to.clone(), tag, response });
         }
+
         let timeout = SimEvent::Response { to: from.clone(), from: to.clone(), tag, response: None };
         self.schedule(TIMEOUT_MS, timeout);
+
         for _ in 0..self.delivery_count() {
             let delay = self.delay();
             self.schedule(
@@ -384,6 +404,7 @@ impl ReplicaSim {
         request: ReplicationRequest,
     ) -> Result<(), String> {
         let (now, Some(node)) = (self.time(), self.index(to)) else { return Ok(()) };
+
         let fails = self.faults_enabled() && self.roll(0.004);
         let response = match &mut self.nodes[node].role {
             SimRole::Owner(owner) => owner.leader.respond(&request),
@@ -394,17 +415,21 @@ impl ReplicaSim {
                 if chunks >= 8 || bytes > BOUNDS.held_max_bytes {
                     return Err(format!("the chunk buffer exceeds its bound: {chunks} chunks, {bytes} bytes"));
                 }
+
                 let response = if fails && !apply.is_empty() { follower.failed() } else { response };
                 self.apply_to_service(node, &request, &apply, fails);
                 response
             }
         };
+
         self.trace(|| format!("{to} <- {request:?}: {response:?}"));
+
         for _ in 0..self.delivery_count() {
             let delay = self.delay();
             let response = Some(Some(response.clone()));
             self.schedule(delay, SimEvent::Response { to: from.clone(), from: to.clone(), tag, response });
         }
+
         self.check(node)
     }
 
@@ -413,6 +438,7 @@ impl ReplicaSim {
         let sim_node = &mut self.nodes[node];
         let done = if fails { apply.len().saturating_sub(1) } else { apply.len() };
         apply[..done].iter().for_each(|apply| sim_node.service.apply(apply));
+
         if fails && !apply.is_empty() {
             sim_node.failed = true;
             self.count("service failed");

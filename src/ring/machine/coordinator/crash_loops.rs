@@ -37,19 +37,23 @@ fn has_expired(history: &CrashHistory, timing: &Timing, now: Time) -> bool {
 /// history.
 pub(super) fn track(state: &mut MachineState) {
     let MachineState { crash_histories: histories, view, timing, lease: Some(lease), now, .. } = state else { return };
+
     let now = *now;
     histories.retain(|node, _| view.members.get(node).is_some_and(|seen| seen.record.state == MemberState::Active));
+
     for (node, seen) in view.members.iter().filter(|(_, seen)| seen.record.state == MemberState::Active) {
         let Member { incarnation, since, .. } = seen.record;
         let previous = histories.get(node);
         if previous.is_none_or(|previous| previous.incarnation != incarnation) {
             let failed_early = previous.filter(|previous| !previous.is_stable && !has_expired(previous, timing, now));
             let failures = failed_early.map_or(0, |previous| previous.failures.saturating_add(1));
+
             // The age of a member that is older than this node is unknown.
             let is_stable = since < lease.since;
             let history = CrashHistory { incarnation, announced_at: now, planned_at: None, is_stable, failures };
             histories.insert(node.clone(), history);
         }
+
         if let Some(history) = histories.get_mut(node).filter(|history| !history.is_stable)
             && view.plan_member(node).is_some_and(|id| id.incarnation == incarnation)
             && now.since(*history.planned_at.get_or_insert(now)) >= stable_after(timing)
@@ -64,6 +68,7 @@ pub(crate) fn held_back_until(state: &MachineState, node: &NodeName) -> Option<T
     let history = state.crash_histories.get(node)?;
     let is_waiting = history.failures >= FAILURES_TO_HOLD_BACK && history.planned_at.is_none() && !history.is_stable;
     let until = is_waiting.then(|| history.announced_at + hold_back_for(&state.timing, history.failures))?;
+
     (state.now < until).then_some(until)
 }
 
@@ -82,12 +87,14 @@ pub(super) fn select<'a>(
             others += 1;
         }
     }
+
     if !held_back.is_empty() {
         let config = state.view.config_in_force();
         if others < config.consistency.replicas_needed(config.factor().get()) {
             held_back.clear();
         }
     }
+
     held_back
 }
 
@@ -96,6 +103,7 @@ fn may_hold_orphaned_data(state: &MachineState, node: &NodeName, member: &Member
     let is_inherited = |id: &NodeId| id.node == *node && member.incarnation.continues(&id.incarnation);
     let is_orphaned = |claim: &Claim| claim.holder().is_none_or(|owner| state.view.is_gone(owner));
     let mut claims = state.view.claims.values().map(|seen| &seen.record);
+
     claims.any(|claim| claim.replicas.iter().chain([&claim.owner]).any(is_inherited) && is_orphaned(claim))
 }
 
@@ -104,14 +112,17 @@ pub(crate) fn describe(state: &MachineState) -> Option<String> {
     let failing = state.crash_histories.iter().filter(|(_, history)| {
         history.failures >= FAILURES_TO_HOLD_BACK && !has_expired(history, &state.timing, state.now)
     });
+
     let describe_one = |(node, history): (&NodeName, &CrashHistory)| {
         let failed = format!("{node} failed {} times in a row soon after it started", history.failures);
+
         if state.coordination.held_back.contains(node) {
             format!("{failed}, and gets no partitions for {:?}", hold_back_for(&state.timing, history.failures))
         } else {
             failed
         }
     };
+
     let descriptions: Vec<String> = failing.map(describe_one).collect();
     (!descriptions.is_empty()).then(|| descriptions.join("; "))
 }

@@ -39,6 +39,7 @@ pub(crate) fn current_coordinator(state: &MachineState) -> Option<NodeId> {
 /// Members older than this node, oldest first, whether in the plan or only announced.
 fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
     let Some(own_lease) = &state.lease else { return Vec::new() };
+
     let planned = state.view.plan.iter().flat_map(|plan| &plan.record.members);
     let planned = planned.map(|member| (member.since, &member.id.node, member.id.incarnation));
     let announced = state.view.members.iter().filter(|(_, seen)| seen.record.state != MemberState::Left);
@@ -46,8 +47,10 @@ fn older_members(state: &MachineState) -> Vec<OlderMember<'_>> {
     let older =
         planned.chain(announced).filter(|(since, node, _)| *since < own_lease.since && **node != state.identity.node);
     let mut sorted = Vec::with_capacity(2 * state.view.members.len());
+
     sorted.extend(older.map(|(since, node, incarnation)| OlderMember { since, node, incarnation }));
     sorted.sort_unstable();
+
     // A member that is both planned and announced has the same age in both, so its entries are equal.
     sorted.dedup();
     sorted
@@ -66,6 +69,7 @@ pub(super) fn is_oldest(state: &MachineState) -> bool {
 pub(super) fn older_members_to_watch(state: &MachineState) -> Option<Vec<NodeName>> {
     let mut remaining = older_members(state);
     remaining.retain(|member| !has_ended(&state.view, member));
+
     let is_passed_over = |member: &&OlderMember<'_>| !seems_alive(state, member) || has_longer_lease(state, member);
     let passed_over = remaining.iter().take_while(is_passed_over).count();
     (passed_over < remaining.len()).then(|| {
@@ -82,6 +86,7 @@ pub(super) fn scope_with(state: &mut MachineState, mut names: Vec<NodeName>) -> 
     names.push(state.identity.node.clone());
     names.sort_unstable();
     names.dedup();
+
     WatchScope::Leases(names)
 }
 
@@ -90,6 +95,7 @@ pub(super) fn set_watch_scope(state: &mut MachineState, scope: WatchScope) {
     if state.coordination.scope.as_ref() == Some(&scope) {
         return;
     }
+
     state.coordination.all_leases_seen = false;
     let previous = state.coordination.scope.replace(scope.clone());
     state.coordination.previous_scope = previous.filter(|_| scope == WatchScope::AllLeases);
@@ -102,6 +108,7 @@ pub(crate) fn forget_removed_leases(state: &mut MachineState, covers_all_leases:
     let own_name = &state.identity.node;
     let scope = &state.coordination.scope;
     let in_scope = |node: &NodeName| matches!(scope, Some(WatchScope::Leases(names)) if names.contains(node));
+
     state.view.forget_missing_leases(snapshot, |node| node != own_name && (covers_all_leases || in_scope(node)));
     state.observer.mark_missing_except(&state.view.leases);
 }
@@ -132,12 +139,14 @@ pub(crate) fn describe_lease_difference(view: &View) -> Option<String> {
             by_duration.entry(duration).or_default().push(id.node.as_str());
         }
     }
+
     let describe_group = |(duration, nodes): (&Duration, &Vec<&str>)| match nodes.split_at_checked(NAMED_NODES_MAX) {
         Some((named, rest)) if !rest.is_empty() => {
             format!("{duration:?} on {} and {} more", named.join(", "), rest.len())
         }
         _ => format!("{duration:?} on {}", nodes.join(", ")),
     };
+
     (by_duration.len() > 1).then(|| {
         let groups: Vec<String> = by_duration.iter().map(describe_group).collect();
         format!("the lease is {}", groups.join("; "))
@@ -196,11 +205,13 @@ pub(super) fn evict_silent(state: &mut MachineState) {
         })
         .map(|(node, seen)| (node.clone(), seen.revision, seen.record.clone()))
         .collect();
+
     for (node, expected, lease) in silent {
         let id = NodeId { node: node.clone(), incarnation: lease.incarnation };
         if state.coordination.evictions.values().any(|(target, _)| *target == id) {
             continue;
         }
+
         let op = state.next_op();
         let silent = state.observer.silent_for(&node, state.now);
         state.coordination.evictions.insert(op, (id, silent));
@@ -229,6 +240,7 @@ pub(super) fn eviction_done(
                 let lease = Lease { state: LeaseState::Evicted, ..seen.record.clone() };
                 state.view.apply(Key::Lease(id.node.clone()), *revision, Record::Lease(lease));
             }
+
             state.emit(Event::Evicted { node: id.node.clone(), silent });
         }
         // The lease was renewed, another node evicted it, or the outcome is unknown. Restart the timers.

@@ -98,15 +98,18 @@ fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
     else {
         return Vec::new();
     };
+
     let ended = state.view.leases.iter().filter(|(node, seen)| {
         seen.record.state != LeaseState::Live
             && state.observer.silent_for(node, state.now) >= retention
             && (!is_named(&state.view, &plan.record, node) || !guard::holds(Guard::KeepWhileNamed))
     });
+
     let stale = ended.map(|(node, seen)| {
         let member = state.view.members.get(node).map(|member| member.revision);
         StaleRecords { node: node.clone(), lease: seen.revision, member }
     });
+
     stale.collect()
 }
 

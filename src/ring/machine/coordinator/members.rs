@@ -53,6 +53,7 @@ pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
     let mut live: Vec<LiveMember<'_>> =
         eligible_members(state).filter(|live| !is_debouncing || is_in_plan(&state.view, *live)).collect();
     live.sort_by_key(|live| live.member.since);
+
     live
 }
 
@@ -88,6 +89,7 @@ fn awaited_members(state: &MachineState) -> BTreeMap<NodeId, Time> {
     let unseen = plan_members(&state.view).filter(|id| current && !state.view.holds_lease(&id.node, id.incarnation));
     let unseen = unseen.filter(|id| !state.view.is_gone(id));
     let since = |id: &NodeId| *state.coordination.awaited.get(id).unwrap_or(&state.now);
+
     unseen.map(|id| (id.clone(), since(id))).collect()
 }
 
@@ -104,6 +106,7 @@ fn joining_nodes(state: &MachineState) -> BTreeMap<NodeId, Time> {
         let since = state.coordination.joining.get(&id).copied().unwrap_or(state.now);
         joining.insert(id, since);
     }
+
     joining
 }
 
@@ -113,6 +116,7 @@ fn is_debouncing_joins(state: &MachineState) -> bool {
     let first = joining.values().min().copied();
     let last = joining.values().max().copied();
     let (debounce, limit) = debounce_and_limit(state);
+
     first.zip(last).is_some_and(|(first, last)| state.now < (last + debounce).min(first + limit))
 }
 
@@ -124,6 +128,7 @@ fn debounce_and_limit(state: &MachineState) -> (Duration, Duration) {
     let scale = 1 + state.coordination.joining.len() / JOINS_PER_DEBOUNCE + partitions / PARTITIONS_PER_DEBOUNCE;
     let scale = u32::try_from(scale).unwrap_or(1);
     let debounce = state.timing.join_debounce;
+
     (debounce * scale.min(MAX_DEBOUNCE_FACTOR), debounce * MAX_DEBOUNCE_FACTOR * scale)
 }
 
@@ -134,5 +139,6 @@ pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> + '_ {
     let awaited =
         state.coordination.awaited.values().map(|since| awaited_until(&state.timing, &state.observer, *since));
     let held_back = state.coordination.held_back.iter().filter_map(|node| crash_loops::held_back_until(state, node));
+
     joining.flat_map(move |seen| [*seen + debounce, *seen + limit]).chain(awaited).chain(held_back)
 }

@@ -36,7 +36,9 @@ pub(super) fn advance(state: &mut MachineState) {
     if state.now < state.coordination.next_check_at {
         return;
     }
+
     check_membership(state);
+
     if !state.coordination.coordinating {
         let mut wakes = Wakes { now: state.now, next: None };
         add_wakes(state, &mut wakes);
@@ -48,18 +50,24 @@ fn check_membership(state: &mut MachineState) {
     emit_member_changes(state);
     reservations::track_absences(state);
     crash_loops::track(state);
+
     let older = failure_detector::older_members_to_watch(state);
     let watches_all = older.is_none();
     let coordinating = watches_all && failure_detector::is_oldest(state);
     let scope = older.map_or(WatchScope::AllLeases, |older| failure_detector::scope_with(state, older));
+
     failure_detector::set_watch_scope(state, scope);
+
     if std::mem::replace(&mut state.coordination.coordinating, coordinating) != coordinating {
         state.emit(Event::Coordinating(coordinating));
     }
+
     if !watches_all || !failure_detector::may_detect_failures(state) {
         return;
     }
+
     failure_detector::evict_silent(state);
+
     // If the standby planned all the time, it and the coordinator would keep replacing each other's plans.
     let may_plan = coordinating || failure_detector::plan_has_gone_member(state);
     if may_plan && (state.coordination.all_leases_seen || !guard::holds(Guard::AllLeasesSeen)) {
@@ -70,17 +78,20 @@ fn check_membership(state: &mut MachineState) {
 /// Emits events for members that joined, began to drain or left, according to the plan.
 fn emit_member_changes(state: &mut MachineState) {
     let Some(plan) = &state.view.plan else { return };
+
     let members = &plan.record.members;
     let known = &state.coordination.known_members;
     if members.len() == known.len() && members.iter().all(|member| known.get(&member.id.node) == Some(&member.draining))
     {
         return;
     }
+
     let current: BTreeMap<NodeName, bool> =
         plan.record.members.iter().map(|member| (member.id.node.clone(), member.draining)).collect();
     if current == state.coordination.known_members {
         return;
     }
+
     let previous = std::mem::replace(&mut state.coordination.known_members, current.clone());
     for (node, draining) in &current {
         match previous.get(node) {
@@ -91,6 +102,7 @@ fn emit_member_changes(state: &mut MachineState) {
             Some(_) => {}
         }
     }
+
     for node in previous.keys().filter(|node| !current.contains_key(*node)) {
         state.emit(Event::Member { node: node.clone(), change: MemberChange::Gone });
     }
@@ -102,18 +114,22 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         failure_detector::eviction_done(state, &id, silent, result);
         return true;
     }
+
     let Some(write) = state.coordination.plan_op.take_if(|write| write.op == op) else { return false };
+
     match result {
         Ok(revision) => {
             if write.unconstrained {
                 state.coordination.unconstrained_plan_revision = Some(*revision);
             }
+
             // The acknowledgement may arrive before the watch update. Without this, the same plan would be written
             // again.
             state.view.apply(Key::Plan, *revision, Record::Plan(write.plan));
         }
         Err(_) => state.coordination.plan_retry_at = state.now + state.timing.beat(),
     }
+
     true
 }
 
@@ -125,6 +141,7 @@ pub(super) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
     wakes.extend(members::wakes(state));
     wakes.extend(fencing::next_wake(state));
     wakes.extend(reservations::wakes(state));
+
     if state.coordination.plan_op.is_none() {
         wakes.extend([state.coordination.plan_retry_at]);
     }

@@ -23,15 +23,19 @@ use crate::types::{NodeId, NodeName};
 /// Writes a new plan if the stored one no longer matches its inputs.
 pub(super) fn plan_if_needed(state: &mut MachineState) {
     members::update_timers(state);
+
     // After metadata loss, wait until the previous generation's in-sync sets have stopped serving.
     if !fencing::have_previous_sets_ended(state) {
         return;
     }
+
     let live = members::live_members(state);
     if live.is_empty() || state.coordination.plan_op.is_some() || state.now < state.coordination.plan_retry_at {
         return;
     }
+
     let reservations = reservations::for_next_plan(state, &live);
+
     if state
         .coordination
         .verified_inputs
@@ -40,6 +44,7 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
     {
         return;
     }
+
     let members: Vec<PlanMember> = live.iter().map(|live| PlanMember::announced(live.node, live.member)).collect();
     let inputs = plan_inputs(state, &members, &reservations);
     let any_frozen = inputs.frozen.contains(&true);
@@ -47,6 +52,7 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
     let was_unconstrained =
         current.is_some_and(|plan| state.coordination.unconstrained_plan_revision == Some(plan.revision));
     let config = state.view.config_in_force();
+
     // The stored rows can be reused if their inputs are the same. Rows that may have avoided a frozen member are
     // recomputed once no member is frozen.
     let still_valid = current.filter(|plan| {
@@ -56,17 +62,21 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
             && (any_frozen || was_unconstrained)
             && !is_outdated_by_claim(&state.view, &plan.record, plan.revision)
     });
+
     let unconstrained = if still_valid.is_some() { was_unconstrained } else { !any_frozen };
+
     // `None` means that the rows are unchanged. This runs on every claim change, so avoid cloning or comparing
     // them.
     let planned = match still_valid.is_some() {
         true => Ok(None),
         false => plan_rows(state, &members, PlanConstraints { config: &config, kept: &reservations }).map(Some),
     };
+
     let planned = match planned {
         Ok(planned) => planned,
         Err(reason) => return plan_failed(state, reason),
     };
+
     state.coordination.plan_failed = false;
     let gone = gone_but_named(&state.view, &state.identity);
     let unchanged = state.view.plan.as_ref().filter(|plan| {
@@ -74,20 +84,25 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
         let same_input =
             plan.generation == state.identity.generation && plan.members == members && plan.config == config;
         let has_same_rows = |planned: &Planned| plan.rows == planned.rows && plan.kept == planned.kept;
+
         same_input && plan.gone == gone && planned.as_ref().is_none_or(has_same_rows)
     });
+
     match unchanged.map(|plan| plan.revision) {
         Some(revision) => {
             if unconstrained {
                 state.coordination.unconstrained_plan_revision = Some(revision);
             }
+
             state.coordination.verified_inputs = Some(inputs);
         }
         None => {
             let Some(author) = state.id() else { return };
+
             let current_rows = |plan: &PlanRecord| Planned { rows: plan.rows.clone(), kept: plan.kept.clone() };
             let planned = planned.or_else(|| state.view.plan.as_ref().map(|plan| current_rows(&plan.record)));
             let Some(Planned { rows, kept }) = planned else { return };
+
             let version = state.view.plan.as_ref().map_or(0, |plan| plan.record.version) + 1;
             let generation = state.identity.generation;
             write_plan(
@@ -115,6 +130,7 @@ fn plan_inputs_unchanged(
         config,
         reservations: cached_reservations,
     } = cached;
+
     let current = state.view.leases.iter().map(|(name, seen)| (name, seen.record.incarnation, seen.record.state));
     *claims_version == state.view.claims_version
         && *plan == state.view.plan.as_ref().map(|plan| plan.revision)
@@ -155,6 +171,7 @@ fn plan_rows(
             PlanConstraints { config, kept: constraints.kept },
         )
     };
+
     plan::plan_around_degraded(&state.coordination.degraded, members, constraints.config, claim, plan_with)
         .map_err(|error| error.to_string())
 }
@@ -168,9 +185,11 @@ fn is_frozen(state: &MachineState, member: &PlanMember) -> bool {
     let view = &state.view;
     let own_lease = state.timing.lease;
     let mut lease = view.lease_duration(&member.id.node, member.id.incarnation).unwrap_or(own_lease);
+
     if lease > own_lease && view.held_by().any(|(owner, count)| count > 0 && view.is_gone(owner)) {
         lease = own_lease;
     }
+
     member.id.node != state.identity.node && state.observer.silent_for(&member.id.node, state.now) > lease / 2
 }
 
@@ -178,9 +197,11 @@ fn is_frozen(state: &MachineState, member: &PlanMember) -> bool {
 /// of the members, because the rest would be overloaded in turn.
 pub(crate) fn set_degraded(state: &mut MachineState, mut degraded: BTreeSet<NodeName>) {
     degraded.retain(|node| state.view.plan_member(node).is_some());
+
     if degraded.len() * 2 > state.view.plan.as_ref().map_or(0, |plan| plan.record.members.len()) {
         degraded.clear();
     }
+
     if state.coordination.degraded != degraded {
         state.coordination.degraded = degraded;
         state.coordination.invalidate_plan();
@@ -189,6 +210,7 @@ pub(crate) fn set_degraded(state: &mut MachineState, mut degraded: BTreeSet<Node
 
 fn plan_failed(state: &mut MachineState, reason: String) {
     state.coordination.plan_retry_at = state.now + state.timing.lease;
+
     if !std::mem::replace(&mut state.coordination.plan_failed, true) {
         state.emit(Event::PlanFailed { reason });
     }
@@ -201,6 +223,7 @@ fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision)
     if !plan.config.paused && plan.config.cordoned.is_empty() {
         return false;
     }
+
     let keeps_partitions = |node: &NodeName| plan.config.paused || plan.config.cordoned.contains(node);
     let is_staying = |id: &NodeId| plan.members.iter().any(|member| member.id == *id && !member.draining);
     view.claims.iter().filter(|(_, seen)| seen.revision > plan_revision).any(|(partition, seen)| {
@@ -208,6 +231,7 @@ fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision)
         let pinned = planned.is_some() && plan.config.pins.get(partition) == planned;
         let held_against_plan =
             |id: &&NodeId| planned != Some(&id.node) && keeps_partitions(&id.node) && is_staying(id);
+
         !pinned && seen.record.holder().filter(held_against_plan).is_some()
     })
 }
@@ -232,6 +256,7 @@ fn write_plan(state: &mut MachineState, plan: PlanRecord, unconstrained: bool) {
             holder.is_some_and(|id| row.first().is_some_and(|name| *name != id.node))
         })
         .count();
+
     state.emit(Event::Planned { version: plan.version, members: plan.members.len(), moves });
     let op = state.next_op();
     state.coordination.plan_op = Some(PlanWrite { op, plan: plan.clone(), unconstrained });

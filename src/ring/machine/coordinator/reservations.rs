@@ -33,16 +33,20 @@ pub(super) fn track_absences(state: &mut MachineState) {
     if current_reservations(state).is_empty() && state.coordination.absences.is_empty() {
         return;
     }
+
     let now = state.now;
     let mut previous_absences = std::mem::take(&mut state.coordination.absences);
     let mut absences: BTreeMap<NodeId, Absence> = BTreeMap::new();
     let mut events = Vec::new();
+
     for reservation in current_reservations(state) {
         let Some(returned) = has_returned(&state.view, reservation) else { continue };
+
         let previous = previous_absences.remove(&reservation.id);
         let absence =
             previous.filter(|absence| absence.returned == returned).unwrap_or(Absence { since: now, returned });
         absences.insert(reservation.id.clone(), absence);
+
         let node = reservation.id.node.clone();
         let count = reservation.partitions.len();
         match previous.map(|previous| previous.returned) {
@@ -54,11 +58,13 @@ pub(super) fn track_absences(state: &mut MachineState) {
             _ => {}
         }
     }
+
     for (id, _) in previous_absences.into_iter().filter(|(_, absence)| !absence.returned) {
         let returned = state.view.plan_member(&id.node).is_some();
         let end = if returned { ReservationEnd::Returned } else { ReservationEnd::GivenUp };
         events.push(Event::PlacesEnded { node: id.node, end });
     }
+
     state.coordination.absences = absences;
     events.into_iter().for_each(|event| state.emit(event));
 }
@@ -67,10 +73,12 @@ pub(super) fn track_absences(state: &mut MachineState) {
 /// ended, and new ones for members that have gone or are draining in order to return.
 pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Vec<PlanReservation> {
     let Some(plan) = state.current_plan() else { return Vec::new() };
+
     let mut reserved: BTreeMap<&NodeName, PlanReservation> = BTreeMap::new();
     for reservation in plan.kept.iter().filter(|reservation| !has_reservation_ended(state, reservation)) {
         reserved.insert(&reservation.id.node, reservation.clone());
     }
+
     for member in &plan.members {
         let name = &member.id.node;
         let record = live.iter().find(|live| live.node == name && live.member.incarnation == member.id.incarnation);
@@ -79,18 +87,22 @@ pub(super) fn for_next_plan(state: &MachineState, live: &[LiveMember<'_>]) -> Ve
             Some(record) if record.state == MemberState::Draining => record.return_ms,
             Some(_) => continue,
         };
+
         if return_ms == 0 || reserved.get(name).is_some_and(|reservation| reservation.id == member.id) {
             continue;
         }
+
         // A plan assigns no replicas to a draining member.
         let partitions = if member.draining { Vec::new() } else { assignments_in(plan, name) };
         reserved.remove(name);
+
         if !partitions.is_empty() {
             let id = member.id.clone();
             let zone = member.zone.clone();
             reserved.insert(name, PlanReservation { id, zone, return_ms, partitions });
         }
     }
+
     reserved.into_values().collect()
 }
 
@@ -124,10 +136,12 @@ fn has_caught_up(state: &MachineState, reservation: &PlanReservation) -> bool {
     let (Some(plan), Some(id)) = (state.current_plan(), state.view.plan_member(&reservation.id.node)) else {
         return true;
     };
+
     let planned = |partition: &PartitionId| plan.rows.get(partition.index()).is_some_and(|row| row.contains(&id.node));
     let in_sync = |partition: &PartitionId| {
         state.view.claims.get(partition).is_some_and(|seen| seen.record.replicas.contains(id))
     };
+
     // Partitions catch up in order, so a reverse scan finds a lagging one soonest.
     reservation.partitions.iter().rev().filter(|partition| planned(partition)).all(in_sync)
 }
@@ -146,6 +160,7 @@ pub(crate) fn reports(state: &MachineState) -> Vec<ReservationReport> {
         remaining: deadline(&state.coordination, reservation)
             .map_or(Duration::from_millis(reservation.return_ms), |at| at.since(state.now)),
     };
+
     vacant.map(report).collect()
 }
 

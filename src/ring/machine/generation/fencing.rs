@@ -30,10 +30,12 @@ pub(crate) fn previous_membership(state: &MachineState) -> Option<PreviousMember
     let (Some(lease), Some(plan)) = (&state.lease, state.view.plan.as_ref().map(|plan| &plan.record)) else {
         return inherited;
     };
+
     let plan_order = (plan.generation, plan.version);
     if inherited.as_ref().is_some_and(|inherited| (inherited.generation, inherited.version) > plan_order) {
         return inherited;
     }
+
     let members = possible_set_members(plan);
     Some(PreviousMembership { generation: plan.generation, version: plan.version, members, was: lease.incarnation })
 }
@@ -46,6 +48,7 @@ pub(crate) fn rejoin_info(identity: &Identity) -> Option<RejoinInfo> {
         plan: previous.version,
         was: previous.was,
     };
+
     let generation = identity.generation;
     let info = RejoinInfo { generation, knew: identity.former.as_ref().map(prior_knowledge) };
     (generation.has_former() && identity.replicates).then_some(info)
@@ -112,6 +115,7 @@ fn latest_possible_renewal(state: &MachineState, claim: &Claim, lease: Duration)
 pub(crate) fn is_from_earlier_generation(view: &View, identity: &Identity, id: &NodeId) -> bool {
     let names_node = |claim: &Claim| claim.holder() == Some(id) || claim.replicas.contains(id);
     let mut claims = view.claims.values().map(|seen| &seen.record);
+
     // Check the lease first: this is called for every node that claims name, and most are alive.
     !view.holds_lease(&id.node, id.incarnation)
         && claims.all(|claim| claim.generation < identity.generation || !names_node(claim))
@@ -124,15 +128,18 @@ pub(crate) fn have_previous_sets_ended(state: &mut MachineState) -> bool {
     if !must_wait || state.now >= previous_sets_end_at(state) || !guard::holds(Guard::FormerSetsEnd) {
         return true;
     }
+
     let Some(missing) =
         missing_previous_members(&state.view, &state.identity).or_else(|| missing_expected_nodes(state))
     else {
         return have_all_announced(&state.view, &state.identity);
     };
+
     if !std::mem::replace(&mut state.generation_wait_reported, true) {
         let after = previous_sets_end_at(state).since(state.now);
         state.emit(Event::FormerSets { missing, after });
     }
+
     false
 }
 
@@ -144,16 +151,20 @@ fn missing_previous_members(view: &View, identity: &Identity) -> Option<Vec<Node
         let resumed = seen.record.resumed.filter(|resumed| resumed.generation == generation)?;
         Some((node, resumed.knew?))
     });
+
     let rejoined: BTreeMap<&NodeName, PriorKnowledge> = resumed.collect();
     let newest = rejoined.values().map(|prior| (prior.generation, prior.plan)).max();
     let remembered = identity.former.as_ref().map(|known| ((known.generation, known.version), known.members.clone()));
+
     // A joining node relies on the plan that other nodes have restored.
     let stored = view
         .plan
         .as_ref()
         .map(|plan| ((plan.record.generation, plan.record.version), possible_set_members(&plan.record)));
+
     let known = remembered.into_iter().chain(stored).max_by_key(|(order, _)| *order);
     let Some((_, members)) = known.filter(|(order, _)| newest <= Some(*order)) else { return Some(Vec::new()) };
+
     let has_rejoined = |id: &&NodeId| rejoined.get(&id.node).is_some_and(|prior| prior.was == id.incarnation);
     let missing: Vec<NodeName> = members.iter().filter(|id| !has_rejoined(id)).map(|id| id.node.clone()).collect();
     (!missing.is_empty()).then_some(missing)
@@ -167,6 +178,7 @@ fn missing_expected_nodes(state: &MachineState) -> Option<Vec<NodeName>> {
         let resumed = state.view.leases.get(node).and_then(|seen| seen.record.resumed);
         resumed.is_some_and(|resumed| resumed.generation == state.identity.generation)
     };
+
     let missing: Vec<NodeName> =
         state.restoring.backup.expected_nodes.iter().filter(|node| !is_back(node)).cloned().collect();
     (!missing.is_empty()).then_some(missing)
@@ -179,6 +191,7 @@ fn have_all_announced(view: &View, identity: &Identity) -> bool {
     let rejoined =
         view.leases.iter().filter(|(_, seen)| seen.record.state == LeaseState::Live && resumed(&seen.record));
     let mut rejoined = rejoined.map(|(node, seen)| (node, seen.record.incarnation));
+
     rejoined.all(|(node, incarnation)| {
         view.members.get(node).is_some_and(|member| member.record.incarnation == incarnation)
     })

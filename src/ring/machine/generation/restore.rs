@@ -41,6 +41,7 @@ pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
     let keys = claims.map(Key::Own).chain(plan.map(|_| Key::Plan));
     let remaining =
         if state.identity.replicates && guard::holds(Guard::PutBack) { keys.collect() } else { BTreeSet::new() };
+
     state.restoring = RestoreState { backup, remaining, ..RestoreState::default() };
 }
 
@@ -50,28 +51,36 @@ pub(crate) fn advance(state: &mut MachineState) {
     if !state.ring_seen || state.restoring.remaining.is_empty() || state.now < start_at {
         return;
     }
+
     let owner_grace_over = state.now >= owner_grace_deadline(state);
     for key in state.restoring.remaining.clone() {
         let Some(record) = state.restoring.record(&key) else { continue };
+
         let expected = if is_stored(&state.view, &key) {
             revision_to_replace(&state.view, &state.restoring, &record, &key)
         } else {
             Some(Revision::NONE)
         };
+
         let Some(expected) = expected else {
             state.restoring.remaining.remove(&key);
             continue;
         };
+
         if state.restoring.writes.len() >= MAX_IN_FLIGHT || (state.restoring.waits_for_owner(&key) && !owner_grace_over)
         {
             continue;
         }
+
         state.restoring.remaining.remove(&key);
+
         if key == Key::Plan {
             state.restoring.outdated_config = replaceable_config(&state.view, &state.restoring);
         }
+
         let op = state.next_op();
         state.restoring.writes.insert(op, key.clone());
+
         let timeout = state.timing.lease / 2;
         state.actions.push(Action::Cas { op, key, expected, record, heartbeat: false, subscribe: None, timeout });
     }
@@ -80,6 +89,7 @@ pub(crate) fn advance(state: &mut MachineState) {
 /// Handles the result of a restore write. Returns whether `op` was such a write.
 pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
     let Some(key) = state.restoring.writes.remove(&op) else { return false };
+
     match (result, state.restoring.record(&key)) {
         (Ok(revision), Some(record)) => {
             match &key {
@@ -90,6 +100,7 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
                 }
                 _ => {}
             }
+
             state.view.apply(key, *revision, record);
         }
         // The watch will deliver the record that is stored instead.
@@ -98,6 +109,7 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
             state.restoring.retry_at = state.now + state.timing.beat();
         }
     }
+
     true
 }
 
@@ -107,6 +119,7 @@ pub(crate) fn is_finished(state: &MachineState) -> bool {
     let deadline = state.started_at + fencing::longest_lease(state) * (1 + MAX_DELAY_LEASES);
     let is_done =
         || restoring.writes.is_empty() && restoring.remaining.iter().all(|key| restoring.waits_for_owner(key));
+
     state.now >= deadline || is_done()
 }
 
@@ -125,11 +138,13 @@ fn revision_to_replace(view: &View, restoring: &RestoreState, record: &Record, k
     let (revision, older) = match (record, key) {
         (Record::Own(claim), Key::Own(partition)) => {
             let seen = view.claims.get(partition)?;
+
             // Two versions with the same owner do not show which is later, except to a node that saw itself leave the
             // set. Its files lack the writes since, so it must not be taken for a member.
             let is_saver = |id: &NodeId| restoring.saved_by.is_some_and(|saver| saver.continues(&id.incarnation));
             let has_left_set = seen.record.replicas.iter().any(is_saver) && !claim.replicas.iter().any(is_saver);
             let order = claim_order(&seen.record).cmp(&claim_order(claim));
+
             (seen.revision, order.is_lt() || (order.is_eq() && has_left_set))
         }
         (Record::Plan(plan), _) => {
@@ -142,6 +157,7 @@ fn revision_to_replace(view: &View, restoring: &RestoreState, record: &Record, k
         }
         _ => return None,
     };
+
     older.then_some(revision)
 }
 
@@ -162,6 +178,7 @@ fn replaceable_config(view: &View, restoring: &RestoreState) -> Option<Revision>
         // Until a plan is stored, nodes write `config` only before `meta`.
         None => restoring.generation_began_at.is_none_or(|began_at| config.revision < began_at),
     };
+
     is_replaceable.then_some(config.revision)
 }
 
@@ -177,11 +194,13 @@ pub(crate) fn has_outlived_files(state: &MachineState) -> bool {
     let (Some(saved_by), Some(files_start)) = (state.restoring.saved_by, state.restoring.backup.files_start) else {
         return false;
     };
+
     // The start numbers of this generation begin at its first epoch.
     let later_starts = files_start.saturating_add(1)..Epoch::first_of(state.identity.generation).get();
     let is_later = |id: &NodeId| {
         id.node == state.identity.node && id.incarnation != saved_by && later_starts.contains(&id.incarnation.start)
     };
+
     !later_starts.is_empty() && state.view.named().any(is_later)
 }
 
@@ -194,14 +213,17 @@ pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
     let in_files = &state.restoring.backup.members_in_files;
     let me = &state.identity.node;
     let is_from_files = |id: &NodeId| id.node == *me && in_files.contains(id);
+
     if claim.generation >= state.identity.generation || !claim.replicas.iter().any(is_from_files) {
         return false;
     }
+
     let is_back = |id: &NodeId| state.view.successor(id).is_some();
     let others = || claim.replicas.iter().filter(|id| id.node != *me);
     if others().next().is_none() || others().any(is_back) {
         return false;
     }
+
     let nodes: BTreeSet<&NodeName> = in_files.iter().map(|id| &id.node).collect();
     let returned: BTreeSet<&NodeName> = in_files.iter().filter(|id| is_back(id)).map(|id| &id.node).collect();
     2 * returned.len() <= nodes.len()

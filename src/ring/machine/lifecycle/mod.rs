@@ -19,18 +19,23 @@ pub(super) fn advance(state: &mut MachineState) {
     {
         state.stage = Stage::Seeking { renewals_seen: 0, wait_reported: false };
     }
+
     if matches!(state.stage, Stage::Seeking { .. })
         && state.leases_seen
         && (state.ring_seen || !guard::holds(Guard::SnapshotAsUnit))
     {
         own_lease::seek(state);
     }
+
     own_lease::advance_acquisition(state);
+
     if matches!(state.stage, Stage::Running | Stage::Lingering { .. }) {
         own_lease::heartbeat_if_due(state);
         own_lease::notice_suspension(state);
     }
+
     shutdown::advance_giving_up(state);
+
     if let Stage::GivingUp { until, .. } | Stage::Losing { until, .. } = state.stage
         && state.now >= until
     {
@@ -66,12 +71,15 @@ pub(super) fn add_wakes(state: &MachineState, wakes: &mut Wakes) {
         }
         _ => {}
     }
+
     if let Some(lease) = &state.lease {
         wakes.extend(lease.next_wake());
         wakes.extend([lease.act_until(&state.timing)]);
     }
+
     wakes.extend(shutdown::drain_deadline(state));
     wakes.extend(shutdown::leaves_without_lease_at(state));
+
     if state.member_op.is_none() {
         wakes.extend([state.member_retry_at]);
     }

@@ -30,9 +30,11 @@ pub(crate) fn stored_holder(view: &View, identity: &Identity) -> Option<Incarnat
 /// Handles a change to the lease of this node's name. `previous_holder` is the holder before the change.
 pub(crate) fn record_changed(state: &mut MachineState, previous_holder: Option<Incarnation>) {
     let Some(seen) = state.view.leases.get(&state.identity.node) else { return };
+
     let holder = seen.record.incarnation;
     let lease_state = seen.record.state;
     let revision = seen.revision;
+
     match &mut state.stage {
         // Seeing a lease for the first time proves nothing; only renewals count.
         Stage::Seeking { renewals_seen, .. } if previous_holder == Some(holder) && lease_state == LeaseState::Live => {
@@ -74,25 +76,32 @@ pub(super) fn seek(state: &mut MachineState) {
     let Some(seen) = state.view.leases.get(&state.identity.node).cloned() else {
         return acquire(state, Revision::NONE, first_start(state));
     };
+
     let mut start = seen.record.incarnation.start + u64::from(guard::holds(Guard::StartGrows));
+
     if state.identity.generation.has_former() {
         // A store rollback may have lost later start numbers.
         start = start.max(first_start(state));
     }
+
     if seen.record.state != LeaseState::Live {
         return acquire(state, seen.revision, start);
     }
+
     let expires_at = state.observer.expires_at(&state.identity.node, &seen);
     let Stage::Seeking { renewals_seen, wait_reported } = &mut state.stage else { return };
+
     if *renewals_seen >= LIVE_AFTER_HEARTBEATS && guard::holds(Guard::LiveNameRefused) {
         let holder = NodeId { node: state.identity.node.clone(), incarnation: seen.record.incarnation };
         return shutdown::finish(state, IncarnationOutcome::NameLive { holder });
     }
+
     // Renewals cannot be seen while disconnected. After a reconnect, a full lease is observed again.
     let seen_to_expire = state.now >= expires_at && state.disconnected_at.is_none();
     if seen_to_expire || !guard::holds(Guard::NameObserved) {
         return acquire(state, seen.revision, start);
     }
+
     if !std::mem::replace(wait_reported, true) {
         state.emit(Event::LeaseWaiting { at_most: expires_at.since(state.now) });
     }
@@ -108,6 +117,7 @@ fn first_start(state: &MachineState) -> u64 {
     if !guard::holds(Guard::StartGrows) || (state.view.plan.is_none() && !generation.has_former()) {
         return 1;
     }
+
     Epoch::first_of(generation).get() + state.store_revision.0
 }
 
@@ -134,6 +144,7 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         Stage::GivingUp { op: None, .. } => {
             let Some(lease) = &mut state.lease else { return false };
             let Some(sent) = lease.take(op) else { return false };
+
             if let Ok(revision) = result {
                 lease.acked(*revision, sent, state.now);
             }
@@ -144,14 +155,18 @@ pub(crate) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         }
         _ => return false,
     }
+
     true
 }
 
 fn acquisition_done(state: &mut MachineState, result: &Result<Revision, CasError>) {
     let Stage::Acquiring(acquisition) = &state.stage else { return };
+
     let retry_at = retry_time(&state.timing, state.now, acquisition.last_sent, result);
     let Stage::Acquiring(acquisition) = &mut state.stage else { return };
+
     acquisition.op = None;
+
     match result {
         Ok(revision) => {
             let incarnation = acquisition.incarnation;
@@ -186,16 +201,20 @@ fn retry_time(timing: &Timing, now: Time, sent: Time, result: &Result<Revision, 
 /// Settles an unacknowledged lease creation from a later revision of the key, or resends it.
 pub(super) fn advance_acquisition(state: &mut MachineState) {
     let Stage::Acquiring(acquisition) = &mut state.stage else { return };
+
     if acquisition.op.is_some() {
         return;
     }
+
     let later = state.view.leases.get(&state.identity.node).filter(|seen| seen.revision > acquisition.expected);
     if let Some(seen) = later {
         let is_own = seen.record.incarnation == acquisition.incarnation && seen.record.state == LeaseState::Live;
+
         // Any attempt may be the one that landed, so time the lease from the first.
         let incarnation = acquisition.incarnation;
         let revision = seen.revision;
         let sent = acquisition.first_sent;
+
         return match is_own {
             true => {
                 lease_acquired(state, incarnation, revision, sent);
@@ -204,16 +223,20 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
             false => restart_seek(state),
         };
     }
+
     if state.now >= acquisition.retry_at && acquisition.rejected {
         return restart_seek(state);
     }
+
     if state.now >= acquisition.retry_at {
         state.last_op += 1;
         let op = OpId(state.last_op);
         (acquisition.op, acquisition.last_sent) = (Some(op), state.now);
+
         let expected = acquisition.expected;
         let incarnation = acquisition.incarnation;
         let renewals = 0;
+
         records::write_lease(state, op, expected, incarnation, renewals, LeaseState::Live);
     }
 }
@@ -231,6 +254,7 @@ fn lease_acquired(state: &mut MachineState, incarnation: Incarnation, revision: 
     state.stage = Stage::Running;
     state.observer.restart(state.now);
     state.emit(Event::LeaseAcquired { incarnation });
+
     // The watch may be ahead of the acknowledgement: a node that was paused in between may already be evicted.
     record_changed(state, Some(incarnation));
 }
@@ -288,9 +312,11 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
             let margin = lease.act_until(&state.timing).since(state.now);
             let gap = lease.acked(*revision, sent, state.now);
             let until = lease.act_until(&state.timing);
+
             if state.timing.is_margin_low(margin) {
                 pacing::note_congestion(state);
             }
+
             if gap > state.timing.lease / 3
                 && gap > shortest_watched_lease(state) / 3
                 && guard::holds(Guard::ObserverGap)
@@ -298,6 +324,7 @@ fn heartbeat_done(state: &mut MachineState, sent: Time, result: &Result<Revision
                 // After an outage, nodes recover one by one and this one may be first. Allow the others extra time.
                 state.observer.restart(state.now + gap.min(state.timing.lease));
             }
+
             state.actions.push(Action::OpenGate(until));
             notice_resumption(state);
         }
@@ -338,6 +365,7 @@ pub(crate) fn connection_changed(state: &mut MachineState, up: bool) {
         if guard::holds(Guard::ObserverReconnect) {
             state.observer.restart(state.now);
         }
+
         state.disconnected_at = None;
     } else if state.disconnected_at.is_none() {
         state.disconnected_at = Some(state.now);

@@ -55,14 +55,17 @@ pub(crate) fn announce(state: &mut MachineState) {
 /// Marks the member record as left, or retries that when due. Returns whether the record still has to be marked.
 pub(super) fn announce_left(state: &mut MachineState) -> bool {
     let (Some(lease), Some(seen)) = (&state.lease, state.view.members.get(&state.identity.node)) else { return false };
+
     if seen.record.incarnation != lease.incarnation || seen.record.state == MemberState::Left {
         return false;
     }
+
     if state.member_op.is_none() && state.now >= state.member_retry_at {
         let revision = seen.revision;
         let record = Member { state: MemberState::Left, ..seen.record.clone() };
         write_member(state, revision, record, state.timing.beat());
     }
+
     true
 }
 
@@ -83,6 +86,7 @@ fn write_member(state: &mut MachineState, expected: Revision, record: Member, ti
 /// Handles the result of a write of this node's member record. Returns whether `op` was such a write.
 pub(crate) fn member_cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) -> bool {
     let Some((_, member)) = state.member_op.take_if(|(pending_op, _)| *pending_op == op) else { return false };
+
     match result {
         // The acknowledgement may arrive before the watch update. Without this, the record would be written again.
         Ok(revision) => {
@@ -90,6 +94,7 @@ pub(crate) fn member_cas_done(state: &mut MachineState, op: OpId, result: &Resul
         }
         Err(error) => member_write_failed(state, error),
     }
+
     true
 }
 
@@ -99,6 +104,7 @@ fn member_write_failed(state: &mut MachineState, error: &CasError) {
     // A node that is giving up its lease has only a few heartbeat intervals left.
     let pause = if state.is_giving_up() { state.timing.beat() / 4 } else { state.timing.beat() };
     state.member_retry_at = state.now + pause;
+
     if *error == CasError::Conflict {
         let seen_at = state.view.members.get(&state.identity.node).map(|seen| seen.revision);
         state.member_conflict_at = seen_at.filter(|at| state.member_conflict_at != Some(*at));
@@ -123,6 +129,7 @@ fn is_current_record(state: &MachineState, stored: &Member) -> bool {
         replicates,
         return_ms,
     } = stored;
+
     let identity = &state.identity;
     state.lease.as_ref().is_some_and(|lease| (lease.incarnation, lease.since) == (*incarnation, *since))
         && (*member_state, *return_ms) == (own_member_state(state), state.return_ms())

@@ -20,6 +20,7 @@ pub(crate) fn request_drain(state: &mut MachineState) {
     if state.drain_requested_at.is_some() {
         return;
     }
+
     state.drain_requested_at = Some(state.now);
     state.emit(Event::Draining);
     leave_without_lease(state);
@@ -33,6 +34,7 @@ pub(super) fn leaves_without_lease_at(state: &MachineState) -> Option<Time> {
     let was_member =
         state.identity.former.as_ref().is_some_and(|previous| previous.generation < state.identity.generation);
     let is_awaited = was_member && state.identity.replicates && !state.plan_is_current();
+
     Some(if is_awaited {
         requested_at + (fencing::longest_lease(state) * 2).min(state.timing.drain_timeout)
     } else {
@@ -71,6 +73,7 @@ pub(crate) fn advance_drain(state: &mut MachineState) {
         }
         Stage::Lingering { since, unsubscribed } => {
             let lingered = state.now.since(since);
+
             // Wait until no peer routes here and no message is in flight to this node's subscriptions.
             if (lingered >= state.timing.linger && unsubscribed) || lingered >= state.timing.let_go_limit {
                 give_up(
@@ -88,7 +91,9 @@ pub(crate) fn await_successors(state: &mut MachineState, mut running: BTreeSet<N
     if state.drain_requested_at.is_none_or(|at| state.now < at + state.timing.let_go_limit) {
         running.extend(other_members(state).into_iter().map(|id| id.node).chain(state.awaited_successors.clone()));
     }
+
     running.remove(&state.identity.node);
+
     if !running.iter().eq(&state.awaited_successors) {
         state.awaited_successors = Vec::from_iter(running);
         state.slots.touch_all();
@@ -122,15 +127,19 @@ pub(crate) fn give_up(state: &mut MachineState, outcome: IncarnationOutcome) {
     if matches!(state.stage, Stage::GivingUp { .. } | Stage::Over) {
         return;
     }
+
     if guard::holds(Guard::GateShutBeforeLeft) {
         state.actions.push(Action::CloseGate);
     }
+
     if state.lease.is_none() {
         return finish(state, outcome);
     }
+
     let member_record_limit = if state.intends_to_return() { state.timing.lease / 2 } else { Duration::ZERO };
     let until = state.now + member_record_limit + lease_release_limit(state);
     state.stage = Stage::GivingUp { op: None, tried: Revision::NONE, outcome, until };
+
     // Earlier writes of the member record no longer matter. If one still lands, the next conflicts and is retried.
     (state.member_op, state.member_retry_at) = (None, Time::ZERO);
     advance_giving_up(state);
@@ -148,23 +157,30 @@ fn lease_release_limit(state: &MachineState) -> Duration {
 /// to half a lease: that record tells the next owners that the node's replicas are worth waiting for.
 pub(super) fn advance_giving_up(state: &mut MachineState) {
     let Stage::GivingUp { until, .. } = state.stage else { return };
+
     let is_unrecorded = records::announce_left(state);
+
     // The member record's timeout or retry wakes the machine at least once per heartbeat interval.
     if is_unrecorded && state.intends_to_return() && state.now + lease_release_limit(state) < until {
         return;
     }
+
     let Stage::GivingUp { op: None, tried, .. } = &state.stage else { return };
     let Some(lease) = state.lease.as_ref().filter(|lease| !lease.is_renewing()) else { return };
+
     if *tried == lease.revision {
         return;
     }
+
     let revision = lease.revision;
     let incarnation = lease.incarnation;
     let renewals = lease.beat + 1;
     let new_op = state.next_op();
+
     if let Stage::GivingUp { op, tried, .. } = &mut state.stage {
         (*op, *tried) = (Some(new_op), revision);
     }
+
     records::write_lease(state, new_op, revision, incarnation, renewals, LeaseState::Left);
 }
 
@@ -180,6 +196,7 @@ pub(super) fn give_up_done(state: &mut MachineState, result: &Result<Revision, C
 pub(super) fn lose_membership(state: &mut MachineState, outcome: IncarnationOutcome, reason: String) {
     state.actions.push(Action::CloseGate);
     state.emit(Event::LeaseLost { reason });
+
     let until = state.now + state.timing.hook_limit;
     state.stage = Stage::Losing { outcome, until };
     state.suspended_at.get_or_insert(state.now);
@@ -212,6 +229,7 @@ pub(crate) fn store_reset(state: &mut MachineState, reason: String) {
         *outcome = IncarnationOutcome::StoreReset(reason);
         return;
     }
+
     match state.stage {
         Stage::Over | Stage::Losing { .. } | Stage::GivingUp { .. } => {}
         _ if state.lease.is_none() => finish(state, IncarnationOutcome::StoreReset(reason)),
@@ -243,8 +261,10 @@ pub(super) fn finish_now(state: &mut MachineState) {
 pub(super) fn finish(state: &mut MachineState, outcome: IncarnationOutcome) {
     state.stage = Stage::Over;
     state.actions.push(Action::CloseGate);
+
     if outcome == IncarnationOutcome::Left {
         state.emit(Event::Left);
     }
+
     state.actions.push(Action::Finish(outcome));
 }

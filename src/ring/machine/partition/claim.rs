@@ -23,22 +23,26 @@ pub(super) struct ClaimRequest {
 /// Parks the partition's requests and writes this node's claim.
 pub(super) fn begin(state: &mut MachineState, partition: PartitionId, request: ClaimRequest) {
     let Some(me) = state.id() else { return };
+
     let ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned } = request;
     let generation = state.identity.generation;
     let claim =
         Claim { generation, epoch, owner: me, replicas: replica_set::owner_first(state, replicas), state: claim_state };
     let retry_at = state.now;
+
     state.actions.push(Action::Park { partition, epoch });
     state.set_phase(
         partition,
         PartitionPhase::Claiming(Claiming { op: None, expected, claim, origin, unsettled: false, retry_at, abandoned }),
     );
+
     advance(state, partition);
 }
 
 /// Settles the claim from a later revision, or sends it when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Claiming(claiming) = &state.slot(partition).phase else { return };
+
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > claiming.expected
     {
@@ -46,6 +50,7 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
         let revision = seen.revision;
         return if is_own { won(state, partition, revision) } else { lost(state, partition) };
     }
+
     if claiming.op.is_none() && state.now >= claiming.retry_at && state.may_claim() {
         send(state, partition);
     }
@@ -55,9 +60,11 @@ fn send(state: &mut MachineState, partition: PartitionId) {
     let op = state.next_op();
     let timeout = state.timing.lease / 2;
     let PartitionPhase::Claiming(claiming) = &mut state.slots[partition.index()].phase else { return };
+
     claiming.op = Some(op);
     let expected = claiming.expected;
     let claim = claiming.claim.clone();
+
     state.slots.write_sent(op, partition);
     state.actions.push(Action::Cas {
         op,
@@ -75,19 +82,24 @@ pub(super) fn won(state: &mut MachineState, partition: PartitionId, revision: Re
     let PartitionPhase::Claiming(claiming) = state.slots.set_phase(partition, PartitionPhase::NotOwned) else {
         return;
     };
+
     let epoch = claiming.claim.epoch;
     let origin = claiming.origin;
     let claim_state = claiming.claim.state;
+
     state.view.apply(Key::Own(partition), revision, Record::Own(claiming.claim));
     state.emit_route(partition);
     state.slots[partition.index()].replication.begin();
+
     if claim_state == ClaimState::Recovering {
         return recovery::begin(state, partition, epoch, revision, origin);
     }
+
     // The partition starts empty, so any local state is from another history.
     if state.identity.replicates && matches!(origin, Origin::Initial | Origin::Takeover) {
         state.actions.push(Action::Discard { partition });
     }
+
     state.set_phase(partition, PartitionPhase::Owned { epoch, revision, origin });
     replica_set::publish(state, partition);
 }
@@ -97,6 +109,7 @@ pub(super) fn lost(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Claiming(claiming) = state.slots.set_phase(partition, PartitionPhase::NotOwned) else {
         return;
     };
+
     match claiming.abandoned {
         // This node tried to take back a partition that it was handing off, and lost. The handoff completes after all.
         Some(handoff) => release::complete_handoff(state, partition, handoff),

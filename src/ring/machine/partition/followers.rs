@@ -14,16 +14,20 @@ pub(crate) fn caught_up(state: &mut MachineState, partition: PartitionId, epoch:
     if !state.identity.partitions.contains(partition) || replica_set::owned_epoch(state, partition) != Some(epoch) {
         return;
     }
+
     let replication = &mut state.slots[partition.index()].replication;
     if let Some(change) = &mut replication.change
         && (change.replicate_op.is_some_and(|listed_by| listed_by <= op) || !guard::holds(Guard::CaughtUpSince))
     {
         change.lagging_members.remove(node);
     }
+
     let Some(learner) = replication.learners.get_mut(node) else { return };
+
     let is_current = learner.since.is_some_and(|since| since <= op);
     if is_current || !guard::holds(Guard::CaughtUpSince) {
         learner.caught_up = true;
+
         if let Some(silence) = replication.silent.get_mut(node) {
             silence.ongoing = false;
         }
@@ -36,21 +40,26 @@ pub(crate) fn went_silent(state: &mut MachineState, partition: PartitionId, epoc
     if !state.identity.partitions.contains(partition) || replica_set::owned_epoch(state, partition) != Some(epoch) {
         return;
     }
+
     let is_member = replica_set::is_member(state, partition, node);
     let now = state.now;
     let reset_after = state.timing.backoff_max;
     let view = &state.view;
     let slots = &mut state.slots;
     let silent = &mut slots[partition.index()].replication.silent;
+
     // Drop the records of incarnations that have been superseded.
     silent.retain(|id, _| view.plan_member(&id.node).is_none_or(|planned| planned == id));
     let recent_silence = silent.get(node).filter(|silence| now.since(silence.at) < reset_after);
+
     // A member's silence is reported again for as long as it lasts.
     let is_repeated = is_member && recent_silence.is_some_and(|silence| silence.ongoing);
     let needs_full_sync = is_repeated && recent_silence.is_some_and(|silence| silence.needs_full_sync);
     let failures = recent_silence.map_or(0, |silence| silence.failures) + u32::from(!is_repeated);
     let until = now + state.timing.backoff_after(failures);
+
     silent.insert(node.clone(), FollowerSilence { ongoing: true, needs_full_sync, failures, at: now, until });
+
     if is_member {
         handoff::abandon_if_stalled(state, partition, node);
     }
@@ -76,6 +85,7 @@ pub(crate) fn responded(state: &mut MachineState, partition: PartitionId, epoch:
     if !owned || !replica_set::is_member(state, partition, node) {
         return;
     }
+
     if let Some(silence) = state.slots[partition.index()].replication.silent.get_mut(node) {
         silence.ongoing = false;
     }

@@ -21,9 +21,11 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
     if !state.plan_is_current() || !state.may_act() || state.now < state.slot(partition).move_retry_at {
         return;
     }
+
     if is_held_in_place(state, partition, revision) {
         return;
     }
+
     let row_is_empty = state.view.planned_owner(partition).is_none();
     let to = match state.view.planned_owner_id(partition) {
         Some(target) if state.is_me(&target) => return,
@@ -34,28 +36,35 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         }
         _ => return,
     };
+
     // With replication, the target must first join the in-sync set.
     if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
         return;
     }
+
     if to.as_ref().is_some_and(|target| probation::awaits_turn(state, partition, target)) {
         return;
     }
+
     if state.slots.moving() >= state.timing.parallel_moves {
         state.slots.wait_for_handoff_slot(partition);
         return;
     }
+
     if !pacing::admit_handoff(state, partition) {
         return;
     }
+
     if let Some(target) = &to {
         probation::take_turn(state, partition, target);
         state.emit(Event::MoveStarted { partition, to: target.node.clone() });
     }
+
     let started = state.now;
     let deadline = state.now + state.timing.move_timeout;
     let step = HandoffStep::Parking { idle: false };
     let in_sync = state.is_replicating() && to.is_some();
+
     state.actions.push(Action::Park { partition, epoch });
     let handoff = Handoff { to, epoch, revision, step, started, deadline, bytes: 0, in_sync };
     state.set_phase(partition, PartitionPhase::Moving(handoff));
@@ -79,10 +88,12 @@ fn awaits_successor(state: &MachineState) -> bool {
 /// handoff that was already in flight, and the next plan will leave it here.
 fn is_held_in_place(state: &MachineState, partition: PartitionId, revision: Revision) -> bool {
     let Some(plan) = &state.view.plan else { return false };
+
     let config = &plan.record.config;
     let keeps_partitions = config.paused || config.cordoned.contains(&state.identity.node);
     let planned = state.view.planned_owner(partition);
     let pinned = planned.is_some() && config.pins.get(&partition) == planned;
+
     keeps_partitions && !pinned && !state.is_draining() && revision > plan.revision
 }
 
@@ -108,11 +119,14 @@ fn begin_release(state: &mut MachineState, partition: PartitionId, epoch: Epoch)
     if !state.may_act() && guard::holds(Guard::NoHookWhileSuspended) {
         return;
     }
+
     let hook = state.start_hook();
     state.slots.hook_called(hook.op, vec![partition]);
+
     if let Some(handoff) = handoff_mut(&mut state.slots, partition) {
         handoff.step = HandoffStep::Releasing { hook };
     }
+
     state.actions.push(Action::OnRelease { op: hook.op, grants: vec![(partition, epoch)], why: Release::Handoff });
 }
 
@@ -122,17 +136,21 @@ pub(super) fn release_hook_done(state: &mut MachineState, partition: PartitionId
     let is_silent = |id: &&NodeId| state.slot(partition).replication.is_silent(id);
     let silent_member = replica_set::own_set(state, partition).iter().find(is_silent).cloned();
     let Some(handoff) = handoff_mut(&mut state.slots, partition) else { return };
+
     if let HandoffStep::Releasing { hook } = std::mem::replace(&mut handoff.step, HandoffStep::Transferring) {
         // Time in a hook counts only against `hook_limit`.
         handoff.deadline = handoff.deadline + now.since(hook.since);
     }
+
     if let Some(member) = silent_member.filter(|_| handoff.in_sync) {
         return abandon_if_stalled(state, partition, &member);
     }
+
     let to = handoff.to.clone();
     let epoch = handoff.epoch;
     let revision = handoff.revision;
     let in_sync = handoff.in_sync;
+
     match to {
         Some(to) => state.actions.push(Action::Transfer { partition, epoch, to, in_sync }),
         // There is no target: all nodes are leaving and will return with their replicas. Wait until every in-sync
@@ -158,19 +176,24 @@ pub(crate) fn transfer_done(
     let offer_deadline = state.now + state.timing.move_timeout;
     let set = replica_set::own_set(state, partition).to_vec();
     let Some(handoff) = handoff_mut(&mut state.slots, partition) else { return };
+
     if handoff.epoch != epoch || !matches!(handoff.step, HandoffStep::Transferring) {
         return;
     }
+
     let revision = handoff.revision;
     let Some(from) = from else { return };
     let Some(to) = handoff.to.clone() else { return release::release_claim(state, partition, epoch, revision, set) };
+
     match result {
         Ok(bytes) => {
             if handoff.waits_for_service() {
                 handoff.deadline = offer_deadline;
             }
+
             handoff.bytes = bytes;
             handoff.step = HandoffStep::Offering;
+
             let replicas = if handoff.in_sync {
                 set
             } else if !replicates && bytes > 0 {
@@ -179,10 +202,13 @@ pub(crate) fn transfer_done(
             } else {
                 Vec::new()
             };
+
             let offer = Offer { partition, epoch, revision: handoff.revision, from, replicas };
+
             if guard::holds(Guard::RevokeAtOffer) {
                 state.actions.push(Action::Revoke { partition });
             }
+
             state.actions.push(Action::SendOffer { to, offer });
         }
         Err(reason) => {
@@ -191,6 +217,7 @@ pub(crate) fn transfer_done(
                 let reason = reason.clone();
                 state.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
             }
+
             abandon(state, partition, reason);
         }
     }
@@ -229,15 +256,18 @@ pub(super) fn abandon_if_stalled(state: &mut MachineState, partition: PartitionI
 /// Completes or abandons the handoff, or calls `on_release` once no request is running.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Moving(handoff) = &state.slot(partition).phase else { return };
+
     let claim = state.view.claims.get(&partition);
     if claim.is_some_and(|seen| seen.revision > handoff.revision) {
         let handoff = handoff.clone();
+
         // A newer claim before the offer is a takeover: this node was evicted and does not know it yet.
         return match handoff.step {
             HandoffStep::Offering => release::complete_handoff(state, partition, handoff),
             _ => release::lose_partition(state, partition),
         };
     }
+
     let target_left = handoff.to.as_ref().is_some_and(|to| !state.view.is_live_target(to));
     if target_left {
         abandon(state, partition, "the target left the ring".to_owned());
@@ -251,17 +281,21 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
 /// Abandons the handoff. Before `on_release`, serving resumes at the same epoch; after it, only at a new one.
 fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
     let PartitionPhase::Moving(handoff) = state.slot(partition).phase.clone() else { return };
+
     // Wait for the running hook, because calls for one partition must not overlap.
     if matches!(handoff.step, HandoffStep::Releasing { .. }) {
         return;
     }
+
     let slot = &mut state.slots[partition.index()];
     slot.move_failures += 1;
     slot.move_retry_at = state.now + state.timing.backoff_after(slot.move_failures);
+
     if let Some(to) = &handoff.to {
         let pause = state.now.since(handoff.started);
         state.emit(Event::MoveAbandoned { partition, to: to.node.clone(), reason, pause });
     }
+
     if matches!(handoff.step, HandoffStep::Parking { .. }) || !guard::holds(Guard::AbandonByClaim) {
         state.set_phase(partition, PartitionPhase::Serving { epoch: handoff.epoch, revision: handoff.revision });
         state.actions.push(Action::Serve { partition, epoch: handoff.epoch });
@@ -273,6 +307,7 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
         let abandoned = Some(handoff);
         let request =
             ClaimRequest { expected, epoch, origin: Origin::Abandoned, replicas, state: ClaimState::Held, abandoned };
+
         claim::begin(state, partition, request);
     }
 }
@@ -281,11 +316,14 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
 pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
     let result = may_accept(state, offer);
     let accepted = result.is_ok();
+
     // The offering node has served since, although the watch has yet to show it.
     if accepted && matches!(state.slot(offer.partition).phase, PartitionPhase::Keeping) {
         release::drop_kept_state(state, offer.partition);
     }
+
     state.actions.push(Action::AnswerOffer { op, result });
+
     if accepted {
         // An offer may arrive before the plan that caused it. Under the older plan, the partition would be handed
         // straight back.
@@ -293,11 +331,13 @@ pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
         if !planned.is_some_and(|planned| state.is_me(&planned)) {
             state.slots[offer.partition.index()].move_retry_at = state.now + state.timing.backoff;
         }
+
         let expected = offer.revision;
         let epoch = offer.epoch.next();
         let replicas = offer.replicas.clone();
         let origin = Origin::Switch;
         let request = ClaimRequest { expected, epoch, origin, replicas, state: ClaimState::Held, abandoned: None };
+
         claim::begin(state, offer.partition, request);
     }
 }
@@ -307,27 +347,34 @@ fn may_accept(state: &MachineState, offer: &Offer) -> Result<(), String> {
     if !state.identity.partitions.contains(partition) {
         return Err(format!("there is no partition {partition}"));
     }
+
     // After metadata loss, the offer's revision could match an unrelated claim.
     if offer.epoch < Epoch::first_of(state.identity.generation) {
         return Err("the offer is from an earlier generation".to_owned());
     }
+
     if state.is_draining() {
         return Err("draining".to_owned());
     }
+
     if !state.may_claim() {
         return Err("the target has less than half of its lease left".to_owned());
     }
+
     probation::check_offer(state, &offer.from)?;
     let slot = state.slot(partition);
     if slot.is_excluded(state.now) {
         return Err("the partition recently failed to start on the target".to_owned());
     }
+
     if !matches!(slot.phase, PartitionPhase::NotOwned | PartitionPhase::Keeping) {
         return Err("the partition is busy on the target".to_owned());
     }
+
     if !offer.replicas.is_empty() && !offer.replicas.iter().any(|id| state.is_me(id)) {
         return Err("the target is not in the partition's in-sync set".to_owned());
     }
+
     let newer = state.view.claims.get(&partition).is_some_and(|seen| seen.revision > offer.revision);
     if newer { Err("the target knows a newer claim".to_owned()) } else { Ok(()) }
 }

@@ -18,6 +18,7 @@ pub(crate) fn start_owned(state: &mut MachineState, partitions: &[PartitionId]) 
     if !state.may_act() && guard::holds(Guard::NoHookWhileSuspended) {
         return;
     }
+
     let mut batches: BTreeMap<u8, (Origin, Vec<(PartitionId, Epoch)>)> = BTreeMap::new();
     for partition in partitions.iter().copied() {
         if let PartitionPhase::Owned { epoch, origin, .. } = state.slot(partition).phase {
@@ -25,6 +26,7 @@ pub(crate) fn start_owned(state: &mut MachineState, partitions: &[PartitionId]) 
             grants.push((partition, epoch));
         }
     }
+
     for (origin, grants) in batches.into_values() {
         call_on_own(state, origin, grants);
     }
@@ -33,14 +35,17 @@ pub(crate) fn start_owned(state: &mut MachineState, partitions: &[PartitionId]) 
 fn call_on_own(state: &mut MachineState, origin: Origin, grants: Vec<(PartitionId, Epoch)>) {
     let hook = state.start_hook();
     state.slots.hook_called(hook.op, grants.iter().map(|(partition, _)| *partition).collect());
+
     for (partition, _) in &grants {
         let phase = &mut state.slots[partition.index()].phase;
+
         if let PartitionPhase::Owned { epoch, revision, origin }
         | PartitionPhase::Starting { epoch, revision, origin, .. } = *phase
         {
             *phase = PartitionPhase::Starting { hook, epoch, revision, origin };
         }
     }
+
     state.actions.push(Action::OnOwn { op: hook.op, grants, origin });
 }
 
@@ -48,6 +53,7 @@ fn call_on_own(state: &mut MachineState, origin: Origin, grants: Vec<(PartitionI
 pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), String>) {
     let partitions = state.slots.hook_done(op);
     let has_restore_failed = result.as_ref().is_err_and(|reason| reason.starts_with(RESTORE_FAILED));
+
     if let Err(reason) = &result
         && let Some((hook, _)) = partitions.first().and_then(|partition| state.slot(*partition).hook())
     {
@@ -55,9 +61,11 @@ pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), S
         let hook = if has_restore_failed { "restore" } else { hook };
         state.emit(Event::HookFailed { hook, partitions: partitions.clone(), reason: reason.clone() });
     }
+
     if result.is_err() && partitions.len() > 1 && state.may_act() && retry_one_by_one(state, &partitions) {
         return;
     }
+
     let mut lost = Vec::new();
     for partition in partitions {
         match state.slot(partition).phase.clone() {
@@ -75,6 +83,7 @@ pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), S
             _ => {}
         }
     }
+
     release::notify_lost(state, lost);
 }
 
@@ -88,9 +97,11 @@ fn retry_one_by_one(state: &mut MachineState, partitions: &[PartitionId]) -> boo
             _ => return false,
         }
     }
+
     for (partition, epoch, origin) in retries {
         call_on_own(state, origin, vec![(partition, epoch)]);
     }
+
     true
 }
 
@@ -98,19 +109,23 @@ fn retry_one_by_one(state: &mut MachineState, partitions: &[PartitionId]) -> boo
 #[must_use]
 pub(crate) fn check_time_limit(state: &mut MachineState, partition: PartitionId) -> bool {
     let Some((name, hook)) = state.slot(partition).hook().map(|(name, hook)| (name, *hook)) else { return false };
+
     let running = state.now.since(hook.since);
     if running >= state.timing.hook_limit && guard::holds(Guard::HookLimit) {
         let partitions = state.slots.partitions_in_hook(hook.op);
         state.emit(Event::HookHung { hook: name, partitions, limit: state.timing.hook_limit });
         return true;
     }
+
     if running >= state.timing.hook_slow && !hook.reported {
         let partitions = state.slots.partitions_in_hook(hook.op);
         for partition in &partitions {
             mark_reported(&mut state.slots, *partition);
         }
+
         state.emit(Event::HookSlow { hook: name, partitions, running });
     }
+
     false
 }
 

@@ -45,6 +45,7 @@ pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
     match &state.slot(partition).phase {
         PartitionPhase::NotOwned => {
             takeover::consider_claiming(state, partition);
+
             if matches!(state.slot(partition).phase, PartitionPhase::NotOwned) {
                 replica_set::publish_replica_wanted(state, partition);
             }
@@ -60,6 +61,7 @@ pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
             let epoch = *epoch;
             let revision = *revision;
             let revision = replica_set::adopt_change(state, partition, epoch, revision);
+
             if is_superseded(state, partition, revision) {
                 release::lose_partition(state, partition);
             } else if state.identity.replicates {
@@ -85,6 +87,7 @@ pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
 fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision) {
     replica_set::choose_learners(state, partition);
     replica_set::cancel_obsolete_change(state, partition);
+
     if state.slot(partition).replication.change.is_some() {
         replica_set::send_change(state, partition);
     } else {
@@ -107,6 +110,7 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
             replica_set::begin_change(state, partition, revision, next);
         }
     }
+
     replica_set::publish(state, partition);
 }
 
@@ -121,6 +125,7 @@ fn is_superseded(state: &MachineState, partition: PartitionId, revision: Revisio
 pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revision, CasError>) {
     let retry_at = state.now + state.timing.beat();
     let Some(partition) = state.slots.write_done(op) else { return };
+
     let slot = state.slot(partition);
     let awaited = match &slot.phase {
         PartitionPhase::Claiming(claiming) => claiming.op,
@@ -130,12 +135,15 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         PartitionPhase::Serving { .. } => slot.replication.change.as_ref().and_then(|change| change.op),
         _ => None,
     };
+
     if awaited != Some(op) {
         return;
     }
+
     match &mut state.slots[partition.index()].phase {
         PartitionPhase::Claiming(claiming) => {
             claiming.op = None;
+
             match result {
                 Ok(revision) => claim::won(state, partition, *revision),
                 Err(CasError::Conflict) if !claiming.is_conflict_inconclusive() => claim::lost(state, partition),
@@ -151,6 +159,7 @@ pub(super) fn cas_done(state: &mut MachineState, op: OpId, result: &Result<Revis
         PartitionPhase::Releasing { op, retry_at: at, .. } => {
             *op = None;
             *at = retry_at;
+
             if let Ok(revision) = result {
                 release::finish_release(state, partition, *revision);
             }

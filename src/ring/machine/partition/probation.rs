@@ -20,6 +20,7 @@ const TURN_SPACING: Duration = Duration::from_millis(1);
 pub(super) fn start_failed(state: &mut MachineState, partition: PartitionId) {
     let probation = &mut state.slots.probation;
     probation.failed.insert(partition);
+
     // Partitions are counted rather than attempts, so that a few that can never start do not hold up all others.
     let failed = u32::try_from(probation.failed.len()).unwrap_or(u32::MAX);
     probation.accepts_at = state.now + state.timing.backoff_after(failed);
@@ -43,6 +44,7 @@ pub(super) fn check_offer(state: &MachineState, from: &NodeId) -> Result<(), Str
     if probation.failed.len() < MIN_FAILED_PARTITIONS {
         return Ok(());
     }
+
     let mut members = state.view.plan.iter().flat_map(|plan| &plan.record.members);
     let is_due = state.now >= probation.accepts_at || members.any(|member| member.id == *from && member.draining);
     if is_due && !state.slots.is_any_starting() { Ok(()) } else { Err(ON_PROBATION.to_owned()) }
@@ -53,8 +55,10 @@ pub(super) fn offer_rejected(state: &mut MachineState, target: &NodeId, reason: 
     if reason != ON_PROBATION {
         return;
     }
+
     let targets = &mut state.slots.probation.targets;
     targets.retain(|id, _| state.view.is_live_target(id));
+
     let backoff = targets.entry(target.clone()).or_default();
     backoff.rejections += 1;
     backoff.next_at = state.now + state.timing.backoff_after(backoff.rejections);
@@ -64,6 +68,7 @@ pub(super) fn offer_rejected(state: &mut MachineState, target: &NodeId, reason: 
 pub(super) fn offer_accepted(state: &mut MachineState, target: &NodeId) {
     let targets = &mut state.slots.probation.targets;
     let Some(backoff) = targets.get_mut(target) else { return };
+
     backoff.rejections /= 2;
     backoff.next_at = state.now + state.timing.backoff_after(backoff.rejections);
     targets.retain(|_, backoff| backoff.rejections > 0);
@@ -76,16 +81,20 @@ pub(super) fn offer_accepted(state: &mut MachineState, target: &NodeId) {
 /// fail, so it would stay short if the lowest few were offered again and again.
 pub(super) fn awaits_turn(state: &mut MachineState, partition: PartitionId, target: &NodeId) -> bool {
     let Some(backoff) = state.slots.probation.targets.get(target) else { return false };
+
     let count = u32::from(state.identity.partitions.get());
     let place = (u32::from(partition.get()) + count - backoff.first_in_turn) % count;
     let next_at = backoff.next_at + TURN_SPACING * place;
+
     if state.now >= next_at || state.is_draining() {
         return false;
     }
+
     // Writing to the slot would have a waiting partition reconciled in every step.
     if state.slot(partition).next_turn_at != Some(next_at) {
         state.slots[partition.index()].next_turn_at = Some(next_at);
     }
+
     true
 }
 

@@ -35,25 +35,32 @@ pub(crate) fn handle_result(
     if !state.identity.partitions.contains(partition) {
         return;
     }
+
     let PartitionPhase::Recovering { epoch: current_epoch, revision, held_claim: None, .. } =
         &state.slot(partition).phase
     else {
         return;
     };
+
     let current_epoch = *current_epoch;
     let expected = *revision;
     let now = state.now;
+
     if current_epoch != epoch {
         return;
     }
+
     let in_sync = match result {
         Ok(in_sync) => in_sync,
         Err(reason) => return abort(state, partition, epoch, expected, reason),
     };
+
     let Some(seen) = state.view.claims.get(&partition) else { return };
+
     let recorded = &seen.record.replicas;
     let replicas = replica_set::owner_first(state, in_sync.into_iter().filter(|id| recorded.contains(id)));
     let claim = Claim { replicas, state: ClaimState::Held, ..seen.record.clone() };
+
     if let PartitionPhase::Recovering { held_claim, .. } = &mut state.slots[partition.index()].phase {
         *held_claim = Some(Box::new(ClaimChange::new(expected, claim, now)));
     }
@@ -65,9 +72,11 @@ fn abort(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revisio
         replica_set::own_set(state, partition).iter().filter(|id| !state.is_me(id)).cloned().collect();
     let accepted = state.view.plan.as_ref().is_some_and(|plan| plan.record.config.on_loss == OnLoss::Accept);
     state.emit(Event::RecoveryFailed { partition, reason });
+
     if others.is_empty() {
         state.emit(Event::Lost { partition, accepted });
     }
+
     // If no other member remains and an operator must accept the loss, keep this node in the set.
     let replicas =
         if others.is_empty() && !accepted { replica_set::own_set(state, partition).to_vec() } else { others };
@@ -80,25 +89,32 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Recovering { epoch, revision, origin, held_claim } = &state.slot(partition).phase else {
         return;
     };
+
     let epoch = *epoch;
     let revision = *revision;
     let origin = *origin;
+
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > revision
     {
         let is_own = held_claim.as_ref().is_some_and(|held_claim| held_claim.claim == seen.record);
         let revision = seen.revision;
+
         if !is_own {
             return release::lose_partition(state, partition);
         }
+
         state.set_phase(partition, PartitionPhase::Owned { epoch, revision, origin });
         return replica_set::publish(state, partition);
     }
+
     if held_claim.as_ref().is_none_or(|held_claim| !replica_set::is_due(state, held_claim)) {
         return;
     }
+
     let op = state.next_op();
     let timeout = state.timing.lease / 2;
+
     if let PartitionPhase::Recovering { held_claim: Some(held_claim), .. } = &mut state.slots[partition.index()].phase {
         held_claim.op = Some(op);
         state.actions.push(held_claim.write(partition, timeout));
@@ -113,7 +129,9 @@ pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result:
     else {
         return;
     };
+
     (held_claim.op, held_claim.retry_at) = (None, retry_at);
+
     if let Ok(revision) = result {
         let claim = held_claim.claim.clone();
         state.view.apply(Key::Own(partition), *revision, Record::Own(claim));

@@ -20,6 +20,7 @@ pub(super) fn become_non_owner(state: &mut MachineState, partition: PartitionId)
     state.actions.push(Action::Forward { partition });
     state.actions.push(Action::Unsubscribe { partition });
     state.slots[partition.index()].replication = ReplicaSetState::default();
+
     match state.identity.replicates {
         true => replica_set::publish_replica_wanted(state, partition),
         false if state.is_participating() && keeper::is_me(state, partition) => {
@@ -45,12 +46,14 @@ pub(super) fn after_failed_start(
 ) {
     exclude_with_backoff(state, partition);
     probation::start_failed(state, partition);
+
     // The claim lists the nodes that have the state, so that one of them continues with it.
     let keeps_own_state = origin == Origin::Abandoned && state.slot(partition).start_failures < MAX_RESUME_ATTEMPTS;
     let replicas = match state.identity.replicates || keeps_own_state {
         true => replica_set::own_set(state, partition).to_vec(),
         false => keeper::of_own_claim(state, partition).into_iter().collect(),
     };
+
     release_claim(state, partition, epoch, revision, replicas);
 }
 
@@ -58,6 +61,7 @@ pub(super) fn after_failed_start(
 pub(super) fn exclude_with_backoff(state: &mut MachineState, partition: PartitionId) {
     let slot = &mut state.slots[partition.index()];
     slot.start_failures += 1;
+
     // Start two doublings above the initial backoff.
     let until = state.now + state.timing.backoff_after(slot.start_failures + 2);
     state.slots.exclude(partition, until);
@@ -72,6 +76,7 @@ pub(super) fn release_claim(
     replicas: Vec<NodeId>,
 ) {
     let Some(me) = state.id() else { return };
+
     let generation = state.identity.generation;
     let claim = Claim { generation, epoch, owner: me, replicas, state: ClaimState::Released };
     state.actions.push(Action::Park { partition, epoch });
@@ -83,22 +88,27 @@ pub(super) fn release_claim(
 /// Finishes the release once a later revision of the claim is seen, or sends it when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Releasing { op, expected, claim, retry_at } = &state.slot(partition).phase else { return };
+
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > *expected
     {
         let revision = seen.revision;
         return finish_release(state, partition, revision);
     }
+
     if op.is_some() || state.now < *retry_at || !state.may_act() {
         return;
     }
+
     let expected = *expected;
     let record = Record::Own(claim.clone());
     let new_op = state.next_op();
     let timeout = state.timing.lease / 2;
+
     if let PartitionPhase::Releasing { op, .. } = &mut state.slots[partition.index()].phase {
         *op = Some(new_op);
     }
+
     state.slots.write_sent(new_op, partition);
     let key = Key::Own(partition);
     state.actions.push(Action::Cas { op: new_op, key, expected, record, heartbeat: false, subscribe: None, timeout });
@@ -108,6 +118,7 @@ pub(super) fn finish_release(state: &mut MachineState, partition: PartitionId, r
     let PartitionPhase::Releasing { claim, .. } = state.slots.set_phase(partition, PartitionPhase::NotOwned) else {
         return;
     };
+
     let epoch = claim.epoch;
     state.view.apply(Key::Own(partition), revision, Record::Own(claim));
     state.emit_route(partition);
@@ -120,11 +131,13 @@ pub(super) fn finish_release(state: &mut MachineState, partition: PartitionId, r
 pub(super) fn complete_handoff(state: &mut MachineState, partition: PartitionId, handoff: Handoff) {
     state.slots[partition.index()].move_failures = 0;
     state.emit(Event::Released { partition, epoch: handoff.epoch, why: Release::Handoff });
+
     if let Some(to) = handoff.to {
         probation::offer_accepted(state, &to);
         let pause = state.now.since(handoff.started);
         state.emit(Event::MoveFinished { partition, to: to.node, pause, bytes: handoff.bytes });
     }
+
     become_non_owner(state, partition);
 }
 
@@ -134,6 +147,7 @@ pub(crate) fn lose_all(state: &mut MachineState) {
     for partition in state.identity.partitions.ids() {
         lost.extend(begin_loss(state, partition));
     }
+
     notify_lost(state, lost);
 }
 
@@ -145,6 +159,7 @@ pub(super) fn lose_partition(state: &mut MachineState, partition: PartitionId) {
 /// Takes the partition out of service. Returns its grant if `on_release` should be called now.
 fn begin_loss(state: &mut MachineState, partition: PartitionId) -> Option<(PartitionId, Epoch)> {
     let phase = state.slot(partition).phase.clone();
+
     if !matches!(
         phase,
         PartitionPhase::NotOwned | PartitionPhase::Losing { .. } | PartitionPhase::LostWhileStarting { .. }
@@ -152,6 +167,7 @@ fn begin_loss(state: &mut MachineState, partition: PartitionId) -> Option<(Parti
         state.actions.push(Action::Revoke { partition });
         state.actions.push(Action::Forward { partition });
     }
+
     match phase {
         PartitionPhase::Serving { epoch, .. } => Some((partition, epoch)),
         PartitionPhase::Confirming { change, .. } => Some((partition, change.claim.epoch)),
@@ -198,11 +214,14 @@ pub(super) fn notify_lost(state: &mut MachineState, grants: Vec<(PartitionId, Ep
     if grants.is_empty() {
         return;
     }
+
     let hook = state.start_hook();
     state.slots.hook_called(hook.op, grants.iter().map(|(partition, _)| *partition).collect());
+
     for (partition, epoch) in &grants {
         state.set_phase(*partition, PartitionPhase::Losing { hook });
         state.emit(Event::Released { partition: *partition, epoch: *epoch, why: Release::Lost });
     }
+
     state.actions.push(Action::OnRelease { op: hook.op, grants, why: Release::Lost });
 }

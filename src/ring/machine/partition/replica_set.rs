@@ -45,6 +45,7 @@ fn planned_replicas(state: &MachineState, partition: PartitionId) -> Option<BTre
     if !state.is_replicating() {
         return Some(BTreeSet::new());
     }
+
     let row = state.view.plan.as_ref()?.record.rows.get(partition.index()).filter(|row| !row.is_empty())?;
     let members = row.iter().filter_map(|name| state.view.plan_member(name));
     Some(members.filter(|id| state.view.is_live_target(id)).collect())
@@ -58,15 +59,19 @@ pub(super) fn adopt_change(
     revision: Revision,
 ) -> Revision {
     let Some(seen) = state.view.claims.get(&partition) else { return revision };
+
     let claim = &seen.record;
     let newest = seen.revision;
     let is_own = claim.epoch == epoch && claim.holder().is_some_and(|id| state.is_me(id));
+
     if !state.identity.replicates || newest <= revision || !is_own {
         return revision;
     }
+
     state.slots[partition.index()].replication.change = None;
     state.set_phase(partition, PartitionPhase::Serving { epoch, revision: newest });
     publish(state, partition);
+
     newest
 }
 
@@ -100,19 +105,24 @@ pub(super) fn choose_learners(state: &mut MachineState, partition: PartitionId) 
     let may_learn = |id: &NodeId| {
         !state.is_me(id) && !members.contains(id) && !state.slot(partition).replication.is_backing_off(id, now)
     };
+
     let wanted: Vec<&NodeId> =
         planned_replicas(state, partition).unwrap_or_default().into_iter().filter(|id| may_learn(id)).collect();
     if state.slot(partition).replication.learners.keys().eq(wanted.iter().copied()) {
         return;
     }
+
     let wanted: BTreeSet<NodeId> = wanted.into_iter().cloned().collect();
     let wanted = pacing::admit_learners(state, partition, wanted);
+
     // Writing to the slot would have a queued partition reconciled in every step.
     if state.slot(partition).replication.learners.keys().eq(&wanted) {
         return;
     }
+
     let learners = &mut state.slots[partition.index()].replication.learners;
     learners.retain(|id, _| wanted.contains(id));
+
     for id in wanted {
         learners.entry(id).or_default();
     }
@@ -124,23 +134,28 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
     if !state.plan_is_current() {
         return None;
     }
+
     let members = own_set(state, partition);
     let replication = &state.slot(partition).replication;
     let removed = removal::removable(state, partition, members);
+
     if !removed.is_empty() {
         // Remove failed members first, so that writes stop waiting for them as soon as possible.
         let remaining = members.iter().filter(|id| !removed.contains(id));
         return Some(owner_first(state, remaining.cloned()));
     }
+
     let ready = |learner: &Learner| learner.caught_up || !guard::holds(Guard::CaughtUpFirst);
     let caught_up = replication.learners.iter().filter(|(_, learner)| ready(learner)).map(|(id, _)| id);
     let mut next: BTreeSet<&NodeId> = members.iter().chain(caught_up).collect();
+
     if let Some(wanted) = planned_replicas(state, partition)
         && wanted.iter().all(|id| state.is_me(id) || next.contains(id))
         && removal::may_shrink_to(state, partition, wanted.len())
     {
         next = wanted;
     }
+
     let next = owner_first(state, next.into_iter().cloned());
     let differs = next.len() != members.len() || next.iter().any(|id| !members.contains(id));
     (differs && !members.is_empty()).then_some(next)
@@ -154,11 +169,13 @@ pub(super) fn begin_change(
     replicas: Vec<NodeId>,
 ) {
     let Some(seen) = state.view.claims.get(&partition) else { return };
+
     let waits_for_added = guard::holds(Guard::PendingBeforeChange) && guard::holds(Guard::JoinedBeforeChange);
     let added = replicas.iter().filter(|id| waits_for_added && !seen.record.replicas.contains(id));
     let lagging_members = added.cloned().collect();
     let claim = Claim { replicas, ..seen.record.clone() };
     let change = ClaimChange { lagging_members, ..ClaimChange::new(expected, claim, state.now) };
+
     state.slots[partition.index()].replication.change = Some(change);
     publish(state, partition);
     send_change(state, partition);
@@ -168,9 +185,11 @@ pub(super) fn begin_change(
 /// at once.
 pub(super) fn cancel_obsolete_change(state: &mut MachineState, partition: PartitionId) {
     let Some(change) = &state.slot(partition).replication.change else { return };
+
     if change.lagging_members.is_empty() {
         return;
     }
+
     let wanted = planned_replicas(state, partition).unwrap_or_default();
     let is_obsolete = |id: &NodeId| !wanted.contains(id) || !is_fit(state, partition, id);
     if change.lagging_members.iter().any(is_obsolete) || has_removable_member(state, partition) {
@@ -183,8 +202,10 @@ pub(super) fn send_change(state: &mut MachineState, partition: PartitionId) {
     if !due {
         return;
     }
+
     let op = state.next_op();
     let timeout = state.timing.lease / 2;
+
     if let Some(change) = &mut state.slots[partition.index()].replication.change {
         change.op = Some(op);
         state.actions.push(change.write(partition, timeout));
@@ -203,7 +224,9 @@ pub(super) fn change_done(state: &mut MachineState, partition: PartitionId, resu
     let retry_at = state.now + state.timing.beat();
     let replication = &mut state.slots[partition.index()].replication;
     let Some(change) = &mut replication.change else { return };
+
     (change.op, change.retry_at) = (None, retry_at);
+
     match result {
         Ok(revision) => {
             let claim = change.claim.clone();
@@ -217,10 +240,12 @@ pub(super) fn change_done(state: &mut MachineState, partition: PartitionId, resu
 /// Emits the replica membership of an owned partition if it has changed.
 pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
     let Some(epoch) = owned_epoch(state, partition).filter(|_| state.identity.replicates) else { return };
+
     let in_sync = own_set(state, partition).to_vec();
     if in_sync.is_empty() {
         return;
     }
+
     let replication = &state.slot(partition).replication;
     let pending = replication.change.as_ref().filter(|_| guard::holds(Guard::PendingBeforeChange));
     let pending = pending.map(|change| change.claim.replicas.clone());
@@ -230,15 +255,19 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
     let factor = config.map(RingConfig::factor).unwrap_or_default().get();
     let consistency = config.map(|config| config.consistency).unwrap_or_default();
     let current = Some((epoch, CopySet { in_sync, pending, learners, factor, consistency }));
+
     if replication.last_sent == current {
         return;
     }
+
     emit_replica_events(state, partition, current.as_ref().map(|(_, set)| set));
     let op = state.next_op();
     let replication = &mut state.slots[partition.index()].replication;
+
     replication.learners.values_mut().for_each(|learner| _ = learner.since.get_or_insert(op));
     replication.change.iter_mut().for_each(|change| _ = change.replicate_op.get_or_insert(op));
     replication.last_sent = current.clone();
+
     if let Some((epoch, copies)) = current {
         state.actions.push(Action::Replicate { op, partition, epoch, copies });
     }
@@ -248,16 +277,19 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
 fn emit_replica_events(state: &mut MachineState, partition: PartitionId, current: Option<&CopySet>) {
     let replication = &state.slot(partition).replication;
     let (Some(current), Some((_, previous))) = (current, &replication.last_sent) else { return };
+
     let removal_reason = |id: &NodeId| match () {
         () if !state.view.is_live_target(id) => RemovalReason::Gone,
         () if replication.is_silent(id) => RemovalReason::Silent,
         () => RemovalReason::Unplanned,
     };
+
     let removed = previous.in_sync.iter().filter(|id| !current.in_sync.contains(id));
     let removed = removed.map(|id| Event::ReplicaRemoved { partition, node: id.node.clone(), why: removal_reason(id) });
     let added = current.in_sync.iter().filter(|id| !previous.in_sync.contains(id));
     let added = added.map(|id| Event::ReplicaAdded { partition, node: id.node.clone() });
     let events: Vec<Event> = removed.chain(added).collect();
+
     events.into_iter().for_each(|event| state.emit(event));
 }
 
@@ -275,16 +307,19 @@ pub(super) fn owned_epoch(state: &MachineState, partition: PartitionId) -> Optio
 /// On a non-owner, reports whether a replica is wanted here, if that or the claim's epoch has changed.
 pub(super) fn publish_replica_wanted(state: &mut MachineState, partition: PartitionId) {
     let Some(me) = state.id().filter(|_| state.identity.replicates) else { return };
+
     let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
     let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
     let is_mine = |id: &NodeId| id.node == me.node && me.incarnation.continues(&id.incarnation);
     let listed = claim.is_some_and(|claim| claim.replicas.iter().any(is_mine));
     let wanted = listed || (state.is_replicating() && is_planned_replica(&state.view, partition, &me));
+
     // A plan that omits this incarnation says nothing about its replicas. Either it has not joined yet, or it is
     // presumed gone and its next incarnation will reuse them.
     if !wanted && state.view.plan_member(&me.node) != Some(&me) {
         return;
     }
+
     if state.slot(partition).replication.last_wanted != Some((epoch, wanted)) {
         state.slots[partition.index()].replication.last_wanted = Some((epoch, wanted));
         state.actions.push(Action::Copy { partition, epoch, wanted });
@@ -310,6 +345,7 @@ pub(super) fn owner_intends_to_return(view: &View, partition: PartitionId) -> bo
     let released = view.claims.get(&partition).filter(|seen| seen.record.holder().is_none());
     let owner = released.map(|seen| &seen.record.owner);
     let member = owner.and_then(|owner| Some((owner, &view.members.get(&owner.node)?.record)));
+
     member.is_some_and(|(owner, member)| {
         let leaves_to_return = member.state != MemberState::Active && member.return_ms > 0;
         leaves_to_return && member.incarnation == owner.incarnation
@@ -322,9 +358,11 @@ pub(super) fn owner_intends_to_return(view: &View, partition: PartitionId) -> bo
 /// take it back.
 pub(crate) fn is_listed_anywhere(state: &MachineState) -> bool {
     let Some(me) = state.id().filter(|_| state.identity.replicates) else { return false };
+
     let awaits_successor = |partition: PartitionId, claim: &Claim| {
         claim.owner != me && claim.replicas.contains(&me) && !owner_intends_to_return(&state.view, partition)
     };
+
     let mut claims = state.view.claims.iter();
     state.view.is_listed(&me)
         || (state.is_replicating() && claims.any(|(partition, seen)| awaits_successor(*partition, &seen.record)))

@@ -20,10 +20,12 @@ pub(super) fn finish(
 ) {
     state.slots[partition.index()].start_failures = 0;
     probation::start_succeeded(state);
+
     let has_keeper = keeper::of_own_claim(state, partition).is_some() && guard::holds(Guard::NeverServed);
     let Some(seen) = state.view.claims.get(&partition).filter(|_| has_keeper) else {
         return serve(state, partition, epoch, revision, origin);
     };
+
     let claim = Claim { replicas: vec![seen.record.owner.clone()], ..seen.record.clone() };
     let change = Box::new(ClaimChange::new(revision, claim, state.now));
     state.set_phase(partition, PartitionPhase::Confirming { change, origin });
@@ -32,6 +34,7 @@ pub(super) fn finish(
 /// Serves or loses the partition once a later revision of the claim is seen, or sends the write when due.
 pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
     let PartitionPhase::Confirming { change, origin } = &state.slot(partition).phase else { return };
+
     if let Some(seen) = state.view.claims.get(&partition)
         && seen.revision > change.expected
     {
@@ -39,16 +42,20 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
         let epoch = change.claim.epoch;
         let revision = seen.revision;
         let origin = *origin;
+
         return match is_own {
             true => serve(state, partition, epoch, revision, origin),
             false => release::lose_partition(state, partition),
         };
     }
+
     if !replica_set::is_due(state, change) {
         return;
     }
+
     let op = state.next_op();
     let timeout = state.timing.lease / 2;
+
     if let PartitionPhase::Confirming { change, .. } = &mut state.slots[partition.index()].phase {
         change.op = Some(op);
         state.actions.push(change.write(partition, timeout));
@@ -60,7 +67,9 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
 pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result: &Result<Revision, CasError>) {
     let retry_at = state.now + state.timing.beat();
     let PartitionPhase::Confirming { change, .. } = &mut state.slots[partition.index()].phase else { return };
+
     (change.op, change.retry_at) = (None, retry_at);
+
     if let Ok(revision) = result {
         let claim = change.claim.clone();
         state.view.apply(Key::Own(partition), *revision, Record::Own(claim));

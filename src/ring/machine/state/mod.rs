@@ -137,6 +137,7 @@ impl MachineState {
             let claim = &seen.record;
             claim.holder().map(|id| (id.clone(), claim.epoch))
         });
+
         self.actions.push(Action::Route { partition, owner });
     }
 
@@ -191,6 +192,7 @@ impl MachineState {
             (true, false) => self.timing.returns_after_leaving,
             (true, true) => Duration::ZERO,
         };
+
         u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)
     }
 

@@ -149,6 +149,7 @@ impl PartitionSlot {
             let after = if hook.reported { timing.hook_limit } else { timing.hook_slow.min(timing.hook_limit) };
             hook.since + after
         });
+
         let phase = match &self.phase {
             PartitionPhase::Claiming(claiming) if claiming.op.is_none() => Some(claiming.retry_at),
             PartitionPhase::Releasing { op: None, retry_at, .. } => Some(*retry_at),
@@ -161,6 +162,7 @@ impl PartitionSlot {
             }
             _ => None,
         };
+
         let rejected = self.rejected_at.map(|(_, until)| until);
         [hook, phase, rejected, self.next_turn_at]
             .into_iter()

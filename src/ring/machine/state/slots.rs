@@ -109,6 +109,7 @@ impl Slots {
             self.wake_at(partition, None);
             self.touched.insert(partition);
         }
+
         if std::mem::take(&mut self.all_touched) {
             self.touched.extend(self.partitions.ids());
         }
@@ -121,9 +122,11 @@ impl Slots {
             Some(after) => set.range((Excluded(after), Unbounded)).next().copied(),
             None => set.first().copied(),
         };
+
         let has_room = self.index.moving < max_handoffs;
         let waiting = has_room.then(|| first(&self.waiting)).flatten();
         let next = first(&self.touched).into_iter().chain(waiting).min()?;
+
         self.touched.remove(&next);
         self.waiting.remove(&next);
         Some(next)
@@ -170,11 +173,13 @@ impl Slots {
         let not_owned = is_not_owned(&phase);
         let moving = is_moving(&phase);
         let previous = std::mem::replace(&mut self[partition.index()].phase, phase);
+
         match (is_not_owned(&previous), not_owned) {
             (true, false) => _ = self.index.active.insert(partition),
             (false, true) => _ = self.index.active.remove(&partition),
             _ => {}
         }
+
         self.index.moving = self.index.moving + usize::from(moving) - usize::from(is_moving(&previous));
         previous
     }

@@ -70,6 +70,7 @@ impl Restarts {
             assert!(self.harness.now_ms < began + 100_000, "n2 is never planned");
             self.run_for(STEP_MS);
         }
+
         self.harness.now_ms - began
     }
 
@@ -90,6 +91,7 @@ impl Restarts {
             self.crash();
             took
         };
+
         (0..times).map(once).collect()
     }
 
@@ -109,14 +111,18 @@ fn a_node_that_fails_while_it_is_held_back_is_never_planned_and_is_named() {
     let mut ring = Restarts::new(vec![]);
     ring.join_and_crash(2);
     assert_eq!(ring.alert(), None);
+
     let version = ring.harness.machine.brief_report().plan_version;
+
     for _ in 0..3 {
         ring.announce();
         ring.run_for(1000);
         ring.crash();
     }
+
     ring.announce();
     assert_eq!(ring.harness.machine.brief_report().plan_version, version);
+
     let alert = "n2 failed 5 times in a row soon after it started, and gets no partitions for 12.8s";
     assert_eq!(ring.alert().as_deref(), Some(alert));
 }
@@ -127,8 +133,10 @@ fn a_node_that_stays_up_loses_its_history() {
     ring.join_and_crash(2);
     ring.join();
     assert!(ring.alert().is_some());
+
     ring.run_for(22_000);
     assert_eq!(ring.alert(), None);
+
     ring.crash();
     assert_eq!(ring.join_and_crash(2), [DEBOUNCE_MS; 2]);
 }
@@ -138,6 +146,7 @@ fn orderly_restarts_are_not_held_back_and_end_a_backoff() {
     let mut ring = Restarts::new(vec![]);
     ring.join_and_crash(3);
     ring.announce();
+
     for _ in 0..4 {
         ring.see_member(MemberState::Left);
         ring.see_lease(LeaseState::Left);
@@ -152,6 +161,7 @@ fn the_alert_about_a_node_that_does_not_return_expires() {
     ring.harness.machine.state.timing.backoff_max = Duration::from_secs(6);
     ring.join_and_crash(3);
     assert!(ring.alert().is_some());
+
     ring.harness.heartbeat_until(ring.harness.now_ms + 60_000);
     assert_eq!((ring.alert(), ring.join()), (None, DEBOUNCE_MS));
 }
@@ -170,6 +180,7 @@ fn a_failing_node_is_planned_when_the_last_other_node_drains() {
 fn a_failing_node_is_planned_if_the_consistency_level_needs_it() {
     let mut config = RingConfig::default();
     config.consistency = Consistency::Quorum;
+
     let mut ring = Restarts::new(vec![(Key::Config, Record::Config(Ok(config)))]);
     assert_eq!(ring.join_and_crash(4), [DEBOUNCE_MS; 4]);
     assert!(ring.alert().is_some());
@@ -180,6 +191,7 @@ fn a_failing_node_is_planned_if_it_may_have_the_data_of_a_partition_without_an_o
     for (memory, delay_ms) in [(Uuid::from_u64_pair(7, 7), 0), (Uuid::nil(), FIRST_DELAY_MS)] {
         let mut ring = Restarts { memory, ..Restarts::new(vec![]) };
         ring.join_and_crash(2);
+
         let mut owner = id("n2", 2);
         owner.incarnation.id = memory;
         ring.harness.see(claim(0, owner, 5, ClaimState::Held));
@@ -194,8 +206,10 @@ fn a_new_coordinator_continues_the_backoff() {
     for _ in 0..3 {
         ring.announce();
     }
+
     ring.harness.heartbeat_until(HEARTBEAT_MS);
     assert_eq!(ring.alert(), None, "only the coordinator reports");
+
     let left = ring.harness.put(lease("n0", 1, 2, LeaseState::Left));
     ring.harness.see_at(left.clone());
     ring.harness.feed(Input::LeaseSnapshot { all: true, leases: vec![left] });

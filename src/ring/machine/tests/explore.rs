@@ -72,9 +72,11 @@ fn report(scenario: &Scenario, found: &SearchResult, seconds: f64) {
     let moves = found.moves;
     let depth = found.depth;
     let end = if found.truncated { "cut" } else { "exhausted" };
+
     eprintln!("{:<16} {states:>10} states {moves:>11} moves depth {depth:>4} {seconds:>7.1} s {end}", scenario.name);
     let seen: Vec<String> = ALL_EVENTS.iter().map(|seen| format!("{seen:?} {}", found.tally.of(*seen))).collect();
     eprintln!("    {}\n    given up: {:?}", seen.join(", "), found.tally.reasons());
+
     if let Some((reason, path)) = &found.violation {
         eprintln!("    {reason}");
         path.iter().for_each(|line| eprintln!("    {line}"));
@@ -91,6 +93,7 @@ fn run(scenario: &'static Scenario, limit: u64, off: &[Guard]) -> SearchResult {
     let start = Instant::now();
     let found = explore(State::settled(scenario), limit, off);
     report(scenario, &found, start.elapsed().as_secs_f64());
+
     found
 }
 
@@ -99,6 +102,7 @@ fn assert_exhausted(name: &str, seen: &[CoverageEvent]) {
     let found = run(named(name), u64::MAX, &[]);
     assert_eq!(found.violation, None, "{name}");
     assert!(!found.truncated);
+
     for seen in seen.iter().chain(&[CoverageEvent::Converged, CoverageEvent::AllDone]) {
         assert!(found.tally.of(*seen) > 0, "{name}: {seen:?} never happened");
     }
@@ -133,6 +137,7 @@ fn invariants_hold_under_faults_up_to_the_state_limit() {
         Ok("every") => (SCENARIOS.iter().map(|scenario| scenario.name).collect(), FULL_RUN_LIMIT),
         Ok(name) => (vec![named(name).name], FULL_RUN_LIMIT),
     };
+
     for name in names {
         assert_eq!(run(named(name), env_number("EXPLORE_LIMIT").unwrap_or(limit), &[]).violation, None, "{name}");
     }
@@ -149,6 +154,7 @@ fn without_a_rule_the_exploration_finds_what_breaks() {
         let found = run(named(name), 100_000, &[*guard]);
         assert!(found.violation.is_some(), "{name} without {} breaks nothing", guard.name());
     }
+
     if let Some(limit) = env_number("EXPLORE_RULES") {
         Guard::ALL.iter().for_each(|guard| print_where_found(*guard, limit));
     }

@@ -40,6 +40,7 @@ fn target_crash_during_on_release_is_handled_after_the_hook() {
     let mut harness = moving();
     harness.feed(idle(4));
     assert!(harness.see(without_n2(3)).is_empty(), "calls for one partition never overlap");
+
     let revision = own_claim(&harness);
     let actions = harness.hook(Ok(()));
     assert_eq!(actions[actions.len() - 3..], reclaim_actions(revision));
@@ -51,6 +52,7 @@ fn target_crash_during_transfer_or_offer_leaves_the_owner_at_the_next_epoch() {
     let mut sending = moving();
     sending.feed(idle(4));
     sending.hook(Ok(()));
+
     for mut harness in [sending, offered().0] {
         let revision = own_claim(&harness);
         assert_eq!(harness.see(without_n2(3)), reclaim_actions(revision));
@@ -67,6 +69,7 @@ fn target_crash_during_transfer_or_offer_leaves_the_owner_at_the_next_epoch() {
 fn a_target_that_dies_after_its_claim_is_taken_over_like_any_owner() {
     let (mut harness, _) = offered();
     assert_eq!(harness.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
+
     let revision = harness.last_revision;
     let taken = harness.see(without_n2(3));
     assert_eq!(taken, ["park 0 e6".to_owned(), format!("cas own.0@{revision} n1#1 e6 Held +subscribe")]);
@@ -78,6 +81,7 @@ fn listing(owner: &str, epoch: u64, state: ClaimState, listed: &[&str]) -> (Key,
     let owner = id(owner, 1);
     let replicas = listed.iter().map(|node| id(node, 1)).collect();
     let claim = Claim { generation: Generation::new(1), epoch: Epoch::new(epoch), owner, replicas, state };
+
     (Key::Own(PartitionId::new(0)), Record::Own(claim))
 }
 
@@ -97,6 +101,7 @@ fn starting_with_keeper() -> Harness {
     let accepted = harness.feed(Input::Offered { op: OpId(1 << 62), offer });
     assert_eq!(accepted[2], "cas own.0@3 n1#1 e4 Held [n1#1 n2#1] +subscribe");
     assert_eq!(harness.ack("own.0"), ["on_own 0:e4 Switch"]);
+
     harness
 }
 
@@ -143,6 +148,7 @@ fn a_target_that_fails_to_start_leaves_the_partition_to_the_old_owner_until_that
     harness.hook(Err("no disk"));
     assert_eq!(harness.pending[0].record, listing("n1", 4, ClaimState::Released, &["n2"]).1);
     assert_eq!(harness.ack("own.0")[..3], RELEASE_ACTIONS);
+
     let claims = |actions: Vec<String>| actions.iter().any(|action| action.starts_with("cas own.0"));
     assert!(!claims(harness.heartbeat_until(600)), "its backoff is over, and the plan still names it");
     assert!(claims(harness.see(without_n2(2))));
@@ -152,11 +158,13 @@ fn a_target_that_fails_to_start_leaves_the_partition_to_the_old_owner_until_that
 fn an_owner_whose_on_own_keeps_failing_gives_its_state_up_at_the_fifth_attempt() {
     let mut harness = keeping();
     harness.see(listing("n2", 5, ClaimState::Released, &["n1"]));
+
     for attempt in 1..=5 {
         while !harness.pending.iter().any(|pending| pending.key == Key::Own(PartitionId::new(0))) {
             assert!(harness.now_ms < 10_000, "attempt {attempt} never began");
             harness.heartbeat_until(harness.now_ms + 100);
         }
+
         harness.ack("own.0");
         harness.hook(Err("no disk"));
         assert_eq!(harness.ack("own.0").contains(&"discard 0".to_owned()), attempt == 5);
@@ -186,10 +194,13 @@ fn unacknowledged_reclaim_stays_parked_until_either_claim_is_seen() {
         let (mut harness, _) = offered();
         harness.feed(rejected(4));
         assert!(harness.fail("own.0", no_response()).is_empty());
+
         harness
     };
+
     let mut target_won = timed_out();
     assert_eq!(target_won.see(claim(0, id("n2", 1), 5, HELD)), RELEASE_ACTIONS);
+
     let mut owner_won = timed_out();
     assert_eq!(owner_won.see(claim(0, id("n1", 1), 5, HELD)), ["on_own 0:e5 Abandoned"]);
 }
@@ -218,11 +229,14 @@ fn transfer_failure_while_nats_is_down_is_abandoned_after_reconnect_without_serv
     let mut harness = moving();
     harness.feed(idle(4));
     harness.hook(Ok(()));
+
     let revision = own_claim(&harness);
     harness.now_ms += LEASE_MS;
+
     let result = Err("no answer".to_owned());
     let failed_transfer = Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result };
     assert_eq!(without_lease_actions(harness.feed(failed_transfer)), reclaim_actions(revision)[..2]);
+
     let actions = harness.ack("lease.n1");
     assert!(actions.contains(&reclaim_actions(revision)[2]), "{actions:?}");
     assert_eq!(harness.ack("own.0"), ["on_own 0:e5 Abandoned"]);
@@ -242,6 +256,7 @@ fn with_joining_node() -> Harness {
     harness.heartbeat_until(600);
     harness.ack("plan");
     harness.see(lease("n2", 1, 0, LeaseState::Live));
+
     let since = harness.last_revision;
     harness.see(member("n2", 1, since));
     harness
@@ -251,6 +266,7 @@ fn with_joining_node() -> Harness {
 fn joining_node_crash_before_the_plan_moves_nothing() {
     let mut harness = with_joining_node();
     harness.see(lease("n2", 1, 1, LeaseState::Evicted));
+
     let quiet = harness.heartbeat_until(harness.now_ms + LEASE_MS);
     assert!(!quiet.iter().any(|action| action.starts_with("cas plan")), "{quiet:?}");
 }
@@ -263,6 +279,7 @@ fn joining_node_crash_after_the_plan_causes_a_new_plan() {
         planned.iter().any(|action| action.starts_with("cas plan@") && action.ends_with("rows n1 n2")),
         "{planned:?}"
     );
+
     harness.ack("plan");
     let replanned = harness.see(lease("n2", 1, 1, LeaseState::Evicted));
     assert!(
@@ -275,9 +292,11 @@ fn joining_node_crash_after_the_plan_causes_a_new_plan() {
 fn an_unacknowledged_plan_that_was_applied_is_not_rewritten() {
     let mut harness = with_joining_node();
     harness.heartbeat_until(harness.now_ms + 500);
+
     let at = harness.pending.iter().position(|pending| pending.key == Key::Plan).unwrap();
     let written = harness.pending[at].clone();
     harness.fail("plan", no_response());
+
     let seen = harness.see((written.key, written.record));
     let later = harness.heartbeat_until(harness.now_ms + LEASE_MS / 2);
     assert!(!seen.iter().chain(&later).any(|action| action.starts_with("cas plan")), "{seen:?} {later:?}");

@@ -22,6 +22,7 @@ fn remembered(version: u64, members: &[NodeId]) -> Option<PreviousMembership> {
 /// The lease of `n2` in this generation.
 fn rejoined_lease(knew: Option<(u64, Incarnation)>) -> (Key, Record) {
     let (key, Record::Lease(mut record)) = lease("n2", 9, 1, LeaseState::Live) else { panic!("a lease") };
+
     let knew = knew.map(|(plan, was)| PriorKnowledge { generation: PREVIOUS_GENERATION, plan, was });
     record.resumed = Some(RejoinInfo { generation: Generation::new(2), knew });
     (key, Record::Lease(record))
@@ -34,6 +35,7 @@ fn join_generation(harness: &mut Harness, claims: Vec<(Key, Record)>, leases: Ve
     harness.feed(Input::RingSnapshot(claims));
     harness.wake_at(LEASE_MS);
     harness.ack_after_watch("lease.n1");
+
     let own = harness.own_lease();
     let leases = leases.into_iter().map(|lease| harness.put(lease)).chain([own]).collect();
     harness.feed(Input::LeaseSnapshot { all: true, leases });
@@ -45,6 +47,7 @@ fn joined_with_replicas(former: Option<PreviousMembership>, leases: Vec<(Key, Re
     let mut harness = Harness::after_reset_with_replicas(former);
     join_generation(&mut harness, vec![], leases);
     harness.see(member("n2", 9, 100));
+
     harness
 }
 
@@ -69,8 +72,10 @@ fn wait_events(former: Option<PreviousMembership>, leases: Vec<(Key, Record)>) -
     let mut harness = joined_with_replicas(former, leases);
     harness.heartbeat_until(LEASE_MS * 12 - 1);
     assert!(!is_writing_plan(&harness));
+
     harness.heartbeat_until(LEASE_MS * 12 + 1);
     assert!(is_writing_plan(&harness));
+
     harness.events.into_iter().filter(|event| matches!(event, Event::FormerSets { .. })).collect()
 }
 
@@ -79,12 +84,16 @@ fn waits_for_members_that_may_still_be_serving_in_isolation() {
     let both = [id("n1", 1), id("n2", 1)];
     let events = wait_events(remembered(3, &both), vec![]);
     assert!(matches!(&events[..], [Event::FormerSets { missing, .. }] if missing.len() == 1), "{events:?}");
+
     // A process started after the reset is not the old member, and cannot know of a newer plan.
     assert_eq!(wait_events(remembered(3, &both), vec![rejoined_lease(None)]).len(), 1);
+
     // Another process with the same name.
     assert_eq!(wait_events(remembered(3, &both), vec![rejoined_lease(Some((3, id("n2", 5).incarnation)))]).len(), 1);
+
     // `n2` knows a newer plan, which may have members unknown to this node.
     assert_eq!(wait_events(remembered(3, &both), vec![rejoined_lease(Some((4, first_incarnation("n2"))))]).len(), 1);
+
     // A joining node does not know the former members.
     assert_eq!(wait_events(None, vec![rejoined_lease(Some((3, first_incarnation("n2"))))]).len(), 1);
 }
@@ -94,6 +103,7 @@ fn an_evicted_node_with_claims_is_remembered_because_its_set_may_still_serve() {
     let members = [(id("n1", 1), 5)];
     let mut harness = Harness::joined(1, vec![claim(0, id("n2", 1), 3, ClaimState::Held)]);
     harness.see(plan(7, &members, &[id("n2", 1)], "n1"));
+
     let former = harness.machine.previous_membership().unwrap();
     assert_eq!((former.version, former.members), (7, vec![id("n1", 1), id("n2", 1)]));
 }
@@ -111,6 +121,7 @@ fn planned_with_claim(claim: (Key, Record), leases: Vec<(Key, Record)>) -> Harne
     let mut harness = Harness::after_reset(1);
     join_generation(&mut harness, vec![claim], leases);
     harness.heartbeat_until(LEASE_MS * 3 / 2);
+
     harness
 }
 
@@ -119,6 +130,7 @@ fn gone(harness: &Harness) -> Vec<NodeId> {
         Record::Plan(plan) => Some(plan),
         _ => None,
     });
+
     plan.expect("a plan").gone.clone()
 }
 
@@ -127,6 +139,7 @@ fn a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease(
     let mut harness = planned_with_claim(claim(0, id("n2", 1), 1, ClaimState::Held), vec![]);
     assert_eq!(gone(&harness), [id("n2", 1)]);
     assert_eq!(harness.ack("plan"), ["park 0 e4294967297", "cas own.0@1 n1#4294967297 e4294967297 Held +subscribe"]);
+
     // In a recreated store, a node's start counter begins at one again.
     let later_start = claim(0, id("n2", 3), 1, ClaimState::Held);
     assert_eq!(gone(&planned_with_claim(later_start, vec![lease("n2", 1, 1, LeaseState::Live)])), [id("n2", 3)]);
@@ -136,7 +149,9 @@ fn a_claim_applied_after_a_rollback_is_taken_over_though_its_owner_has_no_lease(
 fn an_owner_with_a_live_lease_or_a_current_generation_claim_is_not_marked_gone() {
     let former = claim(0, id("n2", 1), 1, ClaimState::Held);
     assert_eq!(gone(&planned_with_claim(former, vec![lease("n2", 1, 1, LeaseState::Live)])), []);
+
     let (key, Record::Own(mut present)) = claim(0, id("n2", 1), 1, ClaimState::Held) else { panic!("a claim") };
+
     present.generation = Generation::new(2);
     assert_eq!(gone(&planned_with_claim((key, Record::Own(present)), vec![])), [], "absence proves nothing");
 }
@@ -145,16 +160,20 @@ fn an_owner_with_a_live_lease_or_a_current_generation_claim_is_not_marked_gone()
 fn waits_by_the_longer_lease_of_a_remembered_member() {
     let both = [id("n1", 1), id("n2", 1)];
     let (key, Record::Lease(short)) = lease("n2", 1, 1, LeaseState::Live) else { panic!("a lease") };
+
     let long = (key, Record::Lease(Lease { lease_ms: 2 * LEASE_MS, ..short }));
     let mut view = View::default();
     for (key, record) in [long, plan(3, &[(id("n1", 1), 1), (id("n2", 1), 2)], &[], "n2")] {
         view.apply(key, Revision(1), record);
     }
+
     let mut harness = joined_with_replicas(remembered(3, &both), vec![]);
+
     // An incarnation in between has seen no lease.
     harness.machine.state.restoring.backup = MetadataBackup::default().merge_view(&view).merge_view(&View::default());
     harness.heartbeat_until(LEASE_MS * 24 - 1);
     assert!(!is_writing_plan(&harness));
+
     harness.heartbeat_until(LEASE_MS * 24 + 1);
     assert!(is_writing_plan(&harness));
 }

@@ -26,6 +26,7 @@ fn owning() -> Harness {
     harness.offer(0, 3, 3, id("n2", 1));
     harness.ack("own.0");
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
+
     harness
 }
 
@@ -34,6 +35,7 @@ pub(super) fn moving() -> Harness {
     let mut harness = owning();
     let members = [(id("n2", 1), 1), (id("n1", 1), 5)];
     assert_eq!(harness.see(plan(2, &members, &[], "n2")), ["park 0 e4"]);
+
     harness
 }
 
@@ -59,9 +61,11 @@ pub(super) fn offered() -> (Harness, u64) {
     let mut harness = moving();
     assert_eq!(harness.feed(idle(4)), ["on_release 0:e4 Handoff"]);
     assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
+
     let offer = harness.feed(transferred(4));
     let revision = harness.last_revision - 1;
     assert_eq!(offer, ["revoke 0".to_owned(), format!("offer 0 e4 @{revision} to n2#1 of n2#1 n1#1")]);
+
     (harness, revision)
 }
 
@@ -88,6 +92,7 @@ fn a_partition_that_comes_ahead_of_its_plan_does_not_go_straight_back() {
     harness.offer(0, 3, 3, id("n2", 1));
     harness.ack("own.0");
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4"]);
+
     let wait = u64::try_from(timing().backoff.as_millis()).unwrap();
     assert!(harness.heartbeat_until(wait - 1).is_empty(), "the plan that assigns it here may be in flight");
     assert_eq!(harness.heartbeat_until(wait), ["park 0 e4"], "without a newer plan, the known one applies");
@@ -98,6 +103,7 @@ fn an_offer_is_rejected_with_less_than_half_a_lease_left_or_a_newer_claim_known(
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     harness.see(claim(0, id("n2", 1), 4, HELD));
     assert_eq!(harness.offer(0, 3, 3, id("n2", 1)), ["answer Err(\"the target knows a newer claim\")"]);
+
     harness.now_ms = LEASE_MS / 4 + 1;
     let late = harness.offer(0, 4, harness.last_revision, id("n2", 1));
     assert_eq!(late[0], "answer Err(\"the target has less than half of its lease left\")");
@@ -119,6 +125,7 @@ fn an_abandoned_handoff_is_not_reported_as_serving_until_the_claim_is_decided() 
     harness.feed(rejected(4));
     harness.fail("own.0", no_response());
     assert_eq!(status(&harness), OwnershipStatus::Starting, "its claim still names this node, which parks requests");
+
     harness.see(claim(0, id("n1", 1), 5, HELD));
     assert_eq!(harness.hook(Ok(())), ["serve 0 e5"]);
     assert_eq!(status(&harness), OwnershipStatus::Serving);
@@ -148,6 +155,7 @@ fn backpressure_abandons_the_handoff_only_while_no_hook_is_running() {
     assert!(harness.feed(pressure()).is_empty());
     assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
     assert!(harness.feed(pressure()).is_empty());
+
     harness.feed(transferred(4));
     let abandoned = harness.feed(pressure());
     assert_eq!(abandoned[..2], ["revoke 0", "park 0 e5"]);
@@ -161,12 +169,15 @@ fn time_in_on_release_and_snapshot_does_not_count_against_the_move_timeout() {
         // Ignore the unrelated eviction of the silent coordinator.
         assert!(actions.iter().all(|action| action.contains("lease")), "{actions:?}");
     };
+
     let mut harness = moving();
     harness.feed(idle(4));
     wait(&mut harness, 4000);
     assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n2#1"]);
+
     wait(&mut harness, 4000);
     assert!(harness.feed(transferred(4))[1].starts_with("offer 0 e4"));
+
     wait(&mut harness, 2900);
 }
 
@@ -180,6 +191,7 @@ fn an_offer_from_an_earlier_generation_is_rejected() {
 fn an_undecided_offer_is_abandoned_at_its_deadline_and_the_epoch_given_away_is_not_served_again() {
     let (mut harness, revision) = offered();
     let mut later = harness.heartbeat_until(harness.now_ms + 5000);
+
     // Ignore the unrelated eviction of the silent coordinator.
     later.retain(|action| !action.contains("leases") && !action.contains("lease.n2"));
     let cas = format!("cas own.0@{revision} n1#1 e5 Held +subscribe");
@@ -206,8 +218,10 @@ fn a_partition_taken_over_while_on_release_runs_waits_for_it() {
 fn the_handoff_hook_is_deferred_while_suspended() {
     let mut harness = moving();
     harness.now_ms += LEASE_MS;
+
     let suspended = harness.feed(idle(4));
     assert!(!suspended.iter().any(|action| action.starts_with("on_release")), "{suspended:?}");
+
     let resumed = harness.ack("lease.n1");
     assert!(resumed.contains(&"on_release 0:e4 Handoff".to_owned()), "{resumed:?}");
 }
@@ -226,8 +240,10 @@ fn an_unacknowledged_claim_stays_parked_until_the_watch_a_retry_or_another_claim
     let timed_out = || {
         let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
         harness.offer(0, 3, 3, id("n2", 1));
+
         let quiet = harness.fail("own.0", no_response());
         assert!(quiet.is_empty(), "{quiet:?}");
+
         harness
     };
     let mut watched = timed_out();
@@ -247,10 +263,12 @@ fn an_unacknowledged_claim_stays_parked_until_the_watch_a_retry_or_another_claim
 #[test]
 fn a_claim_seen_before_the_plan_of_its_owner_changes_nothing() {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
+
     // The owner has no member record and is in no plan, but that does not prove it is gone.
     assert!(harness.see(claim(0, id("n9", 1), 4, HELD)).is_empty());
     let members = [(id("n2", 1), 1), (id("n1", 1), 5)];
     assert!(harness.see(plan(2, &members, &[], "n1")).is_empty());
+
     // A different incarnation of the owner is gone.
     assert!(harness.see(plan(3, &members, &[id("n9", 2)], "n1")).is_empty());
     let taken = harness.see(plan(4, &members, &[id("n9", 1)], "n1"));
@@ -262,11 +280,13 @@ fn a_claim_seen_before_the_plan_of_its_owner_changes_nothing() {
 fn the_first_snapshot_is_one_unit() {
     let mut harness = Harness::new(1);
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+
     // The claim's owner is in no plan seen here, which does not prove that it is gone.
     let records =
         [member("n2", 1, 1), claim(0, id("n3", 1), 2, HELD), plan(9, &[(id("n2", 1), 1), (id("n1", 1), 4)], &[], "n1")];
     let updates = records.into_iter().map(|record| harness.put(record)).collect();
     assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["cas lease.n1@0 #1 beat 0 Live"]);
+
     let first = harness.ack_after_watch("lease.n1");
     assert!(!first.iter().any(|action| action.contains("own.0")), "{first:?}");
 }
@@ -276,21 +296,27 @@ fn a_failed_on_own_releases_the_partition_and_excludes_it_temporarily() {
     let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
     harness.offer(0, 3, 3, id("n2", 1));
     harness.ack("own.0");
+
     let failed = harness.hook(Err("no disk"));
     assert_eq!(failed[..2], ["park 0 e4", "revoke 0"]);
     assert!(failed[2].ends_with("n1#1 e4 Released"), "{failed:?}");
     assert_eq!(status(&harness), OwnershipStatus::Starting, "nobody serves it while it is released");
+
     let released = harness.ack("own.0");
     assert_eq!(released[..3], ["forward 0", "unsubscribe 0", "discard 0"]);
+
     harness.heartbeat_until(399);
     let excluded = harness
         .pending
         .iter()
         .any(|pending| matches!(&pending.record, Record::Member(member) if member.excluded == [PartitionId::new(0)]));
+
     assert!(excluded, "{:?}", harness.pending);
+
     // The plan still assigns it here, but the node must wait for the backoff.
     assert!(harness.heartbeat_until(399).is_empty());
     harness.ack_after_watch("member.n1");
+
     let again = harness.heartbeat_until(401);
     assert!(again.iter().any(|action| action.starts_with("cas own.0") && action.contains("e5 Held")), "{again:?}");
 }
@@ -300,7 +326,9 @@ fn a_failed_batch_is_retried_one_by_one_and_only_the_failures_are_released() {
     let mut harness = Harness::joined(2, vec![]);
     harness.heartbeat_until(600);
     harness.ack("plan");
+
     let [first, second] = [harness.pending[0].clone(), harness.pending[1].clone()];
+
     // One snapshot delivers both claims in the same step.
     let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
     assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
@@ -316,8 +344,10 @@ fn a_failure_event_names_the_hook_that_failed() {
             Event::HookFailed { hook, .. } => Some(*hook),
             _ => None,
         });
+
         hooks.collect::<Vec<_>>()
     };
+
     for (reason, hook) in [("no disk", "on_own"), ("restore failed: no disk", "restore")] {
         let mut harness = Harness::joined(1, ring_of_two("n2", "n1"));
         harness.offer(0, 3, 3, id("n2", 1));
@@ -325,9 +355,11 @@ fn a_failure_event_names_the_hook_that_failed() {
         harness.hook(Err(reason));
         assert_eq!(failed(&harness), [hook]);
     }
+
     let mut harness = moving();
     harness.feed(idle(4));
     harness.hook(Ok(()));
+
     let result = Err("snapshot failed: no disk".to_owned());
     harness.feed(Input::Transferred { partition: PartitionId::new(0), epoch: Epoch::new(4), result });
     assert_eq!(failed(&harness), ["snapshot"]);

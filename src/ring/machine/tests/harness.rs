@@ -87,6 +87,7 @@ pub(super) fn member(node: &str, start: u64, since: u64) -> (Key, Record) {
         replicates: false,
         return_ms: 0,
     };
+
     (Key::Member(name(node)), Record::Member(member))
 }
 
@@ -108,6 +109,7 @@ pub(super) fn plan(version: u64, members: &[(NodeId, u64)], gone: &[NodeId], row
         replicates: false,
         return_ms: 0,
     };
+
     let row = |text: &str| if text == "-" { Vec::new() } else { vec![name(text)] };
     let plan = PlanRecord {
         version,
@@ -119,6 +121,7 @@ pub(super) fn plan(version: u64, members: &[(NodeId, u64)], gone: &[NodeId], row
         config: RingConfig::default(),
         kept: Vec::new(),
     };
+
     (Key::Plan, Record::Plan(plan))
 }
 
@@ -174,6 +177,7 @@ impl Harness {
             replicates,
             former: None,
         };
+
         let machine = Machine::new(identity, timing, Time::ZERO);
         Self {
             machine,
@@ -199,6 +203,7 @@ impl Harness {
         let leases: Vec<Update> = leases.into_iter().map(|record| self.put(record)).collect();
         let ring: Vec<Update> = ring.into_iter().map(|record| self.put(record)).collect();
         let own = leases.iter().filter(|update| update.key == Key::Lease(name("n1"))).cloned().collect();
+
         self.feed(Input::LeaseSnapshot { all: false, leases: own });
         self.feed(Input::RingSnapshot(ring));
         self.ack_after_watch("lease.n1");
@@ -251,6 +256,7 @@ impl Harness {
         let update = self.put((key, record));
         let revision = update.revision;
         let mut actions = self.see_at(update);
+
         actions.extend(self.feed(Input::Cas { op, result: Ok(revision) }));
         actions
     }
@@ -260,6 +266,7 @@ impl Harness {
         let PendingWrite { op, key, record } = self.take_pending(key);
         let revision = self.put((key, record)).revision;
         self.see(later);
+
         self.feed(Input::Cas { op, result: Ok(revision) })
     }
 
@@ -278,6 +285,7 @@ impl Harness {
         let partition = PartitionId::new(partition);
         let epoch = Epoch::new(epoch);
         let revision = Revision(revision);
+
         self.feed(Input::Offered {
             op: OpId(1 << 62),
             offer: Offer { partition, epoch, revision, from, replicas: Vec::new() },
@@ -298,14 +306,18 @@ impl Harness {
             if at > ms {
                 break;
             }
+
             others.extend(self.wake_at(at));
+
             if self.pending.iter().any(|pending| pending.key.text() == "lease.n1") {
                 others.extend(self.ack("lease.n1"));
             }
         }
+
         self.now_ms = ms;
         others.extend(self.feed(Input::Wake));
         others.retain(|action| !action.starts_with("gate until") && !action.starts_with("cas lease.n1"));
+
         others
     }
 
@@ -315,6 +327,7 @@ impl Harness {
                 let subscribe = if subscribe.is_some() { " +subscribe" } else { "" };
                 let text = format!("cas {}@{} {}{subscribe}", key.text(), expected.0, brief(&record));
                 self.pending.push(PendingWrite { op, key, record });
+
                 text
             }
             Action::Emit(event) => {
@@ -340,6 +353,7 @@ impl Harness {
                 } else {
                     format!(" of {}", ids_text(&offer.replicas))
                 };
+
                 format!("offer {} e{} @{} to {to}{set}", offer.partition, offer.epoch, offer.revision.0)
             }
             Action::AnswerOffer { result, .. } => format!("answer {result:?}"),
@@ -379,6 +393,7 @@ fn replica_set_text(set: &CopySet) -> String {
     let CopySet { in_sync, pending, learners, factor, .. } = set;
     let pending = pending.as_ref().map(|pending| format!(" -> {}", ids_text(pending))).unwrap_or_default();
     let learners = if learners.is_empty() { String::new() } else { format!(" + {}", ids_text(learners)) };
+
     format!("{}{pending}{learners} of {factor}", ids_text(in_sync))
 }
 

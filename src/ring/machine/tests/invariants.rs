@@ -64,17 +64,21 @@ impl Checker {
         truth: &impl GroundTruth,
     ) -> Checked {
         let Some((id, epoch)) = executing.next() else { return Ok(()) };
+
         if let Some((other, other_epoch)) = executing.next() {
             return Err(format!("partition {partition}: {id} e{epoch} and {other} e{other_epoch} can both execute"));
         }
+
         let claim = truth.claim(partition);
         if !claim.is_some_and(|claim| claim.holder() == Some(&id) && claim.epoch == epoch) {
             return Err(format!("partition {partition}: {id} executes at e{epoch}, the claim is {claim:?}"));
         }
+
         let first = *self.executed_by.entry((partition, epoch)).or_insert(id.incarnation);
         if first != id.incarnation {
             return Err(format!("partition {partition}: e{epoch} executed by two incarnations"));
         }
+
         Ok(())
     }
 
@@ -94,26 +98,33 @@ impl Checker {
                 Err(format!("partition {partition}: the first epoch is {}", after.epoch))
             };
         };
+
         if after.state == ClaimState::Released {
             let own = before.holder() == Some(&after.owner) && before.epoch == after.epoch;
             return if own { Ok(()) } else { Err(format!("partition {partition}: {before:?} released as {after:?}")) };
         }
+
         let same = before.holder() == Some(&after.owner) && before.epoch == after.epoch;
         if same && (before.state == ClaimState::Recovering || before.replicas != after.replicas) {
             let first = after.replicas.first() == Some(&after.owner) && after.state == ClaimState::Held;
             return if first { Ok(()) } else { Err(format!("partition {partition}: {before:?} changed to {after:?}")) };
         }
+
         if after.epoch != before.epoch.next() {
             return Err(format!("partition {partition}: epoch {} after {}", after.epoch, before.epoch));
         }
+
         let Some(holder) = before.holder().filter(|holder| **holder != after.owner) else { return Ok(()) };
+
         let offer = (partition, before.epoch, holder.clone(), after.owner.clone());
         let gone = truth
             .lease(&holder.node)
             .is_some_and(|lease| lease.state != LeaseState::Live || lease.incarnation != holder.incarnation);
+
         if gone || self.offered.contains(&offer) {
             return Ok(());
         }
+
         Err(format!("partition {partition}: {} took e{} from {holder}, which lives", after.owner, after.epoch))
     }
 
@@ -130,9 +141,11 @@ impl Checker {
             LastHookCall::Released { epoch: last } => epoch > last,
             LastHookCall::Owned { epoch: last, ok } => !ok && epoch >= last,
         };
+
         if !is_allowed || hooks.running.is_some() {
             return Err(format!("{hook_key:?}: on_own e{epoch} after {hooks:?}"));
         }
+
         *hooks = Hooks { calls: LastHookCall::Owned { epoch, ok: false }, running: Some(op) };
         self.running.entry((process, run_id, op)).or_default().push(partition);
         Ok(())
@@ -142,9 +155,11 @@ impl Checker {
         let (process, run_id, partition) = hook_key;
         let hooks = self.hooks.entry(hook_key).or_default();
         let owned = matches!(hooks.calls, LastHookCall::Owned { epoch: last, .. } if last == epoch);
+
         if !owned || hooks.running.is_some() {
             return Err(format!("{hook_key:?}: on_release e{epoch} after {hooks:?}"));
         }
+
         *hooks = Hooks { calls: LastHookCall::Released { epoch }, running: Some(op) };
         self.running.entry((process, run_id, op)).or_default().push(partition);
         Ok(())
@@ -154,6 +169,7 @@ impl Checker {
         for partition in self.running.remove(&(process, run_id, op)).unwrap_or_default() {
             let hooks = self.hooks.entry((process, run_id, partition)).or_default();
             hooks.running = None;
+
             if let LastHookCall::Owned { ok, .. } = &mut hooks.calls {
                 *ok = success;
             }
@@ -167,9 +183,11 @@ impl Checker {
         if hooks.calls != (LastHookCall::Owned { epoch, ok: true }) || hooks.running.is_some() {
             return Err(format!("{hook_key:?}: served at e{epoch} after {hooks:?}"));
         }
+
         if self.offered_epochs.contains(&(hook_key.2, epoch, id.clone())) {
             return Err(format!("{hook_key:?}: e{epoch} is served again after it was offered"));
         }
+
         Ok(())
     }
 
@@ -180,6 +198,7 @@ impl Checker {
             is_of_run(hook_key)
                 && (hooks.running.is_some() || matches!(hooks.calls, LastHookCall::Owned { ok: true, .. }))
         });
+
         unreleased.map_or(Ok(()), |(hook_key, hooks)| Err(format!("{hook_key:?}: over, and left at {hooks:?}")))
     }
 
@@ -212,12 +231,15 @@ pub(super) fn check_lease_transition(
     if same && before.state != LeaseState::Live {
         return Err(format!("lease {before:?} followed by {after:?}"));
     }
+
     if !same && after.incarnation.start <= before.incarnation.start {
         return Err(format!("start number {} after {}", after.incarnation.start, before.incarnation.start));
     }
+
     let taken = before.state == LeaseState::Live && (!same || after.state == LeaseState::Evicted);
     if taken && silent < lease_duration {
         return Err(format!("{before:?} was ended as {after:?} after {silent:?} of silence"));
     }
+
     Ok(())
 }

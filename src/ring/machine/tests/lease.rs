@@ -10,6 +10,7 @@ fn seeking(records: Vec<(crate::coord::Key, crate::coord::Record)>) -> Harness {
     let mut harness = Harness::new(1);
     let leases = records.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases });
+
     harness
 }
 
@@ -20,6 +21,7 @@ fn serving() -> Harness {
     harness.ack("plan");
     harness.ack("own.0");
     assert_eq!(harness.hook(Ok(())), ["serve 0 e1"]);
+
     harness
 }
 
@@ -27,12 +29,15 @@ fn serving() -> Harness {
 fn a_creation_that_may_have_landed_earlier_counts_from_the_first_one_sent() {
     let mut harness = seeking(vec![]);
     harness.feed(Input::RingSnapshot(vec![]));
+
     for ms in [HEARTBEAT_MS, 2 * HEARTBEAT_MS] {
         harness.now_ms = ms;
         assert_eq!(harness.fail("lease.n1", no_response()), ["cas lease.n1@0 #1 beat 0 Live"]);
     }
+
     harness.now_ms = 3 * HEARTBEAT_MS;
     assert!(harness.fail("lease.n1", CasError::Conflict).is_empty());
+
     // Any of the three attempts may have been applied, so the gate closes 3/4 of a lease after the first.
     assert_eq!(harness.see(lease("n1", 1, 0, LeaseState::Live))[0], format!("gate until {}", LEASE_MS * 3 / 4));
 }
@@ -43,6 +48,7 @@ fn a_node_evicted_before_its_creation_is_acknowledged_is_lost_at_once() {
     let mut harness = seeking(vec![]);
     harness.feed(Input::RingSnapshot(vec![]));
     harness.now_ms = 2 * LEASE_MS;
+
     let actions = harness.ack_after("lease.n1", lease("n1", 1, 0, LeaseState::Evicted));
     assert_eq!(actions.last().map(String::as_str), Some("finish Evicted"), "{actions:?}");
 }
@@ -69,6 +75,7 @@ fn a_rejected_creation_is_retried_after_a_delay_or_on_a_newer_revision() {
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4 - 1), [""; 0]);
     assert_eq!(harness.wake_at(HEARTBEAT_MS / 4), [format!("cas lease.n1@{seen} #2 beat 0 Live")]);
     assert_eq!(harness.fail("lease.n1", CasError::Conflict), [""; 0]);
+
     let again = harness.see(lease("n1", 2, 1, LeaseState::Left));
     assert_eq!(again, [format!("cas lease.n1@{} #3 beat 0 Live", harness.last_revision)]);
 }
@@ -84,6 +91,7 @@ fn planned_in(generation: u64) -> (Key, Record) {
 fn after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_close() {
     let mut harness = Harness::after_reset(1);
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+
     // After a rollback, the previous generation's plan is still in the store.
     let previous_plan = harness.put(planned_in(1));
     assert_eq!(harness.feed(Input::RingSnapshot(vec![previous_plan])), [""; 0]);
@@ -96,6 +104,7 @@ fn after_a_reset_a_joining_node_waits_for_the_previous_generations_gates_to_clos
 fn a_joining_node_does_not_wait_if_the_generation_has_a_plan() {
     let mut harness = Harness::after_reset(1);
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
+
     let current = harness.put(planned_in(2));
     assert_eq!(harness.feed(Input::RingSnapshot(vec![current])), ["cas lease.n1@0 #4294967297 beat 0 Live"]);
 }
@@ -136,21 +145,29 @@ fn the_gate_closes_three_quarters_of_a_lease_after_the_last_acked_heartbeat_and_
     let mut harness = serving();
     let sent = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert!(harness.wake_at(sent)[0].starts_with("cas lease.n1"));
+
     harness.now_ms = sent + HEARTBEAT_MS - 1;
     assert_eq!(harness.ack("lease.n1"), [format!("gate until {}", sent + LEASE_MS * 3 / 4)]);
+
     harness.wake_at(sent + HEARTBEAT_MS);
     harness.events.clear();
+
     let end = sent + LEASE_MS * 3 / 4;
     harness.wake_at(end - 1);
     assert_eq!(harness.events, []);
+
     harness.wake_at(end);
     assert_eq!(harness.events, [Event::Suspended]);
+
     harness.now_ms = end + 500;
+
     // Acknowledging a heartbeat sent too long ago does not open the gate; the next acknowledgement does.
     let late = harness.ack("lease.n1");
     assert_eq!(late[0], format!("gate until {}", sent + HEARTBEAT_MS + LEASE_MS * 3 / 4));
     assert!(late[1].starts_with("cas lease.n1") && late.len() == 2, "{late:?}");
+
     harness.now_ms += 1;
+
     // The node was not evicted, so it resumes without a hook call, claim or new epoch.
     assert_eq!(harness.ack("lease.n1"), [format!("gate until {}", end + 500 + LEASE_MS * 3 / 4)]);
     assert!(matches!(harness.events[1..], [Event::Resumed { .. }]), "{:?}", harness.events);
@@ -170,17 +187,20 @@ fn a_heartbeat_conflict_is_settled_by_the_watch_of_the_own_lease() {
     let mut harness = serving();
     let heartbeat_ms = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     let first = harness.wake_at(heartbeat_ms);
+
     // The heartbeat was applied but its acknowledgement was lost.
     let landed = harness.last_revision + 1;
     harness.last_revision += 1;
     harness.now_ms = heartbeat_ms + HEARTBEAT_MS;
     assert_eq!(harness.fail("lease.n1", no_response()).len(), 1, "{first:?}");
     assert!(harness.fail("lease.n1", CasError::Conflict).is_empty());
+
     let update = crate::coord::Update {
         key: lease("n1", 1, 1, LeaseState::Live).0,
         revision: crate::coord::Revision(landed),
         record: lease("n1", 1, 1, LeaseState::Live).1,
     };
+
     assert!(harness.see_at(update).is_empty());
     let next = harness.wake_at(heartbeat_ms + HEARTBEAT_MS + HEARTBEAT_MS / 4);
     assert!(next[0].starts_with(&format!("cas lease.n1@{landed} ")), "{next:?}");
@@ -191,6 +211,7 @@ fn heartbeats_stop_half_a_lease_after_the_data_connection_is_lost() {
     let mut harness = serving();
     let disconnected_ms = harness.now_ms;
     harness.feed(Input::Connection(false));
+
     let mut last = disconnected_ms;
     for ms in disconnected_ms..disconnected_ms + 3 * LEASE_MS {
         if !harness.wake_at(ms).is_empty() {
@@ -198,6 +219,7 @@ fn heartbeats_stop_half_a_lease_after_the_data_connection_is_lost() {
             harness.ack("lease.n1");
         }
     }
+
     let half = LEASE_MS / 2;
     assert!(
         (disconnected_ms + half - HEARTBEAT_MS..disconnected_ms + half).contains(&last),
@@ -211,6 +233,7 @@ fn a_name_whose_lease_is_renewed_twice_is_rejected_as_in_use() {
     let mut harness = seeking(vec![lease("n1", 4, 7, LeaseState::Live)]);
     assert!(harness.feed(Input::RingSnapshot(vec![])).is_empty());
     assert!(harness.see(lease("n1", 4, 8, LeaseState::Live)).is_empty(), "one renewal may have been in flight");
+
     let rejected = harness.see(lease("n1", 4, 9, LeaseState::Live));
     assert!(rejected[1].starts_with("finish NameLive { holder: n1#4"), "{rejected:?}");
 }

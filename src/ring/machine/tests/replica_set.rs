@@ -19,9 +19,11 @@ pub(super) fn planned(
 ) -> (Key, Record) {
     let aged: Vec<(NodeId, u64)> = members.iter().cloned().zip(1..).collect();
     let (key, Record::Plan(mut plan)) = plan(version, &aged, gone, "-") else { panic!("a plan") };
+
     plan.members.iter_mut().for_each(|member| member.replicates = true);
     plan.rows = vec![row.split(',').filter(|name| *name != "-").map(super::harness::name).collect()];
     plan.config = config;
+
     (key, Record::Plan(plan))
 }
 
@@ -37,6 +39,7 @@ pub(super) fn claim(epoch: u64, set: &[NodeId], state: ClaimState) -> (Key, Reco
     let generation = Generation::new(1);
     let epoch = Epoch::new(epoch);
     let owner = set[0].clone();
+
     (Key::Own(PARTITION), Record::Own(Claim { generation, epoch, owner, replicas: set.to_vec(), state }))
 }
 
@@ -52,6 +55,7 @@ fn offer_to(harness: &mut Harness, set: &[NodeId]) -> Vec<String> {
     let revision = Revision(5);
     let from = id("n2", 1);
     let offer = Offer { partition: PARTITION, epoch, revision, from, replicas: set.to_vec() };
+
     harness.feed(Input::Offered { op: OpId(1 << 62), offer })
 }
 
@@ -63,6 +67,7 @@ fn serving() -> Harness {
     assert_eq!(accepted, ["answer Ok(())", "park 0 e4", "cas own.0@5 n1#1 e4 Held [n1#1 n2#1] +subscribe"]);
     assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3", "on_own 0:e4 Switch"]);
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+
     harness
 }
 
@@ -86,6 +91,7 @@ fn responded(harness: &mut Harness, node: &str) -> Vec<String> {
 #[test]
 fn a_silent_member_that_responds_before_its_removal_stays_in_the_set() {
     let mut harness = all_in_sync();
+
     // Too little of the lease remains to start a set change.
     harness.now_ms += LEASE_MS / 2;
     let mut others = silent(&mut harness, "n2");
@@ -93,6 +99,7 @@ fn a_silent_member_that_responds_before_its_removal_stays_in_the_set() {
     harness.ack("lease.n1");
     others.extend(harness.heartbeat_until(harness.now_ms + LEASE_MS / 4));
     assert!(!others.iter().any(|action| action.starts_with("cas own.0")), "{others:?}");
+
     // Without a response, it is removed.
     assert!(silent(&mut harness, "n2").iter().any(|action| action.starts_with("cas own.0")));
 }
@@ -101,8 +108,10 @@ fn a_silent_member_that_responds_before_its_removal_stays_in_the_set() {
 fn adding() -> (Harness, u64) {
     let mut harness = serving();
     assert_eq!(caught_up(&mut harness, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
+
     let revision = harness.last_revision;
     assert_eq!(caught_up(&mut harness, "n3"), [add_n3_action(revision)]);
+
     (harness, revision)
 }
 
@@ -110,6 +119,7 @@ fn adding() -> (Harness, u64) {
 fn all_in_sync() -> Harness {
     let (mut harness, _) = adding();
     assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 n3#1 of 3"]);
+
     harness.events.clear();
     harness
 }
@@ -128,6 +138,7 @@ fn a_caught_up_report_from_before_a_learner_was_re_added_is_ignored() {
     let early = harness.replicated;
     assert_eq!(harness.see(plan_with_row(2, "n1,n2")), ["replicate 0 e4 n1#1 n2#1 of 3"]);
     assert_eq!(harness.see(plan_with_row(3, "n1,n2,n3")), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
+
     let node = id("n3", 1);
     assert!(harness.feed(Input::CaughtUp { partition: PARTITION, epoch: Epoch::new(4), node, op: early }).is_empty());
     assert_eq!(caught_up(&mut harness, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n2#1 n3#1 of 3"]);
@@ -159,6 +170,7 @@ fn a_timed_out_change_stays_pending_until_the_watch_or_a_retry_settles_it() {
 fn a_change_that_loses_against_a_takeover_ends_with_the_partition() {
     let (mut harness, _) = adding();
     harness.fail("own.0", no_response());
+
     let lost = harness.see(claim(5, &[id("n2", 1), id("n1", 1)], ClaimState::Recovering));
     assert_eq!(lost, ["revoke 0", "forward 0", "on_release 0:e4 Lost"]);
     assert_eq!(harness.hook(Ok(())), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
@@ -168,21 +180,26 @@ fn a_change_that_loses_against_a_takeover_ends_with_the_partition() {
 fn a_learner_that_dies_while_it_is_added_holds_nothing_up() {
     let left = [id("n2", 1), id("n1", 1)];
     let without = planned(2, &left, &[id("n3", 1)], "n1,n2", RingConfig::default());
+
     // An unsent change is cancelled.
     let mut before = serving();
     caught_up(&mut before, "n3");
     assert_eq!(before.see(without.clone()), ["replicate 0 e4 n1#1 n2#1 of 3"]);
+
     // A sent change is settled first, and then the node is removed.
     let (mut after, _) = adding();
     assert!(after.see(without).is_empty());
+
     let revision = after.last_revision + 1;
     let removed = [
         "replicate 0 e4 n1#1 n2#1 n3#1 of 3".to_owned(),
         "replicate 0 e4 n1#1 n2#1 n3#1 -> n1#1 n2#1 of 3".to_owned(),
         format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]"),
     ];
+
     assert_eq!(after.ack("own.0"), removed);
     assert_eq!(after.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3"]);
+
     let node = id("n3", 1).node;
     assert!(after.events.contains(&Event::ReplicaRemoved { partition: PARTITION, node, why: RemovalReason::Gone }));
 }
@@ -195,8 +212,10 @@ fn a_silent_member_is_removed_at_once_and_becomes_a_learner_after_a_backoff() {
         "replicate 0 e4 n1#1 n2#1 n3#1 -> n1#1 n2#1 of 3".to_owned(),
         format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n2#1]"),
     ];
+
     assert_eq!(silent(&mut harness, "n3"), removed);
     assert_eq!(harness.ack("own.0"), ["replicate 0 e4 n1#1 n2#1 of 3"]);
+
     let node = id("n3", 1).node;
     assert!(harness.events.contains(&Event::ReplicaRemoved { partition: PARTITION, node, why: RemovalReason::Silent }));
     assert_eq!(harness.heartbeat_until(harness.now_ms + 101), ["replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
@@ -264,8 +283,10 @@ fn an_unplanned_member_is_removed_only_once_all_planned_ones_are_in_sync() {
     harness.ack("own.0");
     assert_eq!(harness.hook(Ok(())), ["serve 0 e4", "replicate 0 e4 n1#1 n2#1 + n3#1 of 3"]);
     assert_eq!(caught_up(&mut harness, "n3"), ["replicate 0 e4 n1#1 n2#1 -> n1#1 n3#1 of 3"]);
+
     let revision = harness.last_revision;
     assert_eq!(caught_up(&mut harness, "n3"), [format!("cas own.0@{revision} n1#1 e4 Held [n1#1 n3#1]")]);
+
     // While the plan assigns no nodes, all members stay.
     let mut frozen = all_in_sync();
     assert!(frozen.see(plan_with_row(2, "-")).is_empty());
@@ -275,17 +296,22 @@ fn an_unplanned_member_is_removed_only_once_all_planned_ones_are_in_sync() {
 fn a_partition_moves_only_to_a_member_and_with_its_set() {
     let mut harness = serving();
     assert!(harness.see(plan_with_row(2, "n3,n1,n2")).is_empty(), "the target must first catch up");
+
     caught_up(&mut harness, "n3");
     caught_up(&mut harness, "n3");
+
     let moved = harness.ack("own.0");
     assert_eq!(moved, ["replicate 0 e4 n1#1 n2#1 n3#1 of 3", "park 0 e4"]);
     assert_eq!(harness.feed(super::handoff::idle(4)), ["on_release 0:e4 Handoff"]);
     assert_eq!(harness.hook(Ok(())), ["transfer 0 e4 to n3#1"]);
+
     let revision = harness.last_revision;
     let offer = format!("offer 0 e4 @{revision} to n3#1 of n1#1 n2#1 n3#1");
     assert_eq!(harness.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
+
     let set = [id("n3", 1), id("n1", 1), id("n2", 1)];
     assert_eq!(harness.see(claim(5, &set, HELD)), ["forward 0", "unsubscribe 0", "keep copy 0 e5"]);
+
     // The new owner removes the replica from the set once it is unplanned. Only then does this node ask to drop it.
     harness.see(plan_with_row(3, "n3,n2"));
     assert_eq!(harness.see(claim(5, &[id("n3", 1), id("n2", 1)], HELD)), ["drop copy 0 e5"]);
@@ -299,6 +325,7 @@ fn a_full_sync_that_begins_after_a_drop_is_dropped_again() {
     assert_eq!(harness.see(plan_with_row(2, "n3,n2")), ["drop copy 0 e5"]);
     assert!(harness.see(claim(5, &set, HELD)).is_empty(), "already reported, and nothing has changed");
     assert_eq!(harness.feed(Input::CopyBegun { partition: PARTITION }), ["drop copy 0 e5"]);
+
     harness.see(plan_with_row(3, "n3,n2,n1"));
     assert_eq!(harness.feed(Input::CopyBegun { partition: PARTITION }), ["keep copy 0 e5"]);
 }
@@ -349,6 +376,7 @@ fn a_failed_start_releases_the_claim_with_its_in_sync_set() {
     let mut harness = ring(claim(3, &set, HELD), plan_with_row(1, "n1,n2,n3"));
     offer_to(&mut harness, &set);
     harness.ack("own.0");
+
     let revision = harness.last_revision;
     let released = harness.hook(Err("no disk"));
     assert_eq!(released[2], format!("cas own.0@{revision} n1#1 e4 Released [n1#1 n2#1]"));
@@ -358,10 +386,13 @@ fn a_failed_start_releases_the_claim_with_its_in_sync_set() {
 fn with_a_non_replicating_member_handoffs_transfer_the_state() {
     let mut harness = all_in_sync();
     let (key, Record::Plan(mut plan)) = plan_with_row(2, "n2") else { panic!("a plan") };
+
     plan.members[1].replicates = false;
     assert_eq!(harness.see((key, Record::Plan(plan))), ["park 0 e4"]);
+
     harness.feed(super::handoff::idle(4));
     harness.hook(Ok(()));
+
     let revision = harness.last_revision - 1;
     let offer = format!("offer 0 e4 @{revision} to n2#1");
     assert_eq!(harness.feed(super::handoff::transferred(4)), ["revoke 0".to_owned(), offer]);
@@ -373,8 +404,10 @@ fn a_leaving_node_waits_until_no_claim_lists_it() {
     let mut harness = ring(claim(3, &set, HELD), plan_with_row(1, "n2,n3,n1"));
     harness.feed(Input::Drain);
     assert!(!harness.unsubscribe_requested);
+
     harness.see(plan_with_row(2, "n2,n3"));
     assert!(!harness.unsubscribe_requested);
+
     harness.see(claim(3, &set[..2], HELD));
     assert!(harness.unsubscribe_requested);
 }

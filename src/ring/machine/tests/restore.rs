@@ -19,14 +19,18 @@ fn own(start: u64, sequence: u64) -> NodeId {
 fn next_incarnation(seen: Vec<(Key, Record)>, stored: Vec<(Key, Record)>) -> (Harness, Vec<String>) {
     let mut before = Harness::after_reset_with_replicas(None);
     before.machine.state.identity.generation = Generation::new(1);
+
     let seen = seen.into_iter().map(|record| before.put(record)).collect();
     before.feed(Input::RingSnapshot(seen));
+
     let mut harness = Harness::after_reset_with_replicas(None);
     harness.machine.state.identity.incarnation_id = own(0, 2).incarnation.id;
     harness.remember(before.machine.backup());
+
     let stored = stored.into_iter().map(|record| harness.put(record)).collect();
     harness.feed(Input::LeaseSnapshot { all: false, leases: vec![] });
     harness.feed(Input::RingSnapshot(stored));
+
     let actions = harness.wake_at(LEASE_MS / 2);
     (harness, actions)
 }
@@ -41,6 +45,7 @@ fn an_owner_restores_its_claims_as_released_before_acquiring_its_lease() {
     let (mut harness, actions) = next_incarnation(vec![claim(0, own(1, 1), 5, ClaimState::Held)], vec![]);
     assert_eq!(writes(&actions), ["cas own.0@0 n1#1 e5 Released"]);
     assert_eq!(writes(&harness.wake_at(LEASE_MS)), [] as [&str; 0], "its lease waits for it");
+
     harness.ack("own.0");
     assert!(harness.pending.iter().any(|pending| pending.key == Key::Lease(name("n1"))));
 }
@@ -65,11 +70,14 @@ fn a_live_members_claim_is_restored_after_three_leases_if_still_missing() {
     let seen = vec![plan(7, &members, &[], "n2"), claim(0, id("n2", 1), 5, ClaimState::Held)];
     let (mut harness, actions) = next_incarnation(seen, vec![]);
     assert!(matches!(writes(&actions)[..], [plan] if plan.starts_with("cas plan@0")), "{actions:?}");
+
     harness.ack("plan");
     harness.wake_at(LEASE_MS);
     harness.ack_after_watch("lease.n1");
+
     let before = harness.heartbeat_until(LEASE_MS * 3 - 1);
     assert!(!writes(&before).iter().any(|write| write.starts_with("cas own")), "{before:?}");
+
     let after = harness.heartbeat_until(LEASE_MS * 3);
     assert!(writes(&after).contains(&"cas own.0@0 n2#1 e5 Held"), "{after:?}");
 }
@@ -79,6 +87,7 @@ fn overwrites_config(stored: Vec<(Key, Record)>) -> bool {
     let seen = vec![config(OnLoss::Wait), plan(7, &[(id("n2", 1), 5)], &[], "n2")];
     let (mut harness, _) = next_incarnation(seen, stored);
     harness.ack("plan");
+
     harness.pending.iter().any(|pending| pending.key == Key::Config)
 }
 

@@ -13,10 +13,12 @@ fn alone() -> Harness {
     let mut harness = Harness::joined(2, vec![]);
     harness.heartbeat_until(600);
     harness.ack("plan");
+
     for partition in ["own.0", "own.1"] {
         harness.ack_after_watch(partition);
         harness.hook(Ok(()));
     }
+
     harness
 }
 
@@ -29,9 +31,11 @@ fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
     let mut harness = alone();
     let drain = harness.feed(Input::Drain);
     assert!(drain[0].ends_with("#1 Draining not []"), "{drain:?}");
+
     let planned = harness.ack("member.n1");
     assert!(planned[0].ends_with("rows - -"), "{planned:?}");
     assert_eq!(harness.ack("plan"), ["park 0 e1", "park 1 e1"]);
+
     for (partition, own) in [(0, "own.0"), (1, "own.1")] {
         assert_eq!(harness.feed(idle(partition)), [format!("on_release {partition}:e1 Handoff")]);
         let released = harness.hook(Ok(()));
@@ -41,16 +45,21 @@ fn the_last_node_releases_to_nobody_lingers_and_gives_its_lease_up() {
             [format!("forward {partition}"), format!("unsubscribe {partition}"), format!("discard {partition}")]
         );
     }
+
     let emptied = harness.now_ms;
     assert!(harness.unsubscribe_requested, "its subscriptions are released");
     assert!(harness.feed(Input::LetGone).is_empty(), "it lingers");
+
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
     assert!(harness.heartbeat_until(emptied + linger - 1).is_empty());
+
     let left = harness.heartbeat_until(emptied + linger);
     assert_eq!(left[0], "gate closed");
     assert!(left.iter().any(|action| action.starts_with("cas member.n1") && action.contains("Left")), "{left:?}");
+
     let last = harness.pending.iter().filter(|pending| pending.key.text() == "lease.n1");
     assert!(last.clone().count() == 1, "{:?}", harness.pending);
+
     harness.ack("member.n1");
     assert_eq!(harness.ack("lease.n1"), ["gate closed", "finish Left"]);
 }
@@ -60,11 +69,13 @@ fn the_lease_is_released_only_after_an_in_flight_heartbeat_completes() {
     let mut harness = alone();
     let heartbeat_ms = harness.machine.next_wake().unwrap().as_nanos() / 1_000_000;
     assert!(harness.wake_at(heartbeat_ms)[0].starts_with("cas lease.n1"));
+
     let gave_up = harness.give_up("tired");
     assert!(
         gave_up[0] == "gate closed" && !gave_up.iter().any(|action| action.starts_with("cas lease")),
         "{gave_up:?}"
     );
+
     let left = harness.ack("lease.n1");
     assert_eq!(left.len(), 1, "the gate stays closed: {left:?}");
     assert!(
@@ -89,13 +100,16 @@ fn an_unrecoverable_node_drains_and_reports_the_reason() {
     let mut harness = alone();
     let drain = harness.feed(Input::GiveUp("a task kept failing".to_owned()));
     assert!(drain[0].starts_with("cas member.n1") && drain[0].contains("Draining"), "{drain:?}");
+
     harness.ack("member.n1");
     harness.ack("plan");
+
     for (partition, own) in [(0, "own.0"), (1, "own.1")] {
         harness.feed(idle(partition));
         harness.hook(Ok(()));
         harness.ack(own);
     }
+
     harness.feed(Input::LetGone);
     let linger = u64::try_from(timing().linger.as_millis()).unwrap();
     harness.heartbeat_until(harness.now_ms + linger);
@@ -107,15 +121,19 @@ fn an_unrecoverable_node_drains_and_reports_the_reason() {
 fn two_nodes_that_drain_at_once_give_each_other_nothing() {
     let mut harness = alone();
     harness.feed(Input::Drain);
+
     let rejected = harness.offer(0, 1, 1, id("n2", 1));
     assert_eq!(rejected, ["answer Err(\"draining\")"]);
+
     let other = member("n2", 1, 90);
     let Record::Member(mut draining) = other.1 else { unreachable!() };
+
     draining.state = crate::coord::MemberState::Draining;
     harness.see(lease("n2", 1, 0, LeaseState::Live));
     harness.see((other.0, Record::Member(draining)));
     harness.ack("member.n1");
     assert!(harness.heartbeat_until(harness.now_ms + HEARTBEAT_MS).iter().all(|action| !action.contains("transfer")));
+
     let planned: Vec<&Record> = harness.pending.iter().map(|pending| &pending.record).collect();
     assert!(
         planned
@@ -128,6 +146,7 @@ fn two_nodes_that_drain_at_once_give_each_other_nothing() {
 fn a_drain_that_does_not_finish_in_time_gives_the_lease_up() {
     let mut harness = alone();
     harness.feed(Input::Drain);
+
     let limit = u64::try_from(timing().drain_timeout.as_millis()).unwrap();
     harness.heartbeat_until(harness.now_ms + limit);
     harness.ack("member.n1");
@@ -146,16 +165,20 @@ fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
     let members = [(id("n2", 1), 1), (id("n1", 1), 3)];
     let records = vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1), plan(1, &members, &[], "n1 n1")];
     let mut harness = Harness::with(2, crate::ring::settings::Timing { hook_slow: Duration::from_secs(1), ..timing() });
+
     harness.join(records);
     let [first, second] = [harness.pending[0].clone(), harness.pending[1].clone()];
     let updates = [first, second].into_iter().map(|pending| harness.put((pending.key, pending.record))).collect();
     assert_eq!(harness.feed(Input::RingSnapshot(updates)), ["on_own 0:e1 1:e1 Initial"]);
+
     let began = harness.now_ms;
     harness.heartbeat_until(began + 4999);
     assert_eq!(harness.events.iter().filter(|event| matches!(event, Event::HookSlow { .. })).count(), 1);
+
     let hung = harness.heartbeat_until(began + 5000);
     assert_eq!(hung[0], "gate closed");
     assert_eq!(harness.events.iter().filter(|event| matches!(event, Event::HookHung { .. })).count(), 1);
+
     while !harness
         .pending
         .iter()
@@ -163,6 +186,7 @@ fn a_hook_that_meets_its_limit_costs_the_node_its_lease_and_is_reported_once() {
     {
         harness.ack("lease.n1");
     }
+
     assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish HookHung");
 }
 
@@ -172,6 +196,7 @@ fn a_partition_lost_while_it_starts_is_released_after_its_start() {
     harness.heartbeat_until(600);
     harness.ack("plan");
     harness.ack("own.0");
+
     let lost = harness.see(claim(0, id("n2", 1), 2, ClaimState::Held));
     assert_eq!(lost, ["revoke 0", "forward 0"]);
     assert_eq!(harness.hook(Ok(())), ["on_release 0:e1 Lost"]);
@@ -182,6 +207,7 @@ fn a_partition_lost_while_it_starts_is_released_after_its_start() {
 fn leaving_plan(version: u64, rows: &str, n2_leaves: bool) -> (crate::coord::Key, Record) {
     let (key, record) = plan(version, &[(id("n2", 1), 1), (id("n1", 1), 3)], &[], rows);
     let Record::Plan(mut plan) = record else { unreachable!() };
+
     (plan.members[0].draining, plan.members[1].draining) = (n2_leaves, true);
     (key, Record::Plan(plan))
 }
@@ -193,6 +219,7 @@ fn a_draining_node_keeps_unassigned_partitions_while_a_silent_member_remains() {
     let members = [(id("n2", 1), 1), (id("n1", 1), 3)];
     let records = vec![lease("n2", 1, 1, LeaseState::Live), member("n2", 1, 1), plan(1, &members, &[], "n1 n1")];
     let mut harness = Harness::joined(2, records);
+
     harness.ack_after_watch("own.0");
     harness.hook(Ok(()));
     harness.ack_after_watch("own.1");
@@ -210,6 +237,7 @@ fn leaving_to_return() -> (Harness, Vec<String>) {
     harness.machine.state.timing.returns_after_leaving = Duration::from_secs(30);
     harness.feed(Input::Drain);
     harness.ack("member.n1");
+
     let actions = harness.give_up("tired");
     (harness, actions)
 }
@@ -222,11 +250,13 @@ fn is_left(action: &str, key: &str) -> bool {
 fn a_node_that_intends_to_return_retries_its_member_record_before_it_ends_its_lease() {
     let (mut harness, actions) = leaving_to_return();
     assert!(actions.len() == 2 && is_left(&actions[1], "member.n1"), "{actions:?}");
+
     for error in [no_response(), CasError::Conflict] {
         assert_eq!(harness.fail("member.n1", error), [""; 0]);
         let retried = harness.wake_at(harness.now_ms + HEARTBEAT_MS / 4);
         assert!(retried.len() == 1 && is_left(&retried[0], "member.n1"), "{retried:?}");
     }
+
     let recorded = harness.ack("member.n1");
     assert!(recorded.len() == 1 && is_left(&recorded[0], "lease.n1"), "{recorded:?}");
     assert_eq!(harness.ack("lease.n1").last().unwrap(), "finish GaveUp(\"tired\")");
@@ -237,6 +267,7 @@ fn a_member_record_that_cannot_be_written_delays_the_end_of_the_lease_by_half_a_
     let (mut harness, _) = leaving_to_return();
     let began = harness.now_ms;
     assert_eq!(harness.wake_at(began + LEASE_MS / 2 - 1), [""; 0]);
+
     let released = harness.wake_at(began + LEASE_MS / 2);
     assert!(released.len() == 1 && is_left(&released[0], "lease.n1"), "{released:?}");
 }

@@ -141,6 +141,7 @@ impl World {
         let nodes = rng.random_range(1..=5_usize);
         let partitions = PartitionCount::new(rng.random_range(1..=8)).expect("in range");
         let fault_rates = FaultRates::random(&mut rng);
+
         let mut world = Self {
             rng,
             now: 0,
@@ -161,12 +162,15 @@ impl World {
             replicates,
             committed: vec![Vec::new(); usize::from(partitions.get())],
         };
+
         for number in 1..=nodes {
             world.add_process(NodeName::new(format!("n{number}")).expect("a name"));
         }
+
         world.schedule_faults(nodes);
         world.schedule_config_changes();
         world.schedule_isolation(seed, nodes);
+
         world
     }
 
@@ -192,7 +196,9 @@ impl World {
     /// Executes the next scheduled event and checks the invariants.
     fn next_event(&mut self) -> Checked {
         let Some(Reverse(entry)) = self.queue.pop() else { return Err("nothing is due any more".to_owned()) };
+
         self.now = entry.at;
+
         match entry.due {
             WorldEvent::Wake { process, session } => self.wake(process, session)?,
             WorldEvent::Deliver { process, session, input } => self.deliver(process, session, input)?,
@@ -210,6 +216,7 @@ impl World {
             WorldEvent::Replication(step) => self.replication_step(step)?,
             WorldEvent::Fault(fault) => self.inject(fault)?,
         }
+
         self.check_invariants()
     }
 
@@ -217,6 +224,7 @@ impl World {
         while self.queue.peek().is_some_and(|Reverse(next)| next.at <= until) {
             self.next_event()?;
         }
+
         self.now = until;
         Ok(())
     }
@@ -227,12 +235,14 @@ impl World {
         let mut since = None;
         while self.now < limit {
             self.run(self.now + 100 * MS)?;
+
             match self.unsettled_reason() {
                 None if since.is_some_and(|since| self.now - since >= STAY_SETTLED_FOR) => return Ok(()),
                 None => since = since.or(Some(self.now)),
                 Some(_) => since = None,
             }
         }
+
         Err(format!(
             "not settled {} leases after the last fault: {}",
             SETTLE_WITHIN / LEASE,
@@ -262,6 +272,7 @@ fn timing_with_return_delays(seed: u64) -> Timing {
     let mut delay = || timing().lease * one_of(&mut rng, &[0, 1, 4, 12]);
     let returns_after_leaving = delay();
     let returns_after_eviction = delay();
+
     Timing { returns_after_leaving, returns_after_eviction, ..timing() }
 }
 
@@ -298,6 +309,7 @@ fn failures(run_seed: fn(u64, bool) -> (Checked, Vec<String>), first: u64, count
         let mut seeds = (first + offset..first + count).step_by(usize::try_from(threads).unwrap());
         seeds.find_map(|seed| run_seed(seed, false).0.err().map(|reason| (seed, reason)))
     };
+
     let workers: Vec<_> = (0..threads).map(|offset| std::thread::spawn(move || stripe(offset))).collect();
     workers.into_iter().filter_map(|worker| worker.join().expect("a seed panicked: see above")).collect()
 }
@@ -363,11 +375,14 @@ fn one_seed_can_be_replayed() {
         Ok(_) => run_seed_with_replicas,
         Err(_) => run_seed,
     };
+
     let (result, history) = run_seed(seed.unwrap_or(1), true);
     assert!(!history.is_empty());
+
     if seed.is_some() {
         history.iter().for_each(|line| eprintln!("{line}"));
     }
+
     let again = run_seed(seed.unwrap_or(1), true).1;
     assert_eq!(history, again, "one seed, one history");
     assert_eq!(result, Ok(()));

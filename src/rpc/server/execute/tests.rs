@@ -26,6 +26,7 @@ struct ScriptedService(Arc<Gate>);
 impl Service for ScriptedService {
     fn execute_now(&self, _: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
         response.extend_from_slice(&request.key);
+
         match request.operation.as_str() {
             "decline" => return None,
             "sleep" => return Some(ExecutedNow::Waiting(tokio::time::sleep(Duration::from_secs(1)).map(Ok).boxed())),
@@ -38,6 +39,7 @@ impl Service for ScriptedService {
             "panic" => panic!("injected"),
             _ => {}
         }
+
         Some(ExecutedNow::Finished(Ok(())))
     }
 
@@ -59,9 +61,11 @@ impl Owner {
         let clock = Arc::new(ManualClock::default());
         let responses = bus.subscribe("in.*", None, 256).await.unwrap();
         let gate = Gate::closed(clock.clone());
+
         gate.open_until(Time::from_nanos(u64::MAX));
         let incarnation = Incarnation { start: 1, id: Uuid::nil() };
         let partitions = PartitionCount::new(1).unwrap();
+
         let server = Server::new(ServerParts {
             me: NodeId { node: NodeName::new("a").unwrap(), incarnation },
             partitions,
@@ -75,6 +79,7 @@ impl Owner {
             notices: Arc::new(Notices::default()),
             observer: Arc::new(Unobserved),
         });
+
         let token = FencingToken { ring: Uuid::nil(), generation: Generation::new(1), epoch: EPOCH, incarnation };
         server.serve_partition(Grant::new(PARTITION, token, Validity::new(gate)));
         Self { server, clock, responses, scratch: CallScratch::default() }
@@ -127,11 +132,13 @@ async fn a_synchronous_call_needs_the_gate_open_before_and_after_it() {
     let mut owner = Owner::start().await;
     assert!(!owner.try_call("decline") && owner.try_call("get"));
     assert_eq!(owner.response().await, success());
+
     for (operation, expected) in [("panic", "panicked"), ("close-gate", "lease expired during execution")] {
         assert!(owner.try_call(operation));
         let (head, _) = owner.response().await;
         assert!(matches!(&head, ReplyHead::Unknown(reason) if reason.contains(expected)), "{head:?}");
     }
+
     assert!(!owner.try_call("get"));
     assert_eq!((owner.server.running.load(Ordering::Relaxed), owner.server.parts.process.tasks()), (0, 0));
 }
@@ -141,16 +148,21 @@ async fn waiting_responses_share_a_task_and_delay_a_handoff_until_their_time_lim
     let mut owner = Owner::start().await;
     assert!(owner.try_call("hang") && (0..200).all(|_| owner.try_call("sleep")));
     assert_eq!(owner.server.parts.process.tasks(), 1);
+
     owner.server.park_partition(PARTITION, EPOCH);
     assert!(!owner.try_call("get"));
+
     for _ in 0..200 {
         assert_eq!(owner.response().await, success());
     }
+
     assert_eq!(owner.server.parts.notices.next().now_or_never(), None);
     owner.clock.advance(ServerLimits::default().execution);
+
     let (head, _) = owner.response().await;
     assert!(matches!(&head, ReplyHead::Unknown(reason) if reason.contains("did not respond")), "{head:?}");
     assert_eq!(owner.server.parts.notices.next().now_or_never(), Some(vec![Notice::Idle(PARTITION, EPOCH)]));
+
     owner.server.close(Duration::from_secs(1)).await;
     assert_eq!(owner.server.parts.process.tasks(), 0);
 }
@@ -163,10 +175,12 @@ async fn waiting_responses_do_not_depend_on_the_runtime_of_the_first_caller() {
         let _entered = idle_runtime.enter();
         assert!(owner.try_call("hang"));
     }
+
     idle_runtime.shutdown_background();
     assert!(owner.try_call("sleep"));
     assert_eq!(owner.response().await, success());
     assert_eq!(owner.server.running.load(Ordering::Relaxed), 1);
+
     owner.clock.advance(ServerLimits::default().execution);
     assert!(matches!(owner.response().await.0, ReplyHead::Unknown(_)));
 }
@@ -175,11 +189,13 @@ async fn waiting_responses_do_not_depend_on_the_runtime_of_the_first_caller() {
 async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_call_that_may_be_overtaken() {
     let mut owner = Owner::start().await;
     owner.clock.advance(Duration::from_secs(3));
+
     let new = "key sent at 3s, 2s left";
     let aged = "key sent at 0ns, 2s left";
     let direct = call_head("times", EPOCH);
     let partly_aged = "key sent at 1.25s, 2s left";
     let named = DedupHead { id: RequestId::from_u128(u128::MAX), age_ms: 0 };
+
     for (head, is_retry, is_batched, expected) in [
         (direct.clone(), false, false, new),
         (call_head("times", Epoch::ZERO), false, false, aged),
@@ -194,12 +210,14 @@ async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_cal
             assert!(owner.try_queued_call(&head, Some(Time::ZERO)));
             assert_eq!(owner.response().await.1, expected);
         }
+
         let deadline = Time::ZERO + Duration::from_millis(head.remaining_ms.into());
         let mut job = Job::from_head(head, Bytes::new(), owner.server.now(), is_retry, ResponseTarget::Nobody);
         owner.server.count_delay(&mut job, Some(Time::ZERO), is_batched);
         assert_eq!(job.deadline, deadline);
         assert_eq!(owner.server.submit(job).await.try_recv().unwrap().unwrap().payload, expected);
     }
+
     owner.clock.advance(Duration::from_secs(2));
     assert!(!owner.try_queued_call(&direct, Some(Time::ZERO)));
 }

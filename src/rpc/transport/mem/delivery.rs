@@ -133,6 +133,7 @@ impl DeliveryLanes {
             state.in_flight += 1;
             state.last_due
         };
+
         let empty = LaneState { last_due: due, in_flight: 0 };
         let postponed = match lane {
             DeliveryLane::Outbound(port, subject) => {
@@ -141,12 +142,14 @@ impl DeliveryLanes {
                 if postponed.is_none() {
                     by_subject.insert(subject.to_owned(), LaneState { last_due: due, in_flight: 1 });
                 }
+
                 postponed
             }
             DeliveryLane::Inbound(id) => Some(postpone(self.inbound.entry(id).or_insert(empty))),
             DeliveryLane::Response(inbox) => Some(postpone(self.responses.entry(inbox).or_insert(empty))),
             DeliveryLane::Subscription => None,
         };
+
         postponed.unwrap_or(due)
     }
 
@@ -170,7 +173,9 @@ where
     Q: std::hash::Hash + Eq + ?Sized,
 {
     let Some(LaneState { in_flight, .. }) = lanes.get_mut(lane) else { return };
+
     *in_flight -= 1;
+
     if *in_flight == 0 {
         lanes.remove(lane);
     }
@@ -201,6 +206,7 @@ impl DeliveryQueue {
         let first = self.due.first_entry().filter(|first| first.key().0 <= now)?;
         let delivery = first.remove();
         self.lanes.dequeue(delivery.lane());
+
         Some(*delivery)
     }
 }
@@ -211,9 +217,11 @@ impl MemSwitch {
         let mut state = self.state();
         let previous_first_due = state.deliveries.first_due();
         let delay = state.random_delay(state.faults.subscribe);
+
         if delay.is_zero() {
             return state.subscriptions.register(id);
         }
+
         state.fault_counts.subscribed_late += 1;
         state.schedule(delay, PendingDelivery::Subscription { id });
         self.wake_delivery_task(state, previous_first_due);
@@ -222,12 +230,15 @@ impl MemSwitch {
     /// Sends a message from a bus to the switch, immediately or after a delay.
     pub(super) fn send(&self, from: &Arc<Port>, message: Message) {
         let mut state = self.state();
+
         if !from.outbound_open.load(Ordering::SeqCst) {
             state.fault_counts.swallowed += 1;
             return;
         }
+
         let previous_first_due = state.deliveries.first_due();
         let Some(link_delay) = state.enter(&from.link.outbound, Some(&message)) else { return };
+
         let delay = link_delay + state.random_delay(state.faults.delay) + state.random_delay(from.delay());
         if delay.is_zero() && state.deliveries.is_free(DeliveryLane::Outbound(from.number, &message.subject)) {
             state.route(from, message);
@@ -235,6 +246,7 @@ impl MemSwitch {
             let from = Arc::clone(from);
             state.schedule(delay, PendingDelivery::Switch { from, message });
         }
+
         self.wake_delivery_task(state, previous_first_due);
     }
 
@@ -243,10 +255,12 @@ impl MemSwitch {
         if state.deliveries.first_due() == previous_first_due {
             return;
         }
+
         if std::mem::replace(&mut state.deliveries.task_running, true) {
             drop(state);
             return self.shared.wake_delivery.notify_one();
         }
+
         drop(state);
         self.shared.process.spawn(run_deliveries(Arc::clone(&self.shared)));
     }
@@ -260,6 +274,7 @@ async fn run_deliveries(shared: Arc<SwitchShared>) {
             while let Some(delivery) = state.deliveries.take_due(now) {
                 state.arrive(delivery);
             }
+
             match state.deliveries.first_due() {
                 Some(due) => due,
                 None => {
@@ -269,6 +284,7 @@ async fn run_deliveries(shared: Arc<SwitchShared>) {
                 }
             }
         };
+
         tokio::select! {
             biased;
             () = tokio::time::sleep_until(next) => {}
@@ -298,11 +314,13 @@ impl SwitchState {
         let due = now() + delay;
         let lane = delivery.lane();
         self.fault_counts.delayed += u64::from(!delay.is_zero() && !matches!(lane, DeliveryLane::Subscription));
+
         if let DeliveryLane::Outbound(port, _) = lane {
             let last = self.deliveries.last_outbound_due.entry(port).or_insert(due);
             self.fault_counts.reordered += u64::from(due < *last);
             *last = due.max(*last);
         }
+
         let due = self.deliveries.lanes.enqueue(lane, due);
         self.deliveries.last_sequence += 1;
         self.deliveries.due.insert((due, self.deliveries.last_sequence), Box::new(delivery));
@@ -324,27 +342,33 @@ impl SwitchState {
     /// Routes a message that has reached the switch.
     fn route(&mut self, from: &Arc<Port>, message: Message) {
         self.subscriptions.register_all(from.number);
+
         if let Some(inbox) = inbox_of(&message.subject).filter(|inbox| self.requesters.contains_key(inbox)) {
             return self.send_to_requester(inbox, Some(message));
         }
+
         let recipients = self.subscriptions.choose(&message.subject, &self.rng);
         if recipients.is_empty() {
             if let Some(tap) = &from.tap {
                 tap.unheard(&message);
             }
+
             let belongs_to_sender =
                 |inbox: &u64| self.requesters.get(inbox).is_some_and(|(_, port)| port.number == from.number);
             if let Some(inbox) = message.reply.as_deref().and_then(inbox_of).filter(belongs_to_sender) {
                 self.send_to_requester(inbox, None);
             }
+
             return;
         }
+
         let mut message = Some(message);
         let last = recipients.len() - 1;
         for (index, recipient) in recipients.into_iter().enumerate() {
             if self.roll_loss() {
                 continue;
             }
+
             let delivery_count = if self.roll_duplicate() { 2 } else { 1 };
             for delivery_number in 1..=delivery_count {
                 // The last delivery takes the message instead of cloning it.
@@ -352,9 +376,11 @@ impl SwitchState {
                     if index == last && delivery_number == delivery_count { message.take() } else { message.clone() };
                 let Some(message) = message else { continue };
                 let Some(link_delay) = self.enter(&recipient.port.link.inbound, Some(&message)) else { continue };
+
                 let delay =
                     link_delay + self.random_delay(recipient.port.delay()) + self.random_delay(self.faults.delay_in);
                 let message = Routed { message, at: now() };
+
                 if delay.is_zero() && self.deliveries.is_free(DeliveryLane::Inbound(recipient.id)) {
                     self.deliver(&recipient, message);
                 } else {
@@ -389,8 +415,10 @@ impl SwitchState {
         if self.roll_loss() {
             return;
         }
+
         let Some(port) = self.requesters.get(&inbox).map(|(_, port)| Arc::clone(port)) else { return };
         let Some(link_delay) = self.enter(&port.link.inbound, response.as_ref()) else { return };
+
         let delay = link_delay + self.random_delay(port.delay()) + self.random_delay(self.faults.delay_in);
         if delay.is_zero() {
             self.complete_request(inbox, response);

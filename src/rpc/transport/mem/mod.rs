@@ -138,6 +138,7 @@ impl MemSwitch {
             fault_counts: BusFaultCounts::default(),
             rng: RandomSource::seeded(seed),
         };
+
         let wake_delivery = tokio::sync::Notify::new();
         Self { shared: Arc::new(SwitchShared { state: Mutex::new(state), wake_delivery, process }) }
     }
@@ -171,6 +172,7 @@ impl MemSwitch {
             pending: AtomicU64::new(0),
             tap,
         };
+
         MemBus { switch: self.clone(), port: Arc::new(port) }
     }
 
@@ -252,13 +254,16 @@ impl MemBus {
         if !self.is_connected() {
             return Err(BusError::Disconnected);
         }
+
         if !pattern::is_publishable(subject) {
             return Err(BusError::Client(format!("invalid subject '{subject}'")));
         }
+
         // Each header line adds four bytes: ": " and CRLF.
         let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len() + 4).sum();
         let size = payload.len() + header_bytes;
         let limit = MAX_PAYLOAD;
+
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 
@@ -266,6 +271,7 @@ impl MemBus {
         if let Some(tap) = &self.port.tap {
             tap.published(&message);
         }
+
         self.switch.send(&self.port, message);
     }
 }
@@ -274,6 +280,7 @@ impl MemBus {
 impl Bus for MemBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
         self.check(&message.subject, &message.headers, &message.payload)?;
+
         // As with a real server, "no responders" is reported only to a requester on the same connection.
         self.send_to_switch(message);
         Ok(())
@@ -291,13 +298,16 @@ impl Bus for MemBus {
         let inbox = {
             let mut state = self.switch.state();
             state.last_inbox += 1;
+
             let inbox = state.last_inbox;
             state.requesters.insert(inbox, (tx, Arc::clone(&self.port)));
             inbox
         };
+
         let _inbox_guard = InboxGuard::new(self.clone(), inbox);
         let reply = [INBOX_PREFIX, &inbox.to_string()].concat();
         self.send_to_switch(Message { subject: subject.to_owned(), reply: Some(reply), headers, payload });
+
         match tokio::time::timeout(timeout, rx).await {
             Ok(Ok(Some(response))) => Ok(response),
             Ok(Ok(None)) => Err(RequestError::NoResponders(subject.to_owned())),
@@ -309,9 +319,11 @@ impl Bus for MemBus {
         if !pattern::is_pattern(subject) {
             return Err(BusError::Client(format!("invalid subject '{subject}'")));
         }
+
         let (sender, messages) = mpsc::channel(capacity.max(1));
         let id = self.switch.state().subscriptions.add(subject, queue, sender, &self.port);
         self.switch.register_subscription(id);
+
         Ok(Box::new(MemSubscription { messages, last_routed_at: None, id, switch: self.switch.clone() }))
     }
 

@@ -4,6 +4,7 @@
 /// runs for every message.
 pub(super) fn is_publishable(subject: &str) -> bool {
     let bytes = subject.as_bytes();
+
     // The previous byte, and whether it is the only byte of its token so far.
     let mut previous = b'.';
     let mut is_single_byte = false;
@@ -13,9 +14,11 @@ pub(super) fn is_publishable(subject: &str) -> bool {
             b'.' if previous == b'.' || is_single_byte && matches!(previous, b'*' | b'>') => return false,
             _ => {}
         }
+
         is_single_byte = previous == b'.';
         previous = *byte;
     }
+
     previous != b'.'
         && !(is_single_byte && matches!(previous, b'*' | b'>'))
         && (subject.is_ascii() || !subject.contains(char::is_whitespace))
@@ -29,6 +32,7 @@ pub(super) fn is_pattern(subject: &str) -> bool {
             return false;
         }
     }
+
     !subject.contains(char::is_whitespace)
 }
 
@@ -47,9 +51,11 @@ pub(super) fn matches(pattern: &str, subject: &str) -> bool {
     if pattern == subject {
         return true;
     }
+
     if !pattern.ends_with('>') && !pattern.contains('*') {
         return false;
     }
+
     let mut subject = subject.split('.');
     for token in pattern.split('.') {
         match (token, subject.next()) {
@@ -59,6 +65,7 @@ pub(super) fn matches(pattern: &str, subject: &str) -> bool {
             _ => return false,
         }
     }
+
     subject.next().is_none()
 }
 
@@ -71,6 +78,7 @@ mod tests {
         for (pattern, subject) in [("a.b", "a.b"), ("a.*", "a.b"), ("*.*", "a.b"), ("a.>", "a.b.c"), (">", "a")] {
             assert!(matches(pattern, subject), "{pattern} {subject}");
         }
+
         for (pattern, subject) in [("a.b", "a"), ("a", "a.b"), ("a.*", "a.b.c"), ("a.*", "a"), ("a.>", "a")] {
             assert!(!matches(pattern, subject), "{pattern} {subject}");
         }
@@ -81,10 +89,13 @@ mod tests {
         for bad in ["", "a..b", ".a", "a b", "a\u{b}b", "ä\u{2003}b", "a.>.b"] {
             assert!(!is_pattern(bad), "{bad}");
         }
+
         assert!(is_pattern("a.*.>"));
+
         for good in ["a", "a.b", "a.**", "a*.b", ">a.b"] {
             assert!(is_publishable(good), "{good}");
         }
+
         for bad in ["", "a..b", ".a", "a.", "a b", "a\u{b}b", "ä\u{2003}b", "a.*", "*.a", ">", "a.>.b"] {
             assert!(!is_publishable(bad), "{bad}");
         }

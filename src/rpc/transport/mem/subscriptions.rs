@@ -63,8 +63,10 @@ fn literal_prefix(pattern: &str) -> &str {
         if token == "*" || token == ">" {
             return pattern[..end].trim_end_matches('.');
         }
+
         end += token.len() + 1;
     }
+
     pattern
 }
 
@@ -86,12 +88,14 @@ impl SubscriptionTable {
         let id = self.next_id();
         self.unregistered.entry(port.number).or_default().push(id);
         self.by_prefix.entry(literal_prefix(pattern).to_owned()).or_default().push(id);
+
         let pattern = pattern.to_owned();
         let queue = queue.map(str::to_owned);
         let port = Arc::clone(port);
         let registered = AtomicBool::new(false);
         let ended = AtomicBool::new(false);
         let subscriber = Subscriber { id, pattern, queue, sender, port, registered, ended };
+
         self.subscribers.insert(id, Arc::new(subscriber));
         id
     }
@@ -99,10 +103,12 @@ impl SubscriptionTable {
     /// Marks a subscription as having reached the switch.
     pub(super) fn register(&mut self, id: u64) {
         let Some(subscriber) = self.subscribers.get(&id) else { return };
+
         subscriber.registered.store(true, Relaxed);
         let port = subscriber.port.number;
         if let Some(ids) = self.unregistered.get_mut(&port) {
             ids.retain(|other| *other != id);
+
             if ids.is_empty() {
                 self.unregistered.remove(&port);
             }
@@ -114,6 +120,7 @@ impl SubscriptionTable {
         if self.unregistered.is_empty() {
             return;
         }
+
         for id in self.unregistered.remove(&port).unwrap_or_default() {
             if let Some(subscriber) = self.subscribers.get(&id) {
                 subscriber.registered.store(true, Relaxed);
@@ -126,12 +133,15 @@ impl SubscriptionTable {
         // Takes the ID out of `unregistered`, if it is still there.
         self.register(id);
         let Some(subscriber) = self.subscribers.remove(&id) else { return };
+
         subscriber.ended.store(true, Relaxed);
+
         // The cache holds a sender, and the stream ends only once all senders are dropped.
         self.match_cache.clear();
         let prefix = literal_prefix(&subscriber.pattern);
         if let Some(ids) = self.by_prefix.get_mut(prefix) {
             ids.retain(|other| *other != id);
+
             if ids.is_empty() {
                 self.by_prefix.remove(prefix);
             }
@@ -144,17 +154,22 @@ impl SubscriptionTable {
             if self.match_cache.len() >= MATCH_CACHE_MAX {
                 self.match_cache.clear();
             }
+
             self.match_cache.insert(subject.to_owned(), self.find(subject));
         }
+
         let Some(found) = self.match_cache.get(subject) else { return Vec::new() };
+
         let reachable = |member: &'_ &Arc<Subscriber>| member.is_reachable();
         let mut chosen: Vec<_> = found.ungrouped.iter().filter(reachable).cloned().collect();
         for queue in &found.queue_groups {
             let last = queue.iter().filter(reachable).count().checked_sub(1);
             let pick = last.map(|last| rng.up_to(u64::try_from(last).unwrap_or(u64::MAX)));
             let pick = pick.and_then(|pick| queue.iter().filter(reachable).nth(usize::try_from(pick).unwrap_or(0)));
+
             chosen.extend(pick.cloned());
         }
+
         chosen
     }
 
@@ -166,12 +181,14 @@ impl SubscriptionTable {
         let candidates = ids.filter_map(|id| self.subscribers.get(id));
         let mut matching: Vec<_> =
             candidates.filter(|subscriber| pattern::matches(&subscriber.pattern, subject)).collect();
+
         matching.sort_unstable_by_key(|subscriber| subscriber.id);
         let mut found = SubjectMatches::default();
         for subscriber in matching {
             let is_same_group = |queue: &&mut Vec<Arc<Subscriber>>| {
                 queue.first().is_some_and(|member| member.queue == subscriber.queue)
             };
+
             if subscriber.queue.is_none() {
                 found.ungrouped.push(Arc::clone(subscriber));
             } else if let Some(queue) = found.queue_groups.iter_mut().find(is_same_group) {
@@ -180,6 +197,7 @@ impl SubscriptionTable {
                 found.queue_groups.push(vec![Arc::clone(subscriber)]);
             }
         }
+
         found
     }
 }

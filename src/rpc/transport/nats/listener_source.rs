@@ -43,11 +43,13 @@ impl ListenerSource {
         let is_queue_member = interest.queue.is_some();
         let fallback = if is_listener_rejected { Some(interest.subscribe().await?) } else { None };
         let state = (rejected, is_listener_rejected, interest);
+
         let changes = stream::unfold(state, |(mut rejected, was_rejected, interest)| async move {
             rejected.wait_for(|is_rejected| *is_rejected != was_rejected).await.map(drop).ok()?;
             let fallback = if was_rejected { None } else { Some(until_ok(|| interest.subscribe()).await) };
             Some((fallback, (rejected, !was_rejected, interest)))
         });
+
         let subscription = Some(subscription);
         let changes = changes.chain(stream::pending()).boxed();
         Ok(Self {
@@ -63,6 +65,7 @@ impl ListenerSource {
 
     fn on_change(&mut self, fallback: Option<Subscription>) {
         self.is_listener_rejected = fallback.is_some();
+
         match (fallback, &mut self.fallback) {
             // The listener's subscription would never receive its last messages.
             (Some(_), _) if self.is_ending => self.subscription = None,
@@ -85,12 +88,15 @@ impl Source for ListenerSource {
 
     fn let_go(&mut self, extra_messages: u64) {
         self.is_ending = true;
+
         if self.is_listener_rejected {
             self.subscription = None;
         }
+
         if let Some(subscription) = &self.subscription {
             subscription.end_after(extra_messages);
         }
+
         if let Some(fallback) = &mut self.fallback {
             fallback.let_go(extra_messages);
         }
@@ -110,6 +116,7 @@ impl Stream for ListenerSource {
                 Some(Poll::Ready(None)) => self.fallback = None,
                 Some(Poll::Pending) | None => {}
             }
+
             match self.subscription.as_mut().map(|subscription| subscription.poll_next(cx)) {
                 Some(Poll::Ready(Some(raw))) => {
                     self.is_from_fallback = false;
@@ -118,9 +125,11 @@ impl Stream for ListenerSource {
                 Some(Poll::Ready(None)) => self.subscription = None,
                 Some(Poll::Pending) | None => {}
             }
+
             if self.subscription.is_none() && self.fallback.is_none() {
                 return Poll::Ready(None);
             }
+
             let Some(fallback) = ready!(self.changes.poll_next_unpin(cx)) else { return Poll::Pending };
             self.on_change(fallback);
         }
@@ -131,10 +140,12 @@ impl Stream for ListenerSource {
 fn decode(RawMessage { subject, reply, headers, payload }: RawMessage) -> Message {
     let mut problem = None;
     let subject = decode_text(&subject, "subject", &mut problem);
+
     // A lossily decoded reply subject would reach no client, or the wrong one.
     let reply = reply.and_then(|reply| String::from_utf8(reply.into()).ok());
     let reply = reply.filter(|reply| reply_subject::is_allowed(&subject, reply));
     let mut headers = read_headers(&headers, &mut problem);
+
     headers.extend(problem.map(|problem| (UNREADABLE_HEADER.to_owned(), problem)));
     Message { subject, reply, headers, payload }
 }

@@ -88,6 +88,7 @@ impl NatsBus {
         if !self.connection.is_connected() {
             return Err(BusError::Disconnected);
         }
+
         let size = message_size(headers, payload);
         let limit = self.connection.max_payload();
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
@@ -113,6 +114,7 @@ impl NatsBus {
             ..COUNTED_PAYLOAD_MIN_BYTES => payload,
             bytes => AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes).attach(payload),
         };
+
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
         self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))
     }
@@ -127,13 +129,16 @@ impl NatsBus {
         payload: Bytes,
     ) -> Result<Message, BusError> {
         let (&BusError::TooLarge { limit, .. }, Some(subject)) = (&error, subject) else { return Err(error) };
+
         let limit = limit.saturating_sub(message_size(&headers, &Bytes::new()));
         let mut parts = split_into_parts(&payload, limit).unwrap_or_default();
         let last = parts.pop().ok_or(error)?;
+
         for payload in parts {
             self.publish_single(Message { subject: subject.clone(), reply: None, headers: headers.clone(), payload })
                 .await?;
         }
+
         Ok(Message { subject, reply: None, headers, payload: last })
     }
 
@@ -154,6 +159,7 @@ impl ProbedBus for NatsBus {
             // If the server is down, the round trip below reports it.
             listener.flush(LISTENER_FLUSH_WAIT).await;
         }
+
         self.connection.inbox().round_trip(FLUSH_TIMEOUT).await.map_err(|error| self.to_bus_error(error))
     }
 }
@@ -170,6 +176,7 @@ fn message_size(headers: &Headers, payload: &Bytes) -> usize {
     if headers.is_empty() {
         return payload.len();
     }
+
     let lines: usize = headers.iter().map(|(name, value)| name.len() + value.len() + ": \r\n".len()).sum();
     "NATS/1.0\r\n\r\n".len() + lines + payload.len()
 }
@@ -179,13 +186,16 @@ fn header_map(headers: &Headers) -> Result<Option<HeaderMap>, BusError> {
     if headers.is_empty() {
         return Ok(None);
     }
+
     let mut map = HeaderMap::new();
     for (name, value) in headers {
         let invalid = |part: &str| BusError::Client(format!("header '{name}' has {part} that cannot be sent"));
         let header = name.parse::<async_nats::HeaderName>().map_err(|_| invalid("a name"))?;
         let value = value.parse::<async_nats::HeaderValue>().map_err(|_| invalid("a value"))?;
+
         map.append(header, value);
     }
+
     Ok(Some(map))
 }
 
@@ -200,6 +210,7 @@ fn from_nats(message: async_nats::Message) -> Message {
         let pairs = map.iter().flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
         pairs.map(|(name, value)| (name.to_string(), value.to_string())).collect()
     });
+
     Message {
         subject: message.subject.as_str().to_owned(),
         reply: message.reply.map(|reply| reply.as_str().to_owned()),
@@ -241,16 +252,19 @@ impl QueuedRequest for NatsQueuedRequest {
 impl Bus for NatsBus {
     async fn publish(&self, message: Message) -> Result<(), BusError> {
         let is_bare = message.reply.is_none() && (message.headers.is_empty() || has_only_marks(&message.headers));
+
         if let Err(error) = self.check_sendable(&message.headers, &message.payload) {
             let subject = subject_of_response_parts(&message.subject).filter(|_| is_bare);
             let last = Box::pin(self.send_leading_parts(error, subject, message.headers, message.payload)).await?;
             return Box::pin(self.publish_single(last)).await;
         }
+
         if is_bare && self.bundler().queue_response(&message.subject, &message.payload) {
             // Yield occasionally, so that a long run of responses is sent as it is produced.
             tokio::task::coop::consume_budget().await;
             return Ok(());
         }
+
         Box::pin(self.publish_single(message)).await
     }
 
@@ -266,13 +280,16 @@ impl Bus for NatsBus {
             let last = Box::pin(self.send_leading_parts(error, subject, Headers::new(), payload)).await?;
             return self.request(&last.subject, headers, last.payload, timeout).await;
         }
+
         let is_replication = subject::last_token(subject) == subject::Intent::Copy.token();
         let _memory = is_replication.then(|| AdmissionBudget::process().charge_replication(payload.len()));
         let inbox = self.connection.inbox();
+
         let response = match header_map(&headers)? {
             None if subject::takes_bundles(subject) => inbox.request_node(subject, payload, timeout).await,
             map => Box::pin(inbox.request(ExpectedResponder::Subscriber, subject.into(), map, payload, timeout)).await,
         };
+
         response.map(from_nats).map_err(|error| request_error(error, subject, timeout))
     }
 
@@ -292,12 +309,15 @@ impl Bus for NatsBus {
 
     async fn listen(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
         let Some(listener) = &self.listener else { return self.subscribe(subject, queue, capacity).await };
+
         let subscription = listener.subscribe(subject, queue, capacity);
+
         // Do not wait out the round trip on a slow link: a message sent later on another connection is unlikely to
         // overtake the subscription. Wait longer for a listener that is still connecting.
         if !listener.flush(LISTENER_FLUSH_WAIT).await && !listener.is_connected() {
             listener.flush(SEND_TIMEOUT).await;
         }
+
         let interest = self.interest(subject, queue, capacity);
         Ok(Box::new(ListenerSource::open(subscription, listener.rejected(), interest).await?))
     }
@@ -378,6 +398,7 @@ mod tests {
     fn headers_count_against_the_limit_and_their_absence_costs_nothing() {
         let payload = Bytes::from_static(b"12345");
         assert_eq!(message_size(&Vec::new(), &payload), 5);
+
         let headers = vec![("A".to_owned(), "b".to_owned())];
         assert_eq!(message_size(&headers, &payload), "NATS/1.0\r\nA: b\r\n\r\n12345".len());
         assert_eq!(header_map(&Vec::new()), Ok(None));

@@ -49,14 +49,17 @@ impl Stream for JoiningSource {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
         while let Some(message) = ready!(self.messages.poll_next_unpin(cx)) {
             let whole_subject = message.subject.strip_suffix(SUFFIX);
+
             // The last token of a relay subject is base64, which may also end with the suffix.
             let Some(subject) = whole_subject.filter(|subject| subject_of_parts(subject).is_some()) else {
                 return Poll::Ready(Some(message));
             };
+
             if let Some(payload) = self.reassembly.add(subject, message.payload.clone()) {
                 return Poll::Ready(Some(Message { subject: subject.to_owned(), payload, ..message }));
             }
         }
+
         Poll::Ready(None)
     }
 }

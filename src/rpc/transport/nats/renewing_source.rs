@@ -32,6 +32,7 @@ impl Interest {
             let messages = until_ok(|| interest.subscribe_once()).await;
             Some((messages, (requests, interest)))
         });
+
         let replacements = replacements.chain(stream::pending()).boxed();
         Ok(Box::new(RenewingSource { messages, replacements, keeps_bundles: false }))
     }
@@ -50,6 +51,7 @@ where
         if let Ok(messages) = subscribe().await {
             return messages;
         }
+
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -86,8 +88,11 @@ impl Stream for RenewingSource {
             if let Poll::Ready(message) = self.messages.poll_next_unpin(cx) {
                 return Poll::Ready(message);
             }
+
             let Some(replacement) = ready!(self.replacements.poll_next_unpin(cx)) else { return Poll::Pending };
+
             self.messages = replacement;
+
             if self.keeps_bundles {
                 self.messages.keep_bundles();
             }

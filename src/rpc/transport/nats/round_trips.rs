@@ -76,6 +76,7 @@ impl RoundTripWatch {
         while let Poll::Ready(Some(started_at)) = self.starts.poll_next_unpin(cx) {
             self.latest = started_at;
         }
+
         self.latest
     }
 }

@@ -41,14 +41,17 @@ pub(super) async fn open(
         subject: subject.into(),
         queue: queue.map(str::to_owned),
     };
+
     let sent_after = BootClock.now();
     let (subscriber, connects) = spec.subscribe().await?;
     let bundler = subject::is_single_node_pattern(subject).then(|| bus.bundler().clone());
+
     let senders = match queue {
         Some(subject::QUEUE) => Senders::PlainClients,
         _ if bundler.is_some() => Senders::NodesAndRouters,
         _ => Senders::Other,
     };
+
     let dropped = Arc::clone(&bus.dropped);
     let unread = UnreadBuffer {
         messages: VecDeque::new(),
@@ -59,6 +62,7 @@ pub(super) async fn open(
         keeps_bundles: false,
         sent_after,
     };
+
     let round_trips = matches!(senders, Senders::PlainClients).then(|| bus.round_trips.watch(&bus.connection));
     let link_changed = next_link_change(bus.connection.connected());
     Ok(Box::new(BoundedSubscription {
@@ -89,6 +93,7 @@ impl SubscriptionSpec {
         let connects = self.connects();
         let client = &self.client;
         let subject = self.subject.clone();
+
         let subscribe = async {
             match &self.queue {
                 Some(queue) => client.queue_subscribe(subject, queue.clone()).await,
@@ -96,6 +101,7 @@ impl SubscriptionSpec {
             }
             .map_err(|error| BusError::Client(error.to_string()))
         };
+
         let subscriber = tokio::time::timeout(SEND_TIMEOUT, subscribe).await.unwrap_or(Err(BusError::Disconnected))?;
         Ok((subscriber, connects))
     }
@@ -116,6 +122,7 @@ fn next_link_change(mut connected: watch::Receiver<bool>) -> BoxFuture<'static, 
         if connected.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
+
         connected
     })
 }
@@ -158,20 +165,25 @@ impl BoundedSubscription {
         if matches!(self.unsubscribe_state, UnsubscribeState::Requested) {
             return;
         }
+
         if self.resubscribing.is_none() && self.is_outdated() {
             let spec = self.spec.clone();
             self.resubscribing = Some(Box::pin(async move { spec.subscribe().await }));
         }
+
         let Some(Poll::Ready(result)) =
             self.resubscribing.as_mut().map(|resubscribing| resubscribing.as_mut().poll(cx))
         else {
             return;
         };
+
         self.resubscribing = None;
+
         // A failure means that the connection is down again; the next reconnect retries.
         if let Ok((new_subscriber, connects)) = result {
             let mut old = std::mem::replace(&mut self.subscriber, new_subscriber);
             (self.connects, self.received) = (connects, 0);
+
             // Sent directly after the new subscription. If the client's queue is full, dropping `old` unsubscribes too.
             let _ = unconstrained(old.unsubscribe()).now_or_never();
             drain_all_ready(&mut old, cx, |message| self.unread.add(message));
@@ -189,16 +201,19 @@ impl BoundedSubscription {
     fn advance_unsubscribe(&mut self, cx: &mut Context<'_>) {
         self.resubscribe_if_outdated(cx);
         let UnsubscribeState::After(extra_messages) = self.unsubscribe_state else { return };
+
         // A command issued while disconnected would reach the server after the reconnect has reset its count.
         if !self.spec.is_connected() || self.resubscribing.is_some() || self.is_outdated() {
             return;
         }
+
         let unread = &mut self.unread;
         let received = &mut self.received;
         drain_all_ready(&mut self.subscriber, cx, |message| {
             *received += 1;
             unread.add(message);
         });
+
         if unconstrained(self.subscriber.unsubscribe_after(self.received + extra_messages)).now_or_never().is_some() {
             self.unsubscribe_state = UnsubscribeState::Requested;
         }
@@ -268,17 +283,21 @@ impl Senders {
             }
             Self::Other => return (message, None),
         }
+
         let subject_bytes = message.subject.len() + message.reply.as_ref().map_or(0, String::len);
         let header_bytes: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
         let admitted = AdmissionBudget::process().admit_message(subject_bytes, header_bytes + message.payload.len());
+
         let permit = admitted.unwrap_or_else(|permit| {
             message.headers = vec![(OVERLOADED_HEADER.to_owned(), "1".to_owned())];
             message.payload = match self {
                 Self::NodesAndRouters => head_only(&message.payload),
                 Self::PlainClients | Self::Other => Bytes::new(),
             };
+
             permit
         });
+
         (message, Some(permit))
     }
 }
@@ -309,6 +328,7 @@ impl UnreadBuffer {
         if !self.keeps_bundles || !is_call || self.messages.len() >= self.capacity {
             return None;
         }
+
         RequestBundle::parse(message.reply.as_ref()?, &message.payload)?;
         AdmissionBudget::process().try_reserve(BudgetShare::Incoming, QUEUED_BUNDLE_BYTES + message.payload.len())
     }
@@ -364,13 +384,16 @@ impl Stream for BoundedSubscription {
         loop {
             this.advance_unsubscribe(cx);
             let ended = this.buffer_ready(cx);
+
             if let Some((message, _permit, sent_after)) = this.unread.messages.pop_front() {
                 this.last_sent_after = sent_after;
                 return Poll::Ready(Some(message));
             }
+
             if ended {
                 return Poll::Ready(None);
             }
+
             // Wakes an idle reader on reconnect, then loops to renew the subscription and poll the new one.
             match this.link_changed.as_mut().poll(cx) {
                 Poll::Ready(connected) => this.link_changed = next_link_change(connected),

@@ -51,13 +51,16 @@ impl From<tokio_postgres::Error> for TransactionError {
     /// statement. A missing privilege counts as permanent.
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(db_error) = error.as_db_error() else { return Self::Failed(failed(&error)) };
+
         let number = db_error.hint().and_then(|hint| hint.strip_prefix(ROW_HINT)?.parse::<usize>().ok());
         let code = db_error.code();
         let reason = describe_error(&error);
+
         // SQLSTATE classes: connection, transaction state, rollback, syntax or access rule, resources, object state,
         // operator intervention, system error, internal error.
         let is_transient =
             ["08", "25", "40", "42", "53", "55", "57", "58", "XX"].iter().any(|class| code.code().starts_with(class));
+
         // A `statement_timeout` can end the wait for a lock before `ROW_LOCK_TIMEOUT` does.
         let is_blocked = [SqlState::LOCK_NOT_AVAILABLE, SqlState::QUERY_CANCELED].contains(code);
         match number {
@@ -99,17 +102,21 @@ pub(super) async fn try_write(
             None => Some("delete".to_owned()),
         });
     }
+
     let keys = array(rows.iter().map(|row| Some(BASE64_STANDARD.encode(&row.key))));
     let guards = array(fence.guards(last_version).into_iter().map(|(statement, parameters)| {
         Some(substitute(statement, &parameters.iter().map(|text| literal(text)).collect::<Vec<_>>()))
     }));
+
     let send_rows = format!(
         "SELECT set_config('nats_ring.guards', $1, true) IS NULL, set_config('nats_ring.keys', $2, true) IS NULL, \
          set_config('nats_ring.values', $3, true) IS NULL, {LIMIT_BLOCKED_SEND}"
     );
+
     client.batch_execute(BEGIN).await?;
     query(client, &send_rows, &[&guards, &keys, &array(values.into_iter())]).await?;
     client.batch_execute(&format!("DO {}; COMMIT", literal(&block(fence, statements, &columns)))).await?;
+
     Ok(())
 }
 
@@ -153,6 +160,7 @@ impl Columns {
             "text" | "character varying" => self.is_json_configured,
             _ => false,
         };
+
         Ok(Some(match value {
             ColumnValue::Json(json) if !holds_json && json.trim() == "null" => return Ok(None),
             value if self.value_type == "bytea" => value.into_bytes(),
@@ -188,14 +196,17 @@ fn block(fence: &StoreFence<'_>, RowStatements { table, key, value, .. }: &RowSt
         "sequence_steps_max" => SEQUENCE_STEPS_MAX.to_string(),
         unknown => format!("{{{unknown}}}"),
     };
+
     let mut block = String::new();
     for line in include_str!("write_batch.sql").lines().map(str::trim).filter(|line| !line.starts_with("--")) {
         // One pass, because the names that are filled in may contain braces themselves.
         for (index, part) in line.split(['{', '}']).enumerate() {
             block.push_str(&if index % 2 == 0 { part.to_owned() } else { fill(part) });
         }
+
         block.push('\n');
     }
+
     block
 }
 
@@ -210,6 +221,7 @@ fn substitute(statement: &str, expressions: &[String]) -> String {
         text.push_str(expression.map_or("$", String::as_str));
         text.push_str(rest);
     }
+
     text
 }
 

@@ -37,6 +37,7 @@ impl Deref for ConnectionGuard {
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let (Some(client), Ok(runtime)) = (self.client.take(), tokio::runtime::Handle::try_current()) else { return };
+
         let client = Object::take(client);
         let tls = self.tls.clone();
         runtime.spawn(async move {

@@ -36,6 +36,7 @@ fn is_configuration_error(error: &tokio_postgres::Error) -> bool {
     if let Some(db_error) = error.as_db_error() {
         return is_permanent(db_error);
     }
+
     match error.source().and_then(|cause| cause.downcast_ref::<std::io::Error>()) {
         // A certificate that either side rejects, as opposed to a connection that breaks.
         Some(io_error) if io_error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>()) => true,
@@ -54,6 +55,7 @@ fn is_permanent(error: &DbError) -> bool {
         return error.routine() == Some("exec_bind_message")
             || POOLER_REJECTIONS.iter().any(|part| error.message().contains(part));
     }
+
     // SQLSTATE classes: syntax or access rule, authorisation, unknown database, unknown schema, invalid data.
     ["42", "28", "3D", "3F", "22"].iter().any(|class| error.code().code().starts_with(class))
 }
@@ -66,6 +68,7 @@ pub(super) fn describe_error(error: &(dyn Error + 'static)) -> String {
         let detail = detail.map_or(String::new(), |detail| format!(" ({detail})"));
         return format!("{}{detail}", db_error.message()).replace('\n', " ");
     }
+
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -73,7 +76,9 @@ pub(super) fn describe_error(error: &(dyn Error + 'static)) -> String {
         if !text.contains(&cause_text) {
             text = format!("{text}: {cause_text}");
         }
+
         cause = error.source();
     }
+
     text
 }

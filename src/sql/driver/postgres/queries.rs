@@ -56,11 +56,13 @@ impl Postgres {
         if config.get_application_name().is_none() {
             config.application_name("nats-ring");
         }
+
         config.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(UNRESPONSIVE_TIMEOUT);
         config
             .keepalives_idle(UNRESPONSIVE_TIMEOUT / 3)
             .keepalives_interval(UNRESPONSIVE_TIMEOUT / 3)
             .keepalives_retries(3);
+
         let tls = MakeRustlsConnect::new(tls.config()?);
         let manager = Manager::new(config.clone(), tls.clone());
         let pool = Pool::builder(manager)
@@ -70,6 +72,7 @@ impl Postgres {
             .wait_timeout(Some(CONNECT_TIMEOUT))
             .create_timeout(Some(CONNECT_TIMEOUT))
             .build();
+
         pool.map(|pool| Self { pool, config, tls, has_tables: AtomicBool::new(false) })
             .map_err(|error| error.to_string())
     }
@@ -81,6 +84,7 @@ impl Postgres {
         let (client, mut connection) =
             connected.map_err(|_| "the connection timed out")?.map_err(|error| describe_error(&error))?;
         let (sender, receiver) = mpsc::channel(NOTIFICATIONS_MAX);
+
         tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
                 if let AsyncMessage::Notification(notification) = message
@@ -90,10 +94,13 @@ impl Postgres {
                 }
             }
         });
+
         let quoted = channel.replace('"', "\"\"");
         let listen = format!("LISTEN \"{quoted}\"");
         let listening = tokio::time::timeout(CONNECT_TIMEOUT, client.batch_execute(&listen)).await;
+
         listening.map_err(|_| "the server did not respond to LISTEN")?.map_err(|error| describe_error(&error))?;
+
         // The stream holds the client, because dropping it would close the connection.
         Ok(futures::stream::unfold((receiver, client), |(mut receiver, client)| async move {
             receiver.recv().await.map(|notification| (notification, (receiver, client)))
@@ -105,6 +112,7 @@ impl Postgres {
     pub(in crate::sql) async fn find(&self, sql: &str, keys: &[String]) -> Result<Vec<Option<ColumnValue>>, BoxError> {
         let sql = format!("SELECT *, {LIMIT_BLOCKED_SEND} FROM ({sql}) found");
         let client = self.acquire().await.map_err(|error| describe_error(&error))?;
+
         // Wait for every query even after an error, so that the connection is idle when it returns to the pool.
         let found = join_all(keys.iter().map(|key| find_one(&client, &sql, key))).await;
         client.release();
@@ -116,6 +124,7 @@ impl Postgres {
         let client = self.acquire().await.map_err(|error| to_check_error(&error))?;
         let checked = client.query_typed(&without_rows(sql), &[(&None::<AsText<'_>>, Type::UNKNOWN)]).await;
         client.release();
+
         checked.map(|_| ()).map_err(|error| to_check_error(&error))
     }
 
@@ -127,6 +136,7 @@ impl Postgres {
             client.batch_execute(&batch::check(statements)).await.map_err(|error| to_check_error(&error))
         }
         .await;
+
         client.release();
         checked
     }
@@ -136,9 +146,11 @@ impl Postgres {
         let client = self.acquire().await.map_err(|error| to_check_error(&error))?;
         let standby = query(&client, "SELECT 1 WHERE pg_is_in_recovery()", &[]).await;
         client.release();
+
         if standby.map_err(|error| to_check_error(&error))?.is_empty() {
             return Ok(());
         }
+
         Err(CheckError::Wrong("a standby delivers no notifications; connect to the primary to use notify".to_owned()))
     }
 
@@ -156,6 +168,7 @@ impl Postgres {
             raise_fence(&client, fence).await
         }
         .await;
+
         client.release();
         begun
     }
@@ -165,6 +178,7 @@ impl Postgres {
         if self.has_tables.load(Ordering::Relaxed) {
             return Ok(());
         }
+
         create_tables(client).await.map_err(|error| match to_check_error(&error) {
             CheckError::Wrong(cause) => CheckError::Wrong(format!(
                 "{cause}; allow the database user to create these tables, or create them yourself: {}; {}",
@@ -173,6 +187,7 @@ impl Postgres {
             )),
             away @ CheckError::Away(_) => away,
         })?;
+
         self.has_tables.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -194,10 +209,12 @@ impl Postgres {
         let written = loop {
             let written = batch::try_write(&client, fence, statements, is_json_configured, &rows, last_version).await;
             let Err(cause) = written else { break Ok(()) };
+
             if let Err(error) = client.batch_execute("ROLLBACK").await {
                 // The guard closes the connection, whose state is unknown.
                 return Err(if let TransactionError::Failed(cause) = cause { cause } else { failed(&error) });
             }
+
             match cause {
                 TransactionError::Conflict(_) if retries.next().is_some() => {}
                 TransactionError::Conflict(reason) => break Err(WriteError::Failed(reason.into())),
@@ -214,6 +231,7 @@ impl Postgres {
                 TransactionError::Failed(error) => break Err(error),
             }
         };
+
         client.release();
         written
     }
@@ -226,7 +244,9 @@ impl Postgres {
         let parameters: Vec<(&(dyn ToSql + Sync), Type)> =
             texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
         let recorded = client.execute_typed(statements::RECORD_REJECTED, &parameters).await;
+
         client.release();
+
         match recorded {
             Ok(_) => Ok(true),
             Err(error) if error.code() == Some(&SqlState::UNTRANSLATABLE_CHARACTER) => Ok(false),
@@ -237,6 +257,7 @@ impl Postgres {
     pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RejectedWrite>, WriteError> {
         let client = self.acquire_unguarded().await?;
         self.ensure_tables(&client).await.map_err(|error| failed(&error))?;
+
         let rows = query(&client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
         let row = |row: &Row| {
             let listed = RefusedRow {
@@ -245,8 +266,10 @@ impl Postgres {
                 reason: row.try_get(2)?,
                 at: row.try_get(3)?,
             };
+
             Ok(RejectedWrite { row: listed, version: row.try_get(4)? })
         };
+
         rows.iter().map(row).collect::<Result<_, _>>().map_err(|error: tokio_postgres::Error| failed(&error))
     }
 
@@ -262,6 +285,7 @@ impl Postgres {
             SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
         };
+
         Ok(rows.iter().filter_map(first).collect())
     }
 
@@ -269,6 +293,7 @@ impl Postgres {
     pub(in crate::sql) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
         let client = self.acquire_unguarded().await?;
         self.ensure_tables(&client).await.map_err(|error| failed(&error))?;
+
         let parameters: [(&(dyn ToSql + Sync), Type); 2] =
             [(&AsText(table), Type::UNKNOWN), (&AsText(ring), Type::UNKNOWN)];
         client.execute_typed(statements::ADOPT, &parameters).await.map_err(|error| failed(&error))
@@ -285,6 +310,7 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
         Ok(rows) => return rows.first().filter(|row| is_key(row, key)).map(column_value).transpose(),
         Err(error) => error,
     };
+
     // A key that cannot be converted, such as 'abc' for a numeric column, matches no row. Invalid data in a row causes
     // the same error, but only if the row is read.
     if is_invalid_data(&error)
@@ -292,6 +318,7 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
     {
         return Ok(None);
     }
+
     Err(describe_error(&error).into())
 }
 
@@ -301,6 +328,7 @@ async fn is_parent_table_locked(client: &Object, table: &str) -> bool {
                JOIN pg_database d ON d.oid = l.database AND d.datname = current_database() \
                WHERE c.conrelid = to_regclass(CAST($1 AS text)) \
                AND l.mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')";
+
     query(client, sql, &[table]).await.is_ok_and(|locks| !locks.is_empty())
 }
 
@@ -337,8 +365,10 @@ async fn create_tables(client: &Object) -> Result<(), tokio_postgres::Error> {
         [("nats_ring_turns", statements::CREATE_FENCES_TABLE), ("nats_ring_refused", statements::CREATE_REJECTED_TABLE)]
     {
         let found = query(client, "SELECT 1 WHERE to_regclass(CAST($1 AS text)) IS NOT NULL", &[name]).await?;
+
         // Several nodes may create the table at once.
         let lost_race = [SqlState::UNIQUE_VIOLATION, SqlState::DUPLICATE_TABLE, SqlState::DUPLICATE_OBJECT];
+
         if found.is_empty()
             && let Err(error) = client.batch_execute(table).await
             && !error.code().is_some_and(|code| lost_race.contains(code))
@@ -346,6 +376,7 @@ async fn create_tables(client: &Object) -> Result<(), tokio_postgres::Error> {
             return Err(error);
         }
     }
+
     Ok(())
 }
 
@@ -369,6 +400,7 @@ fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
     let text: Option<String> = row.try_get(0)?;
     let type_name: String = row.try_get(1)?;
     let Some(text) = text else { return Ok(ColumnValue::Json("null".to_owned())) };
+
     Ok(match type_name.as_str() {
         "json" | "jsonb" | "smallint" | "integer" | "bigint" | "boolean" => ColumnValue::Json(text),
         // `NaN` and infinities are not JSON numbers.
@@ -380,6 +412,7 @@ fn column_value(row: &Row) -> Result<ColumnValue, BoxError> {
             let digits = text
                 .strip_prefix("\\x")
                 .ok_or("bytea values use the escape format; set bytea_output = hex for this role")?;
+
             ColumnValue::Bytes(from_hex(digits)?)
         }
         _ => ColumnValue::Text(text),

@@ -36,6 +36,7 @@ impl TlsSettings {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
         let any_name = |roots| Arc::new(AnyNameVerifier { provider, roots });
+
         let builder = match &self.verification {
             TlsVerification::Unverified => builder.dangerous().with_custom_certificate_verifier(any_name(None)),
             TlsVerification::Chain(file) => {
@@ -43,6 +44,7 @@ impl TlsSettings {
             }
             TlsVerification::ChainAndName(file) => builder.with_root_certificates(authorities(file.as_deref())?),
         };
+
         let Some((certificate, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
         builder
             .with_client_auth_cert(pem::certificates(certificate.as_ref())?, pem::private_key(key.as_ref())?)
@@ -56,6 +58,7 @@ fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
         Some(file) => pem::certificates(file.as_ref())?,
         None => rustls_native_certs::load_native_certs().certs,
     });
+
     Ok(roots)
 }
 
@@ -81,6 +84,7 @@ impl ServerCertVerifier for AnyNameVerifier {
             let algorithms = self.provider.signature_verification_algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms)?;
         }
+
         Ok(ServerCertVerified::assertion())
     }
 

@@ -23,6 +23,7 @@ pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
     let mut certificate = None;
     let mut key = None;
     let decode = |file| Some(percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned());
+
     for parameter in parameters.into_iter().flat_map(|parameters| parameters.split('&')) {
         match parameter.split_once('=') {
             Some(("sslmode", value)) => mode = value,
@@ -38,6 +39,7 @@ pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
             _ => retained.push(parameter.to_owned()),
         }
     }
+
     let (client_mode, verification) = match (mode, authorities) {
         (_, Some(file)) if file == "system" => ("require", TlsVerification::ChainAndName(None)),
         ("verify-ca", Some(file)) => ("require", TlsVerification::Chain(file)),
@@ -49,14 +51,17 @@ pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
         ("allow", None) => ("prefer", TlsVerification::Unverified),
         (mode, None) => (mode, TlsVerification::Unverified),
     };
+
     if !client_mode.is_empty() {
         retained.push(format!("sslmode={client_mode}"));
     }
+
     let identity = match (certificate, key) {
         (Some(certificate), key) => Some((certificate.clone(), key.unwrap_or(certificate))),
         (None, Some(_)) => return Err("sslkey requires sslcert".to_owned()),
         (None, None) => None,
     };
+
     let url = if retained.is_empty() { base.to_owned() } else { format!("{base}?{}", retained.join("&")) };
     Ok((url, TlsSettings { verification, identity }))
 }

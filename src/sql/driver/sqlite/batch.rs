@@ -34,6 +34,7 @@ impl<'a> TableWriter<'a> {
             .is_some_and(|declared| ["CHAR", "CLOB", "TEXT", "BLOB"].iter().any(|name| declared.contains(name)));
         let is_json = is_json_configured || is_json_declared;
         let is_numeric_json = is_json_declared && !keeps_text;
+
         Ok(Self { statements, is_json, is_numeric_json })
     }
 
@@ -44,6 +45,7 @@ impl<'a> TableWriter<'a> {
                 Some(value) => self.store(connection, key, self.encode(value.clone()).map_err(rejected)?),
                 None => query_key(connection, &self.statements.delete, &[key]),
             };
+
             match stored_key.map_err(|error| row_error(number, error))? {
                 Some(stored_key) if stored_key != *key => {
                     return Err(rejected(format!("the table stores the key as '{stored_key}', not '{key}'")));
@@ -54,6 +56,7 @@ impl<'a> TableWriter<'a> {
                 _ => {}
             }
         }
+
         Ok(())
     }
 
@@ -77,6 +80,7 @@ impl<'a> TableWriter<'a> {
             None => query_key(connection, &self.statements.insert, &[&key, value]),
             stored_key => Ok(stored_key),
         };
+
         let stored_key = upsert(&value);
         let fallback = match (stored_key.as_ref().err().and_then(rusqlite::Error::sqlite_extended_error_code), value) {
             // The blob column of a `STRICT` table takes no text.
@@ -84,6 +88,7 @@ impl<'a> TableWriter<'a> {
             (Some(ffi::SQLITE_CONSTRAINT_NOTNULL), SqlValue::Null) => SqlValue::Text("null".to_owned()),
             _ => return stored_key,
         };
+
         // `ON CONFLICT ROLLBACK` has ended the transaction, so another statement would bypass the fence.
         if connection.is_autocommit() { stored_key } else { upsert(&fallback).or(stored_key) }
     }
@@ -98,19 +103,23 @@ impl<'a> TableWriter<'a> {
         if rows.len() <= 1 {
             return Ok(0);
         }
+
         let mut transaction = lock_for_writing(connection)?;
         let mut violations_after = |count: usize| {
             let savepoint = transaction.savepoint().map_err(failed)?;
             self.write_all(&savepoint, &rows[..count])?;
             count_violations(&savepoint).map_err(failed)
         };
+
         let before = violations_after(0)?;
         let after = violations_after(rows.len())?;
+
         // Other programs may have left violations, because SQLite does not enforce foreign keys by default.
         let Some((violation, _)) = after.iter().find(|(violation, count)| Some(*count) > before.get(violation)) else {
             // Either another writer has just added the parent, or a row that was already in violation was changed.
             return Ok(rows.len() - 1);
         };
+
         let mut valid = 0;
         let mut invalid = rows.len();
         while invalid - valid > 1 {
@@ -121,6 +130,7 @@ impl<'a> TableWriter<'a> {
                 valid = middle;
             }
         }
+
         Ok(valid)
     }
 }
@@ -138,17 +148,20 @@ fn count_violations(connection: &Connection) -> Result<BTreeMap<Violation, usize
     let mut statement = connection.prepare(dialect::LIST_DEFERRED_VIOLATIONS)?;
     let mut rows = statement.query([])?;
     let mut counts = BTreeMap::new();
+
     while let Some(row) = rows.next()? {
         *counts
             .entry(Violation { table: row.get(0)?, row_id: row.get(1)?, foreign_key_id: row.get(2)? })
             .or_default() += 1;
     }
+
     Ok(counts)
 }
 
 /// Runs a statement that returns the stored key of the rows that it changes.
 fn query_key(connection: &Connection, sql: &str, parameters: &[&dyn ToSql]) -> Result<Option<String>, rusqlite::Error> {
     let mut statement = connection.prepare_cached(&with_sqlite_placeholders(sql))?;
+
     // Run the statement to its end, because an error may follow its rows.
     let keys = statement.query_map(parameters, |row| row.get(0))?.collect::<Result<Vec<String>, _>>()?;
     Ok(keys.into_iter().next())
@@ -161,5 +174,6 @@ pub(super) fn with_sqlite_placeholders(statement: &str) -> String {
         is_quoted ^= c == '"';
         if c == '$' && !is_quoted { '?' } else { c }
     };
+
     statement.chars().map(convert).collect()
 }

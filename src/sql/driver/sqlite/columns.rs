@@ -39,6 +39,7 @@ pub(super) fn row_as_object(row: &Row<'_>) -> Result<ColumnValue, BoxError> {
             to_json(row.get_ref(column)?, is_json_column(row, column))?
         ))
     };
+
     let fields: Result<Vec<String>, _> = names.iter().enumerate().skip(1).map(field).collect();
     Ok(ColumnValue::Json(format!("{{{}}}", fields?.join(","))))
 }
@@ -57,18 +58,21 @@ fn to_json(value: ValueRef<'_>, is_json: bool) -> Result<String, BoxError> {
         ValueRef::Text(text) => std::str::from_utf8(text)?.into(),
         ValueRef::Blob(bytes) => STANDARD.encode(bytes).into(),
     };
+
     Ok(text.to_string())
 }
 
 /// Whether the text is a JSON number that neither an integer nor a floating-point number holds.
 pub(super) fn is_long_number(text: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(text.trim_ascii()) else { return false };
+
     let is_number =
         text.starts_with(|c: char| c == '-' || c.is_ascii_digit()) && serde_json::from_str::<IgnoredAny>(text).is_ok();
     let significant_digits = |number: &str| {
         let mantissa = number.chars().take_while(|c| !matches!(c, 'e' | 'E'));
         mantissa.filter(char::is_ascii_digit).collect::<String>().trim_matches('0').to_owned()
     };
+
     let is_exact = |real: f64| significant_digits(&format!("{real:e}")) == significant_digits(text);
     is_number && text.parse::<i64>().is_err() && !text.parse().is_ok_and(is_exact)
 }

@@ -39,16 +39,21 @@ impl ConnectionPool {
         let (file, name) = file_and_name(&self.path);
         let file_id = std::fs::metadata(file).ok().map(|metadata| (metadata.dev(), metadata.ino()));
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+
         idle.retain(|idle| idle.file_id == file_id);
+
         if let Some(idle) = idle.pop() {
             return Ok(idle);
         }
+
         drop(idle);
+
         // No `CREATE` flag, so that a mistyped path does not create an empty database.
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX | OpenFlags::SQLITE_OPEN_URI;
         let connection =
             Connection::open_with_flags(name, flags).map_err(|error| format!("{}: {error}", self.path.display()))?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
+
         // The default depends on how SQLite was built.
         connection.pragma_update(None, "foreign_keys", true)?;
         Ok(FileConnection { connection, file_id })
@@ -66,10 +71,12 @@ impl ConnectionPool {
 /// Returns the database file, and the name by which SQLite opens it with the options that follow a `?`.
 fn file_and_name(path: &Path) -> (&Path, PathBuf) {
     let options = path.to_str().and_then(|path| path.split_once('?'));
+
     // SQLite parses a `file:` name itself, and a file's name may contain `?`.
     let Some((file, options)) = options.filter(|(file, _)| !file.starts_with("file:") && !path.exists()) else {
         return (path, path.to_owned());
     };
+
     // A new file would lack the table, so it is not created even with `mode=rwc`.
     let options: Vec<&str> = options.split('&').filter(|option| *option != "mode=rwc").collect();
     let escaped = file.replace('%', "%25").replace('#', "%23");

@@ -22,6 +22,7 @@ pub(super) fn is_permanent(error: &rusqlite::Error) -> bool {
         ErrorCode::SchemaChanged,
         ErrorCode::NotADatabase,
     ];
+
     // An error that points to a place in the SQL has its own variant.
     matches!(error, rusqlite::Error::SqlInputError { .. })
         || error.sqlite_error_code().is_some_and(|code| !transient.contains(&code))
@@ -36,9 +37,11 @@ pub(super) fn is_foreign_key_violation(error: &rusqlite::Error) -> bool {
 /// Classifies the error of the row at index `number` of the batch.
 pub(super) fn row_error(number: usize, error: rusqlite::Error) -> WriteError {
     let reason = error.to_string();
+
     // A migration may be in progress. These errors have the same code as those of a row's expressions.
     let is_schema_error = error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown)
         && ["no such table", "no such column", "has no column named"].iter().any(|text| reason.contains(text));
+
     if is_foreign_key_violation(&error) {
         WriteError::NotYet { number, reason }
     } else if is_permanent(&error) && !is_schema_error {

@@ -36,20 +36,25 @@ impl Sqlite {
             let mut find = |key: &String| {
                 let mut rows = statement.query([key])?;
                 let Some(row) = rows.next()? else { return Ok(None) };
+
                 // Compare the stored key (column 0) as text: in a numeric column, `07` finds the row of 7, which
                 // belongs to a different cache key. A custom query returns a null key, which always matches.
                 if row.get::<_, Option<String>>(0)?.is_some_and(|stored_key| stored_key != *key) {
                     return Ok(None);
                 }
+
                 let value = if is_whole_row {
                     row_as_object(row)?
                 } else {
                     column_value(row.get_ref(1)?, is_json_column(row, 1))?
                 };
+
                 Ok::<_, BoxError>(Some(value))
             };
+
             keys.iter().map(&mut find).collect::<Result<Vec<_>, _>>()?
         };
+
         self.pool.release(pooled);
         Ok(found)
     }
@@ -59,6 +64,7 @@ impl Sqlite {
         let mut pooled = self.pool.acquire().map_err(failed)?;
         let transaction = lock_for_writing(&mut pooled.connection)?;
         let output = work(&transaction)?;
+
         transaction.commit().map_err(failed)?;
         self.pool.release(pooled);
         Ok(output)
@@ -71,11 +77,13 @@ impl Sqlite {
             for table in [statements::CREATE_FENCES_TABLE, statements::CREATE_REJECTED_TABLE] {
                 transaction.execute(table, []).map_err(failed)?;
             }
+
             let mut begin =
                 transaction.prepare_cached(&with_sqlite_placeholders(dialect::RAISE_FENCE)).map_err(failed)?;
             let [store, partition, ring, epoch] = fence.parameters();
             let parameters = params![store, partition, ring, epoch, fence.table];
             let found = begin.query_row(parameters, |row| Ok((row.get(0)?, row.get(1)?))).optional();
+
             match found.map_err(failed)? {
                 Some((epoch, sequence)) => parse_version(epoch, sequence),
                 None => Err(fencing_error(transaction, fence)),
@@ -101,14 +109,17 @@ impl Sqlite {
                 return Err(fencing_error(&transaction, fence));
             }
         }
+
         let table = TableWriter::new(&transaction, statements, is_json_configured)?;
         table.write_all(&transaction, rows)?;
+
         for RowChange { key, .. } in rows {
             // This write supersedes any rejected write recorded for the key.
             let mut delete_rejected =
                 transaction.prepare_cached(&with_sqlite_placeholders(statements::DELETE_REJECTED)).map_err(failed)?;
             delete_rejected.execute([fence.store, &format!("{}{key}", fence.prefix)]).map_err(failed)?;
         }
+
         match transaction.commit() {
             Ok(()) => {
                 self.pool.release(pooled);
@@ -155,6 +166,7 @@ impl Sqlite {
             transaction
                 .execute(&with_sqlite_placeholders(dialect::RECORD_REJECTED), params_from_iter(row))
                 .map_err(failed)?;
+
             Ok(())
         })
     }
@@ -167,6 +179,7 @@ impl Sqlite {
                 let listed = RefusedRow { key: row.get(0)?, value: row.get(1)?, reason: row.get(2)?, at: row.get(3)? };
                 Ok(RejectedWrite { row: listed, version: row.get(4)? })
             };
+
             let rows = list.query_map([store], row).map_err(failed)?;
             rows.collect::<Result<_, _>>().map_err(failed)
         })
@@ -177,6 +190,7 @@ impl Sqlite {
             transaction
                 .execute(&with_sqlite_placeholders(statements::DELETE_REJECTED), [store, key])
                 .map_err(failed)?;
+
             Ok(())
         })
     }
@@ -186,6 +200,7 @@ impl Sqlite {
         let mut statement = connection.prepare(query)?;
         let mut rows = statement.query([])?;
         let mut found = Vec::new();
+
         while let Some(row) = rows.next()? {
             match column_value(row.get_ref(0)?, false)? {
                 ColumnValue::Json(text) if text == "null" => {}
@@ -193,6 +208,7 @@ impl Sqlite {
                 ColumnValue::Bytes(bytes) => found.push(String::from_utf8(bytes)?),
             }
         }
+
         Ok(found)
     }
 

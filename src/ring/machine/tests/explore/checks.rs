@@ -13,6 +13,7 @@ impl State {
                 self.checker.make_mut().check_single_owner(partition, executing.into_iter(), &*self.kv)?;
             }
         }
+
         Ok(())
     }
 
@@ -21,6 +22,7 @@ impl State {
         if self.writes.iter().any(|write| !write.stray) {
             return Some("a write is in flight".to_owned());
         }
+
         let live = || self.nodes.iter().filter(|node| node.machine.is_some());
         for node in live() {
             let in_flight = !node.ring.is_empty() || !node.leases.is_empty() || !node.inbox.is_empty();
@@ -28,14 +30,17 @@ impl State {
                 return Some(format!("{} is paused, or has an input in flight", node.name));
             }
         }
+
         // With no live node, there is nothing to wait for.
         live().next()?;
+
         for node in live() {
             let report = node.machine.as_ref()?.report();
             if !report.joined || report.suspended || !report.moves.is_empty() {
                 return Some(format!("{} has not joined, is suspended, or moves a partition", node.name));
             }
         }
+
         PARTITIONS.ids().find_map(|partition| self.misplaced(partition))
     }
 
@@ -44,6 +49,7 @@ impl State {
         let Some((Key::Plan, (_, Record::Plan(plan)))) = self.kv.records.get_key_value(&Key::Plan) else {
             return Some("no plan".to_owned());
         };
+
         let planned = plan.rows[partition.index()].first();
         let is_as_planned = owner.is_some() && owner.as_ref().map(|(id, _)| &id.node) == planned;
         (!is_as_planned).then(|| format!("partition {partition}: planned for {planned:?}, executed by {owner:?}"))

@@ -74,6 +74,7 @@ impl Tally {
 
     pub(super) fn add(&mut self, other: &Self) {
         self.counts.iter_mut().zip(other.counts).for_each(|(sum, number)| *sum += number);
+
         for (reason, number) in &other.reasons {
             *self.reasons.entry(reason.clone()).or_default() += number;
         }

@@ -23,14 +23,17 @@ impl State {
     pub(super) fn forget_counts(&mut self, index: usize) {
         let node = self.nodes[index].make_mut();
         let Some(machine) = &mut node.machine else { return };
+
         if let Some(lease) = &mut machine.state.lease {
             lease.beat = 0;
         }
+
         // The cached plan inputs are only compared for equality, and never match again once the claims or the plan have
         // changed.
         let claims = machine.state.view.claims_version;
         let plan = machine.state.view.plan.as_ref().map(|plan| plan.revision);
         let verified = &mut machine.state.coordination.verified_inputs;
+
         verified.take_if(|inputs| inputs.claims_version != claims || inputs.plan != plan);
         verified.iter_mut().for_each(|inputs| inputs.claims_version = 0);
         machine.state.view.claims_version = 0;
@@ -50,8 +53,10 @@ impl State {
     ) -> Result<Option<String>, String> {
         let now = self.now;
         let Some(machine) = &mut self.nodes[index].make_mut().machine else { return Ok(None) };
+
         let actions = machine.step(now, input);
         self.forget_counts(index);
+
         let mut rejection = None;
         for action in actions {
             match action {
@@ -64,6 +69,7 @@ impl State {
                 other => self.execute_action(index, other, tally)?,
             }
         }
+
         Ok(rejection)
     }
 
@@ -77,13 +83,16 @@ impl State {
                 let record = without_renewal_count(record);
                 let write =
                     InFlightWrite { process: index, session, op, key, expected, record, by, deadline, stray: false };
+
                 if !renews {
                     self.writes.push(write);
                     return Ok(());
                 }
+
                 // A plain renewal that accompanies other actions completes at once; see `tick`.
                 let revision = self.kv.make_mut().put(&write.key, &write.record, self.now);
                 self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
+
                 let InFlightWrite { key, record, .. } = write;
                 return self.publish_lease(&Update { key, revision, record }, true, tally);
             }
@@ -102,6 +111,7 @@ impl State {
                 for (partition, epoch) in &grants {
                     self.checker.make_mut().on_release((index, incarnation, *partition), *epoch, op)?;
                 }
+
                 self.post(index, self.now, InboxItem::HookEnds { op });
             }
             Action::Transfer { partition, epoch, to, .. } => {
@@ -111,7 +121,9 @@ impl State {
                 let from = offer.from.clone();
                 let partition = offer.partition;
                 let epoch = offer.epoch;
+
                 self.checker.make_mut().offered(partition, epoch, from, to.clone());
+
                 match self.nodes.iter().position(|node| node.id().as_ref() == Some(&to)) {
                     Some(target) => self.post(target, self.now, InboxItem::Offered(offer)),
                     None => self.post(
@@ -131,6 +143,7 @@ impl State {
             | Action::Emit(_)
             | Action::Finish(_) => {}
         }
+
         Ok(())
     }
 
@@ -141,6 +154,7 @@ impl State {
     fn set_mode(&mut self, index: usize, partition: PartitionId, mode: SimSlotMode) {
         let node = self.node(index);
         node.partitions[partition.index()].mode = mode;
+
         // Drop the idle notification of an earlier parking, which would be recognised as stale.
         node.inbox.retain(|pending| !matches!(&pending.item, InboxItem::Idle { partition: p, .. } if *p == partition));
     }
@@ -149,6 +163,7 @@ impl State {
         let before = self.nodes[index].partitions[partition.index()].mode;
         let running = matches!(before, SimSlotMode::Serve | SimSlotMode::Park { running: true });
         self.set_mode(index, partition, SimSlotMode::Park { running });
+
         // The machine waits for `Idle` only before a handoff, so it needs none if nothing is running.
         if running {
             self.post(index, self.now, InboxItem::Idle { partition, epoch });
@@ -159,9 +174,11 @@ impl State {
         let node = &self.nodes[index];
         let id = node.id().ok_or("served without a lease")?;
         self.checker.served((index, node.session, partition), epoch, &id)?;
+
         if node.partitions[partition.index()].grant != Some(epoch) {
             return Err(format!("{id}: partition {partition} is to be served at e{epoch} without a grant"));
         }
+
         self.set_mode(index, partition, SimSlotMode::Serve);
         Ok(())
     }
@@ -172,10 +189,12 @@ impl State {
             self.checker.make_mut().on_own((index, session, *partition), *epoch, op)?;
             let part = &mut self.node(index).partitions[partition.index()];
             part.grant = Some(*epoch);
+
             if let SimSlotMode::Park { running } = &mut part.mode {
                 *running = false;
             }
         }
+
         self.post(index, self.now, InboxItem::HookEnds { op });
         Ok(())
     }
@@ -187,17 +206,21 @@ impl State {
             if write.stray {
                 tally.count(CoverageEvent::StrayLanded);
             }
+
             self.check_write(key, record)?;
             let revision = self.kv.make_mut().put(key, record, self.now);
             self.drop_obsolete_writes();
             self.publish(&Update { key: key.clone(), revision, record: record.clone() }, tally)?;
+
             Ok(revision)
         } else {
             Err(CasError::Conflict)
         };
+
         if !write.stray && self.nodes[*process].session == *session && self.nodes[*process].machine.is_some() {
             self.post(*process, self.now, InboxItem::WriteResult { op: *op, result, deadline: write.deadline });
         }
+
         Ok(())
     }
 
@@ -220,6 +243,7 @@ impl State {
             }
             _ => {}
         }
+
         Ok(())
     }
 
@@ -227,11 +251,13 @@ impl State {
         if matches!(update.key, Key::Lease(_)) {
             return self.publish_lease(update, false, tally);
         }
+
         for index in 0..self.nodes.len() {
             if self.nodes[index].machine.is_some() {
                 self.watch(index, SimWatchItem::Change(update.clone()));
             }
         }
+
         Ok(())
     }
 
@@ -239,17 +265,20 @@ impl State {
     /// anything due or queued.
     pub(super) fn publish_lease(&mut self, update: &Update, quiet: bool, tally: &mut Tally) -> Checked {
         let Key::Lease(name) = &update.key else { return Ok(()) };
+
         for index in 0..self.nodes.len() {
             let node = &self.nodes[index];
             if node.machine.is_none() || !node.scope.as_ref().is_some_and(|scope| follows(scope, name)) {
                 continue;
             }
+
             if quiet && node.runs() && node.leases.is_empty() && !node.is_due(self.now) {
                 self.step(index, Input::LeaseChange(update.clone()), tally)?;
             } else {
                 self.queue_lease(index, update);
             }
         }
+
         Ok(())
     }
 
@@ -260,10 +289,12 @@ impl State {
         let from = self.now;
         let by = self.delivery_deadline();
         let queue = &mut self.node(index).leases;
+
         let same = queue.iter_mut().find_map(|pending| match &mut pending.item {
             SimWatchItem::Change(known) if known.key == update.key && live(known) && live(update) => Some(known),
             _ => None,
         });
+
         match same {
             Some(known) => *known = update.clone(),
             None => queue.push_back(TimedDelivery { from, by, item: SimWatchItem::Change(update.clone()) }),
@@ -276,8 +307,10 @@ impl State {
         let IncarnationOutcome::Evicted = outcome else {
             return Err(format!("{} ended as {outcome:?}", self.nodes[index].name));
         };
+
         self.checker.check_all_released(index, session)?;
         self.end(index);
+
         if self.scenario.returns { self.start(index, tally) } else { Ok(()) }
     }
 

@@ -111,6 +111,7 @@ impl Hasher for Recorder {
             }
             _ => word,
         };
+
         self.bytes.extend_from_slice(&fixed.to_le_bytes());
     }
 
@@ -159,6 +160,7 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         last_op: _,
         actions: _,
     } = &machine.state;
+
     identity.incarnation_id.hash(words);
     (view, ring_seen, leases_seen, stage, lease).hash(words);
     (suspended_at, disconnected_at, drain_requested_at, leaves_permanently, awaited_successors, failure_reason)
@@ -183,15 +185,18 @@ impl Digestible for Node {
         let body = recorded(|words| {
             (session, paused, gate, partitions, scope).hash(words);
             machine.is_some().hash(words);
+
             if let Some(machine) = machine {
                 words.write_u64(machine.next_wake().map_or(DUE_FLAGS | !TAG_MASK, |at| retagged(at, DUE_FLAGS)));
                 hash_machine(machine, words);
             }
+
             for queue in [ring, leases] {
                 queue.len().hash(words);
                 queue.iter().for_each(|pending| hash_pending(pending, words));
             }
         });
+
         let set = inbox.iter().map(|pending| recorded(|words| hash_pending(pending, words))).collect();
         PartDigest { body, set }
     }
@@ -214,6 +219,7 @@ fn digest_write(write: &InFlightWrite) -> Words {
     let InFlightWrite { process, session, op, key, expected, record, by, deadline, stray } = write;
     recorded(|words| {
         (process, session, op, key, expected, record, stray).hash(words);
+
         if !stray {
             words.write_u64(retagged(*by, DEADLINES));
             deadline.hash(words);
@@ -239,10 +245,12 @@ impl Canonicaliser {
             Some((_, Record::Plan(plan))) => plan.version,
             _ => 0,
         };
+
         let epochs = super::state::PARTITIONS
             .ids()
             .map(|partition| kv.claim(partition).map_or(0, |claim| claim.epoch.get()))
             .collect();
+
         revisions.sort_unstable();
         revisions.dedup();
         Self { now, revisions, version, epochs, ops: Vec::with_capacity(32), bytes: Vec::with_capacity(8192) }
@@ -284,6 +292,7 @@ impl Canonicaliser {
 
     fn put(&mut self, words: &Words) {
         self.bytes.extend_from_slice(&words.fixed.to_le_bytes());
+
         for word in &words.tagged {
             let word = self.canonical(*word);
             self.bytes.extend_from_slice(&word.to_le_bytes());
@@ -305,6 +314,7 @@ impl Canonicaliser {
         let known = self.ops.len();
         self.put(words);
         self.ops.truncate(known);
+
         self.bytes.split_off(start)
     }
 }
@@ -316,16 +326,20 @@ impl State {
         let Self { now, nodes, kv, writes, budget, checker, scenario: _ } = self;
         let mut parts: Vec<&PartDigest> = nodes.iter().map(SharedPart::cached_digest).collect();
         parts.extend([kv.cached_digest(), checker.cached_digest()]);
+
         let writes: Vec<Words> = writes.iter().map(digest_write).collect();
         let all_words = parts.iter().flat_map(|part| std::iter::once(&part.body).chain(&part.set)).chain(&writes);
         let revisions =
             all_words.flat_map(|words| &words.tagged).filter(|word| matches!(**word & TAG_MASK, REVISIONS | LEASES));
         let mut canonicaliser = Canonicaliser::new(kv, *now, revisions.copied().collect());
+
         canonicaliser.put(&recorded(|words| budget.hash(words)));
+
         for part in parts {
             canonicaliser.put(&part.body);
             canonicaliser.put_set(&part.set);
         }
+
         canonicaliser.put_set(&writes);
         xxh3_128(&canonicaliser.bytes)
     }

@@ -90,21 +90,26 @@ impl PathReplayer<'_> {
     fn to(&mut self, id: u32) -> &State {
         let mut at = id;
         let mut missing = Vec::new();
+
         // A state's ID is always higher than its predecessor's.
         loop {
             self.states.truncate(self.states.partition_point(|(cached_id, _)| *cached_id <= at));
+
             if self.states.last().is_some_and(|(cached_id, _)| *cached_id == at) {
                 break;
             }
+
             let reached = self.graph.reached[at as usize];
             missing.push((at, reached.by));
             at = reached.from;
         }
+
         for (id, step) in missing.into_iter().rev() {
             let (_, before) = self.states.last().expect("the initial state is cached");
             let after = before.after(step, &mut Tally::default()).expect("the move succeeded before");
             self.states.push((id, after));
         }
+
         &self.states.last().expect("the initial state is cached").1
     }
 }
@@ -128,29 +133,36 @@ impl StateGraph {
         let shard = &self.shards[(fingerprint >> 64) as usize % SHARDS];
         let mut ids = shard.lock().expect("the lock is not poisoned");
         let mut new = false;
+
         let id = *ids.entry(fingerprint).or_insert_with(|| {
             new = true;
             self.count.fetch_add(1, Ordering::Relaxed)
         });
+
         (id, new)
     }
 
     fn expand(&self, id: u32, state: &State, result: &mut LevelResult) {
         let done = self.reached[id as usize].done;
+
         if state.unconverged_reason().is_none() {
             result.converged.push(id);
             result.tally.count(CoverageEvent::Converged);
+
             if state.budget == Budget::default() {
                 result.tally.count(CoverageEvent::AllDone);
             }
+
             if done == (Milestones { handoff: true, takeover: true }) {
                 result.tally.count(CoverageEvent::HandedOffAndTakenOver);
             }
         }
+
         for step in state.moves() {
             result.moves += 1;
             let mut tally = Tally::default();
             let after = state.after(step, &mut tally);
+
             result.tally.add(&tally);
             let next = match after {
                 Ok(next) => next,
@@ -159,10 +171,12 @@ impl StateGraph {
                     continue;
                 }
             };
+
             let (to, new) = self.intern(next.fingerprint());
             if !state.is_fault(step) && to != id {
                 result.edges.push((id, to));
             }
+
             if new {
                 let done = done.with(|seen| tally.of(seen) > 0);
                 result.reached.push((to, Reached { from: id, by: step, done }));
@@ -178,15 +192,18 @@ impl StateGraph {
             let _off = without(off);
             let mut result = LevelResult::default();
             let mut replayer = PathReplayer { graph: self, states: vec![(0, first.clone())] };
+
             loop {
                 let from = position.fetch_add(64, Ordering::Relaxed);
                 if from >= frontier.len() || result.violation.is_some() {
                     return result;
                 }
+
                 let until = (from + 64).min(frontier.len());
                 frontier[from..until].iter().for_each(|id| self.expand(*id, replayer.to(*id), &mut result));
             }
         };
+
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
             workers.into_iter().map(|worker| worker.join().expect("a move panicked: see above")).collect()
@@ -205,6 +222,7 @@ impl StateGraph {
             found.moves += result.moves;
             found.tally.add(&result.tally);
         }
+
         next
     }
 
@@ -214,15 +232,18 @@ impl StateGraph {
         let mut starts = vec![0_u32; count + 1];
         self.edges.iter().for_each(|(_, to)| starts[*to as usize + 1] += 1);
         (0..count).for_each(|id| starts[id + 1] += starts[id]);
+
         let mut filled = starts.clone();
         let mut sources = vec![0_u32; self.edges.len()];
         for (from, to) in &self.edges {
             sources[filled[*to as usize] as usize] = *from;
             filled[*to as usize] += 1;
         }
+
         let mut reaches = vec![false; count];
         let mut open = self.converged.clone();
         open.iter().for_each(|id| reaches[*id as usize] = true);
+
         while let Some(id) = open.pop() {
             for from in &sources[starts[id as usize] as usize..starts[id as usize + 1] as usize] {
                 if !std::mem::replace(&mut reaches[*from as usize], true) {
@@ -230,6 +251,7 @@ impl StateGraph {
                 }
             }
         }
+
         reaches.iter().position(|reaches| !reaches).map(|id| u32::try_from(id).expect("state IDs fit in a u32"))
     }
 
@@ -241,6 +263,7 @@ impl StateGraph {
             path.push(reached.by);
             id = reached.from;
         }
+
         path.reverse();
         path
     }
@@ -251,13 +274,16 @@ fn format_trace(first: &State, path: &[Move]) -> Vec<String> {
     let mut state = first.clone();
     let mut lines = Vec::new();
     let start = state.now;
+
     for step in path {
         lines.push(format!("{:>6.1} {}", state.now.since(start).as_secs_f64() * 1000.0, state.describe_move(*step)));
+
         match state.after(*step, &mut Tally::default()) {
             Ok(next) => state = next,
             Err(_) => return lines,
         }
     }
+
     lines.push(format!("owners by the store: {:?}; at rest: {:?}", state.owners(), state.unconverged_reason()));
     lines
 }
@@ -271,38 +297,47 @@ pub(super) fn explore(first: State, limit: u64, off: &[Guard]) -> SearchResult {
     let mut found = SearchResult::default();
     let (id, _) = graph.intern(first.fingerprint());
     let mut frontier = vec![id];
+
     while !frontier.is_empty() {
         let mut results = graph.level(&first, &frontier, off);
         let violation = results.iter_mut().find_map(|result| result.violation.take());
         frontier = graph.merge_level(results, &mut found);
         found.states = u64::from(graph.count.load(Ordering::Relaxed));
+
         if let Some((id, step, reason)) = violation {
             let mut path = graph.path_to(id);
             path.push(step);
             found.violation = Some((reason, format_trace(&first, &path)));
             return found;
         }
+
         if std::env::var_os("EXPLORE_LEVELS").is_some() {
             let depth = found.depth;
             let states = found.states;
             let new = frontier.len();
             let done = found.tally.of(CoverageEvent::HandedOffAndTakenOver);
+
             eprintln!(
                 "depth {depth:>4}: {states:>9} states, {new:>8} new; converged after handoff and takeover: {done}"
             );
         }
+
         if frontier.is_empty() {
             break;
         }
+
         found.depth += 1;
+
         if found.states >= limit {
             found.truncated = true;
             return found;
         }
     }
+
     if let Some(id) = graph.first_stuck_state() {
         let reason = "from here the ring does not converge, even without further faults".to_owned();
         found.violation = Some((reason, format_trace(&first, &graph.path_to(id))));
     }
+
     found
 }

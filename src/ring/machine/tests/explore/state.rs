@@ -164,6 +164,7 @@ impl Node {
         let part = &self.partitions[partition.index()];
         let runs = matches!(part.mode, SimSlotMode::Serve | SimSlotMode::Park { running: true });
         let epoch = part.grant.filter(|_| runs && now < self.gate)?;
+
         Some((self.id()?, epoch))
     }
 }
@@ -232,12 +233,15 @@ impl Kv {
             let number = fingerprint::key_number(key);
             return Revision((REVISIONS | number << 32).max(current) + 1);
         };
+
         let Key::Lease(node) = key else { return Revision(current + 1) };
+
         if self.lease(node).is_some_and(|before| before.incarnation == lease.incarnation) {
             let creation_index = fingerprint::creation_index(current);
             self.lease_write_counts[creation_index] += 1;
             return Revision(current + 1);
         }
+
         self.lease_write_counts.push(0);
         Revision(LEASES | (self.lease_write_counts.len() as u64 - 1) << 32)
     }
@@ -245,9 +249,11 @@ impl Kv {
     pub(super) fn put(&mut self, key: &Key, record: &Record, now: Time) -> Revision {
         let revision = self.next_revision(key, record);
         self.records.insert(key.clone(), (revision, record.clone()));
+
         if let Key::Lease(node) = key {
             self.leases_written.insert(node.clone(), now);
         }
+
         revision
     }
 
@@ -297,18 +303,21 @@ fn initial_store() -> Kv {
     let mut kv = Kv::default();
     let generation = Generation::new(1);
     let owner = former_owner();
+
     for partition in PARTITIONS.ids() {
         let epoch = Epoch::new(EPOCHS | u64::from(partition.get()) << 32);
         let claim =
             Claim { generation, epoch, owner: owner.clone(), replicas: Vec::new(), state: ClaimState::Released };
         kv.put(&Key::Own(partition), &Record::Own(claim), Time::ZERO);
     }
+
     let members = Vec::new();
     let gone = Vec::new();
     let config = RingConfig::default();
     let kept = Vec::new();
     let rows = vec![Vec::new(); usize::from(PARTITIONS.get())];
     let plan = PlanRecord { version: VERSIONS, author: owner, generation, members, gone, rows, config, kept };
+
     kv.put(&Key::Plan, &Record::Plan(plan), Time::ZERO);
     kv
 }
@@ -328,6 +337,7 @@ impl State {
             leases: VecDeque::new(),
             inbox: Vec::new(),
         };
+
         let mut state = Self {
             now: Time::from_nanos(TIMES + 1000 * MS),
             nodes: std::array::from_fn(|index| SharedPart::new(node(index + 1))),
@@ -337,14 +347,17 @@ impl State {
             checker: SharedPart::new(Checker::default()),
             scenario,
         };
+
         let mut tally = Tally::default();
         for index in 0..scenario.owners {
             state.start(index, &mut tally).expect("a start");
+
             for _ in 0..300 {
                 let first = state.moves().first().copied().expect("time can always advance");
                 state = state.after(first, &mut tally).expect("no invariant is broken");
             }
         }
+
         assert_eq!(state.unconverged_reason(), None, "the initial ring has not converged");
         state.budget = scenario.budget;
         state
@@ -355,6 +368,7 @@ impl State {
         let now = self.now;
         let node = self.nodes[index].make_mut();
         node.session += 1;
+
         let incarnation = (index as u64) << 8 | u64::from(node.session);
         let identity = Identity {
             node: node.name.clone(),
@@ -368,13 +382,17 @@ impl State {
             replicates: false,
             former: None,
         };
+
         let mut machine = Machine::new(identity, timing(), now);
         machine.state.last_op = OPS | incarnation << 32;
+
         let scope = machine.first_scope();
         node.machine = Some(machine);
+
         let updates = self.kv.snapshot(|key| !matches!(key, Key::Lease(_)));
         self.watch(index, SimWatchItem::Snapshot { all: false, updates });
         self.watch_leases(index, scope);
+
         self.step(index, Input::Connection(true), tally)
     }
 
@@ -395,6 +413,7 @@ impl State {
         let by = self.delivery_deadline();
         let all = scope == WatchScope::AllLeases;
         let node = self.nodes[index].make_mut();
+
         node.scope = Some(scope);
         node.leases = VecDeque::from([TimedDelivery { from, by, item: SimWatchItem::Snapshot { all, updates } }]);
     }

@@ -33,6 +33,7 @@ impl State {
                     InboxItem::HookEnds { op } => format!("hook {} ends", op.0 & 0xffff),
                     other => format!("{other:?}"),
                 };
+
                 format!("{} {}{item}", node.name, if late { "is too late for " } else { "<- " })
             }
             Move::Arrive(number) | Move::LoseResponse(number) | Move::Defer(number) => {
@@ -43,11 +44,13 @@ impl State {
                     Move::LoseResponse(_) => "arrives, its response is lost",
                     _ => "stays in flight",
                 };
+
                 let matches_revision = self.kv.revision(&write.key) == write.expected;
                 let by = write.process + 1;
                 let op = write.op.0 & 0xffff;
                 let key = write.key.text();
                 let record = brief(&write.record);
+
                 format!(
                     "store: op {op} of n{by} {outcome}: {key} {record} ({})",
                     if matches_revision { "fits" } else { "conflict" }

@@ -65,6 +65,7 @@ impl State {
     /// ordinary move.
     pub(super) fn moves(&self) -> Vec<Move> {
         let mut moves = self.possible();
+
         if self.scenario.fixed_order {
             let mut turn_taken = false;
             moves.retain(|step| {
@@ -72,6 +73,7 @@ impl State {
                 !is_ordinary || !std::mem::replace(&mut turn_taken, true)
             });
         }
+
         moves
     }
 
@@ -91,12 +93,15 @@ impl State {
         for (index, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.runs()) {
             idle &= !self.deliveries(byte(index), node, &mut moves);
         }
+
         let (writes_idle, overdue) = self.arrivals(&mut moves);
+
         // Defer only the sole overdue item. Any other would be handled before time advances, and cannot observe whether
         // this write is late.
         if idle && overdue.len() == 1 && self.budget.timeouts > 0 {
             moves.push(Move::Defer(overdue[0]));
         }
+
         let idle = idle && writes_idle;
         if idle && self.next_instant().is_some() {
             moves.push(Move::Tick);
@@ -106,6 +111,7 @@ impl State {
                 moves.extend((self.budget.pauses > 0).then_some(Move::TickPausing(index)));
             }
         }
+
         self.add_faults(idle, &mut moves);
         moves
     }
@@ -119,18 +125,22 @@ impl State {
                 moves.push(step);
             }
         }
+
         for (number, pending) in node.inbox.iter().enumerate().filter(|(_, pending)| self.can_arrive(pending)) {
             overdue |= pending.by <= self.now;
             moves.push(Move::Inbox(index, byte(number)));
+
             if matches!(pending.item, InboxItem::WriteResult { deadline, .. } if deadline <= self.now && deadline > pending.from)
             {
                 moves.push(Move::TimeOutResponse(index, byte(number)));
             }
         }
+
         if node.is_due(self.now) {
             overdue = true;
             moves.push(Move::Wake(index));
         }
+
         overdue
     }
 
@@ -140,11 +150,13 @@ impl State {
         for (number, write) in self.writes.iter().enumerate() {
             let number = byte(number);
             moves.push(Move::Arrive(number));
+
             if !write.stray {
                 moves.extend((self.budget.timeouts > 0).then_some(Move::LoseResponse(number)));
                 overdue.extend((write.by <= self.now).then_some(number));
             }
         }
+
         (overdue.is_empty(), overdue)
     }
 
@@ -156,21 +168,25 @@ impl State {
         if self.budget.joins > 0 {
             moves.push(Move::Join);
         }
+
         for (index, node) in self.nodes.iter().enumerate() {
             if node.machine.is_some() && node.paused {
                 moves.push(Move::Resume(byte(index)));
             }
+
             let awaited = |other: &SharedPart<Node>| {
                 other.inbox.iter().any(|pending| match &pending.item {
                     InboxItem::Transferred { to, .. } => node.id().as_ref() == Some(to),
                     _ => false,
                 })
             };
+
             let writes = self.writes.iter().any(|write| write.process == index && !write.stray);
             let reached = !node.ring.is_empty()
                 || !node.leases.is_empty()
                 || node.inbox.iter().any(|pending| self.can_arrive(pending))
                 || node.is_due(self.now);
+
             if node.runs() && (idle || reached || writes || self.nodes.iter().any(awaited)) {
                 moves.extend((self.budget.crashes > 0).then_some(Move::Crash(byte(index))));
                 moves.extend((self.budget.pauses > 0).then_some(Move::Pause(byte(index))));
@@ -186,6 +202,7 @@ impl State {
             }
             _ => true,
         };
+
         pending.from <= self.now && is_present
     }
 
@@ -197,6 +214,7 @@ impl State {
             instants.extend(node.ring.iter().chain(&node.leases).map(|pending| pending.by));
             instants.extend(node.inbox.iter().flat_map(|pending| [pending.from, pending.by]));
         }
+
         instants.into_iter().filter(|at| *at > self.now).min()
     }
 
@@ -205,6 +223,7 @@ impl State {
         let mut next = self.clone();
         next.apply_move(step, tally)?;
         next.check_safety()?;
+
         Ok(next)
     }
 
@@ -213,19 +232,23 @@ impl State {
             Move::Ring(index) => {
                 let node = self.nodes[usize::from(index)].make_mut();
                 let Some(watched) = node.ring.pop_front() else { return Ok(()) };
+
                 let input = match watched.item {
                     SimWatchItem::Snapshot { updates, .. } => Input::RingSnapshot(updates),
                     SimWatchItem::Change(update) => Input::RingChange(update),
                 };
+
                 self.step(usize::from(index), input, tally)
             }
             Move::Leases(index) => {
                 let node = self.nodes[usize::from(index)].make_mut();
                 let Some(watched) = node.leases.pop_front() else { return Ok(()) };
+
                 let input = match watched.item {
                     SimWatchItem::Snapshot { all, updates } => Input::LeaseSnapshot { all, leases: updates },
                     SimWatchItem::Change(update) => Input::LeaseChange(update),
                 };
+
                 self.step(usize::from(index), input, tally)
             }
             Move::Inbox(index, number) => self.receive(usize::from(index), usize::from(number), false, tally),
@@ -244,6 +267,7 @@ impl State {
                 let write = self.writes.remove(usize::from(number));
                 let write = self.time_out(write, tally);
                 self.writes.push(write);
+
                 Ok(())
             }
             Move::Tick => self.tick(None, tally),
@@ -257,6 +281,7 @@ impl State {
                 self.budget.crashes -= 1;
                 tally.count(CoverageEvent::Crashed);
                 self.end(usize::from(index));
+
                 Ok(())
             }
             Move::Pause(index) => {
@@ -281,12 +306,15 @@ impl State {
         self.budget.timeouts -= 1;
         tally.count(CoverageEvent::TimedOut);
         write.stray = true;
+
         let op = write.op;
         let deadline = write.deadline;
+
         if self.nodes[write.process].session == write.session {
             let result = Err(CasError::Unknown(String::new()));
             self.post(write.process, deadline, InboxItem::WriteResult { op, result, deadline });
         }
+
         write
     }
 
@@ -316,13 +344,16 @@ impl State {
                 let partition = offer.partition;
                 let epoch = offer.epoch;
                 let rejection = self.step_with_reply(index, Input::Offered { op: OFFERED, offer }, tally)?;
+
                 if let Some((from, reason)) = sender.zip(rejection) {
                     self.post(from, self.now, InboxItem::OfferRejected { partition, epoch, reason });
                 }
+
                 return Ok(());
             }
             InboxItem::OfferRejected { partition, epoch, reason } => Input::OfferRefused { partition, epoch, reason },
         };
+
         self.step(index, input, tally)
     }
 
@@ -334,18 +365,22 @@ impl State {
     /// this instant is therefore irrelevant.
     fn tick(&mut self, heartbeat_fault: Option<(usize, HeartbeatFate)>, tally: &mut Tally) -> Result<(), String> {
         let Some(next) = self.next_instant() else { return Ok(()) };
+
         self.now = next;
         let mut seen = Vec::new();
         for index in 0..self.nodes.len() {
             let fate =
                 heartbeat_fault.filter(|(node, _)| *node == index).map_or(HeartbeatFate::Acked, |(_, fate)| fate);
+
             if self.nodes[index].runs() && self.nodes[index].is_due(self.now) {
                 seen.extend(self.renew_inline(index, fate, tally)?);
             }
         }
+
         for update in seen {
             self.publish_lease(&update, true, tally)?;
         }
+
         Ok(())
     }
 
@@ -353,13 +388,16 @@ impl State {
     fn renew_inline(&mut self, index: usize, fate: HeartbeatFate, tally: &mut Tally) -> Result<Option<Update>, String> {
         let mut node = Node::clone(&self.nodes[index]);
         let Some(machine) = &mut node.machine else { return Ok(None) };
+
         let actions = machine.step(self.now, Input::Wake);
         let [Action::Cas { op, key, expected, record, heartbeat: true, timeout, .. }] = &actions[..] else {
             return Ok(None);
         };
+
         if !self.is_plain_renewal(index, key, *expected, record) {
             return Ok(None);
         }
+
         if fate != HeartbeatFate::Acked {
             let by = self.delivery_deadline();
             let deadline = self.now + *timeout;
@@ -367,6 +405,7 @@ impl State {
             let op = *op;
             let key = key.clone();
             let record = super::executor::without_renewal_count(record.clone());
+
             let write = InFlightWrite {
                 process: index,
                 session,
@@ -378,8 +417,10 @@ impl State {
                 deadline,
                 stray: false,
             };
+
             self.nodes[index] = SharedPart::new(node);
             self.forget_counts(index);
+
             if fate == HeartbeatFate::Pausing {
                 self.pause(index, tally);
                 self.writes.push(write);
@@ -387,14 +428,18 @@ impl State {
                 let write = self.time_out(write, tally);
                 self.writes.push(write);
             }
+
             return Ok(None);
         }
+
         let record = super::executor::without_renewal_count(record.clone());
         let op = *op;
         let key = key.clone();
+
         self.nodes[index] = SharedPart::new(node);
         let revision = self.kv.make_mut().put(&key, &record, self.now);
         self.step(index, Input::Cas { op, result: Ok(revision) }, tally)?;
+
         Ok(Some(Update { key, revision, record }))
     }
 
@@ -408,9 +453,11 @@ impl State {
         record: &Record,
     ) -> bool {
         let (Key::Lease(name), Record::Lease(lease)) = (key, record) else { return false };
+
         let fresh = self.kv.leases_written.get(name).is_some_and(|at| self.now.since(*at) <= HEARTBEAT);
         let alone = !self.writes.iter().any(|write| write.key == *key);
         let own = *name == self.nodes[index].name && lease.state == LeaseState::Live;
+
         own && fresh && alone && self.kv.revision(key) == expected
     }
 }

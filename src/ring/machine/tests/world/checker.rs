@@ -29,6 +29,7 @@ impl World {
             self.checker.check_single_owner(partition, executing, &self.kv)?;
             self.check_suspended(partition)?;
         }
+
         Ok(())
     }
 
@@ -44,6 +45,7 @@ impl World {
                     let written = kv.written.get(key).copied().unwrap_or(0);
                     let silent = Duration::from_nanos(now - written);
                     check_lease_transition(before, lease, silent, Duration::from_nanos(LEASE * 100 / 106))?;
+
                     check_not_evicted_by_outage(kv, lease, written, now)
                 }
                 None => Ok(()),
@@ -60,11 +62,14 @@ fn check_not_evicted_by_outage(kv: &WorldStore, lease: &Lease, written: u64, now
     else {
         return Ok(());
     };
+
     let shortest_lease = LEASE * 100 / 106;
+
     // An observer may still evict until a sixth of a lease after its own last acknowledgement.
     if from.saturating_sub(written) >= shortest_lease - LEASE / 4 || now - until >= shortest_lease {
         return Ok(());
     }
+
     Err(format!("{lease:?}: evicted {} ms after a store outage", (now - until) / super::MS))
 }
 
@@ -77,27 +82,34 @@ impl World {
             if process.draining || report.draining {
                 return Some(format!("{} still drains", process.name));
             }
+
             if !report.joined || report.suspended {
                 return Some(format!("{} has not joined, or is suspended", process.name));
             }
+
             if let Some(moving) = report.moves.first() {
                 return Some(format!("{}: {moving:?}", process.name));
             }
         }
+
         let mut counts = vec![0_usize; live.len()];
         for partition in self.partitions.ids() {
             let owner = live.iter().position(|process| process.executes(partition, self.now).is_some());
             let Some(owner) = owner else {
                 return Some(format!("partition {partition} has no owner: {:?}", self.kv.claim(partition)));
             };
+
             counts[owner] += 1;
         }
+
         if let Some(misplaced) = self.misplaced_replica() {
             return Some(misplaced);
         }
+
         if self.current_config().is_none_or(|config| config != RingConfig::default()) {
             return self.unplanned().or_else(|| self.unmet_pin());
         }
+
         let lowest = counts.iter().min()?;
         let highest = counts.iter().max()?;
         (highest - lowest > 1).then(|| format!("owners are out of balance: {counts:?}"))

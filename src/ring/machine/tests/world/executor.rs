@@ -19,10 +19,12 @@ impl World {
         if node.session != session {
             return Ok(());
         }
+
         if node.paused {
             node.backlog.push_back(input);
             return Ok(());
         }
+
         self.step(process, input)
     }
 
@@ -31,6 +33,7 @@ impl World {
         if node.session != session || node.paused || self.now < node.wake_at {
             return Ok(());
         }
+
         self.step(process, Input::Wake)
     }
 
@@ -38,14 +41,18 @@ impl World {
         self.trace_input(process, &input);
         let local = self.processes[process].local(self.now);
         let Some(machine) = &mut self.processes[process].machine else { return Ok(()) };
+
         let actions = machine.step(local, input);
         for action in actions {
             self.trace_action(process, &action);
+
             if let Action::Finish(outcome) = action {
                 return self.finished(process, outcome);
             }
+
             self.execute(process, action)?;
         }
+
         self.schedule_wake(process);
         Ok(())
     }
@@ -53,10 +60,12 @@ impl World {
     fn schedule_wake(&mut self, process: usize) {
         let node = &mut self.processes[process];
         let Some(at) = node.machine.as_ref().and_then(|machine| machine.next_wake()) else { return };
+
         let at = node.global(at);
         if node.wake_at == at {
             return;
         }
+
         node.wake_at = at;
         let session = node.session;
         self.schedule_at(at, WorldEvent::Wake { process, session });
@@ -118,19 +127,24 @@ impl World {
             Action::Copy { partition, epoch, wanted } => self.set_replica_wanted(process, partition, epoch, wanted)?,
             Action::Route { .. } | Action::Unsubscribe { .. } | Action::Emit(_) | Action::Finish(_) => {}
         }
+
         Ok(())
     }
 
     pub(super) fn watch_leases(&mut self, process: usize, scope: Option<crate::coord::WatchScope>) {
         let node = &mut self.processes[process];
+
         if scope.is_some() {
             node.scope = scope;
         }
+
         node.lease_watch += 1;
         node.lease_live = false;
+
         let session = node.session;
         let watch = node.lease_watch;
         let delay = self.rng.random_range(MS..=20 * MS);
+
         self.schedule_in(delay, WorldEvent::LeaseWatch { process, session, watch });
     }
 
@@ -144,9 +158,11 @@ impl World {
         let before = self.processes[process].partitions[partition.index()].mode;
         let running = matches!(before, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
         self.set_mode(process, partition, WorldSlotMode::Park { running });
+
         let node = &mut self.processes[process];
         let part = &mut node.partitions[partition.index()];
         part.parked_at = epoch;
+
         let session = node.session;
         let mode_version = part.mode_version;
         let max_delay = if !running {
@@ -156,8 +172,10 @@ impl World {
         } else {
             30 * MS
         };
+
         let delay = self.rng.random_range(MS / 10..=max_delay);
         self.schedule_in(delay, WorldEvent::PartitionIdle { process, session, partition, mode_version });
+
         if self.faulty && self.roll_percent(5) {
             let delay = self.rng.random_range(MS..=LEASE / 2);
             self.schedule_in(delay, WorldEvent::Deliver { process, session, input: Input::Pressure { partition } });
@@ -176,6 +194,7 @@ impl World {
         if node.session != session || part.mode_version != mode_version {
             return Ok(());
         }
+
         part.mode = WorldSlotMode::Park { running: false };
         let epoch = part.parked_at;
         self.deliver(process, session, Input::Idle { partition, epoch })
@@ -185,9 +204,11 @@ impl World {
         let node = &self.processes[process];
         let id = node.machine.as_ref().and_then(|machine| machine.id()).ok_or("served without a lease")?;
         self.checker.served((process, node.run_id, partition), epoch, &id)?;
+
         if node.partitions[partition.index()].grant != Some(epoch) {
             return Err(format!("{id}: partition {partition} is to be served at e{epoch} without a grant"));
         }
+
         self.set_mode(process, partition, WorldSlotMode::Serve);
         self.begin_writes(process, partition, epoch);
         Ok(())
@@ -199,10 +220,12 @@ impl World {
             self.checker.on_own((process, run_id, *partition), *epoch, op)?;
             let part = &mut self.processes[process].partitions[partition.index()];
             part.grant = Some(*epoch);
+
             if let WorldSlotMode::Park { running } = &mut part.mode {
                 *running = false;
             }
         }
+
         self.run_hook(process, op);
         Ok(())
     }
@@ -212,6 +235,7 @@ impl World {
         for (partition, epoch) in grants {
             self.checker.on_release((process, run_id, *partition), *epoch, op)?;
         }
+
         self.run_hook(process, op);
         Ok(())
     }
@@ -225,9 +249,11 @@ impl World {
             roll if roll < self.fault_rates.hang + 6 => 2 * LEASE,
             _ => 60 * MS,
         };
+
         let failed = self.faulty && self.roll_percent(self.fault_rates.hook_fails);
         let result = if failed { Err("no luck".to_owned()) } else { Ok(()) };
         let delay = self.rng.random_range(MS / 10..=max_delay);
+
         self.schedule_in(delay, WorldEvent::HookEnds { process, run_id, session, op, result });
     }
 
@@ -242,6 +268,7 @@ impl World {
         if self.processes[process].run_id != run_id {
             return Ok(());
         }
+
         self.checker.hook_ended(process, run_id, op, result.is_ok());
         self.deliver(process, session, Input::Hook { op, result })
     }
@@ -252,6 +279,7 @@ impl World {
         let result = if failed { Err("chunk lost".to_owned()) } else { Ok(100) };
         let max_delay = if self.faulty && self.roll_percent(5) { 2 * LEASE } else { 40 * MS };
         let delay = self.rng.random_range(MS..=max_delay);
+
         self.schedule_in(
             delay,
             WorldEvent::Deliver { process, session, input: Input::Transferred { partition, epoch, result } },
@@ -266,6 +294,7 @@ impl World {
             roll if self.faulty && roll > 95 => 2,
             _ => 1,
         };
+
         for _ in 0..deliveries {
             let max_delay = if self.faulty && self.roll_percent(5) { 3 * LEASE } else { 10 * MS };
             let delay = self.rng.random_range(MS / 10..=max_delay);
@@ -281,19 +310,24 @@ impl World {
             let epoch = offer.epoch;
             let reason = "no responders".to_owned();
             let input = Input::OfferRefused { partition, epoch, reason };
+
             self.schedule_in(MS, WorldEvent::Deliver { process: from, session, input });
             return Ok(());
         };
+
         self.order += 1;
         let op = OpId(FIRST_OFFER + self.order);
         self.offers.insert(op, (from, session, offer.clone()));
+
         let target_session = self.processes[target].session;
         self.deliver(target, target_session, Input::Offered { op, offer })
     }
 
     fn reply_to_offer(&mut self, op: OpId, result: Result<(), String>) {
         let Some((process, session, offer)) = self.offers.remove(&op) else { return };
+
         let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
+
         if let Err(reason) = result
             && !lost
         {
@@ -307,6 +341,7 @@ impl World {
     fn finished(&mut self, process: usize, outcome: IncarnationOutcome) -> Checked {
         let run_id = self.processes[process].run_id;
         self.end_session(process);
+
         match outcome {
             IncarnationOutcome::Evicted | IncarnationOutcome::StoreReset(_) => {
                 self.checker.check_all_released(process, run_id)?;
@@ -322,6 +357,7 @@ impl World {
                 self.exit_process(process, super::faults::RESTART_PERCENT)
             }
         }
+
         Ok(())
     }
 }

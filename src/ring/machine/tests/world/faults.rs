@@ -114,6 +114,7 @@ impl World {
             let at = self.rng.random_range(0..latest);
             self.schedule_at(at, WorldEvent::Fault(Fault::Start(process)));
         }
+
         for _ in 0..self.rng.random_range(0..=6) {
             let process = self.rng.random_range(0..nodes);
             let at = self.rng.random_range(LEASE / 2..end);
@@ -125,6 +126,7 @@ impl World {
                 11..=12 => Fault::NatsDown,
                 _ => Fault::DuplicateName(process),
             };
+
             self.schedule_at(at, WorldEvent::Fault(fault));
         }
     }
@@ -135,11 +137,14 @@ impl World {
         if !self.replicates || !seed.is_multiple_of(ISOLATION_ONE_IN) || nodes < 2 {
             return;
         }
+
         let mut rng = StdRng::seed_from_u64(seed);
         self.fault_rates.fault_duration = ISOLATION_DURATION;
+
         let at = rng.random_range(LEASE..3 * LEASE);
         let from = rng.random_range(0..nodes);
         let isolated = rng.random_range(1..nodes);
+
         for process in (from..from + isolated).map(|process| process % nodes) {
             self.schedule_at(at + rng.random_range(0..MS), WorldEvent::Fault(Fault::Isolate(process)));
         }
@@ -158,6 +163,7 @@ impl World {
                 self.processes[process].paused = true;
                 let run_id = self.processes[process].run_id;
                 self.schedule_in(duration, WorldEvent::Fault(Fault::Resume(process, run_id)));
+
                 Ok(())
             }
             Fault::Resume(process, run_id) if self.processes[process].run_id == run_id => self.resume(process),
@@ -200,6 +206,7 @@ impl World {
         if self.processes[process].machine.is_some() {
             return Ok(());
         }
+
         let identity = Identity {
             node: self.processes[process].name.clone(),
             incarnation_id: Incarnation::id_with_lease(Uuid::from_u128(self.rng.random()), self.timing.lease),
@@ -212,18 +219,23 @@ impl World {
             replicates: self.replicates,
             former: None,
         };
+
         let lags = std::array::from_fn(|_| one_of(&mut self.rng, &[2, 2, 20, 200, 800]) * MS);
         let node = &mut self.processes[process];
         let machine = Machine::new(identity, self.timing.clone(), node.local(self.now));
         let scope = machine.first_scope();
+
         (node.machine, node.lags) = (Some(machine), lags);
         (node.session, node.wake_at) = (node.session + 1, 0);
+
         let session = node.session;
         let up = node.reported_up;
         let drain = node.draining;
+
         self.schedule_in(MS, WorldEvent::RingWatch { process, session });
         self.watch_leases(process, Some(scope));
         self.deliver(process, session, Input::Connection(up))?;
+
         // A drain request carries over to the process's next session.
         if drain { self.deliver(process, session, Input::Drain) } else { Ok(()) }
     }
@@ -247,15 +259,18 @@ impl World {
         let node = &mut self.processes[process];
         node.run_id += 1;
         (node.paused, node.draining) = (false, false);
+
         // After healing, only processes that exited involuntarily restart.
         let returns = if self.faulty { self.roll_percent(percent) } else { percent >= RESTART_PERCENT };
         if !returns {
             return;
         }
+
         if self.faulty && self.roll_percent(20) {
             let name = NodeName::new(format!("m{}", self.processes.len() + 1)).expect("a name");
             self.processes[process].name = name;
         }
+
         let delay = self.rng.random_range(MS..=2 * LEASE);
         self.start_later(process, delay);
     }
@@ -263,17 +278,22 @@ impl World {
     fn resume(&mut self, process: usize) -> Checked {
         let node = &mut self.processes[process];
         node.paused = false;
+
         let session = node.session;
         let mut backlog = std::mem::take(&mut node.backlog);
+
         if self.roll_percent(50) {
             backlog.push_front(Input::Wake);
         }
+
         backlog.push_back(Input::Wake);
+
         for input in backlog {
             if self.processes[process].machine.is_some() {
                 self.deliver(process, session, input)?;
             }
         }
+
         Ok(())
     }
 
@@ -283,6 +303,7 @@ impl World {
         if node.data_up == up {
             return Ok(());
         }
+
         node.data_up = up;
         self.link_changed(process)
     }
@@ -291,9 +312,11 @@ impl World {
         self.watches_changed(process);
         let node = &mut self.processes[process];
         let up = node.data_up && !(self.nats_down && self.connections_dropped);
+
         if std::mem::replace(&mut node.reported_up, up) == up {
             return Ok(());
         }
+
         let session = node.session;
         self.deliver(process, session, Input::Connection(up))
     }
@@ -303,7 +326,9 @@ impl World {
         let up = self.is_linked(process);
         let node = &mut self.processes[process];
         let session = node.session;
+
         (node.ring_live, node.lease_live) = (false, false);
+
         if up && node.machine.is_some() {
             let delay = self.rng.random_range(MS..=200 * MS);
             self.schedule_in(delay, WorldEvent::RingWatch { process, session });
@@ -315,16 +340,20 @@ impl World {
         if self.nats_down != up {
             return Ok(());
         }
+
         self.nats_down = !up;
+
         if !up {
             self.connections_dropped = self.roll_percent(50);
             self.down_since = self.now;
         } else if self.now - self.down_since > LEASE / 2 {
             self.kv.outage = Some((self.down_since, self.now));
         }
+
         for process in 0..self.processes.len() {
             self.link_changed(process)?;
         }
+
         Ok(())
     }
 
@@ -334,12 +363,15 @@ impl World {
         self.faulty = false;
         self.set_nats_up(true)?;
         self.heal_config()?;
+
         for process in 0..self.processes.len() {
             self.set_link_up(process, true)?;
+
             if self.processes[process].paused {
                 self.resume(process)?;
             }
         }
+
         // A node that is still waiting for its lease does not count: its name may turn out to be in use.
         let holds = |node: &WorldProcess| node.machine.as_ref().is_some_and(|machine| machine.id().is_some());
         let stays = |node: &WorldProcess| holds(node) && !node.draining;
@@ -347,6 +379,7 @@ impl World {
             self.add_process(NodeName::new("last").expect("a name"));
             self.start(self.processes.len() - 1)?;
         }
+
         Ok(())
     }
 }

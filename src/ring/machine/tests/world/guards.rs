@@ -19,12 +19,14 @@ fn lowest_failing_seed(run_seed: SeedRunner, guards: &[Guard], seeds: u64) -> Op
             if seed > seeds || seed > found.load(Ordering::Relaxed) {
                 return failed;
             }
+
             if let Err(reason) = run_seed(seed, false).0 {
                 found.fetch_min(seed, Ordering::Relaxed);
                 failed = Some((seed, reason));
             }
         }
     };
+
     std::thread::scope(|scope| {
         let workers: Vec<_> = (0..2).map(|_| scope.spawn(search)).collect();
         workers.into_iter().filter_map(|worker| worker.join().expect("a seed panicked: see above")).min()
@@ -69,6 +71,7 @@ fn without_a_guard_of_the_in_sync_set_a_seed_breaks_that_is_sound_with_it() {
             let _off = without(&[*guard]);
             run_seed_with_replicas(*seed, false).0
         };
+
         assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
         assert_eq!(run_seed_with_replicas(*seed, false).0, Ok(()), "seed {seed}");
     }
@@ -81,6 +84,7 @@ fn without_a_guard_of_the_machine_a_seed_breaks_that_is_sound_with_it() {
             let _off = without(&[*guard]);
             run_seed(*seed, false).0
         };
+
         assert!(result.is_err(), "seed {seed} without {} breaks nothing any more", guard.name());
         assert_eq!(run_seed(*seed, false).0, Ok(()), "seed {seed}");
     }
@@ -91,6 +95,7 @@ fn without_a_guard_of_the_machine_a_seed_breaks_that_is_sound_with_it() {
 #[test]
 fn search_for_seeds_that_show_a_guard_to_be_needed() {
     let Some(seeds) = number("RING_GUARDS") else { return };
+
     let only = std::env::var("RING_GUARD").ok();
     for guard in Guard::ALL.iter().filter(|guard| only.as_deref().is_none_or(|only| only == guard.name())) {
         eprintln!("{:24} {:?}", guard.name(), lowest_failing_seed(run_seed, &[*guard], seeds));
@@ -101,6 +106,7 @@ fn search_for_seeds_that_show_a_guard_to_be_needed() {
 #[test]
 fn search_for_seeds_that_show_a_guard_of_the_in_sync_set_to_be_needed() {
     let Some(seeds) = number("RING_GUARDS") else { return };
+
     let only = std::env::var("RING_GUARD").ok();
     let selected = |guard: &Guard| only.as_deref().is_none_or(|only| only == guard.name());
     for (guard, _) in FAILING_SEEDS_WITH_REPLICAS.iter().filter(|(guard, _)| selected(guard)) {

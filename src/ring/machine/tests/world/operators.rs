@@ -15,6 +15,7 @@ impl World {
         if self.roll_percent(60) {
             return;
         }
+
         for _ in 0..self.rng.random_range(1..=4) {
             let at = self.rng.random_range(0..self.fault_rates.fault_duration);
             self.schedule_at(at, WorldEvent::Fault(Fault::Reconfigure));
@@ -26,20 +27,25 @@ impl World {
         if self.roll_percent(10) {
             return self.write_config(Err("malformed".to_owned()));
         }
+
         let mut config = RingConfig::default();
         config.paused = self.roll_percent(40);
+
         let names: Vec<NodeName> = self.processes.iter().map(|process| process.name.clone()).collect();
         config.cordoned = names.iter().filter(|_| self.roll_percent(25)).cloned().collect();
+
         for partition in self.partitions.ids() {
             if self.roll_percent(20) {
                 let node = self.rng.random_range(0..names.len());
                 config.pins.insert(partition, names[node].clone());
             }
         }
+
         if self.replicates {
             config.replicas = Factor::new(self.rng.random_range(1..=4)).ok();
             config.on_loss = if self.roll_percent(30) { OnLoss::Wait } else { OnLoss::Accept };
         }
+
         self.write_config(Ok(config))
     }
 
@@ -49,6 +55,7 @@ impl World {
         if configured && self.roll_percent(50) {
             return self.write_config(Ok(RingConfig::default()));
         }
+
         // With `OnLoss::Wait`, a lost partition would never settle.
         match self.current_config() {
             Some(mut config) if config.on_loss == OnLoss::Wait => {
@@ -65,6 +72,7 @@ impl World {
         let key = Key::Config;
         let record = Record::Config(config);
         let expected = Revision::NONE;
+
         self.write(&WorldWrite { process: 0, session: 0, op: OpId(0), key, expected, record, respond_by: None })
             .map(drop)
     }
@@ -80,10 +88,12 @@ impl World {
     /// Describes a partition whose owner differs from the plan.
     pub(super) fn unplanned(&self) -> Option<String> {
         let Some((_, Record::Plan(plan))) = self.kv.records.get(&Key::Plan) else { return None };
+
         let elsewhere = self.partitions.ids().find(|partition| {
             let owner = self.kv.claim(*partition).and_then(|claim| claim.holder()).map(|id| &id.node);
             plan.rows[partition.index()].first() != owner
         });
+
         elsewhere.map(|partition| format!("partition {partition} is not where the plan wants it: {:?}", plan.rows))
     }
 
@@ -94,6 +104,7 @@ impl World {
             let pinned = self.processes.iter().find(|process| process.machine.is_some() && process.name == **node);
             pinned.is_some_and(|process| process.executes(**partition, self.now).is_none())
         });
+
         unmet.map(|(partition, node)| format!("partition {partition} is pinned to {node} and not there"))
     }
 }

@@ -86,6 +86,7 @@ impl WorldProcess {
         let part = &self.partitions[partition.index()];
         let runs = matches!(part.mode, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
         let epoch = part.grant.filter(|_| runs && self.local(global) < self.gate)?;
+
         Some((self.machine.as_ref()?.id()?, epoch))
     }
 }

@@ -25,6 +25,7 @@ impl World {
         if replica.promised >= epoch {
             return;
         }
+
         replica.promised = epoch;
         let set = CopySet {
             in_sync: survivors.to_vec(),
@@ -33,9 +34,11 @@ impl World {
             factor: 1,
             consistency: Consistency::Eventual,
         };
+
         let mut leader = SimLeader::new(epoch, set);
         leader.recovery = Some(SimRecovery::default());
         replica.leader = Some(leader);
+
         let context = self.context(process, partition, epoch);
         for to in survivors.iter().skip(1) {
             let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
@@ -43,6 +46,7 @@ impl World {
                 self.schedule_step(MS / 10, 20 * MS, SimReplicationStep::Promise { context, to: to.clone() });
             }
         }
+
         let wait = if survivors.len() > 1 { 100 * MS } else { MS };
         self.schedule_step(wait, wait, SimReplicationStep::MergeLogs { context, last: false });
     }
@@ -52,8 +56,10 @@ impl World {
         if replica.promised > context.epoch || process == context.process {
             return Ok(());
         }
+
         replica.promised = context.epoch;
         replica.leader = None;
+
         let log = replica.log.clone();
         self.schedule_step(MS / 10, 20 * MS, SimReplicationStep::Promised { context, from: to, log });
         Ok(())
@@ -70,20 +76,25 @@ impl World {
         {
             recovery.responses.insert(from, log);
         }
+
         Ok(())
     }
 
     pub(super) fn merge_logs(&mut self, context: StepContext, last: bool) -> Checked {
         let Some(leader) = self.recovery(context) else { return Ok(()) };
+
         if last {
             let followers = leader.followers.clone();
             let length = self.replica(context.process, context.partition).log.as_ref().map_or(0, Vec::len);
             let in_sync = followers.into_iter().filter(|(_, follower)| follower.acked == Some(length));
             let in_sync = in_sync.map(|(id, _)| id).collect();
             let input = Input::Recovered { partition: context.partition, epoch: context.epoch, result: Ok(in_sync) };
+
             return self.deliver(context.process, context.session, input);
         }
+
         let Some(recovery) = &mut leader.recovery else { return Ok(()) };
+
         recovery.is_catching_up = true;
         let responses = recovery.responses.clone();
         let replica = self.replica(context.process, context.partition);
@@ -93,11 +104,14 @@ impl World {
         let is_prefix = |log: &Option<Vec<SimVersion>>| log.as_ref().is_some_and(|log| longest.starts_with(log));
         let resumable: BTreeSet<NodeId> =
             responses.iter().filter(|(_, log)| is_prefix(log)).map(|(id, _)| id.clone()).collect();
+
         replica.log = Some(longest);
         let wait = if resumable.is_empty() { MS } else { 150 * MS };
+
         if let Some(leader) = &mut replica.leader {
             leader.follow(resumable, 0);
         }
+
         self.start_ticking(context.process, context.partition);
         self.schedule_in(wait, WorldEvent::Replication(SimReplicationStep::MergeLogs { context, last: true }));
         self.check_replicas(context.partition)

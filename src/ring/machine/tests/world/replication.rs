@@ -103,6 +103,7 @@ impl SimLeader {
         let ticking = false;
         let transfer = false;
         let recovery = None;
+
         Self { epoch, op: OpId(0), set, followers, written: 0, ticking, transfer, recovery }
     }
 
@@ -117,6 +118,7 @@ impl SimLeader {
             reported_caught_up: false,
             goal: None,
         };
+
         for id in ids {
             self.followers.entry(id).or_insert_with(|| fresh.clone());
         }
@@ -167,11 +169,14 @@ impl World {
                 Some(context.process).filter(|process| self.processes[*process].session == context.session)
             }
         };
+
         let Some(process) = target else { return Ok(()) };
+
         if self.processes[process].paused {
             self.schedule_step(40 * MS, 60 * MS, step);
             return Ok(());
         }
+
         match step {
             SimReplicationStep::Tick(context) => self.tick(context),
             SimReplicationStep::SendLog { context, to, term, log } => self.receive_log(process, context, to, term, log),
@@ -188,28 +193,35 @@ impl World {
     /// Handles `Action::Replicate`.
     pub(super) fn replicate(&mut self, process: usize, op: OpId, partition: PartitionId, epoch: Epoch, set: CopySet) {
         let Some(me) = self.own_id(process) else { return };
+
         let replica = self.replica(process, partition);
         if replica.promised > epoch {
             replica.leader = None;
             return;
         }
+
         replica.promised = epoch;
         replica.log.get_or_insert_default();
+
         let all = set.in_sync.iter().chain(set.pending.iter().flatten()).chain(&set.learners);
         let all: BTreeSet<NodeId> = all.filter(|id| **id != me).cloned().collect();
         let before = replica.leader.take().filter(|leader| leader.epoch == epoch);
         let mut leader = before.unwrap_or_else(|| SimLeader::new(epoch, set.clone()));
+
         leader.follow(all, op.0);
         let length = replica.log.as_ref().map_or(0, Vec::len);
         let added = |id: &NodeId, set: &CopySet| {
             set.pending.as_ref().is_some_and(|pending| pending.contains(id)) && !set.in_sync.contains(id)
         };
+
         for (id, follower) in &mut leader.followers {
             follower.goal = added(id, &set).then_some(length);
         }
+
         let ids: Vec<NodeId> = leader.followers.keys().cloned().collect();
         (leader.op, leader.set, leader.recovery) = (op, set, None);
         replica.leader = Some(leader);
+
         let context = self.context(process, partition, epoch);
         ids.iter().for_each(|id| self.report_progress(context, id));
         self.start_ticking(process, partition);
@@ -237,6 +249,7 @@ impl World {
         if part.mode_version != mode_version || part.mode != WorldSlotMode::Serve {
             return Ok(());
         }
+
         let executes = self.processes[context.process].executes(context.partition, self.now).is_some();
         let replica = self.replica(context.process, context.partition);
         if let (Some(log), Some(leader), true) = (&mut replica.log, &mut replica.leader, executes)
@@ -247,6 +260,7 @@ impl World {
             self.start_ticking(context.process, context.partition);
             self.commit(context.process, context.partition)?;
         }
+
         let max_delay = if self.faulty { 250 * MS } else { 900 * MS };
         self.schedule_step(20 * MS, max_delay, SimReplicationStep::Write { context, mode_version });
         Ok(())
@@ -259,29 +273,36 @@ impl World {
         let Some(leader) = replica.leader.as_mut().filter(|leader| leader.epoch == context.epoch) else {
             return Ok(());
         };
+
         let mut sends = Vec::new();
         let mut silent = Vec::new();
         let mut behind = false;
         let set = leader.set.clone();
+
         for (id, follower) in &mut leader.followers {
             if follower.acked == Some(log.len()) {
                 follower.behind_since = None;
                 continue;
             }
+
             behind = true;
             let since = *follower.behind_since.get_or_insert(now);
             let member = set.in_sync.contains(id) || set.pending.iter().flatten().any(|other| other == id);
             let silence_limit = if member { SILENT_AFTER } else { LEARNER_SILENT_AFTER };
+
             if now - since > silence_limit
                 && leader.recovery.is_none()
                 && !std::mem::replace(&mut follower.reported_silent, true)
             {
                 silent.push(id.clone());
             }
+
             sends.push((id.clone(), follower.term, follower.acked.is_none() && !member));
         }
+
         leader.ticking = behind || leader.transfer;
         let again = leader.ticking;
+
         for (to, term, is_full_sync) in sends {
             let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
             if !lost {
@@ -293,6 +314,7 @@ impl World {
                 );
             }
         }
+
         for node in silent {
             let partition = context.partition;
             let epoch = context.epoch;
@@ -305,9 +327,11 @@ impl World {
                 },
             );
         }
+
         if again {
             self.schedule_step(40 * MS, 70 * MS, SimReplicationStep::Tick(context));
         }
+
         self.transfer_done(context);
         Ok(())
     }
@@ -324,28 +348,36 @@ impl World {
         if process == context.process {
             return Ok(());
         }
+
         let replica = self.replica(process, context.partition);
         if replica.promised > context.epoch {
             return Ok(());
         }
+
         replica.leader = replica.leader.take().filter(|leader| leader.epoch >= context.epoch);
         replica.logs_received += 1;
+
         let known = replica.log.as_ref().filter(|_| replica.last_log_epoch == context.epoch).map(Vec::len);
         if known.is_none_or(|known| known < log.len()) {
             replica.log = Some(log);
         }
+
         (replica.promised, replica.last_log_epoch) = (context.epoch, context.epoch);
         let length = replica.log.as_ref().map_or(0, Vec::len);
         let unwanted = replica.unwanted == Some(context.epoch);
+
         self.check_replicas(context.partition)?;
+
         if unwanted {
             self.start_drop_requests(process, context.partition, context.epoch);
         }
+
         let lost = self.faulty && self.roll_percent(self.fault_rates.lost);
         if !lost {
             let max_delay = if self.faulty && self.roll_percent(5) { LEASE } else { 15 * MS };
             self.schedule_step(MS / 10, max_delay, SimReplicationStep::Ack { context, from: to, term, length });
         }
+
         Ok(())
     }
 
@@ -354,12 +386,15 @@ impl World {
         let Some(leader) = replica.leader.as_mut().filter(|leader| leader.epoch == context.epoch) else {
             return Ok(());
         };
+
         let Some(follower) = leader.followers.get_mut(from).filter(|follower| follower.term == term) else {
             return Ok(());
         };
+
         if follower.acked.is_none_or(|acked| acked < length) {
             (follower.acked, follower.behind_since, follower.reported_silent) = (Some(length), None, false);
         }
+
         self.report_progress(context, from);
         self.transfer_done(context);
         self.commit(context.process, context.partition)
@@ -371,21 +406,25 @@ impl World {
         let replica = self.replica(context.process, context.partition);
         let Some(log) = replica.log.as_ref().map(Vec::len) else { return };
         let Some(leader) = replica.leader.as_mut().filter(|leader| leader.recovery.is_none()) else { return };
+
         let op = leader.op;
         let learns = leader.set.learners.contains(from);
         let Some(follower) = leader.followers.get_mut(from) else { return };
         let Some(length) = follower.acked else { return };
+
         let joined = follower.goal.take_if(|goal| *goal <= length).is_some();
         let learned = learns && length + BATCH >= log && !std::mem::replace(&mut follower.reported_caught_up, true);
         if !joined && !learned {
             return;
         }
+
         let partition = context.partition;
         let epoch = context.epoch;
         let node = from.clone();
         let max_delay = if self.faulty && self.roll_percent(20) { LEASE } else { 10 * MS };
         let delay = self.rng.random_range(MS / 10..=max_delay);
         let input = Input::CaughtUp { partition, epoch, node, op };
+
         self.schedule_in(delay, WorldEvent::Deliver { process: context.process, session: context.session, input });
     }
 
@@ -395,20 +434,25 @@ impl World {
         if node.local(self.now) >= node.gate || node.partitions[partition.index()].mode == WorldSlotMode::Forward {
             return Ok(());
         }
+
         let Some(me) = self.own_id(process) else { return Ok(()) };
+
         let replica = &self.processes[process].replicas[partition.index()];
         let (Some(leader), Some(log)) = (&replica.leader, &replica.log) else { return Ok(()) };
+
         let committed = leader.committed(&me, log.len());
         let before = &self.committed[partition.index()];
         if leader.recovery.is_some() || committed <= before.len() {
             return Ok(());
         }
+
         if !log.starts_with(before) {
             return Err(format!(
                 "partition {partition}: {me} commits without {:?}, which was committed",
                 before.last()
             ));
         }
+
         self.committed[partition.index()] = log[..committed].to_vec();
         self.check_replicas(partition)
     }
@@ -418,6 +462,7 @@ impl World {
         if let Some(leader) = &mut self.replica(process, partition).leader {
             leader.transfer = true;
         }
+
         self.start_ticking(process, partition);
     }
 
@@ -425,6 +470,7 @@ impl World {
         let replica = self.replica(context.process, context.partition);
         let Some(log) = replica.log.as_ref().map(Vec::len) else { return };
         let Some(leader) = replica.leader.as_mut().filter(|leader| leader.transfer) else { return };
+
         let done = |id: &NodeId| leader.followers.get(id).is_none_or(|follower| follower.acked == Some(log));
         if leader.set.in_sync.iter().all(done) {
             leader.transfer = false;
@@ -432,6 +478,7 @@ impl World {
             let epoch = context.epoch;
             let result = Ok(0);
             let input = Input::Transferred { partition, epoch, result };
+
             self.schedule_in(
                 MS / 10,
                 WorldEvent::Deliver { process: context.process, session: context.session, input },

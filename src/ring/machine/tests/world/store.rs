@@ -47,6 +47,7 @@ impl WorldStore {
             .filter(|(key, _)| wanted(key))
             .map(|(key, (revision, record))| Update { key: key.clone(), revision: *revision, record: record.clone() })
             .collect();
+
         updates.sort_by_key(|update| update.revision);
         updates
     }
@@ -119,16 +120,20 @@ impl World {
                 let fails_at = self.now + self.rng.random_range(MS..=5 * MS);
                 return self.respond(&write, fails_at, Err(CasError::NotSent("not connected".to_owned())));
             }
+
             return self.send_late(write, deadline, 30);
         }
+
         let fate = if self.faulty { self.rng.random_range(0..100) } else { 100 };
         if fate < self.fault_rates.unknown_outcome {
             return self.send_late(write, deadline, 60);
         }
+
         let response_lost = fate < 2 * self.fault_rates.unknown_outcome;
         if response_lost {
             self.respond(&write, deadline, unknown());
         }
+
         write.respond_by = (!response_lost).then_some(deadline);
         let delay = self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
         self.schedule_in(delay, WorldEvent::Arrive(Box::new(write)));
@@ -137,6 +142,7 @@ impl World {
     /// Times the write out. With probability `percent` it still arrives later.
     fn send_late(&mut self, mut write: WorldWrite, deadline: u64, percent: u32) {
         self.respond(&write, deadline, unknown());
+
         if self.roll_percent(percent) {
             let late = deadline + self.rng.random_range(0..=3 * super::LEASE);
             write.respond_by = None;
@@ -150,28 +156,34 @@ impl World {
             if let Some(deadline) = write.respond_by {
                 self.respond(&write, deadline.max(self.now), unknown());
             }
+
             if self.roll_percent(50) {
                 let later = self.rng.random_range(MS..=super::LEASE);
                 self.schedule_in(later, WorldEvent::Arrive(Box::new(WorldWrite { respond_by: None, ..write })));
             }
+
             return Ok(());
         }
+
         let current = self.kv.records.get(&write.key).map_or(Revision::NONE, |(revision, _)| *revision);
         let result = if current == write.expected || !checks_revision(&write.key) {
             Ok(self.write(&write)?)
         } else {
             Err(CasError::Conflict)
         };
+
         self.trace(|| {
             let by = write.process + 1;
             let key = write.key.text();
             format!("store: p{by} {key}@{} {} -> {result:?}", write.expected.0, brief(&write.record))
         });
+
         if let Some(deadline) = write.respond_by {
             let responds_at = self.now + self.rng.random_range(MS / 10..=self.fault_rates.max_latency);
             let result = if responds_at < deadline { result } else { unknown() };
             self.respond(&write, responds_at.min(deadline), result);
         }
+
         Ok(())
     }
 
@@ -179,19 +191,24 @@ impl World {
         let key = &write.key;
         let record = &write.record;
         self.check_write(key, record)?;
+
         if let (Key::Own(partition), Record::Own(claim)) = (key, record) {
             self.record_claim(*partition, claim)?;
         }
+
         self.kv.last += 1;
         let revision = Revision(self.kv.last);
         self.kv.records.insert(key.clone(), (revision, record.clone()));
         self.kv.written.insert(key.clone(), self.now);
+
         if let Key::Own(partition) = key {
             self.check_replicas(*partition)?;
         }
+
         for process in 0..self.processes.len() {
             self.publish(process, Update { key: key.clone(), revision, record: record.clone() });
         }
+
         Ok(revision)
     }
 
@@ -200,15 +217,18 @@ impl World {
         let lease = matches!(update.key, Key::Lease(_));
         let live = if lease { watcher.lease_live } else { watcher.ring_live };
         let scope = if lease { watcher.scope.as_ref() } else { Some(&WatchScope::Ring) };
+
         if watcher.machine.is_none() || !live || !scope.is_some_and(|scope| follows(scope, &update.key)) {
             return;
         }
+
         let session = watcher.session;
         let lag = self.lag(process, lag_class(&update.key));
         let watcher = &mut self.processes[process];
         let floor = if lease { watcher.lease_floor } else { watcher.ring_floor };
         let last = watcher.delivered.entry(update.key.clone()).or_default();
         let at = (self.now + lag).max(*last).max(floor);
+
         *last = at;
         self.schedule_at(at, WorldEvent::Change { process, session, update });
     }
@@ -219,9 +239,11 @@ impl World {
         let lease = matches!(update.key, Key::Lease(_));
         let live = if lease { watcher.lease_live } else { watcher.ring_live };
         let overtaken = self.kv.records.get(&update.key).is_some_and(|(revision, _)| *revision > update.revision);
+
         if overtaken && live && self.faulty && self.roll_percent(30) {
             return Ok(());
         }
+
         let input = if lease { Input::LeaseChange(update) } else { Input::RingChange(update) };
         self.deliver(process, session, input)
     }
@@ -231,9 +253,11 @@ impl World {
         if self.processes[process].session != session || !self.is_linked(process) {
             return;
         }
+
         let at = self.now + self.lag(process, 3);
         let updates = self.kv.snapshot(|key| follows(&WatchScope::Ring, key));
         let watcher = &mut self.processes[process];
+
         (watcher.ring_live, watcher.ring_floor) = (true, at);
         self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::RingSnapshot(updates) });
     }
@@ -244,10 +268,13 @@ impl World {
         if watcher.session != session || watcher.lease_watch != watch || !self.is_linked(process) {
             return;
         }
+
         let Some(scope) = watcher.scope.clone() else { return };
+
         let at = self.now + self.lag(process, 0);
         let leases = self.kv.snapshot(|key| follows(&scope, key));
         let watcher = &mut self.processes[process];
+
         (watcher.lease_live, watcher.lease_floor) = (true, at);
         let all = scope == WatchScope::AllLeases;
         self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::LeaseSnapshot { all, leases } });

@@ -19,6 +19,7 @@ impl WorldProcess {
         let limit = if holds(Guard::SuspendLimit) { SUSPENSION_NANOS } else { SUSPENSION_NANOS * 1000 };
         let until = self.gate.as_nanos();
         let within = until > 0 && self.local(now).as_nanos() < until + limit;
+
         part.grant.filter(|_| within && part.mode == WorldSlotMode::Serve && self.machine.is_some())
     }
 }
@@ -32,18 +33,23 @@ impl World {
             else {
                 continue;
             };
+
             let sets = || std::iter::once(&leader.set.in_sync).chain(&leader.set.pending);
             let me = process.machine.as_ref().and_then(|machine| machine.id());
             let confirms = |other: &WorldProcess| other.replicas[partition.index()].promised <= epoch;
+
             let all_confirm = sets().flatten().filter(|id| me.as_ref() != Some(id)).all(|id| {
                 let has_id = |other: &&WorldProcess| {
                     other.machine.as_ref().and_then(|machine| machine.id()).as_ref() == Some(id)
                 };
+
                 self.processes.iter().find(has_id).is_some_and(confirms)
             });
+
             if !all_confirm || sets().any(|set| set.len() < 2) {
                 continue;
             }
+
             let mut later =
                 self.processes.iter().filter_map(|other| Some((&other.name, other.executes(partition, self.now)?.1)));
             if let Some((other, at)) = later.find(|(_, at)| *at > epoch) {
@@ -53,6 +59,7 @@ impl World {
                 ));
             }
         }
+
         Ok(())
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct Campaign {
     done: u64,
     pub(crate) failed: BTreeMap<u64, String>,
     fired: BTreeMap<String, u64>,
-    climates: BTreeMap<String, u64>,
+    fault_classes: BTreeMap<String, u64>,
     requests: u64,
     ok: u64,
     unknown: u64,
@@ -74,12 +74,12 @@ impl Campaign {
 
     fn add(&mut self, outcome: &Outcome) {
         self.done += 1;
-        *self.climates.entry(format!("{:?}", outcome.climate)).or_default() += 1;
+        *self.fault_classes.entry(format!("{:?}", outcome.fault_class)).or_default() += 1;
 
         if let Some(broken) = &outcome.broken {
             println!(
                 "seed {} ({:?}): {broken}\n  replay it: make sim SEED={}",
-                outcome.seed, outcome.climate, outcome.seed
+                outcome.seed, outcome.fault_class, outcome.seed
             );
 
             self.failed.insert(outcome.seed, broken.clone());
@@ -189,7 +189,7 @@ impl Campaign {
             counts.iter().map(|(kind, count)| format!("{kind} {count}")).collect::<Vec<_>>().join(", ")
         };
 
-        println!("climates: {}", list(&self.climates));
+        println!("fault classes: {}", list(&self.fault_classes));
         println!("faults: {}", list(&self.fired));
 
         for (seed, broken) in &self.failed {

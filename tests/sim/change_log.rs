@@ -13,7 +13,7 @@ use nats_ring::types::Version;
 use crate::history::{ProcessId, Term, What, Witness};
 
 /// See the [module](self).
-pub(crate) struct Told {
+pub(crate) struct ObservedLog {
     pub(crate) grant: Grant,
     pub(crate) process: ProcessId,
     pub(crate) witness: Arc<Witness>,
@@ -24,9 +24,9 @@ pub(crate) struct Told {
     pub(crate) payload_bytes: usize,
 }
 
-impl std::fmt::Debug for Told {
+impl std::fmt::Debug for ObservedLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Told").field("grant", &self.grant).finish_non_exhaustive()
+        f.debug_struct("ObservedLog").field("grant", &self.grant).finish_non_exhaustive()
     }
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn expires(key: usize) -> bool {
     key % 4 == 1
 }
 
-impl Told {
+impl ObservedLog {
     /// Returns the grant with its change log wrapped.
     pub(crate) fn seen(self) -> Grant {
         let grant = self.grant.clone();
@@ -48,7 +48,7 @@ impl Told {
     }
 }
 
-impl ChangeLog for Told {
+impl ChangeLog for ObservedLog {
     fn append(&self, change: ReplicatedChange) {
         let partition = self.grant.partition;
         let term = Term::from(&self.grant.token);

@@ -13,7 +13,7 @@ use crate::{link_faults, schedule};
 
 /// The class of faults in a run. Injecting every class in every run would mask bugs that one class alone exposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Climate {
+pub(crate) enum FaultClass {
     /// Joins, drains and operator actions. No request may fail and no data may be lost.
     Planned,
     /// Crashes, pauses, hooks that misbehave.
@@ -34,8 +34,14 @@ pub(crate) enum Climate {
     Saturated,
 }
 
-const CLIMATES: [Climate; 6] =
-    [Climate::Planned, Climate::Process, Climate::Network, Climate::Store, Climate::Amnesia, Climate::Everything];
+const FAULT_CLASSES: [FaultClass; 6] = [
+    FaultClass::Planned,
+    FaultClass::Process,
+    FaultClass::Network,
+    FaultClass::Store,
+    FaultClass::Amnesia,
+    FaultClass::Everything,
+];
 
 /// The production limit on parked requests.
 pub(crate) const PARKED_USUAL: usize = 2048;
@@ -110,7 +116,7 @@ impl Rare {
 #[derive(Debug, Clone)]
 pub(crate) struct Scenario {
     pub(crate) seed: u64,
-    pub(crate) climate: Climate,
+    pub(crate) fault_class: FaultClass,
     pub(crate) partitions: u16,
     pub(crate) timing: Timing,
     pub(crate) store_delay: Duration,
@@ -150,7 +156,7 @@ impl Scenario {
     /// Maximum delay before an owner learns the size of its recorded in-sync set.
     pub(crate) fn sets_known_after(&self) -> Duration {
         let calm = Duration::from_millis(500) + 4 * (self.watch_lag + self.store_delay);
-        if self.climate == Climate::Planned { calm } else { calm + self.timing.lease * 4 }
+        if self.fault_class == FaultClass::Planned { calm } else { calm + self.timing.lease * 4 }
     }
 
     pub(crate) fn has_link_faults(&self) -> bool {
@@ -159,23 +165,23 @@ impl Scenario {
 
     /// Whether the ring has all its replicas when the faults begin, and at most one node is faulty.
     pub(crate) fn keeps_quorum_writes(&self) -> bool {
-        matches!(self.climate, Climate::OneFaultyNode | Climate::OneDistantNode | Climate::Saturated)
+        matches!(self.fault_class, FaultClass::OneFaultyNode | FaultClass::OneDistantNode | FaultClass::Saturated)
     }
 
     pub(crate) fn of(seed: u64) -> Self {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let climate = one_of(&mut rng, &CLIMATES);
-        let timing = timing(&mut rng, climate);
+        let fault_class = one_of(&mut rng, &FAULT_CLASSES);
+        let timing = timing(&mut rng, fault_class);
         let first_nodes = one_of(&mut rng, &[1, 2, 2, 3, 3, 3, 4, 5, 7, 9]);
         let nodes = (0..9).map(|_| node(&mut rng)).collect();
         let heals_at = Duration::from_millis(rng.random_range(12_000..30_000));
-        let mut schedule = schedule::draw(&mut rng, climate, &timing, heals_at);
-        if seed >= FIRST_SEED_WITH_WITHDRAWALS && climate != Climate::Planned {
+        let mut schedule = schedule::draw(&mut rng, fault_class, &timing, heals_at);
+        if seed >= FIRST_SEED_WITH_WITHDRAWALS && fault_class != FaultClass::Planned {
             schedule::add_withdrawals(&mut rng, &timing, &mut schedule);
         }
-        // Delays keep messages in flight during a planned move, which could lose them. Other climates inject their own
+        // Delays keep messages in flight during a planned move, which could lose them. Other fault classes inject their own
         // delays.
-        let calm = climate == Climate::Planned;
+        let calm = fault_class == FaultClass::Planned;
         let in_calm = |rng: &mut SmallRng, ms: &[u64]| Duration::from_millis(if calm { one_of(rng, ms) } else { 0 });
         let bus_delay = in_calm(&mut rng, &[0, 0, 0, 3, 10]);
         let rare = Rare::of(seed);
@@ -184,7 +190,7 @@ impl Scenario {
         let parked = if calm { PARKED_USUAL } else { one_of(&mut rng, &[PARKED_USUAL, 4, 12]) };
         let mut scenario = Self {
             seed,
-            climate,
+            fault_class,
             partitions: one_of(&mut rng, &[1, 2, 3, 5, 8, 8, 16, 16, 32, 64]),
             timing,
             store_delay: Duration::from_millis(one_of(&mut rng, &[0, 1, 1, 3, 20, 60])),
@@ -209,7 +215,7 @@ impl Scenario {
     }
 }
 
-fn timing(rng: &mut SmallRng, climate: Climate) -> Timing {
+fn timing(rng: &mut SmallRng, fault_class: FaultClass) -> Timing {
     let lease = Duration::from_millis(one_of(rng, &[1000, 1500, 2000, 3000]));
     Timing {
         hook_limit: one_of(rng, &[lease * 2, lease * 4]),
@@ -218,7 +224,7 @@ fn timing(rng: &mut SmallRng, climate: Climate) -> Timing {
         parallel_moves: one_of(rng, &[1, 4, 4, 16]),
         backoff_max: Duration::from_secs(5),
         // Without faults, a drain must finish before its timeout.
-        drain_timeout: Duration::from_secs(if climate == Climate::Planned { 60 } else { one_of(rng, &[4, 60]) }),
+        drain_timeout: Duration::from_secs(if fault_class == FaultClass::Planned { 60 } else { one_of(rng, &[4, 60]) }),
         ..Timing::for_lease(lease)
     }
 }

@@ -143,7 +143,9 @@ impl Observer for Witness {
 
         let held = seen.judge.saw(at, what);
         seen.keep_broken(held, at);
-        (seen.moment, seen.at_once) = (at, if seen.moment == at { seen.at_once + 1 } else { 0 });
+
+        seen.at_once = if seen.moment == at { seen.at_once + 1 } else { 0 };
+        seen.moment = at;
 
         if seen.at_once == AT_ONCE_MAX {
             let how = format!("{AT_ONCE_MAX} writes and messages at {at:?}, the last: {}", describe(what));

@@ -8,7 +8,7 @@ use nats_ring::types::{Consistency, Factor, OnLoss, ReplicationSettings};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use crate::generator::{Climate, Copying, PARKED_USUAL, Scenario, one_of, percent};
+use crate::generator::{Copying, FaultClass, PARKED_USUAL, Scenario, one_of, percent};
 use crate::schedule::{Action, Back, Wires};
 use crate::values::{LARGE_BYTES_MAX, LARGE_BYTES_MIN};
 
@@ -25,7 +25,7 @@ pub(crate) fn add(rng: &mut SmallRng, scenario: &mut Scenario) {
         0..3 => one_faulty_node(rng, scenario),
         3..5 => one_distant_node(rng, scenario),
         5 => saturated_links(rng, scenario),
-        _ if scenario.climate == Climate::Planned => saturated_links(rng, scenario),
+        _ if scenario.fault_class == FaultClass::Planned => saturated_links(rng, scenario),
         _ => among_other_faults(rng, scenario),
     }
 
@@ -34,7 +34,7 @@ pub(crate) fn add(rng: &mut SmallRng, scenario: &mut Scenario) {
 }
 
 /// Replaces the ring by one that the manual's guarantees assume: three replicas, at least three nodes, and no faults.
-fn reset_to_sound_ring(rng: &mut SmallRng, scenario: &mut Scenario, climate: Climate) {
+fn reset_to_sound_ring(rng: &mut SmallRng, scenario: &mut Scenario, fault_class: FaultClass) {
     let rules = ReplicationSettings {
         replicas: Factor::new(3).expect("a valid factor"),
         consistency: one_of(rng, &[Consistency::Eventual, Consistency::Quorum]),
@@ -42,7 +42,7 @@ fn reset_to_sound_ring(rng: &mut SmallRng, scenario: &mut Scenario, climate: Cli
     };
 
     scenario.copying = Some(Copying { rules, named_percent: 60, chunk_bytes: usize::MAX });
-    scenario.climate = climate;
+    scenario.fault_class = fault_class;
     scenario.first_nodes = one_of(rng, &[3, 3, 3, 4, 5]);
     scenario.parked = PARKED_USUAL;
     scenario.watch_lag = Duration::ZERO;
@@ -52,7 +52,7 @@ fn reset_to_sound_ring(rng: &mut SmallRng, scenario: &mut Scenario, climate: Cli
 
 /// One node is repeatedly slow, and then often fails altogether.
 fn one_faulty_node(rng: &mut SmallRng, scenario: &mut Scenario) {
-    reset_to_sound_ring(rng, scenario, Climate::OneFaultyNode);
+    reset_to_sound_ring(rng, scenario, FaultClass::OneFaultyNode);
     scenario.faulty_node = Some(format!("n{}", rng.random_range(1..=scenario.first_nodes)));
 
     let lease = scenario.timing.lease;
@@ -71,7 +71,7 @@ fn one_faulty_node(rng: &mut SmallRng, scenario: &mut Scenario) {
 
 /// One node's round trip stays high for the rest of the run.
 fn one_distant_node(rng: &mut SmallRng, scenario: &mut Scenario) {
-    reset_to_sound_ring(rng, scenario, Climate::OneDistantNode);
+    reset_to_sound_ring(rng, scenario, FaultClass::OneDistantNode);
     scenario.faulty_node = Some(format!("n{}", rng.random_range(1..=scenario.first_nodes)));
 
     let lasts = scenario.timing.lease * 7 + Duration::from_secs(6);
@@ -82,7 +82,7 @@ fn one_distant_node(rng: &mut SmallRng, scenario: &mut Scenario) {
 
 /// Every link has the same bandwidth, and clients offer more than fits.
 fn saturated_links(rng: &mut SmallRng, scenario: &mut Scenario) {
-    reset_to_sound_ring(rng, scenario, Climate::Saturated);
+    reset_to_sound_ring(rng, scenario, FaultClass::Saturated);
     scenario.timing = Timing::for_lease(Duration::from_secs(3));
 
     let shape = LinkShape::default().bandwidth(one_of(rng, &[50, 100, 100]) * MBIT);
@@ -96,7 +96,7 @@ fn saturated_links(rng: &mut SmallRng, scenario: &mut Scenario) {
     scenario.schedule.push((ONSET, large_values(rng, clients)));
 }
 
-/// Any node can be slow, beside the faults of the seed's climate.
+/// Any node can be slow, beside the faults of the seed's fault class.
 fn among_other_faults(rng: &mut SmallRng, scenario: &mut Scenario) {
     for _ in 0..rng.random_range(1..=3) {
         let at = scenario.heals_at.mul_f64(rng.random_range(0.1..0.9));

@@ -55,7 +55,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn no_invariant_breaks_in_a_few_seeds() {
     for seed in FEW {
         let outcome = run_seed(seed);
-        assert_eq!(outcome.broken, None, "seed {seed} ({:?}); replay it: make sim SEED={seed}", outcome.climate);
+        assert_eq!(outcome.broken, None, "seed {seed} ({:?}); replay it: make sim SEED={seed}", outcome.fault_class);
         assert!(outcome.requests >= REQUESTS_MIN && outcome.changes > 0, "seed {seed}");
     }
 }
@@ -107,7 +107,7 @@ fn one_seed() {
     let outcome = replay(seed.trim().parse().unwrap(), Timeline::Printed);
     println!(
         "seed {seed} ({:?}): {} requests, {} ok, {} unknown, {} refused, {} changes of ownership",
-        outcome.climate, outcome.requests, outcome.ok, outcome.unknown, outcome.refused, outcome.changes
+        outcome.fault_class, outcome.requests, outcome.ok, outcome.unknown, outcome.refused, outcome.changes
     );
 
     println!("{:?}", outcome.fired.0);

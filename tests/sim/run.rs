@@ -12,7 +12,7 @@ use nats_ring::types::{KeyHash, PartitionCount, PartitionId};
 
 use crate::convergence::{copies_agree, show_the_store, strongest};
 use crate::fault_counts::{Fired, Kind};
-use crate::generator::{Climate, Scenario};
+use crate::generator::{FaultClass, Scenario};
 use crate::history::{Answered, Line, Timeline, Witness};
 use crate::invariants::{Broken, Judge, Saturation, ensure, is_best};
 use crate::link_faults::LARGE_KEYS;
@@ -41,7 +41,7 @@ pub(crate) const REQUESTS_MIN: u64 = 1000;
 /// The result and statistics of one seed.
 pub(crate) struct Outcome {
     pub(crate) seed: u64,
-    pub(crate) climate: Climate,
+    pub(crate) fault_class: FaultClass,
     pub(crate) broken: Option<String>,
     pub(crate) requests: u64,
     pub(crate) ok: u64,
@@ -64,7 +64,7 @@ impl Outcome {
     pub(crate) fn panicked(seed: u64, said: String) -> Self {
         Self {
             seed,
-            climate: Scenario::of(seed).climate,
+            fault_class: Scenario::of(seed).fault_class,
             broken: Some(format!("panicked: {said}")),
             requests: 0,
             ok: 0,
@@ -116,7 +116,7 @@ fn run(scenario: Scenario, timeline: Timeline) -> Outcome {
 
     let outcome = Outcome {
         seed,
-        climate: world.scenario.climate,
+        fault_class: world.scenario.fault_class,
         broken: broken.map(|broken| broken.to_string()),
         requests: figures.requests(),
         ok: count(&figures.ok),
@@ -195,11 +195,11 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
         copies_agree(world).await?;
     }
 
-    if world.scenario.climate == Climate::Saturated {
+    if world.scenario.fault_class == FaultClass::Saturated {
         world.witness.ask(|judge| judge.saturation = Some(Saturation::default()));
     }
 
-    world.figures.must_succeed.store(world.scenario.climate == Climate::Planned, Ordering::Relaxed);
+    world.figures.must_succeed.store(world.scenario.fault_class == FaultClass::Planned, Ordering::Relaxed);
     let clients = start_clients(world);
     happen(world, began).await?;
     world.heal().await;

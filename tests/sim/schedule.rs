@@ -1,4 +1,4 @@
-//! Generates the schedule of faults and operator actions from the seed and its climate.
+//! Generates the schedule of faults and operator actions from the seed and its fault class.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use nats_ring::types::Consistency;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
-use crate::generator::{Climate, one_of, percent};
+use crate::generator::{FaultClass, one_of, percent};
 
 /// A scheduled action. `who` selects the target, modulo the number of eligible nodes.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -114,12 +114,17 @@ pub(crate) enum Wish {
 }
 
 /// Generates the schedule, sorted by time.
-pub(crate) fn draw(rng: &mut SmallRng, climate: Climate, timing: &Timing, until: Duration) -> Vec<(Duration, Action)> {
+pub(crate) fn draw(
+    rng: &mut SmallRng,
+    fault_class: FaultClass,
+    timing: &Timing,
+    until: Duration,
+) -> Vec<(Duration, Action)> {
     let mut drawn = Vec::new();
     let mut at = Duration::from_millis(rng.random_range(1500..4000));
     while at < until {
-        let planned = climate == Climate::Planned || percent(rng, 25);
-        let action = if planned { draw_planned(rng) } else { draw_trouble(rng, climate, timing) };
+        let planned = fault_class == FaultClass::Planned || percent(rng, 25);
+        let action = if planned { draw_planned(rng) } else { draw_trouble(rng, fault_class, timing) };
         drawn.push((at, action));
 
         // A burst during a move causes many requests to be parked.
@@ -162,21 +167,23 @@ fn draw_planned(rng: &mut SmallRng) -> Action {
     }
 }
 
-fn draw_trouble(rng: &mut SmallRng, climate: Climate, timing: &Timing) -> Action {
-    let kinds = [Climate::Process, Climate::Network, Climate::Store, Climate::Amnesia];
-    match climate {
-        Climate::Planned => draw_planned(rng),
-        Climate::Process => process(rng, timing),
-        Climate::Network => network(rng, timing),
-        Climate::Store => store(rng, timing),
-        Climate::Amnesia if percent(rng, 20) => amnesia(rng, timing),
-        Climate::Amnesia => one_of(rng, &[process as Draw, network, store])(rng, timing),
-        Climate::OneFaultyNode | Climate::OneDistantNode | Climate::Saturated => unreachable!("drawn in `link_faults`"),
-        Climate::Everything => {
+fn draw_trouble(rng: &mut SmallRng, fault_class: FaultClass, timing: &Timing) -> Action {
+    let kinds = [FaultClass::Process, FaultClass::Network, FaultClass::Store, FaultClass::Amnesia];
+    match fault_class {
+        FaultClass::Planned => draw_planned(rng),
+        FaultClass::Process => process(rng, timing),
+        FaultClass::Network => network(rng, timing),
+        FaultClass::Store => store(rng, timing),
+        FaultClass::Amnesia if percent(rng, 20) => amnesia(rng, timing),
+        FaultClass::Amnesia => one_of(rng, &[process as Draw, network, store])(rng, timing),
+        FaultClass::OneFaultyNode | FaultClass::OneDistantNode | FaultClass::Saturated => {
+            unreachable!("drawn in `link_faults`")
+        }
+        FaultClass::Everything => {
             // Metadata loss releases everything, so it must be rare or it would mask other faults.
             let last = if percent(rng, 5) { 4 } else { 3 };
             let kind = kinds[rng.random_range(0..last)];
-            if kind == Climate::Amnesia { amnesia(rng, timing) } else { draw_trouble(rng, kind, timing) }
+            if kind == FaultClass::Amnesia { amnesia(rng, timing) } else { draw_trouble(rng, kind, timing) }
         }
     }
 }

@@ -12,7 +12,7 @@ use nats_ring::service::{BoxError, Chunks, ExecutedNow, Grant, Preparation, Rele
 use nats_ring::testing::NodeProcess;
 use nats_ring::types::{Clock, Consistency, PartitionId};
 
-use crate::change_log::Told;
+use crate::change_log::ObservedLog;
 use crate::history::{CopyDone, Hook, ProcessId, Term, What, Witness};
 use crate::invariants::Execution;
 use crate::schedule::HookTrouble;
@@ -20,7 +20,7 @@ use crate::values;
 
 /// The fault currently injected into a process's hooks, and counts of those fired.
 #[derive(Default)]
-pub(crate) struct Mood {
+pub(crate) struct HookFaults {
     how: AtomicU8,
     slow_ms: AtomicU64,
     pub(crate) failed: AtomicU64,
@@ -29,7 +29,7 @@ pub(crate) struct Mood {
     pub(crate) slow_discards: AtomicU64,
 }
 
-impl Mood {
+impl HookFaults {
     pub(crate) fn set(&self, how: Option<HookTrouble>, slow: Duration) {
         let code = match how {
             None => 0,
@@ -42,7 +42,7 @@ impl Mood {
         self.how.store(code, Ordering::Relaxed);
     }
 
-    async fn suffer(&self) -> Result<(), BoxError> {
+    async fn inject(&self) -> Result<(), BoxError> {
         match self.how.load(Ordering::Relaxed) {
             1 => {
                 self.failed.fetch_add(1, Ordering::Relaxed);
@@ -77,7 +77,7 @@ pub(crate) struct Recorded {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) cache: Arc<CacheService>,
     pub(crate) witness: Arc<Witness>,
-    pub(crate) mood: Arc<Mood>,
+    pub(crate) hook_faults: Arc<HookFaults>,
     /// Maximum execution time of a request.
     pub(crate) execution_ms: u64,
     /// Maximum time to discard a partition.
@@ -170,8 +170,16 @@ impl Recorded {
         }
 
         let payload_bytes = request.payload.len();
-        Told { grant: grant.clone(), process, witness: Arc::clone(&self.witness), key, deletes, value, payload_bytes }
-            .seen()
+        ObservedLog {
+            grant: grant.clone(),
+            process,
+            witness: Arc::clone(&self.witness),
+            key,
+            deletes,
+            value,
+            payload_bytes,
+        }
+        .seen()
     }
 
     fn execution_ms(&self, request: &Request) -> u64 {
@@ -204,7 +212,7 @@ impl Service for Recorded {
             self.witness.judge(|judge, _| judge.grants.given(self.process, grant));
         }
 
-        self.mood.suffer().await?;
+        self.hook_faults.inject().await?;
         self.cache.on_own(grants).await?;
 
         for grant in grants {
@@ -217,11 +225,11 @@ impl Service for Recorded {
 
     async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
         let mut running = self.began(Hook::Release(why), grants);
-        let suffered = self.mood.suffer().await;
+        let injected = self.hook_faults.inject().await;
         self.cache.on_release(grants, why).await?;
         running.ok = true;
 
-        suffered
+        injected
     }
 
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
@@ -288,7 +296,7 @@ impl Service for Recorded {
 
         // The other partitions can leave a node whose hooks fail.
         if grant.partition.get().is_multiple_of(2) {
-            self.mood.suffer().await?;
+            self.hook_faults.inject().await?;
         }
 
         let chunks = self.cache.snapshot(grant, max_bytes).await;
@@ -306,7 +314,7 @@ impl Service for Recorded {
 
         // The other partitions reach `on_own`.
         if grant.partition.get().is_multiple_of(2) {
-            self.mood.suffer().await?;
+            self.hook_faults.inject().await?;
         }
 
         let restored = self.cache.restore(grant, chunks, waited + self.clock.now().since(called_at)).await;
@@ -320,7 +328,7 @@ impl Service for Recorded {
         let takes = u64::from(partition.get()) * 7 % (self.discard_ms + 1);
 
         if takes > 0 {
-            self.mood.slow_discards.fetch_add(1, Ordering::Relaxed);
+            self.hook_faults.slow_discards.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(takes)).await;
         }
 

@@ -29,7 +29,7 @@ use crate::generator::{NodeSpec, Scenario};
 use crate::history::{ProcessId, What, Witness};
 use crate::load::{Figures, LIMITS};
 use crate::schedule::{Action, Wires};
-use crate::service::{Mood, Recorded};
+use crate::service::{HookFaults, Recorded};
 
 /// Far more than the workload writes, so nothing is evicted.
 const MEMORY_BYTES: u64 = 256 << 20;
@@ -46,7 +46,7 @@ pub(crate) struct Member {
     pub(crate) process: ProcessId,
     pub(crate) spec: NodeSpec,
     pub(crate) ring: Ring,
-    pub(crate) mood: Arc<Mood>,
+    pub(crate) hook_faults: Arc<HookFaults>,
     /// Cancelled when the process ends, to stop its callers.
     gone: CancellationToken,
     pub(crate) draining: bool,
@@ -299,8 +299,8 @@ impl World {
         let told_of = of.clone();
         self.witness.note(Some(process), || What::Started { node: of.to_string() });
 
-        let mood = Arc::new(Mood::default());
-        let service = Arc::new(self.service(process, &of, &spec, &mood));
+        let hook_faults = Arc::new(HookFaults::default());
+        let service = Arc::new(self.service(process, &of, &spec, &hook_faults));
         self.witness.ask(|judge| {
             judge.copies.iter_mut().for_each(|copies| copies.started(told_of.clone(), Arc::clone(&service.cache)));
         });
@@ -351,7 +351,7 @@ impl World {
             process,
             spec,
             ring: ring.clone(),
-            mood,
+            hook_faults,
             service,
             gone,
             draining,
@@ -411,7 +411,13 @@ impl World {
         of.fold((0, 0), |(compared, repaired), of| (compared + of.compared, repaired + of.repaired))
     }
 
-    fn service(&self, process: ProcessId, of: &NodeProcess, spec: &NodeSpec, mood: &Arc<Mood>) -> Recorded {
+    fn service(
+        &self,
+        process: ProcessId,
+        of: &NodeProcess,
+        spec: &NodeSpec,
+        hook_faults: &Arc<HookFaults>,
+    ) -> Recorded {
         let clock: Arc<dyn Clock> =
             Arc::new(Rated { inner: self.ring.clock(), began: self.began, rate: spec.clock_rate });
         let node = of.node.clone();
@@ -423,7 +429,7 @@ impl World {
             clock: Arc::clone(&clock),
             cache: Arc::new(CacheService::new_in(config, clock, self.ring.process(), self.ring.fork_rng())),
             witness: Arc::clone(&self.witness),
-            mood: Arc::clone(mood),
+            hook_faults: Arc::clone(hook_faults),
             execution_ms: self.scenario.load.execution_ms,
             copies_answer: self.copies_answer(),
             discard_ms: self.scenario.load.discard_ms,
@@ -441,11 +447,13 @@ impl World {
             self.fire(Kind::DrainCutShort);
         }
 
-        if let (true, Err(NodeError::GaveUp(reason))) = (!member.draining, &result) {
+        if !member.draining
+            && let Err(NodeError::GaveUp(reason)) = &result
+        {
             self.note(Some(process), || format!("gave up: {reason}"));
         }
 
-        self.collect_mood(&member);
+        self.collect_hook_faults(&member);
         self.told_ended(&member.name);
         self.ring.crash(&member.name).await;
 
@@ -462,12 +470,12 @@ impl World {
         });
     }
 
-    fn collect_mood(&self, member: &Member) {
+    fn collect_hook_faults(&self, member: &Member) {
         let mut fired = self.fired.lock().unwrap_or_else(PoisonError::into_inner);
-        fired.add(Kind::HookFails, member.mood.failed.swap(0, Ordering::Relaxed));
-        fired.add(Kind::HookHangs, member.mood.hung.swap(0, Ordering::Relaxed));
-        fired.add(Kind::HookSlow, member.mood.slowed.swap(0, Ordering::Relaxed));
-        fired.add(Kind::DiscardSlow, member.mood.slow_discards.swap(0, Ordering::Relaxed));
+        fired.add(Kind::HookFails, member.hook_faults.failed.swap(0, Ordering::Relaxed));
+        fired.add(Kind::HookHangs, member.hook_faults.hung.swap(0, Ordering::Relaxed));
+        fired.add(Kind::HookSlow, member.hook_faults.slowed.swap(0, Ordering::Relaxed));
+        fired.add(Kind::DiscardSlow, member.hook_faults.slow_discards.swap(0, Ordering::Relaxed));
     }
 
     fn take(&self, process: ProcessId) -> Option<Member> {
@@ -535,7 +543,7 @@ impl World {
         });
 
         let state = self.state();
-        state.members.iter().for_each(|member| self.collect_mood(member));
+        state.members.iter().for_each(|member| self.collect_hook_faults(member));
         self.fired.lock().unwrap_or_else(PoisonError::into_inner).add_ring(&self.ring.fault_counts());
     }
 }

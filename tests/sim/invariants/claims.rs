@@ -106,7 +106,8 @@ impl Claims {
 
     /// Records the current ring and generation. Owners of earlier generations are notified to stop.
     pub(crate) fn goes_on(&mut self, ring: Uuid, generation: Generation) {
-        (self.ring, self.generation) = (Some(ring), Some(generation));
+        self.ring = Some(ring);
+        self.generation = Some(generation);
     }
 
     /// Whether the token belongs to an earlier ring in this store. A node that finds the bucket empty starts a new ring

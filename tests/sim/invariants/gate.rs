@@ -133,8 +133,11 @@ impl Gates {
 
     /// Checks that forwarding never lowers a request's epoch or exceeds the hop limit.
     fn goes_onwards(&mut self, message: &Message) -> Held {
-        let reply = message.reply.as_ref().filter(|_| message.subject.ends_with(".call"));
-        let Some(call) = reply.and_then(|reply| self.calls.get_mut(reply)) else { return Ok(()) };
+        if !message.subject.ends_with(".call") {
+            return Ok(());
+        }
+
+        let Some(call) = message.reply.as_ref().and_then(|reply| self.calls.get_mut(reply)) else { return Ok(()) };
         let Ok((head, _)) = open::<CallHead>(&message.payload) else { return Ok(()) };
 
         call.sent_for.insert(head.hops, head.epoch);
@@ -152,15 +155,19 @@ impl Gates {
 
     /// Checks that every result passes the gate and is published only once.
     pub(crate) fn published(&mut self, by: Option<&NodeProcess>, local: Time, message: &Message) -> Held {
-        if let Some(reply) = message.reply.as_ref().filter(|_| is_call(&message.subject)) {
+        if let Some(reply) = &message.reply
+            && is_call(&message.subject)
+        {
             let is_plain_read = message.subject.ends_with(".get");
             self.calls.entry(reply.clone()).or_default().is_plain_read |= is_plain_read;
         }
 
         self.goes_onwards(message)?;
-        let Some(by) = by.filter(|_| self.calls.contains_key(&message.subject) && is_result(message)) else {
+
+        let Some(by) = by else { return Ok(()) };
+        if !self.calls.contains_key(&message.subject) || !is_result(message) {
             return Ok(());
-        };
+        }
 
         let is_together = self.calls.get(&message.subject).is_some_and(|call| call.is_together);
         ensure(is_together || self.may_go_on(by, local), ANSWERS, || {

@@ -56,7 +56,8 @@ impl Hooks {
         // Forget another ring's releases, and its failed `on_own` calls, which are released without a hook. A partition
         // still owned in that ring must be released first.
         if ring.is_some() && place.ring != ring && !matches!(place.calls, Calls::Owned { ok: true, .. }) {
-            (place.ring, place.calls) = (ring, Calls::None);
+            place.ring = ring;
+            place.calls = Calls::None;
         }
 
         let how = |place: &Place| format!("partition {partition}: {hook:?} at {term} after {place:?}");
@@ -80,7 +81,8 @@ impl Hooks {
             *ok = success;
         }
 
-        (place.running, place.ended) = (None, Some(at));
+        place.running = None;
+        place.ended = Some(at);
     }
 
     /// Whether a call starting now had to wait for an earlier call on any of these partitions.

@@ -128,7 +128,8 @@ impl Leases {
 
     pub(crate) fn set_withdrawn(&mut self, of: &NodeProcess, is_withdrawn: bool, at: Duration) {
         let health = self.health.entry(of.node.clone()).or_default();
-        (health.withdrawn, health.ill) = (is_withdrawn, at);
+        health.withdrawn = is_withdrawn;
+        health.ill = at;
         health.withdrawn_incarnation = self.written.get(&of.node).map(|written| written.lease.incarnation);
         health.rejoined = health.rejoined.max((!is_withdrawn).then_some(at));
     }
@@ -169,7 +170,8 @@ impl Leases {
     /// Records that the process exited by itself.
     pub(crate) fn ended(&mut self, node: &NodeName, at: Duration) {
         let health = self.health.entry(node.clone()).or_default();
-        (health.runs, health.ill) = (false, at);
+        health.runs = false;
+        health.ill = at;
     }
 
     /// Whether this incarnation holds its lease, as far as is known.
@@ -203,7 +205,11 @@ impl Leases {
         });
 
         let ended = lease.state != LeaseState::Live;
-        let holder = before.filter(|_| ended).map_or_else(|| by.clone(), |before| before.by);
+        let holder = match before {
+            Some(before) if ended => before.by,
+            _ => by.clone(),
+        };
+
         self.evictions += u32::from(lease.state == LeaseState::Evicted);
         self.written.insert(node.clone(), Written { lease, revision, at, by: holder });
 

@@ -27,7 +27,7 @@ use nats_ring::rpc::envelope::{OfferHead, open};
 use nats_ring::testing::{NodeProcess, Observed, ObservedWrite, StoreChange};
 use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, PartitionId, Time};
 
-use crate::generator::{Climate, Scenario};
+use crate::generator::{FaultClass, Scenario};
 use crate::history::{ProcessId, Term};
 use claims::Claims;
 use deadlines::Deadlines;
@@ -150,7 +150,7 @@ impl Judge {
             saturation: None,
             keeps_quorum_writes: scenario.keeps_quorum_writes(),
             parked: scenario.parked,
-            calm: scenario.climate == Climate::Planned && seen_in_time,
+            calm: scenario.fault_class == FaultClass::Planned && seen_in_time,
         }
     }
 
@@ -364,7 +364,9 @@ impl Judge {
                     }
                 }
 
-                if let (LeaseState::Evicted, Some(copies)) = (lease.state, &mut self.copies) {
+                if lease.state == LeaseState::Evicted
+                    && let Some(copies) = &mut self.copies
+                {
                     copies.evicted(&NodeId { node: node.clone(), incarnation: lease.incarnation });
                 }
 
@@ -408,11 +410,13 @@ impl Judge {
         }
 
         let to = message.subject.split('.').nth(2).and_then(|token| NodeName::new(token).ok());
-        if let (true, Some(to), Ok((offer, _))) = (switch, &to, open::<SwitchHead>(&message.payload)) {
+        let Some(to) = to else { return };
+
+        if switch && let Ok((offer, _)) = open::<SwitchHead>(&message.payload) {
             self.claims.offered(offer.partition, offer.epoch, offer.from, to.clone());
         }
 
-        if let (false, Some(to), Ok((offer, _))) = (switch, to, open::<OfferHead>(&message.payload)) {
+        if !switch && let Ok((offer, _)) = open::<OfferHead>(&message.payload) {
             self.claims.offered(offer.partition, offer.epoch, offer.from, to);
         }
     }

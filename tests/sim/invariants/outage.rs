@@ -42,7 +42,8 @@ impl Outage {
 
         let is = self.away.contains(&true);
         if is && !was {
-            (self.from, self.until) = (Some(at), None);
+            self.from = Some(at);
+            self.until = None;
         } else if was && !is {
             self.until = Some(at);
         }

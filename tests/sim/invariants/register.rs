@@ -185,7 +185,7 @@ impl Register {
         let begins_empty = !handed && !kept;
         let former = if owner == Some(process) { known.former } else { owner };
 
-        self.partitions[partition.index()].former = former.filter(|_| handed);
+        self.partitions[partition.index()].former = if handed { former } else { None };
         self.begins((process, partition), term, Beginning { empty: begins_empty, anew: begins_empty })
     }
 

@@ -157,7 +157,9 @@ impl Copies {
     /// Records an eviction. That of a lease from before the last metadata loss excuses nothing, because its holder
     /// stops renewing it in order to rejoin.
     pub(crate) fn evicted(&mut self, id: &NodeId) {
-        if let Some(process) = self.processes.get(id).filter(|_| self.rejoined.contains(id)) {
+        if self.rejoined.contains(id)
+            && let Some(process) = self.processes.get(id)
+        {
             self.recalled.evicted(process);
         }
     }

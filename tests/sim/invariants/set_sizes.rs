@@ -79,7 +79,8 @@ impl SetSizes {
     pub(crate) fn planned(&mut self, plan: &PlanRecord, at: Duration) {
         let factor = plan.config.factor().get();
         if factor != self.factor {
-            (self.factor, self.other_at) = (factor, at);
+            self.factor = factor;
+            self.other_at = at;
         }
 
         self.rows(plan.rows.iter().map(Vec::len), at);
@@ -93,13 +94,15 @@ impl SetSizes {
 
     /// Resets all sizes after metadata loss.
     pub(crate) fn forget(&mut self, at: Duration) {
-        (self.other_at, self.forgotten) = (at, true);
+        self.other_at = at;
+        self.forgotten = true;
         self.sizes.iter_mut().chain(&mut self.planned).for_each(|sizes| sizes.now = 0);
     }
 
     /// Records that the store became faulty or recovered.
     pub(crate) fn store(&mut self, ill: bool, at: Duration) {
-        (self.ill, self.other_at) = (ill, at);
+        self.ill = ill;
+        self.other_at = at;
     }
 
     /// Whether the store has ever lost metadata.

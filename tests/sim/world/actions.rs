@@ -79,7 +79,7 @@ impl World {
                 let Some(process) = self.pick(who, |_| true) else { return };
 
                 let slow = self.scenario.timing.hook_limit / 3;
-                self.with(process, |member| member.mood.set(Some(how), slow));
+                self.with(process, |member| member.hook_faults.set(Some(how), slow));
                 self.later(lasts, End::Hooks(process));
             }
             Action::Wish { wish, who } => self.wish(wish, who).await,
@@ -151,7 +151,7 @@ impl World {
             let Some(process) = self.pick(who, |_| true) else { return };
             let Some(member) = self.take(process) else { return };
 
-            self.collect_mood(&member);
+            self.collect_hook_faults(&member);
             self.witness.note(Some(process), || What::Ended { how: "killed".to_owned() });
             drop(member.ring);
 
@@ -253,7 +253,10 @@ impl World {
             BusTrouble::Loss(percent) => faults.loss = f64::from(percent) / 100.0,
             BusTrouble::Duplicate(percent) => {
                 faults.duplicate = f64::from(percent) / 100.0;
-                self.witness.ask(|judge| (judge.gates.duplicates, judge.register.duplicates) = (true, true));
+                self.witness.ask(|judge| {
+                    judge.gates.duplicates = true;
+                    judge.register.duplicates = true;
+                });
             }
         }
 
@@ -270,7 +273,10 @@ impl World {
         match kind {
             CasTrouble::Lost => faults.write_lost = chance,
             CasTrouble::Unanswered => faults.write_unanswered = chance,
-            CasTrouble::Late => (faults.write_late, faults.late_by) = (chance, self.scenario.timing.lease * 2),
+            CasTrouble::Late => {
+                faults.write_late = chance;
+                faults.late_by = self.scenario.timing.lease * 2;
+            }
             CasTrouble::Conflict => faults.write_conflict = chance,
         }
 
@@ -300,7 +306,8 @@ impl World {
 
         if let Some(rules) = self.scenario.copying.map(|copying| copying.rules) {
             config.replicas = Some(rules.replicas);
-            (config.consistency, config.on_loss) = (rules.consistency, rules.on_loss);
+            config.consistency = rules.consistency;
+            config.on_loss = rules.on_loss;
         }
 
         config
@@ -344,7 +351,7 @@ impl World {
     async fn wish(&self, wish: Wish, who: usize) {
         let mut config = self.usual_config();
 
-        if let (Wish::Nothing, 1, true) = (wish, who % 2, self.scenario.copying.is_some()) {
+        if wish == Wish::Nothing && who % 2 == 1 && self.scenario.copying.is_some() {
             self.fire(Kind::OperatorFactor);
             config.replicas = u8::try_from(1 + who % 5).ok().and_then(|copies| Factor::new(copies).ok());
         }
@@ -382,7 +389,7 @@ impl World {
             }
             End::Unwedge(process) => self.hit(process, |member| member.wedged = false, TestRing::unwedge),
             End::Fast(process) => self.hit(process, |_| {}, |ring, name| ring.set_bus_delay(name, Duration::ZERO)),
-            End::Hooks(process) => drop(self.with(process, |member| member.mood.set(None, Duration::ZERO))),
+            End::Hooks(process) => drop(self.with(process, |member| member.hook_faults.set(None, Duration::ZERO))),
             End::Unshape(process) => links::unshape(self, process),
             End::Back => self.store_back(true),
             End::Leader => self.store_back(false),

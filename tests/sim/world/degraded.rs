@@ -6,7 +6,7 @@ use std::time::Duration;
 use nats_ring::Ring;
 use nats_ring::types::RandomSource;
 
-use crate::generator::{Climate, Scenario};
+use crate::generator::{FaultClass, Scenario};
 
 const CHANGES_EVERY: Duration = Duration::from_millis(700);
 
@@ -14,7 +14,7 @@ const CHANGES_EVERY: Duration = Duration::from_millis(700);
 pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) {
     if scenario.seed < 500
         || scenario.seed % 15 != 11
-        || matches!(scenario.climate, Climate::Planned | Climate::Saturated)
+        || matches!(scenario.fault_class, FaultClass::Planned | FaultClass::Saturated)
     {
         return;
     }
@@ -29,12 +29,14 @@ pub(super) fn now_and_then(scenario: &Scenario, ring: &Ring, elapsed: Duration) 
             tokio::time::sleep(CHANGES_EVERY).await;
             let Some(ring) = ring.upgrade() else { return };
 
-            let members = ring.status().members.into_iter().map(|member| member.node);
-            ring.treat_as_degraded(if left == 0 {
-                BTreeSet::new()
-            } else {
-                members.filter(|_| chance.hits(0.3)).collect()
-            });
+            let mut degraded = BTreeSet::new();
+            for member in ring.status().members {
+                if left > 0 && chance.hits(0.3) {
+                    degraded.insert(member.node);
+                }
+            }
+
+            ring.treat_as_degraded(degraded);
         }
     });
 }

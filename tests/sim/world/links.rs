@@ -7,7 +7,7 @@ use nats_ring::testing::LinkShape;
 use nats_ring::types::Consistency;
 
 use super::{End, World};
-use crate::generator::Climate;
+use crate::generator::FaultClass;
 use crate::history::{Asked, ProcessId};
 use crate::link_faults::LARGE_KEYS;
 use crate::load::{self, Wanted};
@@ -23,7 +23,7 @@ pub(super) fn shape(world: &World, who: usize, outbound: LinkShape, inbound: Lin
     set_shape(world, process, outbound, inbound);
     world.later(lasts, End::Unshape(process));
 
-    if world.scenario.climate == Climate::OneDistantNode {
+    if world.scenario.fault_class == FaultClass::OneDistantNode {
         let now = world.witness.now();
         world.state().recovered = now + world.scenario.timing.lease * RECOVERY_LEASES..now + lasts;
     }
@@ -50,7 +50,7 @@ fn set_shape(world: &World, process: ProcessId, outbound: LinkShape, inbound: Li
     drop(state);
 
     // Saturation is no fault, so it excuses nothing.
-    if world.scenario.climate != Climate::Saturated {
+    if world.scenario.fault_class != FaultClass::Saturated {
         world.witness.ask(|judge| judge.set_slow_until(&node, if is_shaped { Duration::MAX } else { drained_at }));
     }
 }

@@ -326,7 +326,9 @@ async fn listen(
             return reason;
         }
 
-        if buffer.capacity() - buffer.len() < READ_BYTES_MIN {
+        // The parser has reserved room for the rest of an incomplete message. Reserving more would copy it again.
+        let has_large_part = buffer.len() >= READ_BYTES_MIN;
+        if !has_large_part && buffer.capacity() - buffer.len() < READ_BYTES_MIN {
             buffer.reserve(READ_BYTES);
         }
 

@@ -71,7 +71,7 @@ pub(in crate::connect) fn denied_publish(error: &str) -> Option<&str> {
 /// # Errors
 /// Fails on a protocol violation, after which the connection is unusable.
 pub(in crate::connect) fn next(buffer: &mut BytesMut) -> Result<Option<ServerOp>, String> {
-    let Some(line_end) = memchr::memmem::find(buffer, LINE_END) else {
+    let Some(line_end) = find_line_end(buffer) else {
         return if buffer.len() > LINE_BYTES_MAX { Err("protocol line is too long".to_owned()) } else { Ok(None) };
     };
 
@@ -92,6 +92,11 @@ pub(in crate::connect) fn next(buffer: &mut BytesMut) -> Result<Option<ServerOp>
         b"-ERR" => ServerOp::Error(String::from_utf8_lossy(&rest).trim_matches(['\'', ' ']).to_owned()),
         _ => return Err(format!("unknown NATS protocol operation '{}'", word.escape_ascii())),
     }))
+}
+
+/// The position of the first `LINE_END`. Preparing a substring search would cost more than searching a typical line.
+fn find_line_end(bytes: &[u8]) -> Option<usize> {
+    memchr::memchr_iter(b'\r', bytes).find(|position| bytes[*position..].starts_with(LINE_END))
 }
 
 /// The parsed control line of a message.
@@ -137,13 +142,13 @@ fn split_words(line: &[u8]) -> Option<([Range<usize>; WORDS_MAX], usize)> {
     let mut count = 0;
     let mut offset = 0;
 
-    for word in line.split(|byte| *byte == b' ' || *byte == b'\t') {
-        if !word.is_empty() {
-            *words.get_mut(count)? = offset..offset + word.len();
+    for end in memchr::memchr2_iter(b' ', b'\t', line).chain([line.len()]) {
+        if end > offset {
+            *words.get_mut(count)? = offset..end;
             count += 1;
         }
 
-        offset += word.len() + 1;
+        offset = end + 1;
     }
 
     Some((words, count))

@@ -25,8 +25,16 @@ pub fn keyed_operation(ring: &RingName, operation: &str) -> String {
 
 /// Whether the subject's form requires a key after the operation.
 pub fn wants_key(subject: &str) -> bool {
-    let mut tokens = subject.split('.').skip(1);
-    tokens.next() == Some(KEY_TOKEN) && tokens.next().is_some()
+    let Some((_, rest)) = split_first_token(subject) else { return false };
+
+    rest.strip_prefix(KEY_TOKEN).is_some_and(|rest| rest.starts_with('.'))
+}
+
+/// Like `split_once('.')`, which is slower on text as short as a subject.
+fn split_first_token(subject: &str) -> Option<(&str, &str)> {
+    let dot = memchr::memchr(b'.', subject.as_bytes())?;
+
+    Some((&subject[..dot], &subject[dot + 1..]))
 }
 
 /// Whether `subject` is `<ring>.<operation>`, with neither key nor partition.
@@ -62,14 +70,14 @@ pub struct PlainSubject<'a> {
 /// Parses `<ring>.<operation>`, `<ring>.key.<operation>.<key>`, `<ring>.p.<partition>.<operation>` and
 /// `<ring>.p.<partition>.<operation>.<key>`. Ring names contain no dots.
 pub fn parse_plain(subject: &str) -> PlainSubject<'_> {
-    let (_, rest) = subject.split_once('.').unwrap_or(("", subject));
-    let rest = match rest.split_once('.') {
+    let (_, rest) = split_first_token(subject).unwrap_or(("", subject));
+    let rest = match split_first_token(rest) {
         Some((KEY_TOKEN, rest)) => rest,
-        Some((PARTITION_TOKEN, rest)) => rest.split_once('.').map_or(rest, |(_, rest)| rest),
+        Some((PARTITION_TOKEN, rest)) => split_first_token(rest).map_or(rest, |(_, rest)| rest),
         _ => return PlainSubject { operation: rest, key: None },
     };
 
-    match rest.split_once('.') {
+    match split_first_token(rest) {
         Some((operation, key)) => PlainSubject { operation, key: Some(key) },
         None => PlainSubject { operation: rest, key: None },
     }

@@ -569,7 +569,7 @@ pub fn parse_version(text: &str) -> Result<Version, ServiceError> {
 #[inline]
 fn borrow_string<'a>(field: &str, raw: &'a str) -> Result<Cow<'a, str>, ServiceError> {
     match raw.strip_prefix('"').and_then(|text| text.strip_suffix('"')) {
-        Some(text) if text.bytes().all(|byte| byte != b'\\') => Ok(Cow::Borrowed(text)),
+        Some(text) if !scanner::has_escape(text) => Ok(Cow::Borrowed(text)),
         _ => parse_string(field, raw).map(Cow::Owned),
     }
 }

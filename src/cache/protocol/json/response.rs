@@ -120,16 +120,29 @@ fn write_with_value(body: &mut Vec<u8>, prefix: &[u8], found: &FoundEntry<'_>, n
         // Already validated when it was stored.
         body.extend_from_slice(value);
     } else {
-        let text = std::str::from_utf8(value).ok().filter(|_| is_text(content_type));
-        let encoding = if text.is_some() { "" } else { r#","encoding":"base64""# };
-        let quoted = text.map_or_else(|| json_string(&STANDARD.encode(value)), json_string);
+        let text = if is_text(content_type) { std::str::from_utf8(value).ok() } else { None };
+        match text {
+            // Serialising to memory cannot fail.
+            Some(text) => _ = serde_json::to_writer(&mut *body, text),
+            None => write_base64(body, value),
+        }
 
-        body.extend_from_slice(quoted.as_bytes());
+        let encoding = if text.is_some() { "" } else { r#","encoding":"base64""# };
         let content_type = json_string(content_type::as_str(content_type));
         body.extend_from_slice(format!(r#","content_type":{content_type}{encoding}"#).as_bytes());
     }
 
     write_last_fields(body, node, version);
+}
+
+/// Appends `value` as a JSON string in base64, which needs no escaping.
+fn write_base64(body: &mut Vec<u8>, value: &[u8]) {
+    let encoded = STANDARD.encode(value);
+    body.reserve(encoded.len() + RESPONSE_FIELDS_BYTES);
+
+    body.push(b'"');
+    body.extend_from_slice(encoded.as_bytes());
+    body.push(b'"');
 }
 
 /// Ends a response with the fields `node` and `version`.

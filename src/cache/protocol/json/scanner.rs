@@ -10,6 +10,9 @@ use serde::de::{Error as _, IgnoredAny};
 use serde_json::value::RawValue;
 use serde_json::{Deserializer, Error, Result};
 
+/// Words of a string that are searched one by one. Vector instructions pay off only for longer strings.
+const SHORT_STRING_WORDS: usize = 16;
+
 /// A position in a JSON document. Every method skips leading whitespace, and fails on invalid JSON.
 pub(in crate::cache) struct Scanner<'a> {
     body: &'a [u8],
@@ -47,15 +50,17 @@ impl<'a> Scanner<'a> {
     pub(in crate::cache) fn object(&mut self, mut field: impl FnMut(&mut Self, &str) -> Result<()>) -> Result<()> {
         self.list(b'{', b'}', |scanner| {
             let unescaped: String;
-            let name = match scanner.plain_string() {
-                Some(quoted) => scanner.text_at(quoted.start + 1..quoted.end - 1)?,
-                None if scanner.peek() == Some(b'"') => {
-                    // A name with an unpaired surrogate is no known one.
-                    let quoted = scanner.value()?;
-                    unescaped = serde_json::from_str(quoted).unwrap_or_else(|_| quoted.to_owned());
-                    &unescaped
-                }
-                None => return Err(scanner.syntax_error()),
+            let name = if let Some(name) = scanner.common_name() {
+                name
+            } else if let Some(quoted) = scanner.plain_string() {
+                scanner.text_at(quoted.start + 1..quoted.end - 1)?
+            } else if scanner.peek() == Some(b'"') {
+                // A name with an unpaired surrogate is no known one.
+                let quoted = scanner.value()?;
+                unescaped = serde_json::from_str(quoted).unwrap_or_else(|_| quoted.to_owned());
+                unescaped.as_str()
+            } else {
+                return Err(scanner.syntax_error());
             };
 
             scanner.expect(b':')?;
@@ -115,6 +120,22 @@ impl<'a> Scanner<'a> {
         if self.consume(byte) { Ok(()) } else { Err(self.syntax_error()) }
     }
 
+    /// Reads one of the names that most requests have, without searching for its end.
+    #[inline(always)]
+    fn common_name(&mut self) -> Option<&'static str> {
+        self.peek()?;
+
+        let name = match &self.body[self.position..] {
+            rest if rest.starts_with(br#""key""#) => "key",
+            rest if rest.starts_with(br#""command""#) => "command",
+            rest if rest.starts_with(br#""value""#) => "value",
+            _ => return None,
+        };
+
+        self.position += name.len() + 2;
+        Some(name)
+    }
+
     /// If the next value is a string without escapes, reads it and returns its place, including the quotes.
     #[inline(always)]
     fn plain_string(&mut self) -> Option<Range<usize>> {
@@ -142,6 +163,17 @@ impl<'a> Scanner<'a> {
     }
 }
 
+/// Whether the text between the quotes of a valid JSON string has an escape.
+#[inline(always)]
+pub(super) fn has_escape(text: &str) -> bool {
+    let Some(last_word) = text.as_bytes().last_chunk() else { return text.bytes().any(|byte| byte == b'\\') };
+
+    // The last word may overlap the others.
+    let (words, _) = text.as_bytes().as_chunks();
+    let is_special = |word: &[u8; 8]| special_bytes(u64::from_le_bytes(*word)) != 0;
+    is_special(last_word) || words.iter().any(is_special)
+}
+
 /// The number of bytes before the first quote, backslash or control character.
 #[inline(always)]
 fn plain_len(bytes: &[u8]) -> usize {
@@ -167,7 +199,9 @@ fn special_bytes(word: u64) -> u64 {
 
 #[inline(never)]
 fn long_plain_len(bytes: &[u8]) -> usize {
-    let (words, tail) = bytes.as_chunks();
+    let (words, _) = bytes.as_chunks::<8>();
+    let words = &words[..words.len().min(SHORT_STRING_WORDS)];
+
     for (index, word) in words.iter().enumerate() {
         let found = special_bytes(u64::from_le_bytes(*word));
         if found != 0 {
@@ -175,7 +209,22 @@ fn long_plain_len(bytes: &[u8]) -> usize {
         }
     }
 
-    8 * words.len() + tail.iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | ..b' ')).count()
+    let searched = 8 * words.len();
+    let rest = &bytes[searched..];
+    searched + if rest.len() < 8 { bytewise_plain_len(rest) } else { vectorised_plain_len(rest) }
+}
+
+#[inline(never)]
+fn vectorised_plain_len(bytes: &[u8]) -> usize {
+    let end = memchr::memchr2(b'"', b'\\', bytes).unwrap_or(bytes.len());
+
+    // The compiler vectorises this loop because it has no early exit.
+    let smallest = bytes[..end].iter().copied().fold(u8::MAX, u8::min);
+    if smallest < b' ' { bytewise_plain_len(bytes) } else { end }
+}
+
+fn bytewise_plain_len(bytes: &[u8]) -> usize {
+    bytes.iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | ..b' ')).count()
 }
 
 #[cfg(test)]
@@ -211,6 +260,7 @@ mod tests {
     #[test]
     fn the_scanner_agrees_with_serde_json_after_any_change_of_one_byte() {
         let body = r#" [{"k\n":"é, and more than two words", "n" : -1.5e3,"o":{"a":[null]}},{},{"":"\"","z":"y"}] "#;
+        let body = body.replace(r#""z""#, r#""key":1, "command":2,"value""#);
         assert_eq!(scan(body.as_bytes()).unwrap().len(), 3);
 
         for position in 0..body.len() {
@@ -220,6 +270,24 @@ mod tests {
 
             for changed in replaced.chain(inserted).chain([before.to_vec(), [before, &after[1..]].concat()]) {
                 assert_eq!(scan(&changed).ok(), deserialize(&changed).ok(), "{}", changed.escape_ascii());
+            }
+        }
+    }
+
+    #[test]
+    fn a_special_byte_is_found_at_any_position_of_a_string_of_any_length() {
+        for length in 0..200 {
+            let plain = "a".repeat(length);
+            assert_eq!(plain_len(plain.as_bytes()), length);
+            assert!(!has_escape(&plain));
+
+            for position in 0..=length {
+                let with = |special: &str| [&plain[..position], special, &plain[position..]].concat();
+                assert!(has_escape(&with("\\n")));
+
+                for special in ["\"", "\\", "\x1f"] {
+                    assert_eq!(plain_len(with(special).as_bytes()), position);
+                }
             }
         }
     }

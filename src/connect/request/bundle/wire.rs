@@ -18,7 +18,7 @@ pub(in crate::connect::request) const ACCEPTANCE: u64 = u64::MAX;
 
 /// The last part of an inbox subject: the kind of request, and its token, which is the number that identifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::connect::request) enum ReplyTo {
+pub(crate) enum ReplyTo {
     /// An unbundled request.
     Single(u64),
     /// An unbundled request whose sender offers to send bundles.
@@ -36,25 +36,25 @@ pub(in crate::connect::request) enum ReplyTo {
 
 impl ReplyTo {
     /// Parses a subject into its inbox prefix, including the trailing dot, and its last token.
-    pub(in crate::connect::request) fn parse(subject: &str) -> Option<(&str, Self)> {
+    pub(crate) fn parse(subject: &str) -> Option<(&str, Self)> {
         let (start, digits) = subject.split_at(subject.bytes().rposition(|byte| !byte.is_ascii_digit())? + 1);
-        let inbox_before = |kind: &str| start.strip_suffix(kind).filter(|inbox| inbox.ends_with('.'));
+        let (inbox, kind) = start.split_at(memchr::memrchr(b'.', start.as_bytes())? + 1);
 
-        if digits.is_empty() {
-            return Some((inbox_before("answers")?, Self::Responses));
-        }
+        let reply_to = match kind {
+            "" => Self::Single(digits.parse().ok()?),
+            "offer-" => Self::Offer(digits.parse().ok()?),
+            "bundle-" => Self::Bundle(digits.parse().ok()?),
+            "bundled-" => Self::Bundled(digits.parse().ok()?),
+            "part-" => Self::Part(digits.parse().ok()?),
+            "answers" if digits.is_empty() => Self::Responses,
+            _ => return None,
+        };
 
-        let token = digits.parse().ok()?;
-        let parse_as = |kind, reply_to| Some((inbox_before(kind)?, reply_to));
-        parse_as("bundled-", Self::Bundled(token))
-            .or_else(|| parse_as("", Self::Single(token)))
-            .or_else(|| parse_as("bundle-", Self::Bundle(token)))
-            .or_else(|| parse_as("offer-", Self::Offer(token)))
-            .or_else(|| parse_as("part-", Self::Part(token)))
+        Some((inbox, reply_to))
     }
 
     /// Builds the subject, given the inbox prefix with its trailing dot.
-    pub(in crate::connect::request) fn at(self, inbox: &str) -> String {
+    pub(crate) fn at(self, inbox: &str) -> String {
         let (kind, token) = match self {
             Self::Single(token) => ("", token),
             Self::Offer(token) => ("offer-", token),
@@ -88,14 +88,14 @@ pub(crate) fn subject_of_response_parts(reply: &str) -> Option<String> {
     has_inbox_id.then(|| ReplyTo::Part(token).at(inbox))
 }
 
-pub(super) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {
+pub(crate) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {
     bundle.extend_from_slice(&token.to_le_bytes());
     bundle.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     bundle.extend_from_slice(payload);
 }
 
 /// Iterates over tokens and payloads without copying, stopping at an incomplete frame.
-pub(in crate::connect::request) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
+pub(crate) fn frames(mut bundle: Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     std::iter::from_fn(move || {
         let token = bundle.try_get_u64_le().ok()?;
         let length = bundle.try_get_u32_le().ok()? as usize;
@@ -138,7 +138,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_bundle_cut_anywhere_gives_the_frames_that_are_whole(sent: Vec<(u64, Vec<u8>)>, cut in 0..4000_usize) {
-            let (mut bundle, mut complete) = (Vec::new(), Vec::new());
+            let mut bundle = Vec::new();
+            let mut complete = Vec::new();
             for (token, payload) in sent {
                 add_frame(&mut bundle, token, &payload);
                 complete.extend((bundle.len() <= cut).then(|| (token, Bytes::from(payload))));

@@ -76,7 +76,8 @@ impl ClaimTracker {
 
     /// Returns the route change for an update, or `None` if it is not a claim or is stale.
     fn apply_change(&mut self, update: Update) -> Option<(PartitionId, RouteOwner)> {
-        let (Key::Own(partition), Record::Own(claim)) = (update.key, update.record) else { return None };
+        let Key::Own(partition) = update.key else { return None };
+        let Record::Own(claim) = update.record else { return None };
 
         if self.revisions.get(&partition).is_some_and(|known| *known >= update.revision) {
             return None;

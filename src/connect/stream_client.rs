@@ -132,7 +132,9 @@ impl StreamClient {
     ) -> Result<(), JetStreamError> {
         let mut header_map = HeaderMap::new();
         for (name, value) in headers {
-            if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>()) {
+            if let Ok(name) = name.parse::<HeaderName>()
+                && let Ok(value) = value.parse::<HeaderValue>()
+            {
                 header_map.append(name, value);
             }
         }

@@ -50,12 +50,15 @@ pub(in crate::cache) fn body(
     let Spec { takes, ttl: takes_ttl, .. } = spec;
     let takes_ttl = *takes_ttl != TakesTtl::No;
     let consistency = header(headers, CONSISTENCY_HEADER).map(consistency_field).transpose()?.unwrap_or_default();
+
     let ttl_from_header = |name, field| header(headers, name).map(|text| ttl_field(name, field, text)).transpose();
     let ttl = if takes_ttl { ttl_from_header(TTL_HEADER, "ttl")?.unwrap_or_default() } else { String::new() };
     let ttl = ttl + &ttl_from_header(NEW_TTL_HEADER, "new_ttl")?.unwrap_or_default();
+
     let read_from =
         header(headers, READ_FROM_HEADER).map(|text| format!(r#","read_from":{}"#, json_string(text.trim())));
     let read_from = read_from.unwrap_or_default();
+
     let json_start = format!(r#"{{"key":{}{consistency}{ttl}{read_from}"#, json_string(key));
     if *takes == Takes::Value {
         let tag_headers = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(TAGS_HEADER));
@@ -65,11 +68,13 @@ pub(in crate::cache) fn body(
 
         return with_value(&json_start, &payload, header(headers, CONTENT_TYPE), limits);
     }
+
     let trimmed = payload.trim_ascii();
     if *takes == Takes::Number && !trimmed.starts_with(b"{") {
         let by = if trimmed.is_empty() { Decimal::from(1) } else { parse_amount(trimmed)? };
         return Ok(format!(r#"{json_start},"by":{by}}}"#).into());
     }
+
     // Other operations take their usual JSON object, without the key.
     match trimmed.strip_prefix(b"{").map(<[u8]>::trim_ascii_start) {
         _ if trimmed.is_empty() => Ok((json_start + "}").into()),

@@ -145,7 +145,8 @@ impl FailoverMonitor {
         );
 
         if probe_received || loopback.is_err() {
-            (self.missed_probes, self.healthy_at) = (0, Instant::now());
+            self.missed_probes = 0;
+            self.healthy_at = Instant::now();
             return;
         }
 
@@ -194,7 +195,9 @@ impl Connection {
             return;
         }
 
-        if let Some(reason) = reason.filter(|_| !has_one_address) {
+        if let Some(reason) = reason
+            && !has_one_address
+        {
             tracing::warn!(
                 connection = events.connection(),
                 server = previous.server_name,

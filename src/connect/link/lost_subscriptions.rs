@@ -53,12 +53,17 @@ impl LostSubscriptions {
     /// Returns the retries that are due, and forgets the subscriptions that are restored.
     pub(in crate::connect) fn take_due(&mut self, now: Instant) -> Vec<Resubscribe> {
         self.0.retain(|_, loss| !loss.is_retried || now < loss.deadline);
-        let due = self.0.iter_mut().filter(|(_, loss)| now >= loss.deadline);
-        due.map(|(lost, loss)| {
-            (loss.is_retried, loss.deadline) = (true, now + REJECTION_WAIT);
-            lost.clone()
-        })
-        .collect()
+
+        let mut due = Vec::new();
+        for (lost, loss) in &mut self.0 {
+            if now >= loss.deadline {
+                loss.is_retried = true;
+                loss.deadline = now + REJECTION_WAIT;
+                due.push(lost.clone());
+            }
+        }
+
+        due
     }
 
     pub(in crate::connect) fn is_empty(&self) -> bool {

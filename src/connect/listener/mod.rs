@@ -91,7 +91,8 @@ impl Listener {
         let subscriptions = Mutex::default();
         let wake_writer = Notify::new();
         let dropped = AtomicU64::new(0);
-        let [dial_error_log, server_error_log] = [(); 2].map(|()| Throttle::new(REPORT_INTERVAL));
+        let dial_error_log = Throttle::new(REPORT_INTERVAL);
+        let server_error_log = Throttle::new(REPORT_INTERVAL);
         let is_rejected = watch::Sender::new(false);
 
         let shared = Arc::new(ListenerShared {
@@ -153,12 +154,16 @@ impl Listener {
     /// which `is_optional` holds, if it is only over `max_subscriptions`.
     pub(super) fn lost_subscription(&self, prefix: &str, is_optional: impl Fn(&str) -> bool) -> Option<String> {
         let subscriptions = self.shared.subscriptions();
+        if !subscriptions.is_connected() {
+            return None;
+        }
+
         let lost = subscriptions.lost().find(|(subject, error)| {
             let is_over_limit = SubscriptionError::parse(error) == Some(SubscriptionError::TooMany);
             subject.starts_with(prefix) && !(is_over_limit && is_optional(subject))
         });
 
-        lost.filter(|_| subscriptions.is_connected()).map(|(_, error)| error.to_owned())
+        lost.map(|(_, error)| error.to_owned())
     }
 
     /// Queues a message. Returns false if the listener is disconnected, its buffer is full, or the subject or headers

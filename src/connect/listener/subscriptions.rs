@@ -106,7 +106,9 @@ impl ListenerSubscriptions {
     fn send_sub(&mut self, sid: u64) {
         let Some(subscription) = self.by_sid.get_mut(&sid) else { return };
 
-        (subscription.received, subscription.is_pending) = (0, true);
+        subscription.received = 0;
+        subscription.is_pending = true;
+
         let line = subscription.sub_line(sid);
         self.queue_line(&line);
         self.round_trip(PingPurpose::Subscribe(sid));

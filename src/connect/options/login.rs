@@ -44,7 +44,8 @@ impl Login {
         match credentials {
             Credentials::None => {}
             Credentials::UserPassword { user, password } => {
-                (auth.username, auth.password) = (Some(user.clone()), Some(password.clone()));
+                auth.username = Some(user.clone());
+                auth.password = Some(password.clone());
             }
             Credentials::Token(token) => auth.token = Some(token.clone()),
             #[cfg(not(feature = "nkeys"))]

@@ -174,7 +174,7 @@ impl ConnectOptions {
         let mut from_urls: Vec<Credentials> = addresses.iter().filter_map(url_credentials).collect();
         from_urls.dedup();
 
-        if let (Credentials::None, [_, _, ..]) = (&self.credentials, &from_urls[..]) {
+        if matches!(self.credentials, Credentials::None) && from_urls.len() > 1 {
             let reason =
                 "the server URLs name different users: give one set of credentials separately from the URLs".to_owned();
             return Err(ConnectError::BadUrl { url: format_addresses(&addresses), reason });

@@ -161,7 +161,8 @@ mod tests {
     #[test]
     fn the_connect_line_has_the_given_credentials_unchanged_and_no_others() {
         let mut auth = Auth::new();
-        (auth.username, auth.password) = (Some("me".to_owned()), Some("p\"s\r\n".to_owned()));
+        auth.username = Some("me".to_owned());
+        auth.password = Some("p\"s\r\n".to_owned());
 
         let line = connect_line("ring node", auth, true);
         let fields: Value = serde_json::from_str(line.strip_prefix("CONNECT ").unwrap().trim_end()).unwrap();

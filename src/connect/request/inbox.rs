@@ -82,7 +82,9 @@ fn deliver(
         }
         ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Bundled(token) => {
             let is_for_subscriber = pending.responder(token) == Some(ExpectedResponder::Subscriber);
-            match is_for_subscriber.then(|| acknowledging_stream(&message.payload)).flatten() {
+            let capturing_stream = if is_for_subscriber { acknowledging_stream(&message.payload) } else { None };
+
+            match capturing_stream {
                 Some(stream) => events.log_stream_capture(&stream),
                 None if no_responders => pending.complete([(token, Err(InboxError::NoResponders))]),
                 None => pending.complete([(token, Ok(InboxResponse::Message(Box::new(message))))]),

@@ -18,8 +18,12 @@ const INCOMPLETE_MAX: usize = 256;
 
 /// Splits `message` into parts of at most `max_bytes`. Returns `None` if that is not possible.
 pub(crate) fn split_into_parts(message: &[u8], max_bytes: usize) -> Option<Vec<Bytes>> {
+    if message.len() > MESSAGE_BYTES_MAX {
+        return None;
+    }
+
     let data_bytes = max_bytes.checked_sub(HEAD_BYTES).filter(|bytes| *bytes > 0)?;
-    let length = u32::try_from(message.len()).ok().filter(|_| message.len() <= MESSAGE_BYTES_MAX)?;
+    let length = u32::try_from(message.len()).ok()?;
     let checksum = xxh3_64(message);
     let part = |(offset, data): (u32, &[u8])| {
         Bytes::from([&checksum.to_le_bytes()[..], &offset.to_le_bytes(), &length.to_le_bytes(), data].concat())

@@ -111,6 +111,7 @@ impl CallHandler for Ingress {
         if call.envelope == LIVENESS_PROBE {
             return self.handle_liveness_probe(reply).await;
         }
+
         if call.envelope == LINK_PROBE {
             return Box::pin(self.handle_link_probe(reply)).await;
         }
@@ -124,9 +125,11 @@ impl CallHandler for Ingress {
         if is_marked_overloaded(call.message) {
             return Box::pin(self.reject_call(reply, head, Refusal::no_memory())).await;
         }
+
         if head.operation == BATCH_OPERATION {
             return Box::pin(self.handle_batch(reply, head, payload, sent_at)).await;
         }
+
         if let Some(operation) = head.operation.strip_prefix(REPLICA_READ_PREFIX).map(str::to_owned) {
             if call.queued_at.is_some() && call.has_expired(self.clock.now()) {
                 let rejection = Refusal::NotExecuted(DEADLINE_PASSED.to_owned());
@@ -135,10 +138,12 @@ impl CallHandler for Ingress {
 
             return self.read_replica(reply, operation, head, payload).await;
         }
+
         let form = head.form();
         if is_retry && head.once.is_none() {
             return self.reject_retry_without_id(reply, form).await;
         }
+
         let mut job = Job::from_head(head, payload, self.clock.now(), is_retry, response_target(reply, form));
         let is_batched = false;
         self.server.count_delay(&mut job, sent_at, is_batched);
@@ -184,8 +189,9 @@ impl Ingress {
             return self.reject_call(reply, head, Refusal::no_memory()).await;
         };
 
-        let (Some(subject), trace) = (reply, head.trace) else { return };
+        let Some(subject) = reply else { return };
 
+        let trace = head.trace;
         let server = Arc::clone(&self.server);
         let bus = Arc::clone(&self.bus);
         let node = self.me.node.clone();
@@ -408,7 +414,9 @@ impl Ingress {
 
     /// Responds with this node's own status.
     async fn handle_status(&self, message: Message) {
-        let (Some(subject), Some(status)) = (message.reply, self.queries.status()) else { return };
+        let Some(status) = self.queries.status() else { return };
+        let Some(subject) = message.reply else { return };
+
         let payload = status.answer().encode();
         self.send(Message { subject, payload, ..Message::default() }).await;
     }

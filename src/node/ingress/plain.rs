@@ -122,9 +122,12 @@ impl Ingress {
     /// Dispatches a plain read to the near cache, a replica or the owner, with failover if the owner is down.
     async fn dispatch_read(&self, job: Job) {
         let preference = self.table.read_preference();
-        let route =
-            self.table.route(job.partition).filter(|route| route.owner != self.me && preference != ReadFrom::Owner);
-        if let (Some(route), ResponseTarget::Plain(client)) = (route, &job.answer) {
+
+        if let Some(route) = self.table.route(job.partition)
+            && route.owner != self.me
+            && preference != ReadFrom::Owner
+            && let ResponseTarget::Plain(client) = &job.answer
+        {
             let failover = Arc::clone(&self.read_failover);
             let cached_read = self.queries.read_through(&job.request);
             if let Some(cached_read) = cached_read
@@ -152,6 +155,7 @@ impl Ingress {
 
                 return self.poll_or_spawn(send.boxed());
             }
+
             match failover.route_read(&route.owner, &job, client) {
                 ReadRouting::Forward => {}
                 ReadRouting::ForwardAndProbe => {
@@ -222,14 +226,17 @@ impl Ingress {
                 .map(move |result| result.inspect_err(|error| span.fail(&error.code)));
             return self.respond_async(query, reply, message.payload.len(), response.boxed()).await;
         }
+
         let payload = match key {
             Some(key) => serde_json::json!({ "key": key }).to_string().into(),
             None => message.payload,
         };
+
         let result = match catch_service_panic(|| self.queries.answer(query, &payload).transpose()).transpose() {
             Some(result) => result.map_err(Refusal::Service),
             None => Err(Refusal::NotExecuted("the node is starting or leaving the ring".to_owned())),
         };
+
         let result = result.inspect_err(|rejection| self.micro.record_error(query, rejection.message()));
         self.respond(plain_message(reply, result)).await;
     }

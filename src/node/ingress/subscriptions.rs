@@ -321,7 +321,9 @@ impl ArrivalRate {
 
     fn count(&mut self, now: Time) {
         if now.since(self.window_start) >= Self::WINDOW {
-            (self.window_start, self.previous_count, self.current_count) = (now, self.current_count, 0);
+            self.window_start = now;
+            self.previous_count = self.current_count;
+            self.current_count = 0;
         }
 
         self.current_count += 1;

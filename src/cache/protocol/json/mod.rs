@@ -364,10 +364,10 @@ impl<'a> RequestFields<'a> {
         let command = spec.command(CommandInput {
             value: decoded.or(self.value.map(str::as_bytes)),
             content_type: form.map_or(&[], |form| &form.content_type),
-            by: self.rare("by").filter(|_| spec.takes == Takes::Number).map_or(Ok(None), parse_amount)?,
-            ttl: ttl("ttl", self.ttl.filter(|_| spec.ttl != TakesTtl::No))?,
-            new_ttl: ttl("new_ttl", self.rare("new_ttl").filter(|_| spec.new_ttl))?,
-            refresh: ttl("refresh", self.rare("refresh").filter(|_| spec.refresh))?,
+            by: if spec.takes == Takes::Number { self.rare("by").map_or(Ok(None), parse_amount)? } else { None },
+            ttl: if spec.ttl == TakesTtl::No { None } else { ttl("ttl", self.ttl)? },
+            new_ttl: if spec.new_ttl { ttl("new_ttl", self.rare("new_ttl"))? } else { None },
+            refresh: if spec.refresh { ttl("refresh", self.rare("refresh"))? } else { None },
             condition: if spec.condition { self.condition_for(spec)? } else { Condition::NONE },
         })?;
 

@@ -118,7 +118,8 @@ impl Bundler {
     ) -> Self {
         let statistics = client.statistics();
         let queue = Mutex::new(SendQueue(Vec::new()));
-        let (peers, has_unsent) = Default::default();
+        let peers = Mutex::default();
+        let has_unsent = AtomicBool::new(false);
         let sender =
             Arc::new(BundleSender { client, payload_limit, statistics, inbox, pending, peers, queue, has_unsent });
         let (wake, wakeups) = mpsc::channel(1);
@@ -277,7 +278,8 @@ impl BundleSender {
     fn take_queued(&self) -> Option<Vec<Queued<SingleMessage>>> {
         let mut queue = lock(&self.queue);
         self.has_unsent.store(!queue.0.is_empty(), Ordering::Release);
-        Some(std::mem::take(&mut queue.0)).filter(|queued_items| !queued_items.is_empty())
+
+        if queue.0.is_empty() { None } else { Some(std::mem::take(&mut queue.0)) }
     }
 
     async fn send_bundle(&self, bundle: Bundle, timeout: Duration) {

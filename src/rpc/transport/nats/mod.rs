@@ -77,7 +77,9 @@ impl NatsBus {
     /// have propagated yet. The server can still route the response, but only from the connection to which it delivered
     /// the request.
     fn response_listener(&self) -> Option<&Listener> {
-        self.listener.as_ref().filter(|_| self.connection.is_clustered())
+        let listener = self.listener.as_ref()?;
+
+        self.connection.is_clustered().then_some(listener)
     }
 
     fn interest(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Interest {
@@ -128,7 +130,8 @@ impl NatsBus {
         headers: Headers,
         payload: Bytes,
     ) -> Result<Message, BusError> {
-        let (&BusError::TooLarge { limit, .. }, Some(subject)) = (&error, subject) else { return Err(error) };
+        let BusError::TooLarge { limit, .. } = error else { return Err(error) };
+        let Some(subject) = subject else { return Err(error) };
 
         let limit = limit.saturating_sub(message_size(&headers, &Bytes::new()));
         let mut parts = split_into_parts(&payload, limit).unwrap_or_default();
@@ -254,7 +257,7 @@ impl Bus for NatsBus {
         let is_bare = message.reply.is_none() && (message.headers.is_empty() || has_only_marks(&message.headers));
 
         if let Err(error) = self.check_sendable(&message.headers, &message.payload) {
-            let subject = subject_of_response_parts(&message.subject).filter(|_| is_bare);
+            let subject = if is_bare { subject_of_response_parts(&message.subject) } else { None };
             let last = Box::pin(self.send_leading_parts(error, subject, message.headers, message.payload)).await?;
             return Box::pin(self.publish_single(last)).await;
         }
@@ -276,7 +279,7 @@ impl Bus for NatsBus {
         timeout: Duration,
     ) -> Result<Message, RequestError> {
         if let Err(error) = self.check_sendable(&headers, &payload) {
-            let subject = subject_of_parts(subject).filter(|_| headers.is_empty());
+            let subject = if headers.is_empty() { subject_of_parts(subject) } else { None };
             let last = Box::pin(self.send_leading_parts(error, subject, Headers::new(), payload)).await?;
             return self.request(&last.subject, headers, last.payload, timeout).await;
         }
@@ -333,12 +336,15 @@ impl Bus for NatsBus {
         let Message { subject, headers, payload, .. } = &message;
         // Checked here, because `publish` might split the response, and a plain client cannot join the parts.
         self.check_sendable(headers, payload)?;
+
         // A response relayed through another node must stay ordered with other messages to that node.
-        if let Some(listener) = self.response_listener().filter(|_| !reply_relay::is_relay_subject(subject))
+        if let Some(listener) = self.response_listener()
+            && !reply_relay::is_relay_subject(subject)
             && listener.publish(subject, headers, payload)
         {
             return Ok(());
         }
+
         self.publish(message).await
     }
 

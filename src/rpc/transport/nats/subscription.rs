@@ -182,7 +182,8 @@ impl BoundedSubscription {
         // A failure means that the connection is down again; the next reconnect retries.
         if let Ok((new_subscriber, connects)) = result {
             let mut old = std::mem::replace(&mut self.subscriber, new_subscriber);
-            (self.connects, self.received) = (connects, 0);
+            self.connects = connects;
+            self.received = 0;
 
             // Sent directly after the new subscription. If the client's queue is full, dropping `old` unsubscribes too.
             let _ = unconstrained(old.unsubscribe()).now_or_never();
@@ -338,11 +339,13 @@ impl UnreadBuffer {
         if is_response && reply_subject::is_internal(&message.subject) {
             return;
         }
+
         message.reply.take_if(|reply| !reply_subject::is_allowed(&message.subject, reply));
 
         if let Some(permit) = self.admit_bundle(&message) {
             return self.messages.push_back((from_nats(message), Some(permit), self.sent_after));
         }
+
         let mut push = |message| match self.messages.len() < self.capacity {
             true => {
                 let (message, permit) = self.senders.admit(message);
@@ -350,12 +353,14 @@ impl UnreadBuffer {
             }
             false => _ = self.dropped.fetch_add(1, Ordering::Relaxed),
         };
+
         if let Some(requests) = self.bundler.as_ref().and_then(|bundler| bundler.unbundle(&message)) {
             let subject = message.subject.as_str();
             return requests.for_each(|(reply, payload)| {
                 push(Message { subject: subject.to_owned(), reply: Some(reply), headers: Headers::new(), payload });
             });
         }
+
         push(from_nats(message));
     }
 }

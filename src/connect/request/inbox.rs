@@ -120,7 +120,9 @@ impl Inbox {
         });
 
         let sweeper = tokio::spawn(LateRequestSweeper(Arc::clone(&pending)).run());
-        let (requests, responses, busy_until) = Default::default();
+        let requests = AtomicU64::new(0);
+        let responses = AtomicU64::new(0);
+        let busy_until = AtomicU64::new(0);
         Ok(Self {
             client,
             prefix,

@@ -253,7 +253,9 @@ impl TestMember {
             Link::Down => Some(FaultKind::LinkDown),
         };
 
-        if let Some(kind) = kind.filter(|_| link != self.shared_link) {
+        if link != self.shared_link
+            && let Some(kind) = kind
+        {
             self.env.count_fault(kind);
         }
 

@@ -45,7 +45,8 @@
 //! # */
 //! async fn a_crashed_node_is_replaced_under_a_new_epoch() {
 //!     let ring = TestRing::builder().partitions(1).build();
-//!     let (first, second) = (Arc::new(HookRecorder::default()), Arc::new(HookRecorder::default()));
+//!     let first = Arc::new(HookRecorder::default());
+//!     let second = Arc::new(HookRecorder::default());
 //!     ring.add_node("node-1", first.clone()).await;
 //!     ring.settled().await;
 //!     ring.add_node("node-2", second.clone()).await;
@@ -97,7 +98,8 @@
 //!     ring.settled().await;
 //!
 //!     let cache = CacheClient::new(ring.caller(), limits);
-//!     let (key, hour) = (Bytes::from("user:1"), Duration::from_secs(3600));
+//!     let key = Bytes::from("user:1");
+//!     let hour = Duration::from_secs(3600);
 //!     cache.set(key.clone(), Bytes::from("\"Alice\""), Some(hour)).await.unwrap();
 //!     ring.advance(Duration::from_secs(59 * 60)).await;
 //!     assert!(cache.get(key.clone()).await.unwrap().found.is_some());

@@ -1,6 +1,7 @@
 //! Counts of fired faults by kind, to detect kinds that a campaign never tested.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 use nats_ring::testing::FaultKind;
 
@@ -17,8 +18,8 @@ macro_rules! kinds {
 kinds! {
     Join, Drain, SeveralAtOnce, RestartSameName, RestartNewName, PauseBeyondLease, HookFails, HookHangs, HookSlow,
     ClockDrift, OperatorPause, OperatorCordon, OperatorPin, Burst, DiscardSlow, ResetUnheard, DrainCutShort,
-    WriteEventual, WriteQuorum, WriteStrong, ReadFromCopy, ReadNear, CopyCompared, TooFewCopies, CopyMade, CopyFollowed, TakeoverByMember, TakeoverOfNothing,
-    OperatorFactor, ExecutedSuspended, DeathSeen,
+    WriteEventual, WriteQuorum, WriteStrong, ReadFromCopy, ReadNear, CopyCompared, TooFewCopies, CopyMade,
+    CopyFollowed, TakeoverByMember, TakeoverOfNothing, OperatorFactor, ExecutedSuspended, DeathSeen,
 }
 
 /// Counts by kind.
@@ -26,8 +27,12 @@ kinds! {
 pub(crate) struct Fired(pub(crate) BTreeMap<String, u64>);
 
 impl Fired {
-    pub(crate) fn add(&mut self, kind: Kind, count: u64) {
+    pub(crate) fn add(&mut self, kind: impl Debug, count: u64) {
         *self.0.entry(format!("{kind:?}")).or_default() += count;
+    }
+
+    pub(crate) fn count(&self, kind: impl Debug) -> u64 {
+        self.0.get(&format!("{kind:?}")).copied().unwrap_or(0)
     }
 
     /// Adds the counts from the ring's in-memory fakes.

@@ -9,6 +9,7 @@ use nats_ring::types::{Consistency, Factor, OnLoss, ReplicationSettings};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::ways::{self, Way};
 use crate::{link_faults, schedule};
 
 /// The class of faults in a run. Injecting every class in every run would mask bugs that one class alone exposes.
@@ -142,6 +143,8 @@ pub(crate) struct Scenario {
     pub(crate) evicted_delay: Duration,
     /// The only node that faults may hit, if they are limited to one.
     pub(crate) faulty_node: Option<String>,
+    /// The ways into the engine that the run selects. Empty before [`ways::FIRST_SEED`].
+    pub(crate) ways: &'static [Way],
 }
 
 pub(crate) fn one_of<T: Copy>(rng: &mut SmallRng, of: &[T]) -> T {
@@ -160,7 +163,7 @@ impl Scenario {
     }
 
     pub(crate) fn has_link_faults(&self) -> bool {
-        self.seed >= link_faults::FIRST_SEED
+        (link_faults::FIRST_SEED..ways::FIRST_SEED).contains(&self.seed)
     }
 
     /// Whether the ring has all its replicas when the faults begin, and at most one node is faulty.
@@ -179,8 +182,8 @@ impl Scenario {
         if seed >= FIRST_SEED_WITH_WITHDRAWALS && fault_class != FaultClass::Planned {
             schedule::add_withdrawals(&mut rng, &timing, &mut schedule);
         }
-        // Delays keep messages in flight during a planned move, which could lose them. Other fault classes inject their own
-        // delays.
+        // Delays keep messages in flight during a planned move, which could lose them. Other fault classes inject their
+        // own delays.
         let calm = fault_class == FaultClass::Planned;
         let in_calm = |rng: &mut SmallRng, ms: &[u64]| Duration::from_millis(if calm { one_of(rng, ms) } else { 0 });
         let bus_delay = in_calm(&mut rng, &[0, 0, 0, 3, 10]);
@@ -206,11 +209,17 @@ impl Scenario {
             copying: copying(&mut rng),
             evicted_delay: evicted_delay(seed),
             faulty_node: None,
+            ways: ways::selected_by(seed),
         };
 
         if scenario.has_link_faults() {
             link_faults::add(&mut rng, &mut scenario);
         }
+
+        if !scenario.ways.is_empty() {
+            ways::adapt(&mut rng, &mut scenario);
+        }
+
         scenario
     }
 }

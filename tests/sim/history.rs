@@ -14,6 +14,7 @@ use nats_ring::types::{Clock, Consistency, Epoch, FencingToken, Generation, Part
 use tokio::sync::Notify;
 
 use crate::invariants::{Broken, Held, Judge};
+use crate::ways::Way;
 
 /// Identifies a process within a run. A node restarted under the same name gets a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -91,7 +92,7 @@ pub(crate) enum What {
     Seen(String),
     HookBegan { hook: Hook, partition: PartitionId, term: Term },
     HookEnded { hook: Hook, partition: PartitionId, term: Term, ok: bool },
-    Executed { partition: PartitionId, term: Term },
+    Executed { partition: PartitionId, term: Term, way: Way },
     Copy { partition: PartitionId, done: CopyDone },
     Wrote { partition: PartitionId, version: Version },
     Committed { partition: PartitionId, version: Version },
@@ -111,7 +112,7 @@ impl fmt::Display for What {
                 let how = if *ok { "ends" } else { "fails or is cancelled" };
                 write!(f, "{hook:?} of {partition} at {term} {how}")
             }
-            Self::Executed { partition, term } => write!(f, "executes for {partition} at {term}"),
+            Self::Executed { partition, term, way } => write!(f, "executes for {partition} at {term} as {way:?}"),
             Self::Copy { partition, done } => write!(f, "copy of {partition}: {done:?}"),
             Self::Wrote { partition, version } => write!(f, "writes {version} of {partition}"),
             Self::Committed { partition, version } => write!(f, "hears that {version} of {partition} is committed"),

@@ -20,12 +20,16 @@ use crate::change_log::expires;
 use crate::fault_counts::Kind;
 use crate::generator::{Load, Scenario, one_of, percent};
 use crate::history::{Answered, Asked, What, Witness};
+use crate::invariants::Began;
 use crate::values;
+use crate::ways::{Way, batch, local};
 use crate::world::{Through, World};
 
 pub(crate) const LIMITS: Limits = Limits { max_value_bytes: values::LARGE_BYTES_MAX };
 /// Response timeout of plain clients. Requests parked during a move must be answered within it.
 const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Percentage of calls through a node that are batches, in runs that have them.
+const BATCH_PERCENT: u32 = 50;
 
 /// A request to issue.
 #[derive(Debug, Clone, Copy)]
@@ -46,6 +50,7 @@ pub(crate) struct Figures {
     pub(crate) refused: AtomicU64,
     pub(crate) stop: AtomicBool,
     next_value: AtomicU64,
+    next_call: AtomicU64,
     /// Once [`EndpointCounters::must_succeed`] is set, the first failed request is recorded in `first_failure`.
     pub(crate) must_succeed: AtomicBool,
     pub(crate) first_failure: std::sync::Mutex<Option<String>>,
@@ -85,8 +90,19 @@ pub(crate) async fn client(world: Arc<World>, number: usize, think: Duration) {
 
     while !world.figures.stop.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..=most))).await;
+
+        if !plain
+            && world.scenario.ways.contains(&Way::LocalBatch)
+            && percent(&mut rng, BATCH_PERCENT)
+            && let Some(through) = world.some_node(rng.random_range(0..1000))
+        {
+            let commands = batch::generate(&mut rng, &world);
+            batch::request(&world, number, &commands, through).await;
+            continue;
+        }
+
         let key = pick_key(&mut rng, &world.scenario.load);
-        let asked = pick_operation(&mut rng, &world, (key, plain));
+        let asked = pick_operation(&mut rng, &world, key, plain);
         let level = pick_level(&mut rng, &world);
         let who: usize = rng.random_range(0..1000);
 
@@ -95,11 +111,11 @@ pub(crate) async fn client(world: Arc<World>, number: usize, think: Duration) {
     }
 }
 
-fn pick_key(rng: &mut SmallRng, load: &Load) -> usize {
+pub(crate) fn pick_key(rng: &mut SmallRng, load: &Load) -> usize {
     if percent(rng, load.hot_percent) { rng.random_range(0..load.keys.min(3)) } else { rng.random_range(0..load.keys) }
 }
 
-fn pick_operation(rng: &mut SmallRng, world: &World, (key, plain): (usize, bool)) -> Asked {
+pub(crate) fn pick_operation(rng: &mut SmallRng, world: &World, key: usize, plain: bool) -> Asked {
     if percent(rng, world.scenario.load.write_percent) {
         // The plain response to a delete has no version to check.
         if !plain && percent(rng, 8) {
@@ -113,7 +129,7 @@ fn pick_operation(rng: &mut SmallRng, world: &World, (key, plain): (usize, bool)
     }
 }
 
-fn pick_level(rng: &mut SmallRng, world: &World) -> Option<Consistency> {
+pub(crate) fn pick_level(rng: &mut SmallRng, world: &World) -> Option<Consistency> {
     let named = world.scenario.copying.is_some_and(|copying| percent(rng, copying.named_percent));
     named.then(|| one_of(rng, &Consistency::ALL))
 }
@@ -130,65 +146,97 @@ pub(crate) const PROBE: usize = usize::MAX;
 
 /// Sends one request through a node, or as a plain client if `who` is `None`. Checks and returns the outcome.
 pub(crate) async fn request(world: &World, client: usize, wanted: Wanted, who: Option<usize>) -> Answered {
-    let Wanted { key, asked, level, .. } = wanted;
     let through = who.map(|who| world.some_node(who));
-    let must = world.figures.must_succeed.load(Ordering::Relaxed);
-    let witness: &Witness = &world.witness;
-    let at = witness.now();
+    let pending = PendingRequest::begin(world, client, wanted);
 
-    witness.note(None, || What::Asked { client, key, asked, level });
-    let in_force = level.unwrap_or_else(|| world.usual_level());
-    let firm = in_force > Consistency::Eventual;
-    let began = witness.ask(|judge| judge.register.began(key, asked, (firm, at)));
-
-    let ((answered, why), age) = match through {
+    let ended = match through {
         None => plain(world, wanted).await,
         Some(None) => {
             tokio::time::sleep(Duration::from_millis(100)).await;
             ((Answered::Refused, "no node is there".to_owned()), None)
         }
-        Some(Some(through)) => native(world, client, wanted, through).await,
+        Some(Some(through)) => through_node(world, &pending, through).await,
     };
 
-    witness.judge(|judge, now| match age {
-        None => judge.register.ended(key, asked, began, (answered, now)),
-        Some(age) => judge.register.ended_at_copy(key, began, (answered, now, age)),
-    });
-
-    if let Asked::Set(value, _) = asked {
-        witness.ask(|judge| judge.deadlines.caller_returned(value, at));
-    }
-
-    if age.is_some() {
-        world.fire(if world.has_near_caches() { Kind::ReadNear } else { Kind::ReadFromCopy });
-    }
-
-    let place_of = world.partition_of_key(key);
-
-    if answered == Answered::TooFew {
-        world.fire(Kind::TooFewCopies);
-        witness.judge(|judge, _| judge.sizes.refused(place_of, level.unwrap_or_else(|| world.asked_level()), at));
-    }
-
-    if world.scenario.copying.is_some() && matches!(answered, Answered::Stored(_) | Answered::Deleted(_)) {
-        world.fire(match in_force {
-            Consistency::Eventual => Kind::WriteEventual,
-            Consistency::Quorum => Kind::WriteQuorum,
-            Consistency::Strong => Kind::WriteStrong,
-        });
-    }
-
-    // `quorum` and `strong` need not succeed while there are too few replicas.
-    let at_most = level.unwrap_or_else(|| world.asked_level());
-
-    // A `TooFew` rejection was already checked above.
-    let excused = answered == Answered::TooFew || witness.ask(|j| j.sizes.was_small(place_of, at_most, at));
-    let must = must && !(at_most > Consistency::Eventual && excused);
     let place = if who.is_some() { "through a node" } else { "as a plain client" };
+    pending.finish(world, place, ended)
+}
 
-    world.figures.count(answered, must, || format!("{asked:?} of key {key} {place} at {at:?}: {answered:?} {why}"));
-    witness.note(None, || What::Answered { client, key, answered, why });
-    answered
+/// A request whose start the checker has recorded.
+pub(crate) struct PendingRequest {
+    client: usize,
+    pub(crate) wanted: Wanted,
+    pub(crate) began: Began,
+    at: Duration,
+    in_force: Consistency,
+    must_succeed: bool,
+}
+
+impl PendingRequest {
+    pub(crate) fn begin(world: &World, client: usize, wanted: Wanted) -> Self {
+        let Wanted { key, asked, level, .. } = wanted;
+        world.witness.note(None, || What::Asked { client, key, asked, level });
+
+        let must_succeed = world.figures.must_succeed.load(Ordering::Relaxed);
+        let at = world.witness.now();
+        let in_force = level.unwrap_or_else(|| world.usual_level());
+        let is_firm = in_force > Consistency::Eventual;
+        let began = world.witness.ask(|judge| judge.register.began(key, asked, (is_firm, at)));
+
+        Self { client, wanted, began, at, in_force, must_succeed }
+    }
+
+    /// Whether the response must reflect state that survives a takeover.
+    pub(crate) fn is_firm(&self) -> bool {
+        self.in_force > Consistency::Eventual
+    }
+
+    /// Checks and returns the outcome. `place` says how the request was sent.
+    pub(crate) fn finish(self, world: &World, place: &str, ended: Ended) -> Answered {
+        let Self { client, wanted, began, at, in_force, must_succeed } = self;
+        let Wanted { key, asked, level, .. } = wanted;
+        let ((answered, why), age) = ended;
+        let witness: &Witness = &world.witness;
+
+        witness.judge(|judge, now| match age {
+            None => judge.register.ended(key, asked, began, (answered, now)),
+            Some(age) => judge.register.ended_at_copy(key, began, (answered, now, age)),
+        });
+
+        if let Asked::Set(value, _) = asked {
+            witness.ask(|judge| judge.deadlines.caller_returned(value, at));
+        }
+
+        if age.is_some() {
+            world.fire(if world.has_near_caches() { Kind::ReadNear } else { Kind::ReadFromCopy });
+        }
+
+        let place_of = world.partition_of_key(key);
+
+        if answered == Answered::TooFew {
+            world.fire(Kind::TooFewCopies);
+            witness.judge(|judge, _| judge.sizes.refused(place_of, level.unwrap_or_else(|| world.asked_level()), at));
+        }
+
+        if world.scenario.copying.is_some() && matches!(answered, Answered::Stored(_) | Answered::Deleted(_)) {
+            world.fire(match in_force {
+                Consistency::Eventual => Kind::WriteEventual,
+                Consistency::Quorum => Kind::WriteQuorum,
+                Consistency::Strong => Kind::WriteStrong,
+            });
+        }
+
+        // `quorum` and `strong` need not succeed while there are too few replicas.
+        let at_most = level.unwrap_or_else(|| world.asked_level());
+
+        // A `TooFew` rejection was already checked above.
+        let excused = answered == Answered::TooFew || witness.ask(|j| j.sizes.was_small(place_of, at_most, at));
+        let must = must_succeed && !(at_most > Consistency::Eventual && excused);
+
+        world.figures.count(answered, must, || format!("{asked:?} of key {key} {place} at {at:?}: {answered:?} {why}"));
+        witness.note(None, || What::Answered { client, key, answered, why });
+        answered
+    }
 }
 
 /// A caller without request IDs: unanswered requests are not retried and end with an unknown outcome.
@@ -209,10 +257,42 @@ fn invalidates(world: &World) -> bool {
 }
 
 /// A request's outcome and reason, plus its maximum staleness if a replica responded.
-type Ended = ((Answered, String), Option<Duration>);
+pub(crate) type Ended = ((Answered, String), Option<Duration>);
 
-/// Sends a request through a node. The caller shares that node's crashes and pauses.
-async fn native(world: &World, client: usize, wanted: Wanted, through: Through) -> Ended {
+/// A caller's own request ID, for every third call of the runs that select ways.
+pub(crate) fn next_request_id(world: &World) -> Option<String> {
+    let call = world.figures.next_call.fetch_add(1, Ordering::Relaxed);
+    let has_id = !world.scenario.ways.is_empty() && call.is_multiple_of(3);
+
+    has_id.then(|| format!("call-{call}"))
+}
+
+/// Sends a request through a node, which may execute it as a local command if the run has those.
+async fn through_node(world: &World, pending: &PendingRequest, through: Through) -> Ended {
+    let Wanted { key, asked, .. } = pending.wanted;
+    let partition = world.partition_of_key(key);
+    let key = world.keys[key].clone();
+    let service = &*through.service;
+
+    let request_id = next_request_id(world);
+    let has_request_id = request_id.is_some();
+    let call = native(world, pending.client, pending.wanted, request_id, &through);
+
+    // A delete is observed by the entry that it removes.
+    let removes_entry = || !invalidates(world) && service.cache.local_entry(partition, &key).is_some();
+    if !world.scenario.ways.contains(&Way::LocalCommand) || (asked == Asked::Delete && !removes_entry()) {
+        return call.await;
+    }
+
+    let (ended, effects) = local::observe(service, Way::LocalCommand, &[(partition, key)], Box::pin(call)).await;
+    let ((answered, _), _) = &ended;
+    effects.check_result(service, partition, *answered, pending.is_firm(), has_request_id);
+
+    ended
+}
+
+/// Calls the library on a node. The caller shares that node's crashes and pauses.
+async fn native(world: &World, client: usize, wanted: Wanted, request_id: Option<String>, through: &Through) -> Ended {
     let Wanted { key, asked, level, padded_bytes } = wanted;
     let caller: Arc<dyn Caller> = match world.scenario.load.nameless {
         true => Arc::new(Nameless(through.ring.clone())),
@@ -223,11 +303,16 @@ async fn native(world: &World, client: usize, wanted: Wanted, through: Through) 
         Some(level) => cache.with_consistency(level),
         None => cache,
     };
+    let cache = match request_id {
+        Some(request_id) => cache.with_request_id(request_id),
+        None => cache,
+    };
+
     let partition = world.partition_of_key(key);
     let key = world.keys[key].clone();
     let tag = String::from_utf8_lossy(&key).into_owned();
     let cache = if invalidates(world) { cache.with_tags([&tag[..]]).expect("a key of digits") } else { cache };
-    let near = through.near.map(|near| level.map_or(near.clone(), |level| near.with_consistency(level)));
+    let near = through.near.clone().map(|near| level.map_or(near.clone(), |level| near.with_consistency(level)));
     let others_answer = client != PROBE && (near.is_some() || world.copies_answer());
     let from = ReadFrom::ALL[world.figures.requests() as usize % ReadFrom::ALL.len()];
     let mut age = None;
@@ -293,18 +378,24 @@ fn refusal(code: &str) -> Answered {
     }
 }
 
-async fn plain(world: &World, wanted: Wanted) -> Ended {
+/// The operation and body of a request in JSON.
+pub(crate) fn json_request(world: &World, wanted: Wanted) -> (&'static str, String) {
     let Wanted { key, asked, level, .. } = wanted;
     let level = level.map_or(String::new(), |level| format!(r#","consistency":"{level}""#));
     let key = String::from_utf8_lossy(&world.keys[key]).into_owned();
 
-    let (operation, body) = match asked {
+    match asked {
         Asked::Set(value, _) => {
             let tags = if invalidates(world) { format!(r#","tags":["{key}"]"#) } else { String::new() };
             ("set", format!(r#"{{"key":"{key}","value":{value}{tags}{level}}}"#))
         }
         Asked::Get | Asked::Delete => ("get", format!(r#"{{"key":"{key}"{level}}}"#)),
-    };
+    }
+}
+
+async fn plain(world: &World, wanted: Wanted) -> Ended {
+    let (operation, body) = json_request(world, wanted);
+    let key = String::from_utf8_lossy(&world.keys[wanted.key]);
 
     // Odd partitions are addressed on their own subject, as a client that knows the hash would do.
     let operation = match world.partition_of(&key) {
@@ -330,6 +421,11 @@ fn read_plain(text: &[u8]) -> (Answered, String) {
         return (Answered::Unknown, format!("an answer that is no JSON: {}", String::from_utf8_lossy(text)));
     };
 
+    read_json(&json)
+}
+
+/// The outcome and reason in the JSON response to one command.
+pub(crate) fn read_json(json: &Value) -> (Answered, String) {
     let version = || json["version"].as_str().and_then(|version| version.parse::<Version>().ok());
 
     if let Some(code) = json["error"]["code"].as_str() {

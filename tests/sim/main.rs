@@ -31,6 +31,7 @@ mod run;
 mod schedule;
 mod service;
 mod values;
+mod ways;
 mod world;
 
 use campaign::Campaign;
@@ -69,7 +70,7 @@ fn regression_seeds_pass() {
 
 #[test]
 fn the_same_seed_produces_the_same_history() {
-    for seed in [2, 3, 5, link_faults::FIRST_SEED] {
+    for seed in [2, 3, 5, link_faults::FIRST_SEED, ways::FIRST_SEED + 5] {
         let [first, second] = [replay(seed, Timeline::Kept), replay(seed, Timeline::Kept)];
         let text = |outcome: &run::Outcome| outcome.timeline.iter().map(ToString::to_string).collect::<Vec<_>>();
         let first = text(&first);

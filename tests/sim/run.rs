@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{Observer, TestRing};
+use nats_ring::types::guard::Guard;
 use nats_ring::types::{KeyHash, PartitionCount, PartitionId};
 
 use crate::convergence::{copies_agree, show_the_store, strongest};
@@ -17,6 +18,7 @@ use crate::history::{Answered, Line, Timeline, Witness};
 use crate::invariants::{Broken, Judge, Saturation, ensure, is_best};
 use crate::link_faults::LARGE_KEYS;
 use crate::load::{self, Wanted};
+use crate::ways::Way;
 use crate::world::{End, World};
 
 /// Simulated time within which the ring must settle after all faults heal. The longest chain is:
@@ -43,6 +45,8 @@ pub(crate) struct Outcome {
     pub(crate) seed: u64,
     pub(crate) fault_class: FaultClass,
     pub(crate) broken: Option<String>,
+    /// The way and the ownership check that `broken` is attributed to, if any.
+    pub(crate) missed_check: Option<(Way, Guard)>,
     pub(crate) requests: u64,
     pub(crate) ok: u64,
     pub(crate) unknown: u64,
@@ -66,6 +70,7 @@ impl Outcome {
             seed,
             fault_class: Scenario::of(seed).fault_class,
             broken: Some(format!("panicked: {said}")),
+            missed_check: None,
             requests: 0,
             ok: 0,
             unknown: 0,
@@ -117,6 +122,7 @@ fn run(scenario: Scenario, timeline: Timeline) -> Outcome {
     let outcome = Outcome {
         seed,
         fault_class: world.scenario.fault_class,
+        missed_check: world.witness.ask(|judge| judge.gates.missed_check(broken.as_ref()?)),
         broken: broken.map(|broken| broken.to_string()),
         requests: figures.requests(),
         ok: count(&figures.ok),
@@ -151,6 +157,10 @@ fn make(scenario: Scenario, timeline: Timeline) -> Arc<World> {
         .store_delay(scenario.store_delay)
         .observer(Arc::clone(&witness) as Arc<dyn Observer>)
         .build();
+
+    if scenario.ways.contains(&Way::BundledCall) {
+        ring.switch().enable_bundles();
+    }
 
     witness.begin(ring.clock());
     World::new(ring, scenario, witness, keys)

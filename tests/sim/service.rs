@@ -10,13 +10,15 @@ use nats_ring::cache::CacheService;
 use nats_ring::replica::ReplicatedChange;
 use nats_ring::service::{BoxError, Chunks, ExecutedNow, Grant, Preparation, Release, Request, Service, ServiceError};
 use nats_ring::testing::NodeProcess;
-use nats_ring::types::{Clock, Consistency, PartitionId};
+use nats_ring::types::{Clock, Consistency, DedupInfo, PartitionId};
 
 use crate::change_log::ObservedLog;
 use crate::history::{CopyDone, Hook, ProcessId, Term, What, Witness};
 use crate::invariants::Execution;
 use crate::schedule::HookTrouble;
 use crate::values;
+use crate::ways::Way;
+use crate::ways::local::{LocalObserver, end_observation};
 
 /// The fault currently injected into a process's hooks, and counts of those fired.
 #[derive(Default)]
@@ -86,6 +88,9 @@ pub(crate) struct Recorded {
     pub(crate) copies_answer: bool,
     /// Maximum size of a full sync chunk. `None` without replication.
     pub(crate) chunk_bytes: Option<usize>,
+    /// The ways into the engine that the run selects.
+    pub(crate) ways: &'static [Way],
+    pub(crate) local: LocalObserver,
 }
 
 /// A hook call in progress. Dropping it before completion records a cancellation.
@@ -147,17 +152,27 @@ impl Recorded {
 }
 
 impl Recorded {
-    /// Records an execution, and returns the grant through which its writes are recorded.
-    fn record_execution(&self, grant: &Grant, request: &Request) -> Grant {
+    /// Checks that the node may begin an execution now.
+    pub(crate) fn check_execution(&self, way: Way, grant: &Grant, request: Option<DedupInfo>) {
         let process = self.process;
         let partition = grant.partition;
-        let term = Term::from(&grant.token);
-        self.witness.note(Some(process), || What::Executed { partition, term });
-        let local = self.clock.now();
-        let of = &self.of;
         let token = &grant.token;
-        let execution = Execution { process, of, partition, token, local, request: request.once };
+        self.witness.note(Some(process), || What::Executed { partition, term: Term::from(token), way });
+
+        let execution = Execution { process, of: &self.of, partition, token, local: self.clock.now(), request, way };
         self.witness.judge(|judge, at| judge.executed(&execution, at));
+
+        if !self.ways.is_empty() {
+            self.witness.ask(|judge| judge.reached.add(way, 1));
+        }
+    }
+
+    /// Records an execution, and returns the grant through which its writes are recorded.
+    fn record_execution(&self, way: Way, grant: &Grant, request: &Request) -> Grant {
+        end_observation(self);
+        self.check_execution(way, grant, request.once);
+
+        let process = self.process;
         let (key, deletes) = match &*request.operation {
             "invalidate" => (tag(&request.payload), true),
             operation => (request.key.clone(), operation == "delete"),
@@ -215,6 +230,10 @@ impl Service for Recorded {
         self.hook_faults.inject().await?;
         self.cache.on_own(grants).await?;
 
+        if !self.ways.is_empty() {
+            self.local.owned(grants);
+        }
+
         for grant in grants {
             self.witness.ask(|judge| judge.claims.started(grant.partition, grant.epoch()));
         }
@@ -225,6 +244,8 @@ impl Service for Recorded {
 
     async fn on_release(&self, grants: &[Grant], why: Release) -> Result<(), BoxError> {
         let mut running = self.began(Hook::Release(why), grants);
+        self.local.released(grants);
+
         let injected = self.hook_faults.inject().await;
         self.cache.on_release(grants, why).await?;
         running.ok = true;
@@ -237,7 +258,7 @@ impl Service for Recorded {
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-        let seen = self.record_execution(grant, &request);
+        let seen = self.record_execution(Way::AsynchronousJob, grant, &request);
         let takes = self.execution_ms(&request);
         let answer = self.cache.handle(&seen, request).await;
 
@@ -250,11 +271,17 @@ impl Service for Recorded {
 
     fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
         // The cache declines invalidations, which must not be recorded twice. Only `handle` can be slow.
-        if self.execution_ms(request) > 0 || request.operation == "invalidate" {
+        if self.execution_ms(request) > 0 || request.operation == "invalidate" || self.ways == [Way::AsynchronousJob] {
             return None;
         }
 
-        self.cache.execute_now(&self.record_execution(grant, request), request, response)
+        // Only a bundled call is encoded in place, after the head of its reply.
+        let way = if response.is_empty() { Way::SynchronousJob } else { Way::BundledCall };
+        self.cache.execute_now(&self.record_execution(way, grant, request), request, response)
+    }
+
+    fn local_api(&self) -> Option<&dyn std::any::Any> {
+        if self.local.is_observing() { self.cache.local_api() } else { None }
     }
 
     fn operations(&self) -> Vec<&'static str> {
@@ -270,6 +297,7 @@ impl Service for Recorded {
             return Err(ServiceError::new("unavailable", "copies do not answer in this run"));
         }
 
+        end_observation(self);
         self.cache.read_copy(partition, request, usual)
     }
 

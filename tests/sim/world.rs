@@ -30,6 +30,7 @@ use crate::history::{ProcessId, What, Witness};
 use crate::load::{Figures, LIMITS};
 use crate::schedule::{Action, Wires};
 use crate::service::{HookFaults, Recorded};
+use crate::ways::local::LocalObserver;
 
 /// Far more than the workload writes, so nothing is evicted.
 const MEMORY_BYTES: u64 = 256 << 20;
@@ -88,6 +89,7 @@ pub(crate) struct Through {
     pub(crate) ring: Ring,
     pub(crate) near: Option<CacheClient>,
     pub(crate) gone: CancellationToken,
+    pub(crate) service: Arc<Recorded>,
     _call: TaskTrackerToken,
 }
 
@@ -240,7 +242,7 @@ impl World {
         let near = member.near.clone();
         let gone = member.gone.clone();
 
-        Some(Through { ring, near, gone, _call: member.calls.token() })
+        Some(Through { ring, near, gone, service: Arc::clone(&member.service), _call: member.calls.token() })
     }
 
     /// Whether a request through `node` that begins now must succeed although another node is slow.
@@ -431,6 +433,8 @@ impl World {
             witness: Arc::clone(&self.witness),
             hook_faults: Arc::clone(hook_faults),
             execution_ms: self.scenario.load.execution_ms,
+            ways: self.scenario.ways,
+            local: LocalObserver::default(),
             copies_answer: self.copies_answer(),
             discard_ms: self.scenario.load.discard_ms,
             chunk_bytes: self.scenario.copying.map(|copying| copying.chunk_bytes),
@@ -531,6 +535,9 @@ impl World {
     }
 
     pub(crate) fn collect(&self) {
+        let reached = self.witness.ask(|judge| std::mem::take(&mut judge.reached));
+        self.fired.lock().unwrap_or_else(PoisonError::into_inner).merge(&reached);
+
         self.witness.ask(|judge| {
             let Some(copies) = &judge.copies else { return };
 

@@ -2,7 +2,7 @@
 //!
 //! The expected gate state is computed from applied heartbeats, on each node's own clock. With replication, an owner
 //! may continue for ten leases after its last heartbeat, but must never respond to a request that it executed after a
-//! later owner began executing.
+//! later owner began executing. Nor may it respond before it has contacted its followers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +10,12 @@ use std::time::Duration;
 use nats_ring::rpc::Message;
 use nats_ring::rpc::envelope::{CallHead, MAX_HOPS, ReplyHead, open};
 use nats_ring::testing::{NodeProcess, ObservedWrite};
+use nats_ring::types::guard::Guard;
 use nats_ring::types::{DedupInfo, Epoch, RequestId, Time};
 
-use super::{HashMap, HashSet, Held, ensure};
+use super::{Broken, HashMap, HashSet, Held, ensure};
 use crate::history::Hook;
+use crate::ways::Way;
 
 const EXECUTES: &str = "nothing is executed through a closed gate";
 const CALLS: &str = "no hook of an owner is called through a closed gate";
@@ -22,6 +24,7 @@ const HOPS: &str = "a request is passed on eight times at most";
 const ONWARDS: &str = "a request is passed on to a later owner, never back";
 const ANSWERS: &str = "nothing is handed to the bus as a reply through a closed gate";
 const REPLACED: &str = "what a suspended owner executed after a later one did is not answered";
+const CONFIRMS: &str = "a suspended owner requests confirmation before it responds";
 const ONCE: &str = "a request is answered by one execution at most";
 
 /// Operation name of a batch of requests.
@@ -51,6 +54,10 @@ pub(crate) struct Gates {
     calls: HashMap<String, Call>,
     /// First attempts that were executed by an already replaced owner.
     replaced: HashSet<(NodeProcess, RequestId)>,
+    /// The first attempts that each process has executed while suspended, since it last published a message.
+    unconfirmed: HashMap<NodeProcess, Vec<(RequestId, Way)>>,
+    /// The first violation that is due to a missing ownership check.
+    first_missed_check: Option<(Broken, Way, Guard)>,
     /// Requests that were executed by suspended nodes.
     pub(crate) executed_suspended: u64,
     /// Whether messages, and therefore executions, may be duplicated.
@@ -66,6 +73,8 @@ impl Gates {
             beats: HashMap::default(),
             calls: HashMap::default(),
             replaced: HashSet::default(),
+            unconfirmed: HashMap::default(),
+            first_missed_check: None,
             executed_suspended: 0,
             duplicates: false,
         }
@@ -94,19 +103,50 @@ impl Gates {
     ///
     /// Retries are ignored. They share the request ID but get their own response, and the first attempt may have
     /// executed in time and been answered late.
-    pub(crate) fn executes_suspended(&mut self, by: &NodeProcess, request: Option<DedupInfo>, replaced: bool) {
+    pub(crate) fn executes_suspended(
+        &mut self,
+        by: &NodeProcess,
+        request: Option<DedupInfo>,
+        replaced: bool,
+        way: Way,
+    ) {
         self.executed_suspended += 1;
 
-        if let Some(first) = request.filter(|once| replaced && !once.again) {
+        let Some(first) = request.filter(|once| !once.again) else { return };
+        self.unconfirmed.entry(by.clone()).or_default().push((first.id, way));
+
+        if replaced {
             self.replaced.insert((by.clone(), first.id));
         }
     }
 
     /// Every request passes the gate before it executes.
-    pub(crate) fn executes(&self, by: &NodeProcess, local: Time) -> Held {
-        ensure(self.is_open(by, local), EXECUTES, || {
-            format!("{by} at {local:?} of its clock, its last heartbeat was sent at {:?}", self.beats.get(by))
-        })
+    pub(crate) fn executes(&mut self, by: &NodeProcess, local: Time, way: Way) -> Held {
+        self.require_open(by, local, EXECUTES, way, Guard::GateBefore)
+    }
+
+    /// Checks a response that no follower can have confirmed, because no message was exchanged since the execution.
+    pub(crate) fn responds_at_once(&mut self, by: &NodeProcess, local: Time, way: Way) -> Held {
+        self.require_open(by, local, CONFIRMS, way, Guard::GateAfter)
+    }
+
+    fn require_open(&mut self, by: &NodeProcess, local: Time, invariant: &'static str, way: Way, check: Guard) -> Held {
+        if self.is_open(by, local) {
+            return Ok(());
+        }
+
+        let sent = self.beats.get(by);
+        let how = format!("{way:?} at {by}, {local:?} of its clock, its last heartbeat was sent at {sent:?}");
+        let broken = Broken { invariant, how };
+
+        self.first_missed_check.get_or_insert((broken.clone(), way, check));
+        Err(broken)
+    }
+
+    /// The way and the ownership check that should have prevented this violation, if it is of that kind.
+    pub(crate) fn missed_check(&self, broken: &Broken) -> Option<(Way, Guard)> {
+        let (first, way, check) = self.first_missed_check.as_ref()?;
+        (first == broken).then_some((*way, *check))
     }
 
     /// Checks that an owner-only hook is called with the gate open.
@@ -165,6 +205,8 @@ impl Gates {
         self.goes_onwards(message)?;
 
         let Some(by) = by else { return Ok(()) };
+        let unconfirmed = self.unconfirmed.remove(by).unwrap_or_default();
+
         if !self.calls.contains_key(&message.subject) || !is_result(message) {
             return Ok(());
         }
@@ -181,7 +223,14 @@ impl Gates {
 
         let first = !std::mem::replace(&mut call.answered, true);
         let may_be_again = self.duplicates || call.is_plain_read;
-        ensure(first || may_be_again, ONCE, || format!("{by} answers {} again", message.subject))
+        ensure(first || may_be_again, ONCE, || format!("{by} answers {} again", message.subject))?;
+
+        // With duplicates, the response may be that of an earlier execution.
+        let request_id = call.named;
+        match unconfirmed.into_iter().rfind(|(id, _)| Some(*id) == request_id) {
+            Some((_, way)) if !self.duplicates => self.responds_at_once(by, local, way),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -244,7 +293,7 @@ mod tests {
 
         gates.beat(&by, Time::ZERO);
         gates.published(None, suspended, &asked)?;
-        gates.executes_suspended(&by, Some(DedupInfo { id, first_sent: Time::ZERO, again }), true);
+        gates.executes_suspended(&by, Some(DedupInfo { id, first_sent: Time::ZERO, again }), true, Way::SynchronousJob);
 
         gates.published(Some(&by), suspended, &answer)
     }

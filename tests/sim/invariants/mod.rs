@@ -27,8 +27,10 @@ use nats_ring::rpc::envelope::{OfferHead, open};
 use nats_ring::testing::{NodeProcess, Observed, ObservedWrite, StoreChange};
 use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, PartitionId, Time};
 
+use crate::fault_counts::Fired;
 use crate::generator::{FaultClass, Scenario};
 use crate::history::{ProcessId, Term};
+use crate::ways::Way;
 use claims::Claims;
 use deadlines::Deadlines;
 use gate::Gates;
@@ -39,6 +41,7 @@ pub(crate) use outage::Outage;
 use owners::Owners;
 use plans::Plans;
 pub(crate) use plans::is_best;
+pub(crate) use register::Began;
 use register::Register;
 use replicas::{Beginning, Came, Copies, Written};
 pub(crate) use saturation::Saturation;
@@ -96,6 +99,8 @@ pub(crate) struct Judge {
     pub(crate) copies: Option<Copies>,
     pub(crate) sizes: SetSizes,
     pub(crate) deadlines: Deadlines,
+    /// Counts of executions, by their way into the engine.
+    pub(crate) reached: Fired,
     /// Present while saturated links are the only trouble.
     pub(crate) saturation: Option<Saturation>,
     /// See [`Scenario::keeps_quorum_writes`].
@@ -125,6 +130,7 @@ pub(crate) struct Execution<'a> {
     pub(crate) local: Time,
     /// The request ID, if any, and whether this is a retry.
     pub(crate) request: Option<DedupInfo>,
+    pub(crate) way: Way,
 }
 
 impl Judge {
@@ -147,6 +153,7 @@ impl Judge {
             copies: scenario.copying.map(|_| Copies::new(partitions)),
             sizes: SetSizes::new(partitions, scenario.sets_known_after()),
             deadlines: Deadlines::default(),
+            reached: Fired::default(),
             saturation: None,
             keeps_quorum_writes: scenario.keeps_quorum_writes(),
             parked: scenario.parked,
@@ -197,7 +204,7 @@ impl Judge {
 
     /// Checks the start of an execution.
     pub(crate) fn executed(&mut self, execution: &Execution<'_>, at: Duration) -> Held {
-        let Execution { process, of, partition, token, local, request } = *execution;
+        let Execution { process, of, partition, token, local, request, way } = *execution;
         if self.claims.is_of_another_ring(token) {
             self.register.executed_elsewhere(partition);
         }
@@ -207,13 +214,13 @@ impl Judge {
         if self.gates.is_suspended(of, local) {
             // For a suspended node, the gate is checked on the response.
             let replaced = self.owners.is_replaced(partition, token);
-            self.gates.executes_suspended(of, request, replaced);
+            self.gates.executes_suspended(of, request, replaced, way);
             return self.hooks.served(process, partition, Term::from(token));
         }
 
+        self.gates.executes(of, local, way)?;
         self.owners.executed(partition, token, at)?;
         self.hooks.served(process, partition, Term::from(token))?;
-        self.gates.executes(of, local)?;
         self.leases.executed(&NodeId { node: of.node.clone(), incarnation: token.incarnation })?;
 
         self.claims.executed(partition, &of.node, token)

@@ -296,6 +296,18 @@ impl Register {
         Began { at, floor: known.floor, firm: known.firm, is_firm, takeovers, empty_since, resets }
     }
 
+    /// Returns the start of a command in a batch, given the entry that an earlier command on its key wrote or read.
+    pub(crate) fn ordered_after(&self, key: usize, mut began: Began, value: u64, version: Version) -> Began {
+        let may_end = self.keys[key].lives.get(&value).map(|life| life.began + life.ttl.div_f64(CLOCKS));
+        began.floor = Some(Floor { version, there: true, began: began.at, may_end });
+
+        if began.is_firm {
+            began.firm = began.floor;
+        }
+
+        began
+    }
+
     /// Checks a request that was answered or abandoned by its client.
     pub(crate) fn ended(
         &mut self,

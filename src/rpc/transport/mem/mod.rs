@@ -2,8 +2,9 @@
 //!
 //! Delivery is immediate and ordered unless faults are set. All random choices (queue group members, loss, delay and
 //! duplication) derive from one seed. `delivery` holds the messages in flight, and `subscriptions` their recipients.
-//! `shaping` gives a bus's link a bandwidth and a latency.
+//! `shaping` gives a bus's link a bandwidth and a latency, and `bundles` combines calls as a busy connection does.
 
+mod bundles;
 mod delivery;
 mod pattern;
 mod shaping;
@@ -67,6 +68,7 @@ struct SwitchState {
     faults: BusFaults,
     fault_counts: BusFaultCounts,
     rng: RandomSource,
+    has_bundles: bool,
 }
 
 /// Observes the messages published on a bus.
@@ -137,6 +139,7 @@ impl MemSwitch {
             faults: BusFaults::default(),
             fault_counts: BusFaultCounts::default(),
             rng: RandomSource::seeded(seed),
+            has_bundles: false,
         };
 
         let wake_delivery = tokio::sync::Notify::new();
@@ -179,6 +182,12 @@ impl MemSwitch {
     /// Sets the probability, from 0 to 1, that each delivery to a subscription or requester is lost.
     pub fn set_loss(&self, probability: f64) {
         self.state().faults.loss = probability.clamp(0.0, 1.0);
+    }
+
+    /// Delivers calls in bundles to the nodes that start from now on.
+    #[doc(hidden)]
+    pub fn enable_bundles(&self) {
+        self.state().has_bundles = true;
     }
 
     /// Sets the faults for future messages. Delays already assigned are unchanged.
@@ -267,7 +276,9 @@ impl MemBus {
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 
-    fn send_to_switch(&self, message: Message) {
+    fn send_to_switch(&self, mut message: Message) {
+        bundles::restore_inboxes(&mut message);
+
         if let Some(tap) = &self.port.tap {
             tap.published(&message);
         }
@@ -324,7 +335,24 @@ impl Bus for MemBus {
         let id = self.switch.state().subscriptions.add(subject, queue, sender, &self.port);
         self.switch.register_subscription(id);
 
-        Ok(Box::new(MemSubscription { messages, last_routed_at: None, id, switch: self.switch.clone() }))
+        Ok(Box::new(MemSubscription {
+            messages,
+            yields_bundles: false,
+            after_bundle: None,
+            last_routed_at: None,
+            id,
+            switch: self.switch.clone(),
+        }))
+    }
+
+    fn queue_bundled_response(&self, inbox: &str, token: u64, payload: &[u8]) -> bool {
+        if inbox != INBOX_PREFIX || !self.is_connected() || payload.len() > MAX_PAYLOAD {
+            return false;
+        }
+
+        let subject = format!("{inbox}{token}");
+        self.send_to_switch(Message { subject, payload: Bytes::copy_from_slice(payload), ..Message::default() });
+        true
     }
 
     async fn flush(&self) -> Result<(), BusError> {
@@ -378,6 +406,9 @@ impl Drop for InboxGuard {
 /// Unsubscribes when dropped.
 struct MemSubscription {
     messages: mpsc::Receiver<Routed>,
+    yields_bundles: bool,
+    /// The message that ended the last bundle, which is yielded next.
+    after_bundle: Option<Routed>,
     /// When the switch received the last message that was yielded.
     last_routed_at: Option<Instant>,
     id: u64,
@@ -390,6 +421,10 @@ impl Source for MemSubscription {
         self.switch.state().subscriptions.remove(self.id);
     }
 
+    fn keep_bundles(&mut self) {
+        self.yields_bundles = self.switch.state().has_bundles;
+    }
+
     fn max_age(&self) -> Duration {
         self.last_routed_at.map_or(Duration::ZERO, |at| delivery::now() - at)
     }
@@ -399,7 +434,16 @@ impl Stream for MemSubscription {
     type Item = Message;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Message>> {
-        let Some(routed) = ready!(self.messages.poll_recv(cx)) else { return Poll::Ready(None) };
+        let next = match self.after_bundle.take() {
+            None => ready!(self.messages.poll_recv(cx)),
+            next => next,
+        };
+        let Some(mut routed) = next else { return Poll::Ready(None) };
+
+        if self.yields_bundles {
+            self.after_bundle = bundles::bundle_waiting(&mut routed.message, &mut self.messages);
+        }
+
         self.last_routed_at = Some(routed.at);
         Poll::Ready(Some(routed.message))
     }

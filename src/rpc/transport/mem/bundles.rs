@@ -1,0 +1,67 @@
+//! Bundles on the in-memory bus, which forms them at the receiver from the calls that are waiting to be read.
+//!
+//! Senders, faults and taps therefore see single messages. Inbox numbers are unique within a switch, and serve as the
+//! tokens. `connect::request::bundle::wire` defines the format.
+
+use bytes::BufMut;
+use tokio::sync::mpsc;
+
+use super::delivery::Routed;
+use super::{INBOX_PREFIX, inbox_of};
+use crate::connect::BUNDLED_PAYLOAD_MAX_BYTES;
+use crate::rpc::wire::Message;
+use crate::rpc::wire::envelope::{CallHead, open};
+use crate::rpc::wire::subject::{Intent, last_token};
+
+/// The token of a message that a real connection could have bundled: a small first attempt, sent by its caller.
+fn token_of(message: &Message) -> Option<u64> {
+    let is_first_attempt = last_token(&message.subject) == Intent::Call.token();
+    if !is_first_attempt || !message.headers.is_empty() || message.payload.len() > BUNDLED_PAYLOAD_MAX_BYTES {
+        return None;
+    }
+
+    let (head, _) = open::<CallHead>(&message.payload).ok()?;
+    if head.plain || head.hops > 0 {
+        return None;
+    }
+
+    inbox_of(message.reply.as_ref()?)
+}
+
+fn add_frame(frames: &mut Vec<u8>, token: u64, payload: &[u8]) {
+    frames.put_u64_le(token);
+    frames.put_u32_le(payload.len() as u32);
+    frames.put_slice(payload);
+}
+
+/// If `first` can be bundled, replaces it by a bundle that also has the calls directly behind it. Returns the message
+/// that ended the bundle, which must be read next.
+pub(super) fn bundle_waiting(first: &mut Message, waiting: &mut mpsc::Receiver<Routed>) -> Option<Routed> {
+    let first_token = token_of(first)?;
+    let mut frames = Vec::new();
+    add_frame(&mut frames, first_token, &first.payload);
+
+    let next = loop {
+        let Ok(routed) = waiting.try_recv() else { break None };
+
+        match token_of(&routed.message) {
+            Some(token) if routed.message.subject == first.subject => {
+                add_frame(&mut frames, token, &routed.message.payload)
+            }
+            _ => break Some(routed),
+        }
+    };
+
+    first.reply = Some(format!("{INBOX_PREFIX}bundle-{first_token}"));
+    first.payload = frames.into();
+    next
+}
+
+/// Replaces the reply subject of a bundled call by its caller's inbox, in a response or a forwarded call.
+pub(super) fn restore_inboxes(message: &mut Message) {
+    for subject in std::iter::once(&mut message.subject).chain(&mut message.reply) {
+        if let Some(token) = subject.strip_prefix(INBOX_PREFIX).and_then(|rest| rest.strip_prefix("bundled-")) {
+            *subject = [INBOX_PREFIX, token].concat();
+        }
+    }
+}

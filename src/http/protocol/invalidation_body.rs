@@ -3,6 +3,7 @@
 //! Ignoring such a filter would remove more entries than were meant. Other bodies stay ignored, because clients send
 //! notes such as `{"reason":"deploy"}`.
 
+use percent_encoding::percent_decode_str;
 use serde_json::Value;
 
 use super::ApiError;
@@ -10,29 +11,21 @@ use super::parameters::{parameter, parameter_names};
 use crate::types::nearest_name;
 
 /// These also count if they are misspelt.
-const OPTIONS: [&str; 6] = ["prefix", "prefixes", "pattern", "tag", "limit", "dry_run"];
+const OPTIONS: [&str; 10] =
+    ["prefix", "prefixes", "key_prefix", "starts_with", "pattern", "tag", "tag_name", "cache_tag", "limit", "dry_run"];
 /// One edit would turn these into unrelated words, such as `batch`.
-const SYNONYMS: [&str; 16] = [
-    "key",
-    "keys",
-    "key_prefix",
-    "match",
-    "glob",
-    "regex",
-    "filter",
-    "filters",
-    "where",
-    "query",
-    "selector",
-    "only",
-    "include",
-    "exclude",
-    "except",
-    "keep",
+const SYNONYMS: [&str; 15] = [
+    "key", "keys", "match", "glob", "regex", "filter", "filters", "where", "query", "selector", "only", "include",
+    "exclude", "except", "keep",
 ];
 
 /// Rejects a body with a filter, unless the filter is empty or repeats the `query`.
 pub(in crate::http) fn reject_filter_in_body(query: &str, body: &[u8]) -> Result<(), ApiError> {
+    // JavaScript sends this for an object that was not converted to JSON, whatever its fields.
+    if body == b"[object Object]" {
+        return Err(unsupported("[object Object]"));
+    }
+
     let filter = match serde_json::from_slice(body) {
         Ok(Value::Array(items)) if items.iter().any(Value::is_string) => Some("keys".to_owned()),
         Ok(Value::String(text)) => filter_in_text(query, &text),
@@ -40,11 +33,13 @@ pub(in crate::http) fn reject_filter_in_body(query: &str, body: &[u8]) -> Result
         // Without its zero bytes, UTF-16 has the same names.
         Err(_) => filter_in_text(query, &String::from_utf8_lossy(body).replace('\0', "")),
     };
-    let Some(name) = filter else { return Ok(()) };
+    filter.map_or(Ok(()), |name| Err(unsupported(&name)))
+}
 
-    Err(ApiError::bad_request(format!(
+fn unsupported(name: &str) -> ApiError {
+    ApiError::bad_request(format!(
         "invalidate: {name:?} in the body is not supported; select entries with \"prefix\" or \"tag\" in the URL"
-    )))
+    ))
 }
 
 /// The JSON parser bounds the depth of the recursion.
@@ -62,20 +57,39 @@ fn filter_in_json(query: &str, json: &Value) -> Option<String> {
     }
 }
 
-/// Reads a form by its fields. In any other format, such as multipart or malformed JSON, each word may be a name.
+/// Reads a multipart or URL-encoded form. Other text, such as malformed JSON, is searched for names.
 fn filter_in_text(query: &str, text: &str) -> Option<String> {
-    let is_in_word = |character: char| character.is_ascii_alphabetic() || "_-".contains(character);
+    if text.starts_with("--") {
+        return text.split("; name=").skip(1).find_map(|part| {
+            let (headers, content) = part.split_once("\r\n\r\n")?;
+            filter_in_field(query, headers.split([';', '\r']).next()?, content.lines().next()?)
+        });
+    }
 
     text.lines().flat_map(|line| line.split('&')).find_map(|field| {
-        let name = parameter_names(field).next()?;
-        let is_form_field = name.len() < field.len() && name.chars().all(is_in_word);
-
-        if is_form_field && let Ok(Some(value)) = parameter(field, name) {
-            return (is_filter(name) && restricts(query, name, &value.into())).then(|| name.to_owned());
+        let name = percent_decode_str(parameter_names(field).next()?).decode_utf8_lossy();
+        if field.contains('=') {
+            let value = parameter(field, &name).ok().flatten();
+            return filter_in_field(query, &name, value.as_deref().unwrap_or(field));
         }
 
-        field.split(|character| !is_in_word(character)).find(|word| is_filter(word)).map(str::to_owned)
+        // A name precedes a colon, or is the whole text.
+        let mut names = field.rsplit(':').skip(1).filter_map(|before| words(before).last()).chain([field]);
+        names.find(|name| is_filter(name)).map(str::to_owned)
     })
+}
+
+/// The name may be quoted or nested, as in `params[tags][]`.
+fn filter_in_field(query: &str, name: &str, value: &str) -> Option<String> {
+    let filter = words(name).find(|word| is_filter(word))?;
+
+    restricts(query, filter, &value.into()).then(|| filter.to_owned())
+}
+
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |character: char| !character.is_ascii_alphabetic() && !"_-".contains(character);
+
+    text.split(is_separator).filter(|word| !word.is_empty())
 }
 
 fn is_filter(name: &str) -> bool {

@@ -76,6 +76,12 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     /// [`NotCommitted`] if the grant ends first.
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>>;
 
+    /// The state that `committed` would return at once. `None` if it would wait or fail, or if that is not known.
+    #[doc(hidden)]
+    fn committed_now(&self, _version: Version) -> Option<ReplicationState> {
+        None
+    }
+
     /// Completes when the node's write-ahead log has all changes appended so far. `None` if there is nothing to wait
     /// for. The ring waits for this before it responds to a request.
     #[doc(hidden)]
@@ -83,7 +89,7 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Whether responses may have to wait for `logged`.
+    /// Not called by the ring. Kept for implementations that were written for release 0.3.
     #[doc(hidden)]
     fn has_write_ahead_log(&self) -> bool {
         false

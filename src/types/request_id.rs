@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{RandomSource, Time};
 
@@ -60,18 +60,37 @@ impl RequestId {
     /// # Errors
     /// [`InvalidRequestId`] if `name` is empty, too long, or not printable ASCII.
     pub fn named(name: &[u8], operation: &str, key: &[u8]) -> Result<Self, InvalidRequestId> {
-        let printable = name.iter().all(|byte| matches!(byte, b' '..=b'~'));
+        // Without an early exit, the loop checks many bytes at once.
+        let printable = name.iter().fold(true, |so_far, byte| so_far & matches!(byte, b' '..=b'~'));
         if name.is_empty() || name.len() > REQUEST_ID_MAX_BYTES || !printable {
             return Err(InvalidRequestId(name.len()));
         }
 
-        let mut hash = Xxh3::new();
-        for part in [name, operation.as_bytes(), key] {
-            hash.update(&(part.len() as u64).to_le_bytes());
-            hash.update(part);
+        // Copying the parts costs much less than setting up a streaming hash.
+        let parts = [name, operation.as_bytes(), key];
+        let mut content = Vec::with_capacity(parts.iter().map(|part| size_of::<u64>() + part.len()).sum());
+        for part in parts {
+            content.extend_from_slice(&(part.len() as u64).to_le_bytes());
+            content.extend_from_slice(part);
         }
 
-        Ok(Self(hash.digest128()))
+        Ok(Self(xxh3_128(&content)))
+    }
+
+    /// The ID as it is displayed.
+    #[cfg(feature = "http")]
+    pub(crate) fn to_hex(self) -> [u8; 32] {
+        let mut digits = [0; 32];
+        for (index, byte) in self.0.to_be_bytes().into_iter().enumerate() {
+            digits[2 * index] = byte >> 4;
+            digits[2 * index + 1] = byte & 0xf;
+        }
+
+        for digit in &mut digits {
+            *digit += if *digit < 10 { b'0' } else { b'a' - 10 };
+        }
+
+        digits
     }
 
     /// The inverse of [`Self::get`].
@@ -151,6 +170,21 @@ mod tests {
             ("order-7i", "ncr", "user:1"),
         ] {
             assert_ne!(id(name, operation, key).unwrap(), original, "{name} {operation} {key}");
+        }
+    }
+
+    #[test]
+    fn a_named_id_equals_the_streamed_hash_that_earlier_releases_compute() {
+        for key in (0..1100).map(|length| vec![b'k'; length]) {
+            let mut hash = xxhash_rust::xxh3::Xxh3::new();
+            for part in [&b"order-7"[..], b"incr", &key] {
+                hash.update(&(part.len() as u64).to_le_bytes());
+                hash.update(part);
+            }
+
+            let id = RequestId::named(b"order-7", "incr", &key).unwrap();
+            assert_eq!(id.get(), hash.digest128());
+            assert_eq!(id.to_hex(), id.to_string().as_bytes());
         }
     }
 

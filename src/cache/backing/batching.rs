@@ -73,10 +73,12 @@ struct Hold {
 
 impl Hold {
     fn due_at(&self, pace: RetryPace) -> Time {
-        let hurried_pause = pace
-            .hurry
-            .filter(|_| self.lacked_row.is_some())
-            .map_or(MAX_BACKOFF, |hurry| (self.tried_at.since(hurry.at) / HURRIED_PAUSE_DIVISOR).max(hurry.min_pause));
+        let hurried_pause = match pace.hurry {
+            Some(hurry) if self.lacked_row.is_some() => {
+                (self.tried_at.since(hurry.at) / HURRIED_PAUSE_DIVISOR).max(hurry.min_pause)
+            }
+            _ => MAX_BACKOFF,
+        };
 
         self.tried_at + self.backoff.min(pace.max_backoff).min(hurried_pause)
     }

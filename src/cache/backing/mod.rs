@@ -22,6 +22,6 @@ pub(super) mod releases;
 mod settled;
 pub(super) mod source;
 pub(super) mod state;
-mod turns;
+pub(super) mod turns;
 mod waits;
 pub(super) mod writer;

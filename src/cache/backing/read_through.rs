@@ -17,11 +17,12 @@ use super::source::BackingSource;
 use super::state::{BackingState, LoadRequest};
 use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::load::{LoadDecision, LoadPermitGuard, get_or_acquire_permit};
+use crate::cache::engine::context::stale_for;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::condition::{Condition, PRECONDITION_FAILED};
 use crate::cache::model::content_type::ContentType;
 use crate::cache::model::replies::NewEntry;
-use crate::cache::model::tags::{CACHE_ONLY, media_type_of, tags_of};
+use crate::cache::model::tags::media_type_of;
 use crate::cache::storage::stats::add;
 use crate::rpc::CallError;
 use crate::rpc::trace::{Span, SpanRole};
@@ -233,15 +234,8 @@ impl LoadHandler<'_> {
             (None, Some(None)) | (Some(_), Some(_)) => KeyNeed::Nothing,
             (None, _) if data.permits.is_missing(key, now) => KeyNeed::Nothing,
             (None, _) => KeyNeed::Entry,
-            (Some(item), None) if tags_of(item.content_type).any(|tag| tag == CACHE_ONLY) => KeyNeed::Nothing,
             (Some(item), None) => {
-                // An entry's TTL includes the grace period, in which it may be served stale, so the entry is stale once
-                // less than that period remains. A TTL within that period was set by a caller, and includes none.
-                let grace = source.settings.grace();
-                let remaining = item.remaining(now).filter(|remaining| item.written.age(now) + *remaining > grace);
-                let stale_for = remaining.and_then(|remaining| grace.checked_sub(remaining));
-
-                stale_for.filter(|stale_for| !stale_for.is_zero()).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
+                stale_for(&item, source.settings.grace(), now).map_or(KeyNeed::Nothing, KeyNeed::Refresh)
             }
         }
     }

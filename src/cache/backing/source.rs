@@ -122,11 +122,6 @@ impl BackingSource {
         self.settings.is_written_through()
     }
 
-    /// Whether the store reloads entries before they expire, although it does not receive writes.
-    pub(in crate::cache) fn is_read_only_with_grace(&self) -> bool {
-        !self.has_writer() && !self.settings.grace().is_zero()
-    }
-
     /// The TTL of an entry that has none of its own.
     pub(in crate::cache) fn entry_ttl(&self, rng: &RandomSource) -> Duration {
         self.settings.entry_ttl(None, rng)

@@ -17,6 +17,7 @@ use super::releases::{Releases, StopConditions};
 use super::source::{BackingSource, LoadStats};
 use super::turns::Turns;
 use super::writer::Writer;
+use crate::cache::engine::executor::BackedPrefix;
 use crate::cache::engine::missing_stores::StoreAccess;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Time};
@@ -83,8 +84,15 @@ impl BackingState {
         self.sources.iter().find(|source| key.starts_with(&source.settings.prefix))
     }
 
-    pub(in crate::cache) fn prefixes(&self) -> Vec<Box<[u8]>> {
-        self.sources.iter().map(|source| source.settings.prefix[..].into()).collect()
+    pub(in crate::cache) fn prefixes(&self) -> Vec<BackedPrefix> {
+        let describe = |source: &Arc<BackingSource>| BackedPrefix {
+            prefix: source.settings.prefix[..].into(),
+            has_writer: source.has_writer(),
+            is_written_through: source.is_written_through(),
+            grace: source.settings.grace(),
+        };
+
+        self.sources.iter().map(describe).collect()
     }
 
     /// Describes the stores to the other members.
@@ -112,12 +120,6 @@ impl BackingState {
         let source = self.sources.iter().find(|source| source.settings.prefix == prefix)?;
         let (writer, mode) = source.settings.writer.as_ref()?;
         Some((source, Arc::clone(writer), *mode))
-    }
-
-    /// The length of the key's store prefix, if that store has a writer.
-    pub(in crate::cache) fn writer_prefix_len(&self, key: &[u8]) -> Option<u16> {
-        let store = &self.source_of(key)?.settings;
-        store.writer.as_ref().and_then(|_| u16::try_from(store.prefix.len()).ok())
     }
 
     /// The length of the key's store prefix, if that store is write-through.

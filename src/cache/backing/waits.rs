@@ -161,7 +161,9 @@ impl FlushHandler<'_> {
             // A caller learns of a rejection only once the replicas have it, which must be before the grant ends.
             let last_version = partition.read().last_version();
             let replicated = partition.read().replicated(last_version);
-            if let Some(replicated) = replicated.filter(|_| !is_last_replica) {
+            if let Some(replicated) = replicated
+                && !is_last_replica
+            {
                 let _ = replicated.await;
             }
         };

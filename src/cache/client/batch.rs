@@ -145,7 +145,8 @@ async fn run_until(
     let BatchRequest { commands: fields, request_id } = request;
 
     // As for a single command, a request ID in a header takes precedence over the one in the body.
-    let own_client = request_id.filter(|_| client.request_id().is_none()).map(|id| client.clone().with_request_id(id));
+    let body_id = if client.request_id().is_none() { request_id } else { None };
+    let own_client = body_id.map(|id| client.clone().with_request_id(id));
     let client = own_client.as_ref().unwrap_or(client);
     let items = parse_items(client, &fields);
     let only_reads = items.iter().flatten().all(|item| item.command.is_read_only());
@@ -236,6 +237,18 @@ struct UnsentCommand<'a> {
     item: &'a BatchItem<'a>,
 }
 
+impl UnsentCommand<'_> {
+    fn to_call(&self, batch_client: &CacheClient) -> Result<OneCall, CallError> {
+        let client = self.item.client(batch_client, self.index)?;
+        client.batch_call(Bytes::copy_from_slice(&self.item.key), &self.item.command)
+    }
+
+    async fn run_alone(&self, batch_client: &CacheClient) -> Result<Reply, CallError> {
+        let client = self.item.client(batch_client, self.index)?;
+        client.run(Bytes::copy_from_slice(&self.item.key), &self.item.command).await
+    }
+}
+
 /// The progress of one batch.
 struct BatchExecution<'a> {
     client: &'a CacheClient,
@@ -265,9 +278,9 @@ impl<'a> BatchExecution<'a> {
 
         if now() < self.deadline {
             // These results share a buffer, which is freed only after the response has been built.
-            let failures = local_batch::run(client, items, round_bytes(items.len()), &mut self.results).await;
-            for (index, (key, error)) in failures.unwrap_or_default() {
-                self.fail(index, key, &error);
+            let outcomes = local_batch::run(client, items, round_bytes(items.len()), &mut self.results).await;
+            for (index, outcome) in outcomes.unwrap_or_default() {
+                self.complete(index, outcome);
             }
         }
 
@@ -277,7 +290,7 @@ impl<'a> BatchExecution<'a> {
             match item {
                 Err(error) => self.results.set(index, render_error(&error.code, &error.message)),
                 Ok(item) if self.results.is_missing(index) => {
-                    let read = item.command.is_read_only().then(|| (&item.command, item.client(client).consistency));
+                    let read = item.command.is_read_only().then(|| (&item.command, item.consistency(client)));
                     let placement = planner.place(index, &item.key, read);
                     self.unsent.push_back(UnsentCommand { placement, index, item });
                 }
@@ -299,7 +312,9 @@ impl<'a> BatchExecution<'a> {
         let mut slice_calls = SLICE_CALLS;
         let mut received_bytes = 0;
 
-        while let Some(free_bytes) = max_bytes.checked_sub(received_bytes).filter(|_| !self.unsent.is_empty()) {
+        while let Some(free_bytes) = max_bytes.checked_sub(received_bytes)
+            && !self.unsent.is_empty()
+        {
             if let Some(copied_bytes) = self.copy_next_result() {
                 received_bytes += copied_bytes;
                 continue;
@@ -321,14 +336,13 @@ impl<'a> BatchExecution<'a> {
 
             let mut deferred = Vec::new();
             for (command, reply) in commands.into_iter().zip(replies) {
-                let item = command.item;
                 match reply {
                     // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
                     Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
-                        let reply = item.client(client).run(Bytes::copy_from_slice(&item.key), &item.command).await;
-                        self.complete(&command, reply);
+                        let reply = command.run_alone(client).await;
+                        self.complete(command.index, reply);
                     }
-                    Some(reply) => self.complete(&command, reply),
+                    Some(reply) => self.complete(command.index, reply),
                     None => deferred.push(command),
                 }
             }
@@ -363,7 +377,7 @@ impl<'a> BatchExecution<'a> {
                 None if self.results.fetched_bytes() > RESULTS_MAX_BYTES && item.command.is_read_only() => {
                     Err(overflow().into())
                 }
-                None => item.client(self.client).batch_call(Bytes::copy_from_slice(&item.key), &item.command),
+                None => command.to_call(self.client),
             };
 
             match call {
@@ -371,15 +385,16 @@ impl<'a> BatchExecution<'a> {
                     commands.push(command);
                     calls.push(call);
                 }
-                Err(error) => self.complete(&command, Err(error)),
+                Err(error) => self.complete(command.index, Err(error)),
             }
         }
 
         (commands, calls)
     }
 
-    fn complete(&mut self, command: &UnsentCommand<'_>, reply: Result<Reply, CallError>) {
-        let UnsentCommand { index, item, .. } = *command;
+    fn complete(&mut self, index: usize, reply: Result<Reply, CallError>) {
+        let Ok(item) = &self.items[index] else { return };
+
         match reply.and_then(|reply| render_reply(&item.command, &reply)) {
             Ok(result) => self.results.set(index, result),
             Err(error) => self.fail(index, &item.key, &error),

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use serde::de::Error as _;
 use serde_json::Error;
 
-use super::cache_client::CacheClient;
+use super::cache_client::{CacheClient, named_request_id};
 use crate::cache::model::encoding::{json_error_cause, strip_bom};
 use crate::cache::model::limits::{MAX_BATCH, bad_request, too_large};
 use crate::cache::protocol::command::Command;
@@ -15,7 +16,7 @@ use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::misspellings::Misspelling;
 use crate::cache::protocol::table;
 use crate::service::ServiceError;
-use crate::types::RequestId;
+use crate::types::{Consistency, RequestId};
 
 const EXPECTED: &str = r#"{"commands":[{"command":"get","key":…},…]}"#;
 
@@ -142,15 +143,74 @@ impl<'a> BatchRequest<'a> {
 /// A parsed command of a batch.
 pub(super) struct BatchItem<'a> {
     pub(super) command: Command<'a>,
-    /// The client to use if the command has its own consistency level or request ID. Boxed because few commands do.
-    own_client: Option<Box<CacheClient>>,
+    /// Boxed because few commands have any.
+    options: Option<Box<ItemOptions>>,
     pub(super) key: Cow<'a, [u8]>,
 }
 
+/// The options of one command, which take precedence over those of the batch.
+struct ItemOptions {
+    consistency: Option<Consistency>,
+    request_id: Option<Bytes>,
+}
+
 impl BatchItem<'_> {
-    pub(super) fn client<'c>(&'c self, batch_client: &'c CacheClient) -> &'c CacheClient {
-        self.own_client.as_deref().unwrap_or(batch_client)
+    #[inline]
+    pub(super) fn consistency(&self, batch_client: &CacheClient) -> Option<Consistency> {
+        self.options.as_ref().and_then(|options| options.consistency).or(batch_client.consistency)
     }
+
+    /// The ID under which the owner records the command at this index, if the caller has given one and the command
+    /// needs it.
+    #[inline]
+    pub(super) fn request_id(
+        &self,
+        batch_client: &CacheClient,
+        index: usize,
+    ) -> Result<Option<RequestId>, ServiceError> {
+        self.with_id_name(batch_client, index, |name| named_request_id(name, self.command.name(), &self.key))?
+            .transpose()
+    }
+
+    /// The client that routes the command at this index.
+    pub(super) fn client<'c>(
+        &self,
+        batch_client: &'c CacheClient,
+        index: usize,
+    ) -> Result<Cow<'c, CacheClient>, ServiceError> {
+        let request_id = self.with_id_name(batch_client, index, Bytes::copy_from_slice)?;
+        if request_id.is_none() && self.options.is_none() {
+            return Ok(Cow::Borrowed(batch_client));
+        }
+
+        let mut client = batch_client.clone();
+        client.consistency = self.consistency(batch_client);
+        client.request_id = request_id;
+
+        Ok(Cow::Owned(client))
+    }
+
+    /// Calls `convert` with the command's own request ID, or else one that is derived from the batch's.
+    #[inline]
+    fn with_id_name<T>(
+        &self,
+        batch_client: &CacheClient,
+        index: usize,
+        convert: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, ServiceError> {
+        let own_id = self.options.as_ref().and_then(|options| options.request_id.as_deref());
+
+        Ok(match (own_id, batch_client.request_id()) {
+            (None, None) => None,
+            _ if self.command.is_idempotent() => None,
+            (Some(own_id), _) => Some(convert(own_id)),
+            (None, Some(batch_id)) => Some(convert(&derived_id(batch_id, index)?.to_hex())),
+        })
+    }
+}
+
+fn derived_id(batch_id: &[u8], index: usize) -> Result<RequestId, ServiceError> {
+    named_request_id(batch_id, "batch", &index.to_le_bytes())
 }
 
 /// Builds and validates each command.
@@ -159,7 +219,9 @@ pub(super) fn parse_items<'a>(
     commands: &'a [Result<RequestFields<'a>, ServiceError>],
 ) -> Vec<Result<BatchItem<'a>, ServiceError>> {
     let limits = batch_client.limits();
-    let parse = |(index, fields): (usize, &'a Result<RequestFields<'a>, ServiceError>)| {
+    let id_error = batch_client.request_id().and_then(|batch_id| derived_id(batch_id, 0).err());
+
+    let parse = |fields: &'a Result<RequestFields<'a>, ServiceError>| {
         let fields = fields.as_ref().map_err(Clone::clone)?;
         let spec = table::find_in_any_case(&fields.command()?)?;
         if !spec.is_batchable {
@@ -168,34 +230,23 @@ pub(super) fn parse_items<'a>(
 
         let key = fields.borrowed_key(spec.name)?;
         let command = fields.parse_arguments(spec, &limits)?;
-        let may_differ = fields.has_rare_fields() || batch_client.request_id.is_some();
-        let own_client = if may_differ { own_client(batch_client, index, fields)? } else { None };
+        let options = if fields.has_rare_fields() { parse_options(fields)? } else { None };
 
-        Ok(BatchItem { command, own_client, key })
+        match &id_error {
+            Some(error) => Err(error.clone()),
+            None => Ok(BatchItem { command, options, key }),
+        }
     };
 
-    commands.iter().enumerate().map(parse).collect()
+    commands.iter().map(parse).collect()
 }
 
-/// The client for the command at this index, unless it is the batch's. If the batch has a request ID, each command
-/// derives its own from it.
-fn own_client(
-    batch_client: &CacheClient,
-    index: usize,
-    fields: &RequestFields<'_>,
-) -> Result<Option<Box<CacheClient>>, ServiceError> {
+fn parse_options(fields: &RequestFields<'_>) -> Result<Option<Box<ItemOptions>>, ServiceError> {
     let consistency = fields.consistency()?;
     let request_id = fields.request_id()?;
-    let mut client = match batch_client.request_id() {
-        Some(batch_id) => {
-            let id = RequestId::named(batch_id, "batch", &index.to_le_bytes());
-            batch_client.clone().with_request_id(id.map_err(|error| bad_request(error.to_string()))?.to_string())
-        }
-        None if consistency.is_none() && request_id.is_none() => return Ok(None),
-        None => batch_client.clone(),
-    };
+    if consistency.is_none() && request_id.is_none() {
+        return Ok(None);
+    }
 
-    client.consistency = consistency.or(client.consistency);
-    client.request_id = request_id.or(client.request_id);
-    Ok(Some(Box::new(client)))
+    Ok(Some(Box::new(ItemOptions { consistency, request_id })))
 }

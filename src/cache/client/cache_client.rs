@@ -281,7 +281,9 @@ impl CacheClient {
         key: &Bytes,
         command: &Command<'_>,
     ) -> impl Future<Output = Result<(Reply, Option<Duration>), CallError>> {
-        let read_from = self.read_from.filter(|_| self.consistency.is_none_or(|level| level == Consistency::Eventual));
+        let is_eventual = self.consistency.is_none_or(|level| level == Consistency::Eventual);
+        let read_from = if is_eventual { self.read_from } else { None };
+
         self.request(key, command, read_from.unwrap_or(ReadFrom::Owner), self.read_timeout)
     }
 
@@ -324,7 +326,11 @@ impl CacheClient {
     }
 
     fn queue(&self, key: &[u8], command: &Command<'_>, from: ReadFrom, timeout: Duration) -> Option<QueuedCall<'_>> {
-        let router = RouterRef::of(&*self.caller).filter(|_| matches!(from, ReadFrom::Owner | ReadFrom::Available))?;
+        if !matches!(from, ReadFrom::Owner | ReadFrom::Available) {
+            return None;
+        }
+
+        let router = RouterRef::of(&*self.caller)?;
         let options = CallOptions { timeout, resend: self.retry_policy(key, command).ok()? };
         let bytes = value_bytes(command);
 
@@ -371,14 +377,24 @@ impl CacheClient {
     }
 
     fn retry_policy(&self, key: &[u8], command: &Command<'_>) -> Result<Resend, ServiceError> {
-        Ok(match &self.request_id {
-            _ if command.is_idempotent() => Resend::Read,
-            None => Resend::Once(None),
-            Some(request_id) => {
-                let id = RequestId::named(request_id, command.name(), key);
-                Resend::Once(Some(id.map_err(|error| bad_request(error.to_string()))?))
-            }
-        })
+        if command.is_idempotent() {
+            return Ok(Resend::Read);
+        }
+
+        self.given_request_id(key, command).map(Resend::Once)
+    }
+
+    /// The ID under which the owner records the command, if the caller has given one and the command needs it.
+    #[inline]
+    pub(super) fn given_request_id(
+        &self,
+        key: &[u8],
+        command: &Command<'_>,
+    ) -> Result<Option<RequestId>, ServiceError> {
+        match &self.request_id {
+            Some(name) if !command.is_idempotent() => named_request_id(name, command.name(), key).map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Sends the calls with one message per owner. Results are in the order of the calls.
@@ -487,7 +503,11 @@ impl CacheClient {
     /// Returns the near cache if it may serve this client's reads.
     #[inline]
     pub(super) fn near(&self) -> Option<&Arc<NearCache>> {
-        let near = self.near.as_ref().filter(|_| self.read_from != Some(ReadFrom::Owner))?;
+        let near = self.near.as_ref()?;
+        if self.read_from == Some(ReadFrom::Owner) {
+            return None;
+        }
+
         let level = self.consistency.unwrap_or(near.entries.default_consistency());
         (level == Consistency::Eventual).then_some(near)
     }
@@ -537,6 +557,10 @@ impl CacheClient {
     pub(crate) fn near_listener(&self) -> Option<NearListener> {
         self.near.as_ref().map(|near| NearListener(Arc::downgrade(near)))
     }
+}
+
+pub(super) fn named_request_id(name: &[u8], operation: &str, key: &[u8]) -> Result<RequestId, ServiceError> {
+    RequestId::named(name, operation, key).map_err(|error| bad_request(error.to_string()))
 }
 
 fn value_bytes(command: &Command<'_>) -> usize {

@@ -1,55 +1,44 @@
-//! The short path for keys that the client's own node owns: a command is a function call into the cache.
-//!
-//! A command that this path does not take is routed as usual, even to the same node. Start at `run`.
+//! Runs a single command whose key the client's own node owns. See `local_node`, and start at `run_as`.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::cache_client::CacheClient;
 #[cfg(feature = "http")]
 use super::decode::copy_entry;
-use crate::cache::engine::local::LocalEngine;
+use super::decode::decode_response;
+use super::local_node::{LocalCall, LocalNode, LocalPartition, router_and_server};
 #[cfg(feature = "http")]
 use crate::cache::model::replies::{GetReply, NewEntry, SetReply};
 #[cfg(feature = "http")]
 use crate::cache::model::{condition::Condition, limits::check_key};
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native;
-use crate::rpc::server::{LocalExecution, Server};
-use crate::rpc::trace::trace_context;
-use crate::rpc::{CallError, Reply, Router, WriteLimit};
-use crate::service::{Grant, ServiceError};
-use crate::types::NodeName;
+use crate::rpc::server::{Conclusion, OwnerSpan, Refusal};
+use crate::rpc::{CallError, CallOptions, Reply, WriteLimit};
+use crate::service::{ExecutedNow, ServiceError};
+use crate::types::{Consistency, Epoch, NodeName, PartitionId, Time};
 
-/// The node in this process.
-pub(super) struct LocalNode<'a> {
-    pub(super) router: &'a Router,
-    pub(super) server: Arc<Server>,
+/// The owner that has executed a command.
+struct Responder<'a> {
+    node: &'a NodeName,
+    partition: PartitionId,
+    epoch: Epoch,
 }
 
-impl<'a> LocalNode<'a> {
-    /// `None` if the client is not part of a node, or the request is traced: the router records the owner's span.
-    pub(super) fn of(client: &'a CacheClient) -> Option<Self> {
-        let router: &Router = client.caller.local_router()?.downcast_ref()?;
-        let server = router.server()?;
-        trace_context().is_none().then_some(Self { router, server })
-    }
-
-    /// `None` if the node's service is not the cache itself, but wraps it.
-    pub(super) fn engine(&self) -> Option<&LocalEngine> {
-        self.server.service().local_api()?.downcast_ref()
-    }
+/// The first attempt of a command, whose result may be shown once its conclusion succeeds.
+struct Attempt<T> {
+    result: Result<T, ServiceError>,
+    conclusion: Option<Conclusion>,
+    ended_at: Time,
+    span: OwnerSpan,
 }
 
 /// Whether `run` may execute any of this client's commands. Much cheaper than creating its future.
 pub(super) fn is_possible(client: &CacheClient) -> bool {
     !client.is_routed && client.caller.local_router().is_some()
-}
-
-/// Whether the owner must record the command under the caller's request ID.
-pub(super) fn needs_dedup(client: &CacheClient, command: &Command<'_>) -> bool {
-    client.request_id.is_some() && !command.is_idempotent()
 }
 
 /// Runs a command on a valid key if this node can do so at once. Returns `None` if it has had no effect and must be
@@ -61,12 +50,12 @@ pub(super) async fn run(
     wants_ttl: bool,
     timeout: Duration,
 ) -> Option<Result<Reply, CallError>> {
-    let reply = |node: &NodeName, grant: &Grant, response: &CacheResponse<'_>| {
+    let reply = |owner: Responder<'_>, response: &CacheResponse<'_>| {
         let payload = native::encode_response(command, wants_ttl, response)?;
-        Ok(Reply { partition: grant.partition, node: node.clone(), epoch: grant.epoch(), payload })
+        Ok(Reply { partition: owner.partition, node: owner.node.clone(), epoch: owner.epoch, payload })
     };
 
-    run_as(client, key, command, timeout, reply).await
+    run_as(client, key, command, wants_ttl, timeout, reply).await
 }
 
 /// Like `run` for a `get`. Leaves the read to the caller if there is a near cache, which must learn of it.
@@ -76,15 +65,15 @@ pub(crate) async fn get_local(client: &CacheClient, key: &[u8]) -> Option<Result
         return None;
     }
 
-    let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| {
+    let reply = |owner: Responder<'_>, response: &CacheResponse<'_>| {
         let CacheResponse::Got(found) = response else {
             return Err(ServiceError::internal("not a read's response"));
         };
 
-        Ok(GetReply { node: node.clone(), found: found.as_ref().map(copy_entry).transpose()? })
+        Ok(GetReply { node: owner.node.clone(), found: found.as_ref().map(copy_entry).transpose()? })
     };
 
-    run_as(client, key, &Command::Get, client.read_timeout, reply).await
+    run_as(client, key, &Command::Get, false, client.read_timeout, reply).await
 }
 
 /// Like `get_local` for a `put`. Also leaves an invalid entry to the caller, whose `put` reports the error.
@@ -105,12 +94,12 @@ pub(crate) async fn put_local(
     let command =
         Command::Set { value: &entry.value, content_type: &content_type, ttl_ms, condition: condition.clone() };
 
-    let reply = |node: &NodeName, _: &Grant, response: &CacheResponse<'_>| match *response {
-        CacheResponse::Stored { version, created } => Ok(SetReply { node: node.clone(), version, created }),
+    let reply = |owner: Responder<'_>, response: &CacheResponse<'_>| match *response {
+        CacheResponse::Stored { version, created } => Ok(SetReply { node: owner.node.clone(), version, created }),
         _ => Err(ServiceError::internal("not a write's response")),
     };
 
-    run_as(client, key, &command, client.write_timeout, reply).await
+    run_as(client, key, &command, false, client.write_timeout, reply).await
 }
 
 /// The client for a command that `get_local` or `put_local` has declined. It does not hash the key and ask this node a
@@ -129,49 +118,114 @@ async fn run_as<T>(
     client: &CacheClient,
     key: &[u8],
     command: &Command<'_>,
+    wants_ttl: bool,
     timeout: Duration,
-    convert: impl Fn(&NodeName, &Grant, &CacheResponse<'_>) -> Result<T, ServiceError>,
+    convert: impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
 ) -> Option<Result<T, CallError>> {
-    if client.is_routed || needs_dedup(client, command) {
+    if client.is_routed {
         return None;
     }
 
-    let node = LocalNode::of(client)?;
-    let engine = node.engine()?;
+    let (router, server) = router_and_server(client)?;
+    let mut node = LocalNode::new(router, &server)?;
 
     // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;
-    let partition = node.router.partition(key);
-    let execution = LocalExecution::begin(&node.server, partition)?;
-    let grant = execution.grant();
-    let started_at = node.server.now();
 
-    if !command.is_read_only() && WriteLimit::remaining(started_at, timeout).is_zero() {
+    let id = router.partition(key);
+    let partition = node.admit(id)?;
+    let started_at = server.now();
+
+    // The routed path reports and counts a command that is late or invalid.
+    let timeout = if command.is_read_only() { timeout } else { WriteLimit::remaining(started_at, timeout) };
+    if timeout.is_zero() || command.check(&node.executor.limits, false).is_err() {
         return None;
     }
 
-    // The routed path reports and counts an invalid command.
-    if !engine.accepts(grant, key, command, client.consistency) || command.check(&engine.limits, false).is_err() {
-        return None;
+    let level = client.consistency.unwrap_or(partition.replicas.consistency);
+    let given_id = client.given_request_id(key, command).ok()?;
+    let resend = node.resend(command, level, given_id, started_at);
+    let call = LocalCall { key, command, level, resend, timeout };
+
+    let Attempt { result, conclusion, mut ended_at, span } =
+        attempt(&mut node, partition, &call, started_at, &convert)?;
+    let mut result = result.map_err(Refusal::Service);
+
+    if let Some(conclusion) = conclusion {
+        result = conclusion.await.and(result);
+        ended_at = server.now();
     }
 
-    let executed = {
-        let converted = Cell::new(None);
-        let executed = engine.execute(grant, key, command, &|response| {
-            converted.set(Some(convert(node.server.node_name(), grant, response)?));
-            Ok(())
-        });
+    let failure = match result {
+        Ok(converted) => {
+            server.observer().answered(command.name(), "ok", ended_at.since(started_at));
+            return Some(Ok(converted));
+        }
+        // The routed path can turn to a replica.
+        Err(Refusal::Unknown(_)) if command.is_read_only() && level == Consistency::Eventual => return None,
+        Err(Refusal::Unknown(reason)) if command.is_read_only() => Refusal::NotExecuted(reason),
+        Err(failure) => {
+            span.record_error(failure.code());
+            server.observe_rejection(command.name(), id, &failure, ended_at.since(started_at));
+            failure
+        }
+    };
+    drop(span);
 
-        executed
-            .and_then(|()| converted.into_inner().ok_or_else(|| ServiceError::internal("a command has no response")))
+    let resumed = Box::pin(resume(client, &node, &call, wants_ttl, started_at, failure)).await;
+    Some(resumed.and_then(|reply| {
+        let owner = Responder { node: &reply.node, partition: reply.partition, epoch: reply.epoch };
+        Ok(convert(owner, &decode_response(&reply)?)?)
+    }))
+}
+
+#[inline]
+fn attempt<T>(
+    node: &mut LocalNode<'_>,
+    partition: LocalPartition<'_>,
+    call: &LocalCall<'_>,
+    started_at: Time,
+    convert: &impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
+) -> Option<Attempt<T>> {
+    let server = node.server;
+    let grant = partition.execution.grant();
+    let span = node.span(&partition, call.command);
+
+    let converted = Cell::new(None);
+    let encode = |response: &CacheResponse<'_>| {
+        let owner = Responder { node: server.node_name(), partition: grant.partition, epoch: grant.epoch() };
+        converted.set(Some(convert(owner, response)?));
+        Ok(Bytes::new())
+    };
+    let applied = node.attempt(&partition, call, &span, &encode)?;
+
+    // A rejection that has to wait is the error of its wait.
+    let response = || converted.take().ok_or_else(|| ServiceError::internal("a command has no response"));
+    let (result, wait) = match node.executor.result_or_wait(grant, applied) {
+        ExecutedNow::Finished(result) => (result.and_then(|()| response()), None),
+        ExecutedNow::Waiting(wait) => (response(), Some(span.attach(wait))),
     };
 
-    let executed = match execution.confirm(started_at + timeout).await {
-        Ok(()) => executed.map_err(CallError::Service),
-        Err(_) if command.is_read_only() => return None,
-        Err(reason) => Err(CallError::Unknown { partition, reason }),
-    };
+    let ended_at = server.now();
+    let conclusion = partition.execution.conclude_local(wait, ended_at, started_at + call.timeout);
 
-    execution.observe(command.name(), executed.as_ref().err(), node.server.now().since(started_at));
-    Some(executed)
+    Some(Attempt { result, conclusion, ended_at, span })
+}
+
+/// Leaves it to the router whether the failure is final or the command is retried.
+async fn resume(
+    client: &CacheClient,
+    node: &LocalNode<'_>,
+    call: &LocalCall<'_>,
+    wants_ttl: bool,
+    started_at: Time,
+    failure: Refusal,
+) -> Result<Reply, CallError> {
+    let mut payload = native::encode_command(call.command, client.consistency, 0)?;
+    if wants_ttl {
+        payload = native::ask_for_ttl(&payload);
+    }
+
+    let options = CallOptions { timeout: call.timeout, resend: call.resend };
+    node.router.resume_local(started_at, call.key, call.command.name(), payload, options, failure).await
 }

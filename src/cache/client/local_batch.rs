@@ -1,177 +1,357 @@
 //! Executes the commands of a JSON batch whose keys this node owns, in the order given and without routing them.
 //!
-//! Each partition is entered once for the whole batch. Once a command of a partition has to be routed, so have all the
-//! later ones, which keeps the order on each key. Start at `run`.
+//! Each partition is admitted once, and waits for its replicas and is confirmed once, after all its commands. Once a
+//! command of a partition has to be routed, so have all the later ones, which keeps the order on each key. Start at
+//! `run`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::join_all;
 
 use super::batch_request::BatchItem;
 use super::batch_results::BatchResults;
 use super::cache_client::CacheClient;
 use super::key_order::stops_key;
-use super::local::{LocalNode, needs_dedup};
-use crate::cache::model::consistency::replica_status;
+use super::local_node::{LocalCall, LocalNode, LocalPartition, router_and_server};
+use super::near::NearRequestGuard;
+use crate::cache::model::consistency::ReplicaWait;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::json::{self, ResponseOrigin};
-use crate::rpc::server::{LocalExecution, Server};
-use crate::rpc::{CallError, WriteLimit};
+use crate::cache::protocol::native::encode_command;
+use crate::rpc::server::{Conclusion, Refusal};
+use crate::rpc::trace::{sampled_context, with_trace_context};
+use crate::rpc::{CallError, CallOptions, Reply, Resend, WriteLimit, error_cause};
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::{Consistency, PartitionId, Time};
+use crate::types::{PartitionId, RequestId, Time};
 
-/// The key and the error of each command that failed, by its position in the batch.
-type Failures<'a> = BTreeMap<usize, (&'a [u8], CallError)>;
+/// The outcome of each command that failed or was retried, by its position in the batch.
+type Outcomes = BTreeMap<usize, Result<Reply, CallError>>;
 
 /// A partition that the batch has a command for, and that this node serves.
-struct EnteredPartition<'s> {
-    execution: LocalExecution<'s>,
-    default_level: Consistency,
+struct AdmittedPartition<'a> {
+    local: LocalPartition<'a>,
     /// Whether its next command may be executed here.
     is_open: bool,
-    is_written: bool,
+    /// Covers all its commands so far.
+    wait: Option<ReplicaWait>,
 }
 
-impl<'s> EnteredPartition<'s> {
-    fn enter(server: &'s Server, id: PartitionId) -> Option<Self> {
-        let execution = LocalExecution::begin(server, id)?;
-        let default_level = replica_status(execution.grant()).consistency;
-        Some(Self { execution, default_level, is_open: true, is_written: false })
+/// An executed command of a partition that was not confirmed.
+struct UnconfirmedCommand<'a> {
+    index: usize,
+    item: &'a BatchItem<'a>,
+    was_rejected: bool,
+}
+
+struct LocalBatch<'a> {
+    node: LocalNode<'a>,
+    client: &'a CacheClient,
+    items: &'a [Result<BatchItem<'a>, ServiceError>],
+    started_at: Time,
+    timeout: Duration,
+    executed_count: u32,
+    /// Sorted by position.
+    request_ids: Vec<(usize, RequestId)>,
+    rejections: BTreeMap<usize, ServiceError>,
+    near_guards: Vec<NearRequestGuard<'a>>,
+}
+
+/// Executes commands until their results exceed `max_bytes`. The commands that get neither a result nor an outcome have
+/// had no effect, and must be routed. Returns `None` if that is true of all.
+pub(super) async fn run(
+    client: &CacheClient,
+    items: &[Result<BatchItem<'_>, ServiceError>],
+    max_bytes: usize,
+    results: &mut BatchResults<'_>,
+) -> Option<Outcomes> {
+    // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
+    tokio::task::coop::consume_budget().await;
+
+    let (router, server) = router_and_server(client)?;
+    let started_at = server.now();
+    let timeout = WriteLimit::remaining(started_at, client.write_timeout);
+
+    // The routed path rejects the writes, and serves the reads.
+    if timeout.is_zero() {
+        return None;
     }
 
-    /// Returns `None` if the results stand. Otherwise returns the partition, and the error of its commands if they
-    /// cannot be executed again because one of them may have changed it.
-    async fn confirm(&self, deadline: Time) -> Option<(PartitionId, Option<CallError>)> {
-        let partition = self.execution.grant().partition;
-        let reason = self.execution.confirm(deadline).await.err()?;
-        Some((partition, self.is_written.then_some(CallError::Unknown { partition, reason })))
+    let mut batch = LocalBatch {
+        node: LocalNode::new(router, &server)?,
+        client,
+        items,
+        started_at,
+        timeout,
+        executed_count: 0,
+        request_ids: Vec::new(),
+        rejections: BTreeMap::new(),
+        near_guards: Vec::new(),
+    };
+    let partitions = batch.execute_all(max_bytes, results)?;
+
+    let failures = conclude_all(partitions, server.now(), started_at + timeout).await;
+    let unconfirmed = batch.take_unconfirmed(&failures, results);
+    batch.observe(results);
+
+    let retries =
+        unconfirmed.iter().map(|(key, commands)| batch.retry_key(commands, &failures[&router.partition(key)]));
+    let retried = join_all(Vec::from_iter(retries)).await;
+
+    let rejected = batch.rejections.into_iter().map(|(index, error)| (index, Err(CallError::Service(error))));
+    Some(rejected.chain(retried.into_iter().flatten()).collect())
+}
+
+impl<'a> LocalBatch<'a> {
+    /// Returns an entry for each partition that has a command, which is `None` if it was not admitted.
+    fn execute_all(
+        &mut self,
+        max_bytes: usize,
+        results: &mut BatchResults<'_>,
+    ) -> Option<Vec<Option<AdmittedPartition<'a>>>> {
+        // For each partition, its position in `partitions` plus one.
+        let mut positions = vec![0_u32; usize::from(self.client.partition_count()?.get())];
+        let mut partitions = Vec::with_capacity(positions.len().min(self.items.len()));
+
+        for (index, item) in self.items.iter().enumerate() {
+            let Ok(item) = item else { continue };
+            if results.local_bytes() > max_bytes {
+                break;
+            }
+
+            let id = self.node.router.partition(&item.key);
+            let Some(position) = positions.get_mut(id.index()) else { break };
+            if *position == 0 {
+                partitions.push(self.node.admit(id).map(|local| AdmittedPartition {
+                    local,
+                    is_open: true,
+                    wait: None,
+                }));
+                *position = partitions.len() as u32;
+            }
+
+            if let Some(partition) = &mut partitions[*position as usize - 1]
+                && partition.is_open
+                && self.execute(partition, index, item, results).is_none()
+            {
+                partition.is_open = false;
+            }
+        }
+
+        results.end_local();
+        Some(partitions)
     }
+
+    /// Returns `None` if the command must be routed.
+    #[inline]
+    fn execute(
+        &mut self,
+        partition: &mut AdmittedPartition<'a>,
+        index: usize,
+        item: &BatchItem<'_>,
+        results: &mut BatchResults<'_>,
+    ) -> Option<()> {
+        let command = &item.command;
+        if !has_bounded_cost(command) {
+            return None;
+        }
+
+        let level = item.consistency(self.client).unwrap_or(partition.local.replicas.consistency);
+        let given_id = item.request_id(self.client, index).ok()?;
+        let resend = self.node.resend(command, level, given_id, self.started_at);
+        let call = LocalCall { key: &item.key, command, level, resend, timeout: self.timeout };
+
+        if self.client.near.is_some() {
+            self.near_guards.extend(self.client.invalidate_near_on_drop(&Bytes::copy_from_slice(&item.key)));
+        }
+
+        let span = self.node.span(&partition.local, command);
+        let origin = ResponseOrigin {
+            node: self.node.server.node_name(),
+            partition: partition.local.execution.grant().partition,
+            replicas: ReplicationState::ONE,
+        };
+
+        let result = results.write_local(index, |buffer| {
+            let start = buffer.len();
+            let buffer = RefCell::new(buffer);
+            let encode = |response: &CacheResponse<'_>| {
+                let buffer = &mut **buffer.borrow_mut();
+                buffer.truncate(start);
+                json::write_response(buffer, command, &response.without_tags(), &origin);
+                Ok(Bytes::new())
+            };
+
+            let Some(applied) = self.node.attempt(&partition.local, &call, &span, &encode) else { return Err(None) };
+            if let Some(wait) = applied.replica_wait() {
+                partition.wait = Some(partition.wait.map_or(wait, |earlier| earlier.and(wait)));
+            }
+
+            self.node.executor.unconfirmed_result(applied).map_err(Some)
+        });
+
+        match result {
+            Ok(()) => {}
+            Err(None) => return None,
+            Err(Some(error)) => {
+                span.record_error(&error.code);
+                partition.is_open = !stops_key(&error.code);
+                self.rejections.insert(index, error);
+            }
+        }
+
+        if let Resend::Once(Some(id)) = resend {
+            self.request_ids.push((index, id));
+        }
+
+        self.executed_count += 1;
+        Some(())
+    }
+
+    /// Discards the results of the failed partitions, and returns their executed commands by key. Keys that were only
+    /// read are left to be routed.
+    fn take_unconfirmed(
+        &mut self,
+        failures: &BTreeMap<PartitionId, String>,
+        results: &mut BatchResults<'_>,
+    ) -> BTreeMap<&'a [u8], Vec<UnconfirmedCommand<'a>>> {
+        let mut by_key = BTreeMap::<_, Vec<_>>::new();
+        if failures.is_empty() {
+            return by_key;
+        }
+
+        for (index, item) in self.items.iter().enumerate() {
+            let Ok(item) = item else { continue };
+            if !failures.contains_key(&self.node.router.partition(&item.key)) {
+                continue;
+            }
+
+            let had_result = results.discard_local(index);
+            let was_rejected = self.rejections.remove(&index).is_some();
+            if had_result || was_rejected {
+                by_key.entry(&*item.key).or_default().push(UnconfirmedCommand { index, item, was_rejected });
+            }
+        }
+
+        by_key.retain(|_, commands| commands.iter().any(|command| !command.item.command.is_read_only()));
+        by_key
+    }
+
+    /// Retries the unconfirmed commands of one key in order, for as long as that is safe. The others have an unknown
+    /// outcome.
+    ///
+    /// Replicas receive a partition's writes in order, so the next owner has the first few of them. It answers those
+    /// from their records and executes the rest. A read or a rejection leaves no record, so its retry could see a later
+    /// write of the batch.
+    async fn retry_key(&self, commands: &[UnconfirmedCommand<'a>], reason: &str) -> Outcomes {
+        let last_write = commands.iter().rposition(|command| !command.item.command.is_read_only());
+        let mut may_retry = true;
+        let mut outcomes = Outcomes::new();
+
+        for (position, command) in commands.iter().enumerate() {
+            let resend = self.resend_of(command);
+            let is_recorded = matches!(resend, Resend::Once(_)) && !command.was_rejected;
+            may_retry &= is_recorded || last_write <= Some(position);
+
+            let outcome = self.resume(command.item, if may_retry { resend } else { Resend::Never }, reason).await;
+            may_retry &= !outcome.as_ref().is_err_and(|error| stops_key(error.code()));
+            outcomes.insert(command.index, outcome);
+        }
+
+        outcomes
+    }
+
+    fn resend_of(&self, command: &UnconfirmedCommand<'_>) -> Resend {
+        match self.request_ids.binary_search_by_key(&command.index, |(index, _)| *index) {
+            Ok(position) => Resend::Once(Some(self.request_ids[position].1)),
+            Err(_) if command.item.command.is_idempotent() => Resend::Read,
+            Err(_) => Resend::Never,
+        }
+    }
+
+    async fn resume(&self, item: &BatchItem<'_>, resend: Resend, reason: &str) -> Result<Reply, CallError> {
+        let LocalNode { router, server, .. } = self.node;
+        let operation = item.command.name();
+        let failure = Refusal::Unknown(reason.to_owned());
+        server.observe_rejection(operation, router.partition(&item.key), &failure, server.now().since(self.started_at));
+
+        let payload = encode_command(&item.command, item.consistency(self.client), 0)?;
+        let options = CallOptions { timeout: self.timeout, resend };
+
+        Box::pin(router.resume_local(self.started_at, &item.key, operation, payload, options, failure)).await
+    }
+
+    /// Reports the confirmed commands to the node's observer.
+    fn observe(&self, results: &BatchResults<'_>) {
+        let LocalNode { router, server, .. } = self.node;
+        let elapsed = server.now().since(self.started_at) / self.executed_count.max(1);
+
+        // Names are slow to compare.
+        let mut successes = Vec::<(Discriminant<Command<'_>>, &str, u64)>::new();
+
+        for (index, item) in self.items.iter().enumerate() {
+            let Ok(BatchItem { key, command, .. }) = item else { continue };
+
+            if !results.is_missing(index) {
+                match successes.iter_mut().find(|(kind, ..)| *kind == discriminant(command)) {
+                    Some((.., count)) => *count += 1,
+                    None => successes.push((discriminant(command), command.name(), 1)),
+                }
+            } else if let Some(error) = self.rejections.get(&index) {
+                let rejection = Refusal::Service(error.clone());
+                server.observe_rejection(command.name(), router.partition(key), &rejection, elapsed);
+            }
+        }
+
+        for (_, operation, count) in successes {
+            server.observer().answered_many(operation, "ok", elapsed, count);
+        }
+    }
+}
+
+impl AdmittedPartition<'_> {
+    #[inline]
+    fn conclude(self, now: Time, deadline: Time) -> Option<Conclusion> {
+        let grant = self.local.execution.grant();
+
+        let wait = self.wait.filter(|wait| !wait.is_over(grant)).map(|wait| {
+            let grant = grant.clone();
+            with_trace_context(sampled_context(), async move { wait.complete(&grant).await }).boxed()
+        });
+
+        self.local.execution.conclude_local(wait, now, deadline)
+    }
+}
+
+/// Concludes all partitions at the same time. Returns those whose results must not be shown, with the reason.
+async fn conclude_all(
+    partitions: Vec<Option<AdmittedPartition<'_>>>,
+    now: Time,
+    deadline: Time,
+) -> BTreeMap<PartitionId, String> {
+    let mut conclusions = Vec::new();
+    for partition in partitions.into_iter().flatten() {
+        let id = partition.local.execution.grant().partition;
+        conclusions.extend(partition.conclude(now, deadline).map(|conclusion| (id, conclusion)));
+    }
+
+    // The lanes and the log make progress on their own, so awaiting them in turn takes as long as the slowest.
+    let mut failures = BTreeMap::new();
+    for (id, conclusion) in conclusions {
+        if let Err(failure) = conclusion.await {
+            failures.insert(id, error_cause(failure.message()).to_owned());
+        }
+    }
+
+    failures
 }
 
 /// Whether the command's cost is bounded by its own size and that of its result. The others replicate the whole entry,
 /// so a batch of them needs the backpressure and the deadline of routed requests.
 fn has_bounded_cost(command: &Command<'_>) -> bool {
     !matches!(command, Command::Append { .. } | Command::Merge { .. } | Command::Touch { .. } | Command::Persist { .. })
-}
-
-/// Executes commands until their results exceed `max_bytes`. The commands that neither get a result nor fail have had
-/// no effect, and must be routed. Returns `None` if the client has no node.
-pub(super) async fn run<'a>(
-    client: &CacheClient,
-    items: &'a [Result<BatchItem<'a>, ServiceError>],
-    max_bytes: usize,
-    results: &mut BatchResults<'_>,
-) -> Option<Failures<'a>> {
-    let node = LocalNode::of(client)?;
-    let engine = node.engine()?;
-    let node_name = node.server.node_name();
-    let started_at = node.server.now();
-    // The routed path rejects the writes, and serves the reads.
-    if WriteLimit::remaining(started_at, client.write_timeout).is_zero() {
-        return None;
-    }
-
-    // For each partition, its position in `partitions` plus one.
-    let mut positions = vec![0_u32; usize::from(client.partition_count()?.get())];
-    let mut partitions = Vec::new();
-    let mut failures = Failures::new();
-    let mut near_guards = Vec::new();
-    let mut executed_count = 0;
-    for (index, item) in items.iter().enumerate() {
-        let Ok(item) = item else { continue };
-
-        if results.local_bytes() > max_bytes {
-            break;
-        }
-
-        let key = &*item.key;
-        let command = &item.command;
-        let client = item.client(client);
-        let id = node.router.partition(key);
-        let Some(position) = positions.get_mut(id.index()) else { break };
-
-        if *position == 0 {
-            partitions.push(EnteredPartition::enter(&node.server, id));
-            *position = partitions.len() as u32;
-        }
-
-        let Some(partition) = &mut partitions[*position as usize - 1] else { continue };
-
-        let grant = partition.execution.grant();
-        let level = client.consistency.unwrap_or(partition.default_level);
-        partition.is_open &= has_bounded_cost(command)
-            && (command.is_read_only() || !grant.log().is_some_and(|log| log.is_far_ahead()))
-            && !needs_dedup(client, command)
-            && engine.accepts(grant, key, command, Some(level));
-
-        if !partition.is_open {
-            continue;
-        }
-
-        if client.near.is_some() {
-            near_guards.extend(client.invalidate_near_on_drop(&Bytes::copy_from_slice(key)));
-        }
-
-        partition.is_written |= !command.is_read_only();
-        executed_count += 1;
-
-        let origin = ResponseOrigin { node: node_name, partition: id, replicas: ReplicationState::ONE };
-        let executed = results.write_local(index, |buffer| {
-            let start = buffer.len();
-            let buffer = RefCell::new(buffer);
-            engine.execute(grant, key, command, &|response: &CacheResponse<'_>| {
-                let buffer = &mut **buffer.borrow_mut();
-                buffer.truncate(start);
-                json::write_response(buffer, command, &response.without_tags(), &origin);
-
-                Ok(())
-            })
-        });
-
-        if let Err(error) = executed {
-            partition.is_open = !stops_key(&error.code);
-            failures.insert(index, (key, CallError::Service(error)));
-        }
-    }
-    results.end_local();
-
-    let deadline = started_at + client.write_timeout;
-    let suspended = partitions.iter().flatten().filter(|partition| !partition.execution.grant().is_current());
-    let confirmations = join_all(suspended.map(|partition| partition.confirm(deadline)).collect::<Vec<_>>());
-    let unconfirmed: BTreeMap<_, _> = confirmations.await.into_iter().flatten().collect();
-
-    // Names are slow to compare.
-    let mut successes = Vec::<(Discriminant<Command<'_>>, &str, u64)>::new();
-    for (index, item) in items.iter().enumerate() {
-        let Ok(BatchItem { key, command, .. }) = item else { continue };
-
-        if !unconfirmed.is_empty()
-            && let Some(error) = unconfirmed.get(&node.router.partition(key))
-        {
-            let was_executed = results.discard_local(index) || failures.remove(&index).is_some();
-            failures.extend(error.clone().filter(|_| was_executed).map(|error| (index, (&**key, error))));
-        } else if !results.is_missing(index) {
-            match successes.iter_mut().find(|(kind, ..)| *kind == discriminant(command)) {
-                Some((.., count)) => *count += 1,
-                None => successes.push((discriminant(command), command.name(), 1)),
-            }
-        }
-    }
-    let elapsed = node.server.now().since(started_at) / executed_count.max(1);
-    for (_, operation, count) in successes {
-        node.server.observer().answered_many(operation, "ok", elapsed, count);
-    }
-    for (index, (key, error)) in &failures {
-        let position = positions[node.router.partition(key).index()] as usize - 1;
-        if let (Some(partition), Ok(item)) = (&partitions[position], &items[*index]) {
-            partition.execution.observe(item.command.name(), Some(error), elapsed);
-        }
-    }
-    drop((partitions, near_guards));
-    // Nothing above need yield, and a caller's loop must not starve the node's other tasks.
-    tokio::task::coop::consume_budget().await;
-    Some(failures)
 }

@@ -5,7 +5,7 @@
 //!
 //! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
 //!   `decode`, `key_order` (the order within a batch), `load` (single-flight loading), `near` (the near cache),
-//!   `local` (commands for its own node).
+//!   `local` and `local_node` (commands for its own node).
 //! - Built on it: `selection_params` (whole-cache operations as JSON), `replicated_map`.
 //! - JSON batches: `batch`, `batch_request` (parsing), `batch_results`, `local_batch` (commands for its own node).
 //! - `watch` receives the change feed.
@@ -23,6 +23,7 @@ pub(super) mod load;
 pub(super) mod local;
 #[cfg(feature = "http")]
 mod local_batch;
+mod local_node;
 pub(super) mod near;
 pub(super) mod operations;
 pub(super) mod replicated_map;

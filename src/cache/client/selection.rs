@@ -144,7 +144,7 @@ impl CacheClient {
             let remaining = u32::try_from(limit - keys.len()).unwrap_or(u32::MAX);
             let end = partitions.min(position.partition.saturating_add(fan_out));
             let list = |partition: u16| {
-                let after = position.after.filter(|_| partition == position.partition);
+                let after = if partition == position.partition { position.after } else { None };
                 (partition, Command::List { selector: selection.selector(), after, limit: remaining })
             };
 

@@ -314,7 +314,11 @@ impl EntryWatch {
 
         let mut invalidated = BTreeSet::new();
         for change in changes {
-            let Some(version) = change.version.parse().ok().filter(|_| KNOWN_EVENTS.contains(&&*change.event)) else {
+            if !KNOWN_EVENTS.contains(&&*change.event) {
+                continue;
+            }
+
+            let Ok(version) = change.version.parse() else {
                 continue;
             };
 

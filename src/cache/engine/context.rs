@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cache::model::condition::Condition;
+use crate::cache::model::item::Item;
+use crate::cache::model::tags::{CACHE_ONLY, tags_of};
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::{DedupKey, DedupOutcome, DedupRecord, ExecutedWrite};
 use crate::cache::storage::outbox::DatabaseRejection;
@@ -16,8 +18,8 @@ use crate::replica::ReplicatedChange;
 use crate::service::{Grant, ServiceError};
 use crate::types::{Time, Version};
 
-/// Internal error code for a request whose entry was loaded from its backing store but evicted before the request
-/// executed. The service loads the entry again and retries.
+/// Internal error code for a request whose entry is missing, stale or not yet confirmed by its backing store. The
+/// service loads or awaits the entry, and retries.
 pub(in crate::cache) const NOT_LOADED: &str = "not_loaded";
 
 /// The grant, key and options of a request being executed.
@@ -34,6 +36,8 @@ pub(in crate::cache) struct CommandContext<'a> {
     pub(in crate::cache) is_backed: bool,
     /// Whether the command looks at the entry of a write-through key. If so, it must not see a pending value.
     pub(in crate::cache) needs_confirmed_entry: bool,
+    /// The last part of the entry's TTL, in which the command must leave it to the service, which reloads it.
+    pub(in crate::cache) refresh_grace: Duration,
     /// The TTL of a value that is written to the database, if neither the request nor the ring sets one.
     pub(in crate::cache) backing_ttl: Option<Duration>,
     /// Whether a written value gets the `CACHE_ONLY` tag.
@@ -67,6 +71,7 @@ impl<'a> CommandContext<'a> {
             backing_prefix_len: None,
             is_backed: false,
             needs_confirmed_entry: false,
+            refresh_grace: Duration::ZERO,
             backing_ttl: None,
             is_cache_only: false,
         }
@@ -80,17 +85,27 @@ impl<'a> CommandContext<'a> {
     pub(super) fn ensure_serving(&self, data: &PartitionData, now: Time) -> Result<(), ServiceError> {
         ensure_serving(data, self.grant)?;
 
+        let entry = if self.is_backed { data.map.peek_key(self.key, now) } else { None };
+        self.ensure_loaded(data, entry.as_ref(), now)
+    }
+
+    /// The second half of `ensure_serving`, for a caller that has looked the entry up.
+    #[inline]
+    pub(super) fn ensure_loaded(
+        &self,
+        data: &PartitionData,
+        entry: Option<&Item<'_>>,
+        now: Time,
+    ) -> Result<(), ServiceError> {
         if self.needs_confirmed_entry && data.outbox.pending(self.key).is_some() {
             return Err(ServiceError::new(NOT_LOADED, "not executed: the database has not confirmed the entry; retry"));
         }
 
-        let is_known = |key| {
-            data.map.peek_key(key, now).is_some()
-                || data.permits.is_missing(key, now)
-                || data.outbox.pending(key) == Some(None)
+        let is_known = || match entry {
+            Some(item) => stale_for(item, self.refresh_grace, now).is_none(),
+            None => data.permits.is_missing(self.key, now) || data.outbox.pending(self.key) == Some(None),
         };
-
-        if !self.is_backed || is_known(self.key) {
+        if !self.is_backed || is_known() {
             return Ok(());
         }
 
@@ -136,7 +151,11 @@ impl<'a> CommandContext<'a> {
         };
 
         // An eviction has no `backing_prefix_len`, unlike a delete that must reach the database.
-        data.outbox.rejections().find(matches).filter(|_| self.backing_prefix_len.is_none())
+        if self.backing_prefix_len.is_some() {
+            return None;
+        }
+
+        data.outbox.rejections().find(matches)
     }
 
     /// Drops a rejected write from the outbox, the queue of writes that the database does not have yet. The replication
@@ -187,7 +206,7 @@ impl<'a> CommandContext<'a> {
             _ => None,
         });
 
-        let backing_prefix_len = self.backing_prefix_len.filter(|_| backing_write.is_some());
+        let backing_prefix_len = if backing_write.is_some() { self.backing_prefix_len } else { None };
         PreparedChange {
             executed,
             body: self.grant.log().map(|_| effect.encode(executed, backing_prefix_len)),
@@ -225,4 +244,19 @@ impl<'a> CommandContext<'a> {
             log.append(ReplicatedChange { version, made: now, body });
         }
     }
+}
+
+/// How long a database's entry has been stale. Its TTL includes the `grace` period, in which it may be served stale, so
+/// it is stale once less than that period remains.
+pub(in crate::cache) fn stale_for(item: &Item<'_>, grace: Duration, now: Time) -> Option<Duration> {
+    let remaining = item.remaining(now)?;
+    if remaining >= grace {
+        return None;
+    }
+
+    // A TTL within the grace period was set by a caller, and includes none.
+    let includes_grace = item.written.age(now) + remaining > grace;
+    let is_cache_only = tags_of(item.content_type).any(|tag| tag == CACHE_ONLY);
+
+    (includes_grace && !is_cache_only).then(|| grace - remaining)
 }

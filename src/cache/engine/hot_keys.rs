@@ -109,9 +109,9 @@ impl Windows {
         let seconds = elapsed.as_secs_f64();
 
         // Discard the counts of a window that ended long ago.
-        let counts = counts.into_iter().filter(|_| elapsed < 2 * WINDOW);
+        let counts = if elapsed < 2 * WINDOW { counts } else { Vec::new() };
         let per_second = |count: u64| (count as f64 / seconds) as u64;
-        let rates = counts.map(|node| {
+        let rates = counts.into_iter().map(|node| {
             let (partition, key) = node.item;
             KeyRate { partition, key, per_second: per_second(node.count) }
         });

@@ -2,24 +2,24 @@
 //!
 //! `CacheStore` owns the partitions and their memory. The commands are functions that take the store and a
 //! `CommandContext`. A write is checked, applied and appended to the replication log under one hold of its partition's
-//! lock, so replicas receive writes in version order. Nothing here sends a message. Start at `execute`.
+//! lock, so replicas receive writes in version order. Nothing here sends a message. Start at `executor`.
 //!
 //! - State: `store`, `memory` (growth and eviction), `context` (the steps that all writes share).
+//! - Dispatch: `execute`.
 //! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `replica`.
-//! - Calls from a client in this process: `local`.
 //! - Databases that only other members have: `missing_stores`.
 //! - Retries: `final_rejection`.
 //! - Observation: `feed` (change feed), `hot_keys`, `journal`.
 
 pub(super) mod context;
-pub(super) mod execute;
+mod execute;
+pub(super) mod executor;
 pub(super) mod feed;
 mod final_rejection;
 mod hot_keys;
 mod journal;
 mod listing;
 pub(super) mod load;
-pub(super) mod local;
 mod memory;
 pub(super) mod missing_stores;
 mod modify;

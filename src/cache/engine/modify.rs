@@ -81,7 +81,8 @@ impl<'a> Modification<'a> {
         now: Time,
     ) -> Result<ModifiedEntry<'a>, ServiceError> {
         let effective_ttl = |ttl: Option<Duration>| match item {
-            Some(item) => ttl.or_else(|| context.sliding_ttl().filter(|_| is_sliding(item))).or(item.remaining(now)),
+            Some(item) if is_sliding(item) => ttl.or_else(|| context.sliding_ttl()).or(item.remaining(now)),
+            Some(item) => ttl.or(item.remaining(now)),
             None => context.ttl_or_default(ttl),
         };
 
@@ -401,14 +402,19 @@ fn entry_number(item: &Item<'_>, kind: NumberKind) -> Result<Decimal, ServiceErr
 /// format. Returns `None` for any other pair.
 fn append_mixed_text(item: &Item<'_>, operand: &NewValue<'_>) -> Option<Vec<u8>> {
     let as_json_string = |content_type, value| {
-        serde_json::from_slice::<String>(value).ok().filter(|_| content_type::is_json_text(content_type, value))
+        let text = serde_json::from_slice::<String>(value).ok()?;
+        content_type::is_json_text(content_type, value).then_some(text)
     };
 
     if content_type::is_text(item.content_type) {
         return Some([item.value, as_json_string(operand.content_type, operand.bytes)?.as_bytes()].concat());
     }
 
-    let suffix = std::str::from_utf8(operand.bytes).ok().filter(|_| content_type::is_text(operand.content_type))?;
+    if !content_type::is_text(operand.content_type) {
+        return None;
+    }
+
+    let suffix = std::str::from_utf8(operand.bytes).ok()?;
     serde_json::to_vec(&(as_json_string(item.content_type, item.value)? + suffix)).ok()
 }
 

@@ -23,8 +23,11 @@ pub(super) fn get<T>(
     let partition = store.partition_for(grant)?;
     let data = partition.read();
 
-    context.ensure_serving(&data, now)?;
+    ensure_serving(&data, grant)?;
+
     let found = data.map.get(key, now);
+    context.ensure_loaded(&data, found.as_ref(), now)?;
+
     add(if found.is_some() { store.counters.hits.local() } else { store.counters.misses.local() }, 1);
     store.journal.sample_read(grant.partition, key, found.is_some(), now);
 

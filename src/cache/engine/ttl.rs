@@ -64,7 +64,11 @@ pub(in crate::cache) fn is_renewal_due(data: &PartitionData, key: &[u8], ttl: Du
 /// Renews a sliding entry before a read, and returns the version of that write. Skipped without a valid lease, because
 /// the node must then make no writes on its own initiative.
 pub(super) fn slide(store: &CacheStore, context: &CommandContext<'_>) -> Option<Version> {
-    let ttl = context.sliding_ttl().filter(|_| context.grant.is_current())?;
+    let ttl = context.sliding_ttl()?;
+    if !context.grant.is_current() {
+        return None;
+    }
+
     let partition = store.partition(context.grant.partition)?;
     let now = store.now();
 

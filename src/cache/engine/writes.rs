@@ -149,7 +149,9 @@ pub(in crate::cache) fn delete(
         return Ok((false, data.last_version()));
     }
 
-    if let Some(version) = live_version(&data, key, now).filter(|_| rejection.is_none()) {
+    if let Some(version) = live_version(&data, key, now)
+        && rejection.is_none()
+    {
         check_condition(&data, condition, Some(version))?;
     }
 
@@ -273,7 +275,9 @@ pub(super) fn record_flushed(
 pub(in crate::cache) fn log_progress(data: &mut PartitionData, grant: &Grant, prefix: &[u8], now: Time) -> Version {
     let version = data.next_version(grant.epoch());
 
-    if let Some(log) = grant.log().filter(|_| data.serves(grant.epoch())) {
+    if let Some(log) = grant.log()
+        && data.serves(grant.epoch())
+    {
         data.record_write(version);
         let body = Effect::Flushed { prefix, upto: data.outbox.flushed(prefix) }.encode(None, None);
         log.append(ReplicatedChange { version, made: now, body });

@@ -1,5 +1,5 @@
-//! Enforces consistency levels. `check` runs before a request executes and requires enough in-sync replicas.
-//! `await_replication` runs afterwards and waits until they have the version that the request wrote or read.
+//! Enforces consistency levels. A command executes only if enough replicas are in sync. Afterwards, its `ReplicaWait`
+//! lasts until they have the version that it wrote or read.
 
 use std::time::Duration;
 
@@ -15,25 +15,63 @@ pub(in crate::cache) fn replica_status(grant: &Grant) -> ReplicationState {
     grant.log().map_or(ReplicationState::ONE, |log| log.copies())
 }
 
-/// Returns the effective level, or rejects the request if too few replicas are in sync. Call it before executing.
-pub(in crate::cache) fn check(grant: &Grant, requested: Option<Consistency>) -> Result<Consistency, ServiceError> {
-    let replicas = replica_status(grant);
-    let level = requested.unwrap_or(replicas.consistency);
-    if replicas.suffice_for(level) {
-        return Ok(level);
+/// The replication that the results of one or more commands on a partition depend on.
+#[derive(Clone, Copy)]
+pub(in crate::cache) struct ReplicaWait {
+    /// At `eventual`, writes wait only while the replicas lag too far.
+    level: Consistency,
+    version: Version,
+}
+
+impl ReplicaWait {
+    /// `None` if the result never waits.
+    #[inline]
+    pub(in crate::cache) fn new(level: Consistency, version: Version, is_throttled: bool) -> Option<Self> {
+        (is_throttled || level != Consistency::Eventual).then_some(Self { level, version })
     }
 
-    let ReplicationState { in_sync, factor, .. } = replicas;
-    let partition = grant.partition;
+    /// A wait that covers both. Replicas receive writes in version order.
+    #[cfg(feature = "http")]
+    pub(in crate::cache) fn and(self, other: Self) -> Self {
+        Self { level: self.level.max(other.level), version: self.version.max(other.version) }
+    }
+
+    /// Whether `complete` would succeed at once.
+    #[inline]
+    pub(in crate::cache) fn is_over(self, grant: &Grant) -> bool {
+        let Some(log) = grant.log() else { return true };
+
+        match self.level {
+            Consistency::Eventual => !log.is_far_ahead(),
+            level => log.committed_now(self.version).is_some_and(|replicas| replicas.suffice_for(level)),
+        }
+    }
+
+    /// Any failure is an unknown outcome.
+    pub(in crate::cache) async fn complete(self, grant: &Grant) -> Result<(), ServiceError> {
+        match self.level {
+            Consistency::Eventual => throttle_for_replicas(grant, self.version).await,
+            level => await_replication(grant, level, self.version).await,
+        }
+    }
+}
+
+#[cold]
+pub(in crate::cache) fn too_few_replicas(
+    partition: PartitionId,
+    replicas: &ReplicationState,
+    level: Consistency,
+) -> ServiceError {
+    let ReplicationState { in_sync, factor, .. } = *replicas;
     let needed = level.replicas_needed(factor);
 
-    Err(ServiceError::new(
+    ServiceError::new(
         NOT_ENOUGH_REPLICAS,
         format!(
             "not executed: {level} needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of \
              {factor}; retry when more nodes are available, or use a lower consistency level"
         ),
-    ))
+    )
 }
 
 /// Maximum time that a write is delayed only to save memory.
@@ -58,6 +96,12 @@ pub(in crate::cache) fn await_admission(grant: &Grant, request: &Request) -> Opt
     }))
 }
 
+/// Whether `await_admission` would delay or reject a write with this much time left.
+#[inline]
+pub(in crate::cache) fn delays_writes(grant: &Grant, remaining: Duration) -> bool {
+    grant.log().is_some_and(|log| remaining < log.replication_time() || log.before_write(0).is_some())
+}
+
 fn replicas_overloaded(partition: PartitionId) -> ServiceError {
     let message = format!(
         "not executed: the replicas of partition {partition} cannot keep up with the writes; retry later, and check \
@@ -68,7 +112,7 @@ fn replicas_overloaded(partition: PartitionId) -> ServiceError {
 }
 
 /// Delays the response to a write while the replicas lag, or while unreplicated writes use too much memory.
-pub(in crate::cache) async fn throttle_for_replicas(grant: &Grant, version: Version) -> Result<(), ServiceError> {
+async fn throttle_for_replicas(grant: &Grant, version: Version) -> Result<(), ServiceError> {
     let Some(log) = grant.log().filter(|log| log.is_far_ahead()) else { return Ok(()) };
 
     if let Some(replicated) = log.before_acknowledgement() {
@@ -90,10 +134,6 @@ pub(in crate::cache) async fn await_replication(
     level: Consistency,
     version: Version,
 ) -> Result<(), ServiceError> {
-    if level == Consistency::Eventual {
-        return Ok(());
-    }
-
     let Some(log) = grant.log() else { return Ok(()) };
 
     let partition = grant.partition;
@@ -112,21 +152,15 @@ pub(in crate::cache) async fn await_replication(
     }
 }
 
-/// Returns a rejection once the write that it was based on is replicated as `level` requires. A rejection, such as a
-/// failed precondition, reveals that write to the caller just as a read does, so it must not be sent while the write
-/// could still be lost.
-pub(in crate::cache) async fn confirm_rejection(
-    grant: &Grant,
+/// Replaces a rejection whose write has not been replicated as `level` requires. A rejection, such as a failed
+/// precondition, reveals that write to the caller just as a read does, so it must not be sent while the write could
+/// still be lost.
+pub(in crate::cache) fn unconfirmed_rejection(
+    partition: PartitionId,
     level: Consistency,
-    based_on: Version,
-    rejection: ServiceError,
+    rejection: &ServiceError,
 ) -> ServiceError {
-    if await_replication(grant, level, based_on).await.is_ok() {
-        return rejection;
-    }
-
-    let partition = grant.partition;
-    let code = rejection.code;
+    let code = &rejection.code;
     let message = format!(
         "not executed: the request was rejected ({code}) based on a write that has not reached enough replicas of \
          partition {partition} for {level}; retry"

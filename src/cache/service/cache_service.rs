@@ -22,7 +22,7 @@ use crate::cache::client::cache_client::CacheClient;
 use crate::cache::client::near::NearCache;
 #[cfg(feature = "http")]
 use crate::cache::client::near::entries::NearStats;
-use crate::cache::engine::local::LocalEngine;
+use crate::cache::engine::executor::Executor;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::model::limits::Limits;
 use crate::cache::protocol::table;
@@ -77,7 +77,7 @@ pub struct CacheService {
     #[cfg(feature = "http")]
     pub(super) near: OnceLock<Weak<NearCache>>,
     pub(super) backing: BackingState,
-    pub(super) local: LocalEngine,
+    pub(super) executor: Executor,
 }
 
 impl fmt::Debug for CacheService {
@@ -98,7 +98,7 @@ impl CacheService {
         let limits = Limits { max_value_bytes: config.max_value_bytes };
         let store = Arc::new(CacheStore::new(config.memory_bytes, clock, rng));
         Self {
-            local: LocalEngine { store: Arc::clone(&store), limits, backed_prefixes: Vec::new() },
+            executor: Executor { store: Arc::clone(&store), limits, backed_prefixes: Vec::new() },
             store,
             process,
             limits,
@@ -113,7 +113,7 @@ impl CacheService {
     #[must_use]
     pub fn backed_by(mut self, stores: Vec<BackingStore>) -> Self {
         self.backing = BackingState::new(stores);
-        self.local.backed_prefixes = self.backing.prefixes();
+        self.executor.backed_prefixes = self.backing.prefixes();
         self
     }
 

@@ -3,7 +3,8 @@
 //! A response is sent only once the write that it depends on is replicated as its consistency level requires. Start at
 //! `request`.
 //!
-//! - `CacheService`: `cache_service` (public API), `request` (the request path), `ring_service` (the ring's callbacks).
+//! - `CacheService`: `cache_service` (public API), `request` (the request path), `preparation` (the waits before it),
+//!   `ring_service` (the ring's callbacks).
 //! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy) and `retention` (replicas
 //!   keep what is read), with `comparison` as the owner's side of the last two.
 //! - `export` reads a replica's entries for `nats-ring restore`.
@@ -12,6 +13,7 @@ pub(super) mod cache_service;
 mod comparison;
 #[cfg(feature = "cli")]
 pub(super) mod export;
+mod preparation;
 pub(super) mod publisher;
 pub(super) mod repair;
 pub(super) mod request;

@@ -72,7 +72,11 @@ pub(super) async fn run(store: &CacheStore, client: &CacheClient, replicas: impl
 }
 
 async fn poll_if_due(store: &CacheStore, client: &CacheClient, id: PartitionId, state: &mut PollState) {
-    let Some(partition) = store.partition(id).filter(|_| store.now() >= state.not_before) else { return };
+    let Some(partition) = store.partition(id) else { return };
+    if store.now() < state.not_before {
+        return;
+    }
+
     match poll(store, client, &partition, state.cursor).await {
         Ok(next) => state.cursor = Some(next),
         Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {

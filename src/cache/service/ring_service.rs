@@ -11,6 +11,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 
 use super::cache_service::CacheService;
+use super::preparation::{prepare_backing, prepare_replication};
 use super::request::DecodedRequest;
 use super::retention;
 use crate::cache::client::decode::is_unknown_command;
@@ -82,7 +83,7 @@ impl Service for CacheService {
     }
 
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
-        self.prepare_replication(grant, request).or_else(|| self.prepare_backing(grant, request))
+        prepare_replication(self, grant, request).or_else(|| prepare_backing(self, grant, request))
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
@@ -104,17 +105,14 @@ impl Service for CacheService {
     }
 
     fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
-        let executed = self.try_execute(grant, request, response);
-        let executed = executed.unwrap_or_else(|error| Some(ExecutedNow::Finished(Err(error))));
-        if let Some(ExecutedNow::Finished(Err(_))) = executed {
+        self.try_execute(grant, request, response).unwrap_or_else(|error| {
             add(&self.store.counters.failures, 1);
-        }
-
-        executed
+            Some(ExecutedNow::Finished(Err(error)))
+        })
     }
 
     fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        native::without_ttl_mark(payload).filter(|_| is_unknown_command(error))
+        if is_unknown_command(error) { native::without_ttl_mark(payload) } else { None }
     }
 
     fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
@@ -128,7 +126,7 @@ impl Service for CacheService {
     }
 
     fn local_api(&self) -> Option<&dyn std::any::Any> {
-        Some(&self.local)
+        Some(&self.executor)
     }
 
     fn operations(&self) -> Vec<&'static str> {
@@ -250,7 +248,11 @@ impl Service for CacheService {
     }
 
     fn renewal_after_read(&self, id: PartitionId, request: &Request, ttl: Duration) -> Option<(&'static str, Bytes)> {
-        let partition = self.store.partition(id).filter(|_| request.operation != Command::Inspect.name())?;
+        if request.operation == Command::Inspect.name() {
+            return None;
+        }
+
+        let partition = self.store.partition(id)?;
         if !is_renewal_due(&partition.read(), &request.key, ttl, self.now()) {
             return None;
         }

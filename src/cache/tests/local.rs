@@ -15,7 +15,7 @@ use crate::cache::client::batch;
 use crate::cache::storage::change::Effect;
 use crate::replica::ReplicatedChange;
 use crate::rpc::mem::MemSwitch;
-use crate::rpc::server::{LocalExecution, Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
+use crate::rpc::server::{BorrowedExecution, Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
 use crate::rpc::{RouteTable, Router, RouterParts};
 use crate::service::{ChangeLog, NotCommitted, ReplicationState};
 use crate::types::{Consistency, KeyHash, NodeId, PartitionCount, Process, RandomSource, RingName, Time};
@@ -261,9 +261,12 @@ async fn a_command_with_a_duplicate_field_fails_alone_and_a_syntax_error_fails_t
 #[tokio::test(start_paused = true)]
 async fn a_handoff_waits_for_a_local_execution_and_admits_no_other() {
     let owner = Owner::start().await;
-    let execution = LocalExecution::begin(&owner.server, PARTITION).unwrap();
+    let execution = BorrowedExecution::admit_local(&owner.server, PARTITION).unwrap();
     owner.server.park_partition(PARTITION, Epoch::new(1));
-    assert!(LocalExecution::begin(&owner.server, PARTITION).is_none() && owner.notices.next().now_or_never().is_none());
+    assert!(
+        BorrowedExecution::admit_local(&owner.server, PARTITION).is_none()
+            && owner.notices.next().now_or_never().is_none()
+    );
 
     drop(execution);
     assert_eq!(owner.notices.next().now_or_never(), Some(vec![Notice::Idle(PARTITION, Epoch::new(1))]));

@@ -37,7 +37,7 @@ use futures::FutureExt;
 
 use crate::health::HealthBoard;
 use crate::rpc::routes::{LinkIo, RouteTable};
-use crate::rpc::server::{Job, RequestObserver, ResponseTarget, Server, Unobserved};
+use crate::rpc::server::{Job, Refusal, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, Reply, Resend, may_write};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
@@ -204,6 +204,26 @@ impl Router {
         self.finish(call, attempt).await
     }
 
+    pub(crate) fn generate_id(&self, now: Time) -> RequestId {
+        RequestId::generate_at(&self.parts.chance, now)
+    }
+
+    /// Continues a call whose caller has made the first attempt itself, on this node at `started_at`.
+    pub(crate) async fn resume_local(
+        &self,
+        started_at: Time,
+        key: &[u8],
+        operation: &str,
+        payload: Bytes,
+        options: CallOptions,
+        failure: Refusal,
+    ) -> Result<Reply, CallError> {
+        let mut call = self.begin_at(started_at, Bytes::copy_from_slice(key), operation, payload, options);
+        call.record_attempt(started_at, &self.resends);
+
+        self.retry_loop(&mut call, Some(outcome_of_rejection(failure))).await
+    }
+
     /// Creates the state of a call that starts now.
     fn begin<'a>(&self, key: Bytes, operation: &'a str, payload: Bytes, mut options: CallOptions) -> CallState<'a> {
         let now = self.now();
@@ -225,7 +245,7 @@ impl Router {
         let CallOptions { timeout, resend } = options;
         let partition = self.partition(&key);
         let deadline = now + timeout;
-        let retry = RetryState::new(resend, operation, || RequestId::generate_at(&self.parts.chance, now));
+        let retry = RetryState::new(resend, operation, || self.generate_id(now));
         let earlier_attempts = EarlierAttempts::default();
         let replica_fallback = false;
 

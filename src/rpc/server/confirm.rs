@@ -20,8 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) type Confirmation = BoxFuture<'static, Result<(), NotCommitted>>;
 
 fn request_confirmation(grant: &Grant) -> Option<Confirmation> {
-    let log = grant.log().filter(|_| grant.may_be_confirmed())?;
-    Some(log.confirm())
+    if !grant.may_be_confirmed() {
+        return None;
+    }
+
+    Some(grant.log()?.confirm())
 }
 
 /// Always `None`, unless a test disables `Guard::ConfirmAfterExecution`. It then deliberately requests confirmation

@@ -1,5 +1,4 @@
-//! Executes a request that has passed the *gate*, which is open while the node's lease is valid, and checks the gate
-//! again before responding.
+//! Takes an admitted request through the service to its response. `execution` has the ownership rules.
 //!
 //! The service is first offered the request as a synchronous call. If its response must wait, it does so in `waiting`.
 //! A request that the service declines is executed as a future, and gets a task if it must wait. Both end in
@@ -10,27 +9,27 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::confirm::{Confirmation, await_confirmation, premature_confirmation, unconfirmed_error};
+use super::confirm::{Confirmation, premature_confirmation, unconfirmed_error};
 use super::delay::CallDelay;
+use super::execution::{BorrowedExecution, Execution, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
-use super::notice::Notice;
+use super::owner_span::OwnerSpan;
 use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget};
-use super::waiting::{drive_responses, until_swept};
+use super::waiting::drive_responses;
 use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
-use crate::rpc::trace::{Span, SpanRole, trace_context, with_trace_context};
+use crate::rpc::trace::with_trace_context;
 use crate::rpc::wire::envelope::{BorrowedCallHead, begin_ok_reply};
 use crate::rpc::wire::{DEADLINE_PASSED, Message};
 use crate::service::{ExecutedNow, Form, Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{PartitionId, Time, http_status_of, lazy_timeout};
+use crate::types::{PartitionId, Time, lazy_timeout};
 
 /// Maximum margin by which a request times out before its caller does.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
@@ -78,7 +77,8 @@ type ServiceOutcome = Result<(Result<Bytes, ServiceError>, Option<Preparation>),
 
 /// An executed request that has yet to get its response.
 struct PendingResponse {
-    grant: Grant,
+    execution: Execution,
+    span: OwnerSpan,
     operation: String,
     target: ResponseTarget,
     started: Time,
@@ -102,18 +102,15 @@ impl Server {
         let waited = head.sent_at.or(queued_at).map(|since| started.since(since));
         let remaining = Duration::from_millis(head.remaining_ms.into());
 
-        if head.plain || head.trace.is_some() || remaining <= waited.unwrap_or_default() {
+        if head.plain || remaining <= waited.unwrap_or_default() {
             return false;
         }
 
-        let partition = head.partition;
         let bytes = Some(waiting_bytes(payload));
+        let routed = RoutedRequest { epoch: head.epoch, operation: head.operation, waiting_bytes: bytes };
+        let Some(execution) = Execution::admit_in_order(self, head.partition, Some(routed)) else { return false };
 
-        // Parked requests go first.
-        let slot = self.slot(partition).filter(|slot| slot.resuming.is_none());
-        let admitted = slot.and_then(|mut slot| self.start_running(&mut slot, head.epoch, head.operation, bytes));
-        let Some(Ok(grant)) = admitted else { return false };
-
+        let grant = execution.grant();
         let mut request = Request {
             operation: std::mem::take(&mut scratch.operation),
             key: message.slice_ref(head.key),
@@ -133,28 +130,27 @@ impl Server {
         begin_ok_reply(&mut scratch.response, &self.parts.me.node, grant.epoch());
 
         let head_bytes = scratch.response.len();
-        let step = self.execute_now(&grant, &request, &mut scratch.response);
+        let span = OwnerSpan::begin(head.trace, head.operation, grant);
+        let step = self.execute_now(grant, &request, &span, &mut scratch.response);
         scratch.operation = request.operation;
+        let Some(step) = step else { return false };
 
         let now = self.parts.clock.now();
         let is_small = scratch.response.len() < LARGE_ROUTED_RESPONSE_BYTES;
-        match step {
-            None => {
-                self.execution_ended(partition);
-                return false;
-            }
-            Some(FirstStep::Finished(Ok(()))) if is_small && log_wait(&grant).is_none() && grant.is_current_at(now) => {
-                self.respond_in_bundle(head, bytes, reply, started, now, scratch);
-            }
-            Some(step) => {
-                let operation = head.operation.to_owned();
-                let target = ResponseTarget::Native(reply.subject());
-                let pending =
-                    PendingResponse { grant, operation, target, started, deadline: started + request.remaining };
-
-                self.respond_after_step(pending, step, scratch.take_response(head_bytes), bytes);
-            }
+        if matches!(step, FirstStep::Finished(Ok(()))) && is_small && execution.is_owner_at(now) {
+            self.respond_in_bundle(execution, routed, reply, started, now, scratch);
+            return true;
         }
+
+        let pending = PendingResponse {
+            execution: execution.into_owned(),
+            span,
+            operation: head.operation.to_owned(),
+            target: ResponseTarget::Native(reply.subject()),
+            started,
+            deadline: started + request.remaining,
+        };
+        self.respond_after_step(pending, step, scratch.take_response(head_bytes), bytes);
 
         true
     }
@@ -172,45 +168,65 @@ impl Server {
         job.deadline = job.deadline - waited;
     }
 
-    /// Sends the successful response in `scratch`, and ends the execution.
+    /// Sends the confirmed response in `scratch` once it is logged, and ends the execution.
     #[inline]
     fn respond_in_bundle(
         self: &Arc<Self>,
-        head: &BorrowedCallHead<'_>,
-        waiting_bytes: Option<usize>,
+        execution: BorrowedExecution<'_>,
+        request: RoutedRequest<'_>,
         reply: BundledReply<'_>,
         started: Time,
         now: Time,
         scratch: &mut CallScratch,
     ) {
-        let partition = head.partition;
-        let running = RunningGuard { server: self, partition };
-        self.parts.observer.answered(head.operation, "ok", now.since(started));
+        scratch.now = Some(now);
 
-        if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
-            scratch.now = Some(now);
-            return;
+        let logged = execution.logged();
+        if logged.is_none() {
+            self.parts.observer.answered(request.operation, "ok", now.since(started));
+
+            if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
+                return;
+            }
         }
 
-        // The future below ends the execution.
-        std::mem::forget(running);
-        let message = Message { subject: reply.subject(), payload: scratch.take_response(0), ..Message::default() };
-        let server = Arc::clone(self);
+        let partition = execution.grant().partition;
+        let execution = execution.into_owned();
+        let operation = request.operation.to_owned();
+        let inbox = reply.inbox.to_owned();
+        let token = reply.token;
+        let payload = scratch.take_response(0);
 
         let send = async move {
-            let _running = RunningGuard { server: &server, partition };
+            let server = execution.server();
 
-            if let Err(error) = server.parts.bus.reply(message).await {
+            if let Some(logged) = logged {
+                logged.await;
+                server.parts.observer.answered(&operation, "ok", server.now().since(started));
+
+                if server.parts.bus.queue_bundled_response(&inbox, token, &payload) {
+                    return;
+                }
+            }
+
+            let subject = BundledReply { inbox: &inbox, token }.subject();
+            if let Err(error) = server.parts.bus.reply(Message { subject, payload, ..Message::default() }).await {
                 tracing::debug!(%partition, %error, "failed to send a response");
             }
         };
 
-        self.poll_or_queue(partition, send.boxed(), waiting_bytes);
+        self.poll_or_queue(partition, send.boxed(), request.waiting_bytes);
     }
 
     /// Offers the request to the service as a synchronous call. `None` if the service declines.
     #[inline]
-    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<FirstStep> {
+    fn execute_now(
+        &self,
+        grant: &Grant,
+        request: &Request,
+        span: &OwnerSpan,
+        response: &mut Vec<u8>,
+    ) -> Option<FirstStep> {
         // A test that disables this rule needs `premature_confirmation`, which `execute` calls.
         if !guard::holds(Guard::ConfirmAfterExecution) {
             return None;
@@ -222,12 +238,12 @@ impl Server {
                 // The replicas usually have the write that a read depends on.
                 ExecutedNow::Waiting(mut wait) => match (&mut wait).now_or_never() {
                     Some(result) => FirstStep::Finished(result),
-                    None => FirstStep::Waiting(wait),
+                    None => FirstStep::Waiting(span.attach(wait)),
                 },
             })
         };
 
-        catch_unwind(AssertUnwindSafe(execute)).unwrap_or(Some(FirstStep::Panicked))
+        catch_unwind(AssertUnwindSafe(|| span.enter(execute))).unwrap_or(Some(FirstStep::Panicked))
     }
 
     /// Responds to a request that `execute_now` has executed, once nothing is left to wait for.
@@ -239,25 +255,20 @@ impl Server {
         waiting_bytes: Option<usize>,
     ) {
         let server = Arc::clone(self);
-        let partition = pending.grant.partition;
+        let partition = pending.execution.grant().partition;
         let is_waiting = matches!(step, FirstStep::Waiting(_));
 
         let rest = async move {
-            let running = RunningGuard { server: &server, partition };
             let result = match step {
                 FirstStep::Finished(result) => Ok(result),
                 FirstStep::Panicked => Err(panic_error()),
                 FirstStep::Waiting(wait) => {
-                    let clock = &*server.parts.clock;
-                    let limit = server.parts.limits.execution;
-                    let wait = AssertUnwindSafe(wait).catch_unwind();
-
-                    finished_within(limit, until_swept(clock, pending.started + limit, wait).await)
+                    pending.execution.wait(wait, pending.started, server.parts.limits.execution).await
                 }
             };
 
             let outcome = result.map(|result| (result.map(|()| response), None));
-            server.conclude(pending, running, outcome, None, Span::NONE).await;
+            server.conclude(pending, outcome, None).await;
         };
 
         match is_waiting {
@@ -266,7 +277,12 @@ impl Server {
         }
     }
 
-    fn poll_or_queue(&self, partition: PartitionId, mut rest: BoxFuture<'static, ()>, waiting_bytes: Option<usize>) {
+    pub(super) fn poll_or_queue(
+        &self,
+        partition: PartitionId,
+        mut rest: BoxFuture<'static, ()>,
+        waiting_bytes: Option<usize>,
+    ) {
         if (&mut rest).now_or_never().is_none() {
             self.queue_waiting(partition, rest, waiting_bytes);
         }
@@ -281,39 +297,28 @@ impl Server {
 
     /// Executes a job that counts as running. If the service declines the synchronous call, polls the execution once
     /// inline, and spawns a task only if it has to wait.
-    pub(super) fn run(self: &Arc<Self>, grant: Grant, mut job: Job) {
+    pub(super) fn run(self: &Arc<Self>, execution: Execution, mut job: Job) {
         let waiting_bytes = job.waiting_bytes();
         let started = self.parts.clock.now();
         let mut response = Vec::new();
         // The service limits its own waits by this time, and the job may have been parked.
         job.request.remaining = job.request.remaining.min(job.deadline.since(started));
 
-        if job.trace.is_none()
-            && started < job.deadline
-            && let Some(step) = self.execute_now(&grant, &job.request, &mut response)
+        let span = OwnerSpan::begin(job.trace.as_deref(), &job.request.operation, execution.grant());
+        if started < job.deadline
+            && let Some(step) = self.execute_now(execution.grant(), &job.request, &span, &mut response)
         {
             let Job { request: Request { operation, .. }, answer: target, deadline, .. } = job;
-            let pending = PendingResponse { grant, operation, target, started, deadline };
+            let pending = PendingResponse { execution, span, operation, target, started, deadline };
             return self.respond_after_step(pending, step, response.into(), waiting_bytes);
         }
-        let mut execution = match &job.trace {
-            None => Arc::clone(self).execute(grant, job, started, Span::NONE).boxed(),
-            Some(trace) => {
-                let span = Span::child_of(Some(trace), SpanRole::Internal, || {
-                    format!("{:.64} at owner", job.request.operation)
-                });
 
-                span.set_number("nats_ring.partition", job.partition.get().into());
-                span.set_text("nats_ring.epoch", &grant.epoch());
-
-                let context = span.context().unwrap_or_else(|| trace.clone());
-                with_trace_context(Some(context), Arc::clone(self).execute(grant, job, started, span)).boxed()
-            }
-        };
-        if (&mut execution).now_or_never().is_none() {
+        let mut rest =
+            with_trace_context(span.context(), Arc::clone(self).execute(execution, job, started, span)).boxed();
+        if (&mut rest).now_or_never().is_none() {
             let memory = charge_waiting(waiting_bytes);
             self.spawn(async move {
-                execution.await;
+                rest.await;
                 drop(memory);
             });
         }
@@ -321,91 +326,75 @@ impl Server {
 
     // Rare paths are boxed: this future is created and moved for each request, and is as large as the largest future
     // it awaits.
-    async fn execute(self: Arc<Self>, grant: Grant, job: Job, started: Time, span: Span) {
-        let partition = job.partition;
+    async fn execute(self: Arc<Self>, execution: Execution, job: Job, started: Time, span: OwnerSpan) {
         let remaining = job.deadline.since(started);
-        let running = RunningGuard { server: &self, partition };
-
         if remaining.is_zero() {
-            drop(running);
+            drop(execution);
             return Box::pin(self.reject(job, Refusal::NotExecuted(DEADLINE_PASSED.into()))).await;
         }
 
-        if let Some(preparation) = self.parts.service.prepare(&grant, &job.request) {
-            drop(running);
+        if let Some(preparation) = self.parts.service.prepare(execution.grant(), &job.request) {
+            drop(execution);
             return self.await_preparation(preparation, job, remaining, span);
         }
 
         let Job { request, answer: target, deadline, .. } = job;
         let operation = request.operation.clone();
+        let test_only_confirmation = premature_confirmation(execution.grant());
 
-        // `None`, unless a test deliberately breaks the rule that a suspended owner asks its followers for confirmation
-        // only after the execution.
-        let test_only_confirmation = premature_confirmation(&grant);
         let limit = self.parts.limits.execution;
-        let work = AssertUnwindSafe(self.parts.service.perform(&grant, request)).catch_unwind();
+        let work = AssertUnwindSafe(self.parts.service.perform(execution.grant(), request)).catch_unwind();
         let outcome = finished_within(limit, lazy_timeout(limit, work).await);
-        let pending = PendingResponse { grant, operation, target, started, deadline };
 
-        self.conclude(pending, running, outcome, test_only_confirmation, span).await;
+        let pending = PendingResponse { execution, span, operation, target, started, deadline };
+        self.conclude(pending, outcome, test_only_confirmation).await;
     }
 
-    /// Waits for the write-ahead log, checks the gate again, waits for the response's dependency, and responds.
+    /// Confirms the execution, waits for the response's dependency, and responds.
     async fn conclude(
         &self,
         pending: PendingResponse,
-        running: RunningGuard<'_>,
         mut outcome: ServiceOutcome,
         test_only_confirmation: Option<Confirmation>,
-        span: Span,
     ) {
-        let PendingResponse { grant, operation, target, started, deadline } = pending;
-        let partition = grant.partition;
-
-        if let Some(logged) = log_wait(&grant) {
-            logged.await;
-        }
+        let PendingResponse { execution, span, operation, target, started, deadline } = pending;
+        let partition = execution.grant().partition;
+        let epoch = execution.grant().epoch();
 
         if outcome.is_ok()
-            && !is_still_owner(&grant)
-            && let Err(reason) =
-                Box::pin(await_confirmation(&self.parts, &grant, test_only_confirmation, deadline)).await
+            && let Err(reason) = execution.confirm(test_only_confirmation, deadline).await
         {
             outcome = Err(unconfirmed_error(&self.parts, &operation, reason));
         }
 
-        let (running, result) = match outcome {
-            Err(rejection) => (Some(running), Err(rejection)),
-            Ok((result, None)) => (Some(running), result.map_err(Refusal::Service)),
+        // Without a dependency, the request counts as running until its response is sent.
+        let result = match outcome {
+            Err(rejection) => Err(rejection),
+            Ok((result, None)) => result.map_err(Refusal::Service),
             Ok((result, Some(dependency))) => {
-                drop(running);
+                drop(execution);
+
                 let remaining = deadline.since(self.parts.clock.now());
-                (None, Box::pin(respond_after(dependency, result.map_err(Refusal::Service), remaining)).await)
+                Box::pin(respond_after(dependency, result.map_err(Refusal::Service), remaining)).await
             }
         };
 
         let elapsed = self.parts.clock.now().since(started);
-
         if let Err(rejection) = &result {
             self.observe_error(&target, &operation, partition, rejection, elapsed);
-            let code = rejection.code();
-            span.set_text("nats_ring.outcome", &code);
-
-            if http_status_of(code) >= 500 {
-                span.fail(code);
-            }
+            span.record_error(rejection.code());
         } else {
             self.parts.observer.answered(&operation, "ok", elapsed);
         }
 
         let is_read = || self.parts.service.only_reads(&operation);
-        target.send(&*self.parts.bus, &self.parts.me, partition, grant.epoch(), result, is_read).await;
-        drop(running);
+        target.send(&*self.parts.bus, &self.parts.me, partition, epoch, result, is_read).await;
     }
 
     /// Continues apart from the execution, so that the request's memory counts as parked and not as executing.
     #[cold]
-    fn await_preparation(self: &Arc<Self>, preparation: Preparation, job: Job, remaining: Duration, span: Span) {
+    fn await_preparation(self: &Arc<Self>, preparation: Preparation, job: Job, remaining: Duration, span: OwnerSpan) {
+        let trace = span.context();
         let server = Arc::clone(self);
         let wait = async move {
             let _span = span;
@@ -416,7 +405,7 @@ impl Server {
             }
         };
 
-        let mut wait = with_trace_context(trace_context(), wait).boxed();
+        let mut wait = with_trace_context(trace, wait).boxed();
         if (&mut wait).now_or_never().is_none() {
             self.spawn(wait);
         }
@@ -440,39 +429,6 @@ impl Server {
 
         self.reject(job, rejection).await;
     }
-
-    pub(super) fn execution_ended(&self, partition: PartitionId) {
-        self.running.fetch_sub(1, Ordering::Relaxed);
-        let Some(mut slot) = self.slot(partition) else { return };
-
-        slot.running -= 1;
-
-        if let PartitionMode::Parked(epoch) = slot.mode
-            && slot.running == 0
-        {
-            self.notify(Notice::Idle(partition, epoch));
-        }
-    }
-}
-
-/// The wait for the write-ahead log, if a response needs one. The log bounds this wait itself.
-fn log_wait(grant: &Grant) -> Option<BoxFuture<'static, ()>> {
-    grant.log()?.logged()
-}
-
-/// The check of the gate after an execution. If it fails, this node may no longer be the owner.
-fn is_still_owner(grant: &Grant) -> bool {
-    grant.is_current() || !guard::holds(Guard::GateAfter)
-}
-
-/// Converts a panic of the service, or its timeout (`None`), to an unknown outcome.
-fn finished_within<T>(limit: Duration, outcome: Option<std::thread::Result<T>>) -> Result<T, Refusal> {
-    let timed_out = || Refusal::Unknown(format!("the service did not respond within {limit:?}"));
-    outcome.ok_or_else(timed_out)?.map_err(|_| panic_error())
-}
-
-fn panic_error() -> Refusal {
-    Refusal::Unknown("the service panicked while executing the request".into())
 }
 
 /// Returns `result` once `dependency` completes. On timeout, the outcome is reported as unknown.
@@ -489,18 +445,6 @@ async fn respond_after(
              finish before the deadline"
                 .to_owned(),
         )),
-    }
-}
-
-/// Decrements the running counts even if the execution's task is dropped.
-struct RunningGuard<'a> {
-    server: &'a Server,
-    partition: PartitionId,
-}
-
-impl Drop for RunningGuard<'_> {
-    fn drop(&mut self) {
-        self.server.execution_ended(self.partition);
     }
 }
 

@@ -2,10 +2,11 @@
 //! forwards the rest.
 //!
 //! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
-//! rejects it. The *gate*, which is open while the node's lease is valid, is checked before a request executes and
-//! again before its response is sent. Start at `Server::dispatch`. An admitted request continues in `execute`, and in
-//! `confirm` if the node is suspended. A call that arrived in a bundle starts at `Server::try_call`, and becomes a
-//! job only if it cannot be executed at once. A caller in this process can take the shorter way in `local`.
+//! rejects it. `execution` has the ownership rules that all of them obey.
+//!
+//! Start at `Server::dispatch`, which takes a request as a `Job`. An admitted request continues in `execute`. A call
+//! that arrived in a bundle starts at `Server::try_call`, and a typed command of this process at
+//! `Execution::admit_local`. They become jobs only if they cannot be executed at once.
 //!
 //! An application needs only [`RequestObserver`], to collect its own metrics, and [`ServerLimits`].
 
@@ -13,11 +14,12 @@ mod batch;
 mod confirm;
 mod delay;
 mod execute;
+mod execution;
 mod held;
 mod job;
-mod local;
 mod notice;
 mod observer;
+mod owner_span;
 mod parts;
 mod response;
 mod waiting;
@@ -44,11 +46,13 @@ use crate::types::guard::{self, Guard};
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, NodeName, PartitionId, Time};
 
 pub(crate) use execute::CallScratch;
+pub(crate) use execution::{BorrowedExecution, Conclusion};
+use execution::{Denial, Execution, RoutedRequest};
 use held::{HoldOutcome, Obstacle};
 pub use job::Job;
-pub(crate) use local::LocalExecution;
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
+pub(crate) use owner_span::OwnerSpan;
 pub use parts::{ServerLimits, ServerParts};
 pub(crate) use response::{LARGE_RESPONSE_BYTES, relayed_response, respond_plain};
 pub use response::{Refusal, ResponseTarget, error_body, plain_message};
@@ -60,8 +64,6 @@ pub(crate) use work_queue::{QueueConsumer, WorkQueue};
 const MIN_THREADS_FOR_LANES: usize = 3;
 /// With more lanes, each would get too few of a bundle's calls to justify waking it.
 const LANES_MAX: usize = 8;
-/// How long a suspended owner executes writes after its followers have responded, before it asks them again.
-const FOLLOWERS_REACHED_TTL: Duration = Duration::from_millis(250);
 
 /// How this node handles a partition's requests.
 #[derive(Debug, Default)]
@@ -93,20 +95,11 @@ struct RequestSlot {
 
 /// How a request is handled.
 enum DispatchDecision {
-    Run(Grant, Job),
+    Run(Execution, Job),
     Forward(Job, Arc<PreparedRoute>, CallTiming),
     Hold(Job, Obstacle),
     Reject(Job, Refusal),
     Parked,
-}
-
-/// Why a request for a partition that is served here may not run.
-enum RunDenial {
-    Suspended,
-    /// A write on a suspended owner that may be isolated.
-    FollowersUnreached(Grant),
-    NoMemory,
-    TooManyRunning,
 }
 
 /// The server of one incarnation.
@@ -174,16 +167,25 @@ impl Server {
             return;
         }
 
-        self.parts.observer.answered(operation, rejection.code(), elapsed);
-        self.parts.observer.refused(operation, partition, rejection);
+        self.observe_rejection(operation, partition, rejection, elapsed);
 
         if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
             micro.record_error(operation, rejection.message());
         }
     }
 
+    pub(crate) fn observe_rejection(
+        &self,
+        operation: &str,
+        partition: PartitionId,
+        rejection: &Refusal,
+        elapsed: Duration,
+    ) {
+        self.parts.observer.answered(operation, rejection.code(), elapsed);
+        self.parts.observer.refused(operation, partition, rejection);
+    }
+
     /// The observer of this node's requests.
-    #[cfg(feature = "http")]
     pub(crate) fn observer(&self) -> &dyn RequestObserver {
         &*self.parts.observer
     }
@@ -225,7 +227,7 @@ impl Server {
 
     fn act(self: &Arc<Self>, decision: DispatchDecision) -> Option<BoxFuture<'_, ()>> {
         match decision {
-            DispatchDecision::Run(grant, job) => self.run(grant, job),
+            DispatchDecision::Run(execution, job) => self.run(execution, job),
             DispatchDecision::Forward(job, route, timing) => {
                 return Some(Box::pin(async move { self.forward(job, &route.route, timing).await }));
             }
@@ -274,55 +276,23 @@ impl Server {
         }
     }
 
-    /// Counts a request as running and returns its grant. `None` if the partition is not served here at `epoch`, the
-    /// epoch known to the sender.
-    #[inline]
-    fn start_running(
-        &self,
-        slot: &mut RequestSlot,
-        epoch: Epoch,
-        operation: &str,
-        waiting_bytes: Option<usize>,
-    ) -> Option<Result<Grant, RunDenial>> {
-        let PartitionMode::Serving(grant) = &slot.mode else { return None };
+    fn decide_by_mode(self: &Arc<Self>, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
+        let request =
+            RoutedRequest { epoch: job.epoch, operation: &job.request.operation, waiting_bytes: job.waiting_bytes() };
+        let denial = match Execution::admit(self, slot, Some(request)) {
+            Ok(execution) => return DispatchDecision::Run(execution.into_owned(), job),
+            Err(denial) => denial,
+        };
 
-        if epoch > grant.epoch() && guard::holds(Guard::EpochOfRequest) {
-            return None;
-        }
-
-        if guard::holds(Guard::GateBefore) && !grant.is_current() {
-            if !grant.may_be_confirmed() {
-                return Some(Err(RunDenial::Suspended));
-            }
-
-            let is_recent = |reached_at| self.now().since(reached_at) < FOLLOWERS_REACHED_TTL;
-            if !slot.followers_reached_at.is_some_and(is_recent) && !self.parts.service.only_reads(operation) {
-                return Some(Err(RunDenial::FollowersUnreached(grant.clone())));
-            }
-        }
-
-        if waiting_bytes.is_some_and(|bytes| !job::is_admissible(&*self.parts.service, operation, bytes)) {
-            return Some(Err(RunDenial::NoMemory));
-        }
-
-        if self.running.fetch_add(1, Ordering::Relaxed) >= self.parts.limits.running {
-            self.running.fetch_sub(1, Ordering::Relaxed);
-            return Some(Err(RunDenial::TooManyRunning));
-        }
-
-        slot.running += 1;
-        Some(Ok(grant.clone()))
-    }
-
-    fn decide_denied(&self, job: Job, denial: RunDenial) -> DispatchDecision {
         let rejection = match denial {
-            RunDenial::FollowersUnreached(grant) => return DispatchDecision::Hold(job, Obstacle::Followers(grant)),
-            RunDenial::Suspended => Refusal::NotExecuted("the owner's lease is suspended".into()),
-            RunDenial::NoMemory => {
+            Denial::NotServed => return self.decide_unserved(slot, job),
+            Denial::FollowersUnreached(grant) => return DispatchDecision::Hold(job, Obstacle::Followers(grant)),
+            Denial::Suspended => Refusal::NotExecuted("the owner's lease is suspended".into()),
+            Denial::NoMemory => {
                 AdmissionBudget::process().record_rejection(BudgetShare::Calls);
                 Refusal::no_memory()
             }
-            RunDenial::TooManyRunning => {
+            Denial::TooManyRunning => {
                 let limit = self.parts.limits.running;
                 Refusal::Overloaded(format!("the node is already executing its limit of {limit} requests"))
             }
@@ -331,14 +301,8 @@ impl Server {
         DispatchDecision::Reject(job, rejection)
     }
 
-    fn decide_by_mode(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
+    fn decide_unserved(&self, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
         let partition = job.partition;
-
-        match self.start_running(slot, job.epoch, &job.request.operation, job.waiting_bytes()) {
-            Some(Ok(grant)) => return DispatchDecision::Run(grant, job),
-            Some(Err(denial)) => return self.decide_denied(job, denial),
-            None => {}
-        }
 
         match &slot.mode {
             // A serving node also parks a request whose sender knows a later epoch, because its own view is then stale.
@@ -554,7 +518,7 @@ impl Server {
     }
 
     /// Takes the oldest request that waits to be dispatched again. If there is none, lets new writes pass.
-    fn decide_next_resuming(&self, partition: PartitionId) -> Option<DispatchDecision> {
+    fn decide_next_resuming(self: &Arc<Self>, partition: PartitionId) -> Option<DispatchDecision> {
         let mut slot = self.slot(partition)?;
         let Some((job, memory)) = slot.resuming.as_mut()?.pop_front() else {
             slot.resuming = None;

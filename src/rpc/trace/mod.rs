@@ -56,10 +56,15 @@ pub fn traced<F: Future>(trace: Option<String>, work: F) -> impl Future<Output =
 
 /// Like `traced`, but takes the whole context.
 pub(crate) fn with_trace_context<F: Future>(context: Option<String>, work: F) -> impl Future<Output = F::Output> {
-    match context.filter(|text| text.len() <= CONTEXT_MAX_BYTES && is_valid_traceparent(traceparent_of(text))) {
+    match context.filter(|text| is_valid_context(text)) {
         Some(trace) => Either::Left(TRACE.scope(trace, work)),
         None => Either::Right(work),
     }
+}
+
+/// Like `with_trace_context`, for a function.
+pub(crate) fn in_trace_context<T>(context: &str, work: impl FnOnce() -> T) -> T {
+    if is_valid_context(context) { TRACE.sync_scope(context.to_owned(), work) } else { work() }
 }
 
 /// Returns the `traceparent` of the current task: the one given to [`traced`] or, in a service's handler, that of the
@@ -80,7 +85,12 @@ pub(crate) fn trace_context() -> Option<String> {
 }
 
 /// Returns the current context if spans are being recorded and the trace is sampled.
+#[inline]
 pub(crate) fn sampled_context() -> Option<String> {
+    if !Span::is_recording() {
+        return None;
+    }
+
     // The last field of a `traceparent` holds its flags, of which bit 0 means "sampled".
     let is_sampled = |context: &String| {
         traceparent_of(context)
@@ -90,7 +100,7 @@ pub(crate) fn sampled_context() -> Option<String> {
             .is_some_and(|flags| flags & 1 == 1)
     };
 
-    Span::is_recording().then(trace_context).flatten().filter(is_sampled)
+    trace_context().filter(is_sampled)
 }
 
 fn traceparent_of(context: &str) -> &str {
@@ -117,9 +127,18 @@ pub fn parse_traceparent(text: &str) -> Option<String> {
     is_valid_traceparent(text).then(|| text.to_owned())
 }
 
+fn is_valid_context(text: &str) -> bool {
+    // Most contexts have one line.
+    is_valid_traceparent(text) || text.len() <= CONTEXT_MAX_BYTES && is_valid_traceparent(traceparent_of(text))
+}
+
 fn is_valid_traceparent(text: &str) -> bool {
-    (1..=TRACEPARENT_MAX_BYTES).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+    if !(1..=TRACEPARENT_MAX_BYTES).contains(&text.len()) {
+        return false;
+    }
+
+    // Without an early exit, the loop checks many bytes at once.
+    text.bytes().fold(true, |is_valid, byte| is_valid & (byte.is_ascii_hexdigit() | (byte == b'-')))
 }
 
 #[cfg(test)]

@@ -362,7 +362,9 @@ impl NearEntries {
         }
 
         let is_same_epoch = previous_epoch == Some(polled.epoch) || !holds(Guard::NearEpoch);
-        match polled.keys.filter(|_| is_same_epoch) {
+        let changed_keys = if is_same_epoch { polled.keys } else { None };
+
+        match changed_keys {
             Some(keys) if keys.is_empty() => {}
             Some(keys) => {
                 progress.invalidations += 1;

@@ -48,9 +48,12 @@ pub(in crate::cache) struct DedupKey {
 impl DedupKey {
     /// `body` is the request's content other than operation and key. It must exclude the consistency level, which may
     /// differ in a retry.
-    pub(in crate::cache) fn of(request: &Request, dedup_info: DedupInfo, body: &[u8]) -> Self {
-        let parts = [request.operation.as_bytes(), &request.key, body];
-        Self { dedup: dedup_info, fingerprint: fingerprint(parts, request.form == Form::Plain) }
+    pub(in crate::cache) fn of(request: &Request, dedup: DedupInfo, body: &[u8]) -> Self {
+        Self::new(dedup, request.form, &request.operation, &request.key, body)
+    }
+
+    pub(in crate::cache) fn new(dedup: DedupInfo, form: Form, operation: &str, key: &[u8], body: &[u8]) -> Self {
+        Self { dedup, fingerprint: fingerprint([operation.as_bytes(), key, body], form == Form::Plain) }
     }
 }
 

@@ -1,12 +1,14 @@
 //! Tests that a synchronous execution obeys the gate, the handoff and the time limit.
 
+use std::sync::atomic::Ordering;
+
 use async_trait::async_trait;
 use futures::StreamExt;
 use uuid::Uuid;
 
 use super::*;
 use crate::rpc::routes::RouteTable;
-use crate::rpc::server::{Notices, ServerLimits, ServerParts, Unobserved};
+use crate::rpc::server::{Notice, Notices, ServerLimits, ServerParts, Unobserved};
 use crate::rpc::transport::mem::MemSwitch;
 use crate::rpc::wire::envelope::{CallHead, DedupHead, ReplyHead, open, seal};
 use crate::rpc::wire::{Bus, Subscription};

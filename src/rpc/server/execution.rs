@@ -1,0 +1,277 @@
+//! The ownership rules that every request obeys, whether it comes from the network or from this process:
+//!
+//! 1. `admit` checks the *gate*, which is open while the node's lease is valid, and counts the request as running.
+//! 2. The caller executes the request. The service may return something to wait for, such as its replicas.
+//! 3. `wait` awaits that.
+//! 4. `confirm` checks the gate again. If it has closed, only the followers can vouch for the owner.
+//! 5. The response is released once the write-ahead log has the write.
+//!
+//! A handoff waits until no request of its partition is running.
+
+use std::borrow::Borrow;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::oneshot;
+
+use super::confirm::{Confirmation, await_confirmation};
+use super::job::is_admissible;
+use super::notice::Notice;
+use super::response::Refusal;
+use super::waiting::until_swept;
+use super::{PartitionMode, RequestSlot, Server};
+use crate::service::{Grant, Preparation, ServiceError};
+use crate::types::guard::{self, Guard};
+use crate::types::{Epoch, PartitionId, Time, lazy_timeout};
+
+/// How long a suspended owner executes writes after its followers have responded, before it asks them again.
+const FOLLOWERS_REACHED_TTL: Duration = Duration::from_millis(250);
+/// How long a local caller waits beyond its deadline for the server's own, more specific, error.
+const LOCAL_TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
+
+/// The facts by which a routed request is admitted.
+#[derive(Clone, Copy)]
+pub(super) struct RoutedRequest<'a> {
+    /// The epoch known to the sender.
+    pub(super) epoch: Epoch,
+    pub(super) operation: &'a str,
+    /// See `Job::waiting_bytes`.
+    pub(super) waiting_bytes: Option<usize>,
+}
+
+/// Why a request may not run.
+pub(super) enum Denial {
+    /// The partition is not served here, or the sender knows a later epoch.
+    NotServed,
+    Suspended,
+    /// A write on a suspended owner that may be isolated.
+    FollowersUnreached(Grant),
+    NoMemory,
+    TooManyRunning,
+}
+
+/// The right to execute on a partition. It counts as one running request until it is dropped, which must not happen
+/// under the lock of the partition's slot.
+pub(crate) struct Execution<S: Borrow<Arc<Server>> = Arc<Server>> {
+    running: Running<S>,
+    grant: Grant,
+}
+
+/// An execution that has not had to wait, and so needs no reference count.
+pub(crate) type BorrowedExecution<'a> = Execution<&'a Arc<Server>>;
+
+/// Steps 3 to 5 of a local execution. After an error, its results must not be shown.
+pub(crate) type Conclusion = BoxFuture<'static, Result<(), Refusal>>;
+
+impl<'a> Execution<&'a Arc<Server>> {
+    /// `routed` is `None` for the commands of a local caller, which the router takes over if they are denied.
+    #[inline]
+    pub(super) fn admit(
+        server: &'a Arc<Server>,
+        slot: &mut RequestSlot,
+        routed: Option<RoutedRequest<'_>>,
+    ) -> Result<Self, Denial> {
+        let PartitionMode::Serving(grant) = &slot.mode else { return Err(Denial::NotServed) };
+        if routed.is_some_and(|request| request.epoch > grant.epoch()) && guard::holds(Guard::EpochOfRequest) {
+            return Err(Denial::NotServed);
+        }
+
+        if guard::holds(Guard::GateBefore) && !grant.is_current() {
+            let request = routed.ok_or(Denial::Suspended)?;
+            check_suspended(server, slot, grant, request.operation)?;
+        }
+
+        if let Some(RoutedRequest { operation, waiting_bytes: Some(bytes), .. }) = routed
+            && !is_admissible(&*server.parts.service, operation, bytes)
+        {
+            return Err(Denial::NoMemory);
+        }
+
+        if server.running.fetch_add(1, Ordering::Relaxed) >= server.parts.limits.running {
+            server.running.fetch_sub(1, Ordering::Relaxed);
+            return Err(Denial::TooManyRunning);
+        }
+
+        slot.running += 1;
+        Ok(Self { running: Running { server, partition: grant.partition }, grant: grant.clone() })
+    }
+
+    /// Like `admit`, unless that would overtake a parked request.
+    #[inline]
+    pub(super) fn admit_in_order(
+        server: &'a Arc<Server>,
+        partition: PartitionId,
+        routed: Option<RoutedRequest<'_>>,
+    ) -> Option<Self> {
+        let mut slot = server.slot(partition)?;
+        if slot.resuming.is_some() {
+            return None;
+        }
+
+        Self::admit(server, &mut slot, routed).ok()
+    }
+
+    /// Admits the commands of a caller in this process. `None` if they must be routed.
+    #[inline]
+    pub(crate) fn admit_local(server: &'a Arc<Server>, partition: PartitionId) -> Option<Self> {
+        Self::admit_in_order(server, partition, None)
+    }
+
+    /// Ends a local execution. `now` must be read after its last command. Returns `None` if its results may be shown
+    /// at once.
+    #[inline]
+    pub(crate) fn conclude_local(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Option<Conclusion> {
+        if wait.is_none() && self.is_owner_at(now) {
+            return self.logged().map(|logged| logged.map(Ok).boxed());
+        }
+
+        Some(self.conclude_in_lane(wait, now, deadline))
+    }
+
+    /// The server drives the wait, because a caller that stopped polling it would delay a handoff.
+    fn conclude_in_lane(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Conclusion {
+        let Running { server, partition } = self.running;
+        let limit = server.parts.limits.execution.min(deadline.since(now));
+        let execution = self.into_owned();
+
+        let steps = async move {
+            let result = match wait {
+                Some(wait) => execution.wait(wait, now, limit).await?,
+                None => Ok(()),
+            };
+
+            execution.confirm(None, deadline).await.map_err(Refusal::Unknown)?;
+            result.map_err(Refusal::Service)
+        };
+
+        let (sender, receiver) = oneshot::channel();
+        server.poll_or_queue(partition, steps.map(|result| drop(sender.send(result))).boxed(), None);
+
+        let clock = Arc::clone(&server.parts.clock);
+        Box::pin(async move {
+            let timeout = (deadline + LOCAL_TIMEOUT_MARGIN).since(clock.now());
+
+            match lazy_timeout(timeout, receiver).await {
+                Some(Ok(result)) => result,
+                Some(Err(_)) => Err(Refusal::Unknown("execution was interrupted".to_owned())),
+                None => Err(Refusal::Unknown("the service did not respond in time".to_owned())),
+            }
+        })
+    }
+
+    pub(super) fn into_owned(self) -> Execution {
+        let running = Running { server: Arc::clone(self.running.server), partition: self.running.partition };
+
+        // The new guard ends the execution.
+        std::mem::forget(self.running);
+        Execution { running, grant: self.grant }
+    }
+}
+
+impl<S: Borrow<Arc<Server>>> Execution<S> {
+    pub(crate) fn grant(&self) -> &Grant {
+        &self.grant
+    }
+
+    pub(super) fn server(&self) -> &Server {
+        self.running.server.borrow()
+    }
+
+    /// Awaits the service until `limit` after `started`. Must run in a lane, whose sweep notices the limit.
+    pub(super) async fn wait(
+        &self,
+        wait: Preparation,
+        started: Time,
+        limit: Duration,
+    ) -> Result<Result<(), ServiceError>, Refusal> {
+        let wait = AssertUnwindSafe(wait).catch_unwind();
+        let outcome = until_swept(&*self.server().parts.clock, started + limit, wait).await;
+
+        finished_within(limit, outcome)
+    }
+
+    /// The check of the gate after the execution. If it fails, another node may have taken over.
+    #[inline]
+    pub(super) fn is_owner_at(&self, now: Time) -> bool {
+        self.grant.is_current_at(now) || !guard::holds(Guard::GateAfter)
+    }
+
+    /// The wait for the write-ahead log, if the response needs one. The log bounds this wait itself.
+    #[inline]
+    pub(super) fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.grant.log()?.logged()
+    }
+
+    /// Waits until this node is known to have been the owner after the execution, and then for the log.
+    ///
+    /// # Errors
+    /// Another node may have taken over. A read then counts as not executed, and a write has an unknown outcome.
+    pub(super) async fn confirm(
+        &self,
+        test_only_confirmation: Option<Confirmation>,
+        deadline: Time,
+    ) -> Result<(), String> {
+        let server = self.server();
+        if !self.is_owner_at(server.now()) {
+            Box::pin(await_confirmation(&server.parts, &self.grant, test_only_confirmation, deadline)).await?;
+        }
+
+        if let Some(logged) = self.logged() {
+            logged.await;
+        }
+
+        Ok(())
+    }
+}
+
+/// A suspended owner runs a request if its followers can confirm it afterwards. An unconfirmed write has an unknown
+/// outcome, so a write also needs a recent sign that they can be reached.
+#[cold]
+fn check_suspended(server: &Server, slot: &RequestSlot, grant: &Grant, operation: &str) -> Result<(), Denial> {
+    if !grant.may_be_confirmed() {
+        return Err(Denial::Suspended);
+    }
+
+    let is_recent = |reached_at| server.now().since(reached_at) < FOLLOWERS_REACHED_TTL;
+    if !slot.followers_reached_at.is_some_and(is_recent) && !server.parts.service.only_reads(operation) {
+        return Err(Denial::FollowersUnreached(grant.clone()));
+    }
+
+    Ok(())
+}
+
+/// Converts a panic of the service, or its timeout (`None`), to an unknown outcome.
+pub(super) fn finished_within<T>(limit: Duration, outcome: Option<std::thread::Result<T>>) -> Result<T, Refusal> {
+    let timed_out = || Refusal::Unknown(format!("the service did not respond within {limit:?}"));
+    outcome.ok_or_else(timed_out)?.map_err(|_| panic_error())
+}
+
+pub(super) fn panic_error() -> Refusal {
+    Refusal::Unknown("the service panicked while executing the request".into())
+}
+
+/// Decrements the running counts even if the execution's task is dropped.
+struct Running<S: Borrow<Arc<Server>>> {
+    server: S,
+    partition: PartitionId,
+}
+
+impl<S: Borrow<Arc<Server>>> Drop for Running<S> {
+    fn drop(&mut self) {
+        let server: &Arc<Server> = self.server.borrow();
+        server.running.fetch_sub(1, Ordering::Relaxed);
+
+        let Some(mut slot) = server.slot(self.partition) else { return };
+        slot.running -= 1;
+
+        if let PartitionMode::Parked(epoch) = slot.mode
+            && slot.running == 0
+        {
+            server.notify(Notice::Idle(self.partition, epoch));
+        }
+    }
+}

@@ -5,12 +5,9 @@
 //! - `bare respond NATS NUMBER` responds on one subject.
 //! - `bare ask NATS IN_FLIGHT SECONDS` sends requests to three responders in turn, and prints results like
 //!   `nats-ring bench --json`.
-//! - `bare node NATS NODES NUMBER PORT` is a node of the stand-in for a ring that `ceiling` describes.
-//! - `bare load NATS NODES get|eventual|quorum IN_FLIGHT SECONDS` is the stand-in's client, and prints like `ask`.
 //! - `bare workers …` runs the programs that `workers` describes.
 #![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
-mod ceiling;
 mod workers;
 
 use std::net::SocketAddr;
@@ -23,8 +20,6 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use tokio::runtime::{Builder, Runtime};
-
-use crate::ceiling::wire::Operation;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -42,16 +37,6 @@ fn main() -> Done {
         ["ask", nats, in_flight, seconds] => {
             let asking = ask(nats, in_flight.parse()?, Duration::from_secs(seconds.parse()?));
             Builder::new_current_thread().enable_all().build()?.block_on(asking)
-        }
-        ["node", nats, nodes, number, port] => {
-            Runtime::new()?.block_on(ceiling::node::serve(nats, number.parse()?, nodes.parse()?, port.parse()?))
-        }
-        ["load", nats, nodes, operation, in_flight, seconds] => {
-            let operation = Operation::named(operation).ok_or("unknown operation")?;
-            let during = Duration::from_secs(seconds.parse()?);
-            let load = ceiling::load::run(nats, nodes.parse()?, operation, in_flight.parse()?, during);
-
-            Builder::new_current_thread().enable_all().build()?.block_on(load)
         }
         ["workers", ref rest @ ..] => workers::run(rest),
         _ => Err("run by make table".into()),

@@ -1,6 +1,7 @@
 """Starts what is measured, on loopback, and runs the load generators against it."""
 
 import contextlib
+import functools
 import http.client
 import json
 import os
@@ -11,8 +12,9 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
+from itertools import cycle
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
@@ -22,6 +24,7 @@ BARE = str(BUILT / "bare")
 SECONDS = int(os.environ.get("SECONDS_EACH") or 1)
 VALUE = "v" * 98
 LIBRARY_KEYS = 2000
+MISSED = ", **missed**"
 
 os.environ["PATH"] = os.pathsep.join(map(str, [ROOT / "nats/.bin", BUILT.parent / "tools/bin", os.environ["PATH"]]))
 
@@ -76,9 +79,18 @@ class Ground(contextlib.ExitStack):
 
     def __enter__(self) -> "Ground":
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        port, _ = self.listening("nats-server", "-js", "-sd", self.folder, "-a", "127.0.0.1", "-p")
-        self.nats = f"nats://127.0.0.1:{port}"
+        self.nats = ",".join(f"nats://127.0.0.1:{port}" for port in self.start_nats())
         return self
+
+    def start_nats(self) -> list[int]:
+        port, _ = self.listening("nats-server", "-js", "-sd", self.folder, "-a", "127.0.0.1", "-p")
+        return [port]
+
+    def bucket(self, replicas: int) -> str:
+        """Creates a NATS KV bucket in memory, and returns its name."""
+        add = ["nats", "--no-context", "-s", self.nats, "kv", "add", "peer", "--storage", "memory", "--replicas", replicas]
+        wait_for("JetStream creates a bucket", lambda: output(*add))
+        return "peer"
 
     def start(self, *command: object) -> int:
         quiet = subprocess.DEVNULL
@@ -122,14 +134,38 @@ class Ground(contextlib.ExitStack):
         return ports[0]
 
 
+class ClusteredGround(Ground):
+    """A ground with a cluster of three NATS servers."""
+
+    def start_nats(self) -> list[int]:
+        routes = [f"nats://127.0.0.1:{free_port()}" for _ in range(3)]
+        ports = []
+        for number, route in enumerate(routes):
+            name = f"server-{number}"
+            cluster = ["-n", name, "--cluster_name", "bench", "--cluster", route, "--routes", ",".join(routes)]
+            port, _ = self.listening("nats-server", "-js", "-sd", self.folder / name, *cluster, "-a", "127.0.0.1", "-p")
+            ports.append(port)
+
+        return ports
+
+
 class Ring:
     """Nodes that are at rest, with all their copies."""
 
-    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = ()) -> None:
+    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = (), with_log: bool = False) -> None:
         self.ports = [free_port() for _ in range(nodes)]
-        self.flags = ["--nats", ground.nats, "--platform", f"ring{self.ports[0]}"]
-        node = [*under, PROGRAM, *self.flags, *flags, "--watched", "false"]
-        self.pids = [ground.start(*node, "--node", f"node-{n}", "--http", f":{port}") for n, port in enumerate(self.ports)]
+        self.name = f"ring{self.ports[0]}"
+        self.flags = ["--nats", ground.nats, "--platform", self.name]
+        # Returns further headers for each HTTP request.
+        self.headers: Callable[[], dict[str, str]] = dict
+
+        self.pids = []
+        for number, (port, server) in enumerate(zip(self.ports, cycle(ground.nats.split(",")))):
+            own = ["--nats", server, "--platform", self.name, "--node", f"node-{number}", "--http", f":{port}"]
+            if with_log:
+                own += ["--data-dir", f"{ground.folder}/data-{port}", "--snapshot-interval", "1m"]
+            self.pids.append(ground.start(*under, PROGRAM, *own, *flags, "--watched", "false"))
+
         wait_for("the ring is at rest", self.is_at_rest)
         self.connection = http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=30)
 
@@ -145,7 +181,8 @@ class Ring:
         return measured["writes" if writes else "reads"]
 
     def ask(self, method: str, path: str, body: bytes | None = None) -> bytes:
-        self.connection.request(method, path, body, {"Content-Type": "application/json"} if body else {})
+        content_type = {"Content-Type": "application/json"} if body else {}
+        self.connection.request(method, path, body, content_type | self.headers())
         answer = self.connection.getresponse()
         text = answer.read()
         if answer.status >= 300 or b'"error"' in text:
@@ -170,32 +207,49 @@ class Ring:
         wait_for(f"each node holds {entries} entries", lambda: all(held(port) == entries for port in self.ports))
 
 
+class Pass(NamedTuple):
+    """What callgrind counted in all threads during one run of a load."""
+
+    instructions: float
+    seconds: float
+    profile: Path
+
+
 class CountedNode(Ring):
     """A ring of one node under callgrind, with a load whose instruction count does not depend on timing."""
 
     CONNECTIONS = 64
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: Ground, *flags: object) -> None:
         self.counts, self.dumps, self.pipes = ground.folder / "counts", 0, f"--vgdb-prefix={ground.folder}/vgdb"
         callgrind = ["valgrind", "--tool=callgrind", "--fair-sched=yes", self.pipes, f"--callgrind-out-file={self.counts}"]
         # The thread count would otherwise follow the machine. The long lease survives a busy machine.
-        super().__init__(ground, 1, "--lease", "30s", under=["env", "TOKIO_WORKER_THREADS=2", *callgrind])
+        super().__init__(ground, 1, "--lease", "30s", *flags, under=["env", "TOKIO_WORKER_THREADS=2", *callgrind])
         connect = (http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=30) for _ in range(self.CONNECTIONS))
         self.connections = [ground.enter_context(contextlib.closing(connection)) for connection in connect]
 
-    def dump(self) -> tuple[float, float]:
-        """The instructions since the previous dump, and the time of this one."""
+    def dump(self) -> Path:
+        """Writes the profile of the time since the previous dump."""
         # Without --max-invoke-ms=0, vgdb would use ptrace, which containers may forbid.
         output("vgdb", self.pipes, "--max-invoke-ms=0", f"--pid={self.pids[0]}", "dump")
         self.dumps += 1
-        return number_in(r"(?m)^totals: (\d+)", Path(f"{self.counts}.{self.dumps}").read_text()), time.monotonic()
+        return Path(f"{self.counts}.{self.dumps}")
 
-    def count(self, load: Callable[[], object]) -> tuple[float, float]:
-        """The instructions of all threads during `load`, and the seconds in which they were counted."""
-        _, began = self.dump()
-        load()
-        instructions, ended = self.dump()
-        return instructions, ended - began
+    def count(self, load: Callable[[], object], times: int) -> list[Pass]:
+        """Runs `load` repeatedly. There are no gaps, so work that a pass defers is counted in the next one."""
+        self.dump()
+        began = time.monotonic()
+
+        passes = []
+        for _ in range(times):
+            load()
+            profile = self.dump()
+            ended = time.monotonic()
+
+            passes.append(Pass(number_in(r"(?m)^totals: (\d+)", profile.read_text()), ended - began, profile))
+            began = ended
+
+        return passes
 
     @contextlib.contextmanager
     def stopped(self) -> Iterator[None]:
@@ -218,6 +272,8 @@ class CountedNode(Ring):
             with self.stopped():
                 for connection, key in wave:
                     connection.putrequest(method, f"/v1/keys/{key}", skip_accept_encoding=True)
+                    for name, value in self.headers().items():
+                        connection.putheader(name, value)
                     if body:
                         connection.putheader("Content-Type", "application/json")
                         connection.putheader("Content-Length", str(len(body)))
@@ -229,15 +285,16 @@ class CountedNode(Ring):
                     raise OSError(f"{method} {key}: {response.status} {text[:300]!r}")
 
 
-class StandIn:
-    """The processes and messages of a ring, with an empty handler. See ceiling/mod.rs."""
+def plain_load(ground: Ground, *flags: object) -> dict[str, float]:
+    """One run of plain/main.go, which is built on first use."""
+    return json.loads(output(plain_load_program(), "-nats", ground.nats, "-duration", f"{SECONDS}s", *flags))
 
-    def __init__(self, ground: Ground, nodes: int) -> None:
-        self.arguments = [ground.nats, nodes]
-        self.ports = [ground.listening(BARE, "node", *self.arguments, number)[0] for number in range(nodes)]
 
-    def bench(self, in_flight: int, operation: str) -> dict[str, float]:
-        return json.loads(output(BARE, "load", *self.arguments, operation, in_flight, SECONDS))
+@functools.cache
+def plain_load_program() -> Path:
+    program = BUILT.parent.resolve() / "tools/bin/plain-load"
+    output("go", "-C", HERE / "plain", "build", "-buildvcs=false", "-o", program)
+    return program
 
 
 def wrk(port: int, method: str) -> dict[str, float]:

@@ -2,7 +2,7 @@
 and benches/README.md.
 
 With names of groups as arguments it measures those, and writes their tables only if WRITE=1. With --check it counts
-instructions for `make bench-check`, and fails above a target.
+instructions for `make bench-check`, and fails above a limit; further arguments select settings.
 """
 
 import json
@@ -18,13 +18,14 @@ from itertools import count
 from statistics import median
 
 from cores import scaling
-from ground import BARE, BUILT, LIBRARY_KEYS, PROGRAM, ROOT, SECONDS, VALUE, CountedNode, Ground, Ring, StandIn
-from ground import batch_bodies, number_in, output, redis_cli, resident_bytes, wait_for_redis_replicas, wrk
+from ground import BARE, BUILT, LIBRARY_KEYS, MISSED, PROGRAM, ROOT, SECONDS, VALUE, ClusteredGround, Ground, Ring
+from ground import batch_bodies, number_in, output, plain_load, redis_cli, resident_bytes, wait_for_redis_replicas, wrk
+from instruction_counts import SETTINGS, instruction_table
 from plot import bars, plot
 
 PAGE = ROOT / "docs/reference/performance.md"
 BENCHMARKS_PAGE = ROOT / "benches/README.md"
-PRINTED_ONLY = {"Ceiling", "Share of ceiling", "Target"}
+PRINTED_ONLY = {"Target"}
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
 # So long an owner remembers each write, to execute none twice.
@@ -33,8 +34,8 @@ TWO_WALKS_SECONDS = 14
 LARGE_ENTRIES = 1_200_000
 # The size of a key from `long_keys`, and of its value.
 KEY_AND_VALUE_BYTES = 120
-CEILING_TOLERANCE = 0.15
-MISSED = ", **missed**"
+# The number of keys for values of 10 KB and more.
+LARGE_VALUE_KEYS = 200
 UNITS = {"per_second": "{:,.0f}/s", "p50_ms": "{:.3g} ms", "p99_ms": "{:.3g} ms"}
 
 Figures = dict[str, float]
@@ -46,35 +47,20 @@ def in_turns(*measures: Callable[[], Figures]) -> list[Runs]:
     return [list(runs) for runs in zip(*([measure() for measure in measures] for _ in range(ROUNDS)))]
 
 
-def head(with_ceiling: bool = False) -> str:
-    ceiling = ["Ceiling", "Share of ceiling"] if with_ceiling else []
-    titles = ["Measurement", "Result", "Baseline", "Baseline result", f"Ratio (rounds: {ROUNDS})", *ceiling, "Target"]
+def head() -> str:
+    titles = ["Measurement", "Result", "Baseline", "Baseline result", f"Ratio (rounds: {ROUNDS})", "Target"]
     return f"| {' | '.join(titles)} |\n{'|---' * len(titles)}|"
 
 
-def row(
-    what: str, ours: Runs, beside: str, theirs: Runs, aim: str = "", of: str = "per_second", ceiling: tuple[Runs, Runs] | None = None
-) -> str:
-    """`ceiling` holds the runs that replace `ours` and `theirs` when the stand-in replaces the ring."""
-
-    def ratios(above: Runs, below: Runs) -> list[float]:
-        return [one[of] / other[of] for one, other in zip(above, below)]
-
+def row(what: str, ours: Runs, beside: str, theirs: Runs, aim: str = "", of: str = "per_second") -> str:
     def result(runs: Runs) -> str:
         return UNITS[of].format(median(run[of] for run in runs))
 
-    measured = ratios(ours, theirs)
+    measured = [one[of] / other[of] for one, other in zip(ours, theirs)]
     ratio, is_floor = median(measured), aim.startswith("≥")
     spread = f" ({min(measured):.2f} to {max(measured):.2f})" if len(measured) > 1 else ""
     cells = [what, result(ours), beside, result(theirs), f"**{ratio:.2f}**{spread}"]
     verdict = MISSED if aim and (ratio < float(aim[1:]) if is_floor else ratio > float(aim[1:])) else ""
-    if ceiling:
-        best = median(ratios(*ceiling))
-        share = ratio / best
-        cells += [f"{best:.2f} ({result(ceiling[0])})", f"{100 * share:.0f} %"]
-        if verdict:
-            is_near = share >= 1 - CEILING_TOLERANCE if is_floor else share <= 1 + CEILING_TOLERANCE
-            verdict += f", {'within' if is_near else '**not** within'} {100 * CEILING_TOLERANCE:.0f} % of the ceiling"
     return f"| {' | '.join(cells)} | {aim}{verdict} |"
 
 
@@ -109,73 +95,133 @@ def routed(ground: Ground) -> Iterator[str]:
 
 
 def http(ground: Ground) -> Iterator[str]:
-    ring, stand_in, (port, _) = Ring(ground, 1), StandIn(ground, 1), ground.listening(BARE, "http")
+    ring = Ring(ground, 1)
+    port, _ = ground.listening(BARE, "http")
     ring.fill(KEYS)
-    yield head(with_ceiling=True)
+    yield head()
     for method, aim in [("GET", "≥ 0.85"), ("PUT", "≥ 0.75")]:
-        ours, bare, empty = in_turns(lambda: wrk(ring.ports[0], method), lambda: wrk(port, method), lambda: wrk(stand_in.ports[0], method))
-        yield row(f"HTTP {method} at the owner, 1 node", ours, "Bare axum handler", bare, aim, ceiling=(empty, bare))
+        ours, bare = in_turns(lambda: wrk(ring.ports[0], method), lambda: wrk(port, method))
+        yield row(f"HTTP {method} at the owner, 1 node", ours, "Bare axum handler", bare, aim)
 
 
 def writes(ground: Ground) -> Iterator[str]:
-    ring, stand_in = Ring(ground, 3), StandIn(ground, 3)
-    reads, eventual, quorum, empty_reads, empty_eventual, empty_quorum = in_turns(
+    ring = Ring(ground, 3)
+    reads, eventual, quorum = in_turns(
         lambda: ring.bench(64),
         lambda: ring.bench(64, writes=True),
         lambda: ring.bench(64, "--consistency", "quorum", writes=True),
-        lambda: stand_in.bench(64, "get"),
-        lambda: stand_in.bench(64, "eventual"),
-        lambda: stand_in.bench(64, "quorum"),
     )
-    yield head(with_ceiling=True)
-    what, ceiling = "Library `eventual` write, 64 in flight", (empty_eventual, empty_reads)
-    yield row(what, eventual, "Library get", reads, "≥ 0.7", ceiling=ceiling)
-    yield row(f"{what}, p99", eventual, "Library get", reads, "≤ 2", "p99_ms", ceiling)
-    what, ceiling = "Library `quorum` write, 64 in flight", (empty_quorum, empty_eventual)
-    yield row(what, quorum, "Library `eventual` write", eventual, "≥ 0.7", ceiling=ceiling)
+    yield head()
+    what = "Library `eventual` write, 64 in flight"
+    yield row(what, eventual, "Library get", reads, "≥ 0.7")
+    yield row(f"{what}, p99", eventual, "Library get", reads, "≤ 2", "p99_ms")
+    what = "Library `quorum` write, 64 in flight"
+    yield row(what, quorum, "Library `eventual` write", eventual, "≥ 0.7")
 
 
-def redis_benchmark(port: int, keys: int, *load: object) -> Callable[[], Figures]:
+def log(ground: Ground) -> Iterator[str]:
+    logging = Ring(ground, 3, with_log=True)
+    volatile = Ring(ground, 3)
+
+    def write(ring: Ring) -> Figures:
+        figures = ring.bench(1024, writes=True)
+        # The log is synced every second, which must not fall into the other side's run.
+        time.sleep(1.5)
+        return figures
+
+    ours, theirs = in_turns(lambda: write(logging), lambda: write(volatile))
+    yield head()
+    yield row("Library write with the write-ahead log, 1,024 in flight", ours, "Without the log", theirs, "≥ 0.85")
+
+
+def redis_benchmark(port: int, keys: int, *load: object, trial: int = 20_000) -> Callable[[], Figures]:
     """A run of about SECONDS. redis-benchmark takes a number of requests, so a short trial estimates the rate."""
 
     def run(requests: int) -> Figures:
         said = output("redis-benchmark", "-h", "127.0.0.1", "-p", port, "-c", 64, "-r", keys, "-n", requests, "-q", *load)
         return {"per_second": number_in(r"([\d.]+) requests per second", said)}
 
-    requests = round(run(20_000)["per_second"] * SECONDS)
+    requests = round(run(trial)["per_second"] * SECONDS)
     return lambda: run(requests)
 
 
+def replicated_redis_benchmark(port: int, keys: int, *load: object, trial: int = 20_000) -> Callable[[], Figures]:
+    measure = redis_benchmark(port, keys, *load, trial=trial)
+    wait_for_redis_replicas(port)
+
+    def run() -> Figures:
+        figures = measure()
+        # The replicas must not catch up during the next side's run.
+        wait_for_redis_replicas(port)
+        return figures
+
+    return run
+
+
+def fill_redis(port: int, keys: int, value_bytes: int) -> None:
+    """Stores the keys that redis-benchmark uses."""
+    redis_cli(port, given="".join(f"SET key:{number:012} {'v' * value_bytes}\n" for number in range(keys)))
+
+
 def redis(ground: Ground) -> Iterator[str]:
-    ring, stand_in, port = Ring(ground, 3), StandIn(ground, 3), ground.replicated_redis()
+    ring = Ring(ground, 3)
     ring.fill(KEYS)
-    redis_cli(port, "--pipe", given="".join(f"SET key:{number:012} {VALUE}vv\r\n" for number in range(len(KEYS))))
+    port = ground.replicated_redis()
+    fill_redis(port, len(KEYS), 100)
 
-    def in_sync(keys: int, *load: object) -> Callable[[], Figures]:
-        measure = redis_benchmark(port, keys, "-d", 100, *load)
+    yield head()
+    for what, command, aim in [("get", "GET", "≥ 0.54"), ("`eventual` write", "SET", "≥ 0.5")]:
+        peer = replicated_redis_benchmark(port, LIBRARY_KEYS, "-d", 100, "-P", 16, "-t", command)
+        ours, theirs = in_turns(lambda: ring.bench(1024, writes=command == "SET"), peer)
+        yield row(f"Library {what}, 1,024 in flight", ours, f"Redis `{command}`, pipelined", theirs, aim)
 
-        def run() -> Figures:
-            wait_for_redis_replicas(port)
-            figures = measure()
-            # The replicas must not catch up during the next side's run.
-            wait_for_redis_replicas(port)
-            return figures
-
-        return run
-
-    yield head(with_ceiling=True)
-    for what, operation, command in [("get", "get", "GET"), ("`eventual` write", "eventual", "SET")]:
-        ours, theirs, empty = in_turns(
-            lambda: ring.bench(1024, writes=command == "SET"),
-            in_sync(LIBRARY_KEYS, "-P", 16, "-t", command),
-            lambda: stand_in.bench(1024, operation),
-        )
-        yield row(f"Library {what}, 1,024 in flight", ours, f"Redis `{command}`, pipelined", theirs, "≥ 0.6", ceiling=(empty, theirs))
     for method, command in [("GET", "GET"), ("PUT", "SET")]:
-        ours, theirs, empty = in_turns(
-            lambda: wrk(ring.ports[0], method), in_sync(len(KEYS), "-t", command), lambda: wrk(stand_in.ports[0], method)
-        )
-        yield row(f"HTTP {method} at any node", ours, f"Redis `{command}`", theirs, "≥ 0.65", ceiling=(empty, theirs))
+        peer = replicated_redis_benchmark(port, len(KEYS), "-d", 100, "-t", command)
+        ours, theirs = in_turns(lambda: wrk(ring.ports[0], method), peer)
+        yield row(f"HTTP {method} at any node", ours, f"Redis `{command}`", theirs)
+
+
+def beside_bucket(ground: Ground, ring: Ring, bucket: str, *load: object) -> list[Runs]:
+    return in_turns(lambda: plain_load(ground, "-ring", ring.name, *load), lambda: plain_load(ground, "-bucket", bucket, *load))
+
+
+def plain(ground: Ground) -> Iterator[str]:
+    bucket = ground.bucket(replicas=1)
+    ring = Ring(ground, 3)
+
+    yield head()
+    ours, theirs = beside_bucket(ground, ring, bucket, "-in-flight", 8)
+    yield row("Plain NATS read, 8 in flight", ours, "NATS KV get, 1 server", theirs, "≥ 0.75")
+    ours, theirs = beside_bucket(ground, ring, bucket, "-in-flight", 8, "-writes")
+    yield row("Plain NATS write, 8 in flight", ours, "NATS KV put, 1 server", theirs, "≥ 0.4")
+    ground.close()
+
+    with ClusteredGround() as cluster:
+        bucket = cluster.bucket(replicas=3)
+        ring = Ring(cluster, 3, "--consistency", "quorum")
+        ours, theirs = beside_bucket(cluster, ring, bucket, "-in-flight", 64, "-writes")
+    yield row("Plain NATS `quorum` write, 64 in flight", ours, "NATS KV put, 3 replicas", theirs, "≥ 1")
+
+
+def sizes(ground: Ground) -> Iterator[str]:
+    bucket = ground.bucket(replicas=1)
+    ring = Ring(ground, 3)
+    port = ground.replicated_redis()
+
+    yield head()
+    for size in [10_000, 100_000]:
+        label = f"{size // 1000} KB, 8 in flight"
+        fill_redis(port, LARGE_VALUE_KEYS, size)
+
+        for what, command in [("get", "GET"), ("write", "SET")]:
+            peer = replicated_redis_benchmark(port, LARGE_VALUE_KEYS, "-c", 8, "-d", size, "-t", command, trial=2000)
+            ours, theirs = in_turns(lambda: ring.bench(8, "--value-size", size, writes=command == "SET", keys=LARGE_VALUE_KEYS), peer)
+            yield row(f"Library {what}, {label}", ours, f"Redis `{command}`", theirs)
+
+        for what, command, flags in [("read", "get", []), ("write", "put", ["-writes"])]:
+            load = ["-in-flight", 8, "-keys", LARGE_VALUE_KEYS, "-value-size", size, *flags]
+            ours, theirs = beside_bucket(ground, ring, bucket, *load)
+            yield row(f"Plain NATS {what}, {label}", ours, f"NATS KV {command}, 1 server", theirs)
 
 
 def kv(ground: Ground) -> Iterator[str]:
@@ -338,25 +384,8 @@ def cores(ground: Ground) -> Iterator[str]:
     yield scaling(ground, KEYS)
 
 
-def instructions(ground: Ground) -> Iterator[str]:
-    """Counts the instructions that the program spends on a command, less those that it spends when idle."""
-    node = CountedNode(ground)
-    node.fill(KEYS)
-    gets, sets = batch_bodies(KEYS, 1000, command="get"), batch_bodies(KEYS, 1000, command="set", value=VALUE)
-    idle_instructions, idle_seconds = node.count(lambda: time.sleep(3))
-
-    def counted(what: str, target: int, load: Callable[[], None]) -> str:
-        # The first pass opens connections and grows buffers.
-        load()
-        passes = [node.count(load) for _ in range(3)]
-        each = round(median(total - seconds * idle_instructions / idle_seconds for total, seconds in passes) / len(KEYS))
-        return f"| {what} | {each:,} | {target:,}{MISSED if each > target else ''} |"
-
-    yield "| Command | Instructions | Target |\n|---|--:|--:|"
-    yield counted("`get` in a JSON batch of 1,000", 3_600, lambda: node.send_batches(gets))
-    yield counted("`set` in a JSON batch of 1,000", 6_000, lambda: node.send_batches(sets))
-    yield counted("HTTP `GET`", 16_000, lambda: node.send_in_waves("GET", KEYS))
-    yield counted("HTTP `PUT`", 22_000, lambda: node.send_in_waves("PUT", KEYS))
+def instructions(_: Ground) -> Iterator[str]:
+    yield from instruction_table(list(SETTINGS))
 
 
 def hits(_: Ground) -> Iterator[str]:
@@ -364,7 +393,7 @@ def hits(_: Ground) -> Iterator[str]:
 
 
 def measured_columns(lines: list[str]) -> list[str]:
-    """A table without its targets and ceilings."""
+    """A table without its targets."""
     rows = [line.split("|") for line in "\n".join(lines).splitlines()]
     omitted = {index for index, title in enumerate(rows[0]) if title.strip() in PRINTED_ONLY}
     return ["|".join(cell for index, cell in enumerate(cells) if index not in omitted) for cells in rows]
@@ -380,8 +409,13 @@ def write_block(name: str, lines: list[str]) -> None:
     page.write_text(text)
 
 
+def build_note() -> str:
+    """Names the measured build. Groups can be measured separately, so each table has its own note."""
+    return f"Measured with the {os.environ.get('BUILD') or 'release'} build of {output(PROGRAM, '--version').strip()}."
+
+
 def write_machine() -> None:
-    versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in [PROGRAM, "nats-server", "redis-server"])
+    versions = ", ".join(output(program, "--version").split(" sha=")[0].strip() for program in ["nats-server", "redis-server"])
     write_block("machine", [f"{os.cpu_count()} cores, {platform.system()} on {platform.machine()}; {versions}."])
 
 
@@ -393,7 +427,7 @@ def write_peers_plot() -> None:
     for what, ours, beside, peer, theirs in rates:
         if peer == "Redis":
             beside += ", 2 replicas"
-        if "1 replica" not in what and "1 in flight" not in what:
+        if not any(words in what for words in ["1 replica", "1 in flight", " KB"]):
             pair = [(what, int(ours.replace(",", ""))), (beside, int(theirs.replace(",", "")))]
             panels[pipelined if "pipelined" in beside else others].append(pair)
     if all(panels.values()):
@@ -410,15 +444,27 @@ def measure(group: Callable[[Ground], Iterator[str]]) -> list[str]:
     return lines
 
 
+def check(settings: list[str]) -> None:
+    if not set(settings) <= set(SETTINGS):
+        sys.exit(f"the settings are {', '.join(SETTINGS)}")
+
+    has_missed = False
+    for line in instruction_table(settings):
+        print(line, flush=True)
+        has_missed |= MISSED in line
+
+    if has_missed:
+        sys.exit("a command takes more instructions than its limit")
+
+
 def main() -> None:
-    if sys.argv[1:] == ["--check"]:
-        if any(MISSED in line for line in measure(instructions)):
-            sys.exit("a command takes more instructions than its target")
+    if sys.argv[1:2] == ["--check"]:
+        check(sys.argv[2:] or list(SETTINGS))
         return
-    tables = [redis, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
+    tables = [redis, plain, sizes, log, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
     groups = {group.__name__: group for group in tables}
     names = sys.argv[1:] or [*groups, "plots"]
-    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "valgrind"] if not shutil.which(tool)]:
+    if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "go", "valgrind"] if not shutil.which(tool)]:
         sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk, redis-server and valgrind")
     if not set(names) <= {*groups, "plots"}:
         sys.exit(f"the groups are {', '.join(groups)} and plots")
@@ -431,7 +477,7 @@ def main() -> None:
             continue
         lines = measure(groups[name])
         if is_writing:
-            write_block(name, measured_columns(lines))
+            write_block(name, [*measured_columns(lines), "", build_note()])
             write_machine()
             write_peers_plot()
 

@@ -44,3 +44,4 @@ files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
 go -C "$clients/go" vet "$PWD/examples/clients/client.go"
 go -C benches/table/pcgroups vet
+go -C benches/table/plain vet

@@ -122,10 +122,6 @@ async fn run_as<T>(
     timeout: Duration,
     convert: impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
 ) -> Option<Result<T, CallError>> {
-    if client.is_routed {
-        return None;
-    }
-
     let (router, server) = router_and_server(client)?;
     let mut node = LocalNode::new(router, &server)?;
 
@@ -151,6 +147,7 @@ async fn run_as<T>(
         attempt(&mut node, partition, &call, started_at, &convert)?;
     let mut result = result.map_err(Refusal::Service);
 
+    let has_waited = conclusion.is_some();
     if let Some(conclusion) = conclusion {
         result = conclusion.await.and(result);
         ended_at = server.now();
@@ -171,6 +168,10 @@ async fn run_as<T>(
         }
     };
     drop(span);
+
+    if !has_waited && let Refusal::Service(error) = failure {
+        return Some(Err(error.into()));
+    }
 
     let resumed = Box::pin(resume(client, &node, &call, wants_ttl, started_at, failure)).await;
     Some(resumed.and_then(|reply| {

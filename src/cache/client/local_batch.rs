@@ -5,7 +5,7 @@
 //! `run`.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::rpc::server::{Conclusion, Refusal};
 use crate::rpc::trace::{sampled_context, with_trace_context};
 use crate::rpc::{CallError, CallOptions, Reply, Resend, WriteLimit, error_cause};
 use crate::service::{ReplicationState, ServiceError};
-use crate::types::{PartitionId, RequestId, Time};
+use crate::types::{Consistency, PartitionId, RequestId, Time};
 
 /// The outcome of each command that failed or was retried, by its position in the batch.
 type Outcomes = BTreeMap<usize, Result<Reply, CallError>>;
@@ -37,16 +37,13 @@ struct AdmittedPartition<'a> {
     local: LocalPartition<'a>,
     /// Whether its next command may be executed here.
     is_open: bool,
-    /// Covers all its commands so far.
+    /// The level of its commands so far, which share their wait.
+    level: Option<Consistency>,
     wait: Option<ReplicaWait>,
 }
 
-/// An executed command of a partition that was not confirmed.
-struct UnconfirmedCommand<'a> {
-    index: usize,
-    item: &'a BatchItem<'a>,
-    was_rejected: bool,
-}
+/// The executed commands of one key, with their positions in the batch.
+type KeyCommands<'a> = Vec<(usize, &'a BatchItem<'a>)>;
 
 struct LocalBatch<'a> {
     node: LocalNode<'a>,
@@ -54,6 +51,9 @@ struct LocalBatch<'a> {
     items: &'a [Result<BatchItem<'a>, ServiceError>],
     started_at: Time,
     timeout: Duration,
+    /// The keys with a command that waits for replicas. A later command on such a key is routed, because it must not
+    /// execute if that wait fails. `None` if the batch only reads.
+    waiting_keys: Option<HashSet<&'a [u8], foldhash::fast::RandomState>>,
     executed_count: u32,
     /// Sorted by position.
     request_ids: Vec<(usize, RequestId)>,
@@ -81,12 +81,14 @@ pub(super) async fn run(
         return None;
     }
 
+    let has_writes = items.iter().flatten().any(|item| !item.command.is_read_only());
     let mut batch = LocalBatch {
         node: LocalNode::new(router, &server)?,
         client,
         items,
         started_at,
         timeout,
+        waiting_keys: has_writes.then(HashSet::default),
         executed_count: 0,
         request_ids: Vec::new(),
         rejections: BTreeMap::new(),
@@ -152,7 +154,7 @@ impl<'a> LocalBatch<'a> {
         &mut self,
         partition: &mut AdmittedPartition<'a>,
         index: usize,
-        item: &BatchItem<'_>,
+        item: &'a BatchItem<'a>,
         results: &mut BatchResults<'_>,
     ) -> Option<()> {
         let command = &item.command;
@@ -161,6 +163,12 @@ impl<'a> LocalBatch<'a> {
         }
 
         let level = item.consistency(self.client).unwrap_or(partition.local.replicas.consistency);
+        if *partition.level.get_or_insert(level) != level
+            || level != Consistency::Eventual && !self.claim_key(&item.key)
+        {
+            return None;
+        }
+
         let given_id = item.request_id(self.client, index).ok()?;
         let resend = self.node.resend(command, level, given_id, self.started_at);
         let call = LocalCall { key: &item.key, command, level, resend, timeout: self.timeout };
@@ -187,9 +195,7 @@ impl<'a> LocalBatch<'a> {
             };
 
             let Some(applied) = self.node.attempt(&partition.local, &call, &span, &encode) else { return Err(None) };
-            if let Some(wait) = applied.replica_wait() {
-                partition.wait = Some(partition.wait.map_or(wait, |earlier| earlier.and(wait)));
-            }
+            partition.wait = partition.wait.max(applied.replica_wait());
 
             self.node.executor.unconfirmed_result(applied).map_err(Some)
         });
@@ -212,14 +218,24 @@ impl<'a> LocalBatch<'a> {
         Some(())
     }
 
+    /// Returns false if an earlier command on the key waits for replicas.
+    fn claim_key(&mut self, key: &'a [u8]) -> bool {
+        let Some(keys) = &mut self.waiting_keys else { return true };
+        if keys.is_empty() {
+            keys.reserve(self.items.len());
+        }
+
+        keys.insert(key)
+    }
+
     /// Discards the results of the failed partitions, and returns their executed commands by key. Keys that were only
     /// read are left to be routed.
     fn take_unconfirmed(
         &mut self,
         failures: &BTreeMap<PartitionId, String>,
         results: &mut BatchResults<'_>,
-    ) -> BTreeMap<&'a [u8], Vec<UnconfirmedCommand<'a>>> {
-        let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    ) -> BTreeMap<&'a [u8], KeyCommands<'a>> {
+        let mut by_key = BTreeMap::<_, KeyCommands<'a>>::new();
         if failures.is_empty() {
             return by_key;
         }
@@ -233,42 +249,31 @@ impl<'a> LocalBatch<'a> {
             let had_result = results.discard_local(index);
             let was_rejected = self.rejections.remove(&index).is_some();
             if had_result || was_rejected {
-                by_key.entry(&*item.key).or_default().push(UnconfirmedCommand { index, item, was_rejected });
+                by_key.entry(&*item.key).or_default().push((index, item));
             }
         }
 
-        by_key.retain(|_, commands| commands.iter().any(|command| !command.item.command.is_read_only()));
+        by_key.retain(|_, commands| commands.iter().any(|(_, item)| !item.command.is_read_only()));
         by_key
     }
 
-    /// Retries the unconfirmed commands of one key in order, for as long as that is safe. The others have an unknown
-    /// outcome.
-    ///
-    /// Replicas receive a partition's writes in order, so the next owner has the first few of them. It answers those
-    /// from their records and executes the rest. A read or a rejection leaves no record, so its retry could see a later
-    /// write of the batch.
-    async fn retry_key(&self, commands: &[UnconfirmedCommand<'a>], reason: &str) -> Outcomes {
-        let last_write = commands.iter().rposition(|command| !command.item.command.is_read_only());
-        let mut may_retry = true;
+    /// Retries a key's unconfirmed command. If it has several, their outcomes are unknown, because the retry of one
+    /// could see the effect of a later one.
+    async fn retry_key(&self, commands: &KeyCommands<'a>, reason: &str) -> Outcomes {
         let mut outcomes = Outcomes::new();
 
-        for (position, command) in commands.iter().enumerate() {
-            let resend = self.resend_of(command);
-            let is_recorded = matches!(resend, Resend::Once(_)) && !command.was_rejected;
-            may_retry &= is_recorded || last_write <= Some(position);
-
-            let outcome = self.resume(command.item, if may_retry { resend } else { Resend::Never }, reason).await;
-            may_retry &= !outcome.as_ref().is_err_and(|error| stops_key(error.code()));
-            outcomes.insert(command.index, outcome);
+        for &(index, item) in commands {
+            let resend = if commands.len() == 1 { self.resend_of(index, item) } else { Resend::Never };
+            outcomes.insert(index, self.resume(item, resend, reason).await);
         }
 
         outcomes
     }
 
-    fn resend_of(&self, command: &UnconfirmedCommand<'_>) -> Resend {
-        match self.request_ids.binary_search_by_key(&command.index, |(index, _)| *index) {
+    fn resend_of(&self, index: usize, item: &BatchItem<'_>) -> Resend {
+        match self.request_ids.binary_search_by_key(&index, |(index, _)| *index) {
             Ok(position) => Resend::Once(Some(self.request_ids[position].1)),
-            Err(_) if command.item.command.is_idempotent() => Resend::Read,
+            Err(_) if item.command.is_idempotent() => Resend::Read,
             Err(_) => Resend::Never,
         }
     }

@@ -44,9 +44,13 @@ pub(super) struct LocalCall<'a> {
     pub(super) timeout: Duration,
 }
 
-/// The router and server of the client's node, if it is part of one.
+/// The router and server of the client's node, if it is part of one and may call it.
 #[inline]
 pub(super) fn router_and_server(client: &CacheClient) -> Option<(&Router, Arc<Server>)> {
+    if client.is_routed {
+        return None;
+    }
+
     let router: &Router = client.caller.local_router()?.downcast_ref()?;
 
     Some((router, router.server()?))

@@ -15,8 +15,9 @@ pub(in crate::cache) fn replica_status(grant: &Grant) -> ReplicationState {
     grant.log().map_or(ReplicationState::ONE, |log| log.copies())
 }
 
-/// The replication that the results of one or more commands on a partition depend on.
-#[derive(Clone, Copy)]
+/// The replication that the result of a command depends on. Of two waits at one level on one partition, the greater
+/// covers both, because replicas receive writes in version order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cache) struct ReplicaWait {
     /// At `eventual`, writes wait only while the replicas lag too far.
     level: Consistency,
@@ -28,12 +29,6 @@ impl ReplicaWait {
     #[inline]
     pub(in crate::cache) fn new(level: Consistency, version: Version, is_throttled: bool) -> Option<Self> {
         (is_throttled || level != Consistency::Eventual).then_some(Self { level, version })
-    }
-
-    /// A wait that covers both. Replicas receive writes in version order.
-    #[cfg(feature = "http")]
-    pub(in crate::cache) fn and(self, other: Self) -> Self {
-        Self { level: self.level.max(other.level), version: self.version.max(other.version) }
     }
 
     /// Whether `complete` would succeed at once.

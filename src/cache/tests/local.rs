@@ -1,7 +1,7 @@
-//! Tests of the client's short path to its own node, on a real router and server whose lease the tests control.
+//! Tests of a client's commands for its own node, on a real router and server whose lease the tests control.
 #![allow(clippy::disallowed_methods)] // The runtime's clock is paused.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use super::replication::FakeChangeLog;
 use super::*;
-use crate::cache::CacheClient;
 use crate::cache::client::batch;
 use crate::cache::storage::change::Effect;
+use crate::cache::{CacheClient, after_local_attempt};
 use crate::replica::ReplicatedChange;
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::server::{BorrowedExecution, Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
@@ -155,18 +155,18 @@ async fn a_local_write_has_a_request_id_only_if_its_caller_gives_one_or_it_waits
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_keeps_its_order_when_only_some_commands_can_take_the_short_path() {
+async fn a_batch_keeps_its_order_when_some_commands_are_routed() {
     let owner = Owner::start().await;
-    let at_quorum = json!({ "command": "incr", "key": "k", "consistency": "quorum" });
+    let routed = json!({ "command": "touch", "key": "k", "ttl": 60 });
     let malformed = json!(["incr"]);
-    let values = owner.batch(json!([command("incr"), malformed, at_quorum, command("incr"), command("get")])).await;
-    assert_eq!(values, [json!(1), json!("bad_request"), json!(2), json!(3), json!(3)]);
+    let values = owner.batch(json!([command("incr"), malformed, routed, command("incr"), command("get")])).await;
+    assert_eq!(values, [json!(1), json!("bad_request"), Value::Null, json!(2), json!(2)]);
     assert_eq!(owner.recorded_writes(), [false, true, true]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_local_put_has_no_effect_if_it_is_declined_and_is_then_routed() {
-    use crate::cache::{Condition, ContentType, NewEntry, after_local_attempt, put_local};
+    use crate::cache::{Condition, ContentType, NewEntry, put_local};
 
     let owner = Owner::start().await;
     let entry = |value: &'static [u8]| NewEntry { value: value.into(), content_type: ContentType::JSON, ttl: None };
@@ -285,9 +285,9 @@ async fn a_loop_of_local_commands_lets_other_tasks_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_batch_gives_the_same_responses_on_the_short_path_as_on_the_routed_one() {
+async fn a_batch_gives_the_same_responses_locally_as_when_routed() {
     let mut responses = Vec::new();
-    for level in ["eventual", "quorum"] {
+    for (level, is_routed) in [("eventual", false), ("quorum", false), ("eventual", true)] {
         let mut commands = json!([
             { "command": "incr", "ttl": 60 },
             { "command": "get-or-set", "value": 2 },
@@ -300,13 +300,15 @@ async fn a_batch_gives_the_same_responses_on_the_short_path_as_on_the_routed_one
         ]);
 
         for command in commands.as_array_mut().unwrap() {
-            (command["key"], command["consistency"]) = ("k".into(), level.into());
+            command["key"] = "k".into();
+            command["consistency"] = level.into();
         }
 
         let owner = Owner::start().await;
-        let response = batch::run(&owner.client, commands.to_string().as_bytes(), 1 << 20).await.unwrap();
+        let client = if is_routed { after_local_attempt(&owner.client) } else { owner.client.clone() };
+        let response = batch::run(&client, commands.to_string().as_bytes(), 1 << 20).await.unwrap();
 
-        // A routed `get-or-set` that finds the entry uses up a version, and the short path's does not.
+        // A routed `get-or-set` that finds the entry uses up a version, and one without a request ID does not.
         let mut response: Value = serde_json::from_slice(&response).unwrap();
         for answer in response["answers"].as_array_mut().unwrap() {
             answer.as_object_mut().unwrap().remove("version");
@@ -316,5 +318,116 @@ async fn a_batch_gives_the_same_responses_on_the_short_path_as_on_the_routed_one
         responses.push(response);
     }
 
-    assert_eq!(responses[0], responses[1]);
+    assert_eq!(responses[0], responses[2]);
+    assert_eq!(responses[1], responses[2]);
+}
+
+const COMMIT_TIME: Duration = Duration::from_millis(30);
+const LOG_TIME: Duration = Duration::from_millis(10);
+
+/// A `quorum` log whose replicas and disk take time.
+#[derive(Debug, Default)]
+struct SlowLog {
+    commit_waits: AtomicUsize,
+    fails_next_commit: AtomicBool,
+}
+
+impl ChangeLog for SlowLog {
+    fn append(&self, _change: ReplicatedChange) {}
+
+    fn copies(&self) -> ReplicationState {
+        ReplicationState { in_sync: 3, factor: 3, consistency: Consistency::Quorum }
+    }
+
+    fn committed(&self, _version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
+        self.commit_waits.fetch_add(1, Ordering::SeqCst);
+        let result =
+            if self.fails_next_commit.swap(false, Ordering::SeqCst) { Err(NotCommitted) } else { Ok(self.copies()) };
+
+        tokio::time::sleep(COMMIT_TIME).map(move |()| result).boxed()
+    }
+
+    fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        Some(tokio::time::sleep(LOG_TIME).boxed())
+    }
+}
+
+async fn owner_with_slow_log(partitions: u16) -> (Owner, Arc<SlowLog>) {
+    let log = Arc::new(SlowLog::default());
+    let owner = Owner::with_partitions(partitions, |_, _| log.clone()).await;
+
+    (owner, log)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_write_waits_for_the_log_and_at_quorum_for_the_replicas() {
+    let (owner, _) = owner_with_slow_log(1).await;
+
+    for (level, expected) in [(Consistency::Eventual, LOG_TIME), (Consistency::Quorum, COMMIT_TIME + LOG_TIME)] {
+        let started_at = Instant::now();
+        owner.client.clone().with_consistency(level).increment("k".into(), 1, None).await.unwrap();
+
+        assert_eq!(started_at.elapsed(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_waits_once_per_partition_and_for_all_at_the_same_time() {
+    let (owner, log) = owner_with_slow_log(4).await;
+    let writes = (0..80).map(|number| json!({ "command": "incr", "key": format!("key:{number}") }));
+
+    let started_at = Instant::now();
+    assert_eq!(owner.batch(writes.collect()).await, vec![1; 80]);
+    assert_eq!(started_at.elapsed(), COMMIT_TIME + LOG_TIME);
+    assert_eq!(log.commit_waits.load(Ordering::SeqCst), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_write_that_the_replicas_do_not_confirm_is_retried_and_executed_once() {
+    let (owner, log) = owner_with_slow_log(1).await;
+
+    log.fails_next_commit.store(true, Ordering::SeqCst);
+    assert_eq!(owner.client.increment("k".into(), 1, None).await.unwrap().value, 1);
+    assert_eq!(log.commit_waits.load(Ordering::SeqCst), 2);
+
+    log.fails_next_commit.store(true, Ordering::SeqCst);
+    assert_eq!(owner.batch(json!([command("incr"), command("incr"), command("get")])).await, [2, 3, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unconfirmed_read_of_a_batch_never_sees_a_later_write_of_that_batch() {
+    let (owner, log) = owner_with_slow_log(1).await;
+    let other_key = json!({ "command": "incr", "key": "other" });
+
+    log.fails_next_commit.store(true, Ordering::SeqCst);
+    let values = owner.batch(json!([command("get"), command("incr"), other_key])).await;
+
+    assert_eq!(values, [Value::Null, json!(1), json!(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_that_stops_polling_its_write_does_not_delay_a_handoff() {
+    let (owner, _) = owner_with_slow_log(1).await;
+    let mut write = Box::pin(owner.client.increment("k".into(), 1, None));
+    assert!((&mut write).now_or_never().is_none());
+
+    owner.server.park_partition(PARTITION, Epoch::new(1));
+    assert!(owner.notices.next().now_or_never().is_none());
+
+    let notices = tokio::time::timeout(Duration::from_secs(1), owner.notices.next()).await.unwrap();
+    assert_eq!(notices, [Notice::Idle(PARTITION, Epoch::new(1))]);
+    assert_eq!(write.await.unwrap().value, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_id_is_recognised_whether_its_attempts_are_local_or_routed() {
+    let mut owner = Owner::start().await;
+    let local = owner.client.clone().with_request_id("mine");
+
+    for client in [local.clone(), after_local_attempt(&local), local] {
+        owner.client = client;
+
+        assert_eq!(owner.client.increment("k".into(), 1, None).await.unwrap().value, 1);
+        assert_eq!(owner.batch(json!([command("incr"), command("incr")])).await, [2, 3]);
+    }
 }

@@ -54,8 +54,8 @@ pub(crate) use queued::{QueuedCall, RouterRef};
 use remote::RemoteCaller;
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
-use retry::RetryState;
 pub(crate) use retry::error_cause;
+use retry::{RejectionScope, RetryState};
 pub use routed_call::RoutedCall;
 pub(crate) use write_limit::WriteLimit;
 
@@ -470,7 +470,8 @@ impl Router {
             call.deadline = call.deadline.min(self.now() + timeout);
         }
 
-        while call.retry.is_inconclusive(&error) {
+        let scope = RejectionScope::decode(&error);
+        while call.retry.is_inconclusive(scope) {
             match tokio::time::timeout(self.time_left(call), call.earlier_attempts.next()).await {
                 Ok(Some(response)) => match call.resolve_earlier(response) {
                     Some(reply) => return Ok(reply),

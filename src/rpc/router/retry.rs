@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::rpc::wire::{CallError, FINAL_REJECTION_SUFFIX, Resend, may_write};
-use crate::service::{REQUEST_ID_REUSED, ServiceError};
+use crate::service::ServiceError;
 use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time};
 
 /// How long the first attempt waits for a response before a retry. Doubles with each attempt.
@@ -21,6 +21,30 @@ pub(super) struct AttemptPath {
     pub(super) epoch: Epoch,
     /// The bus's connect count.
     pub(super) connects: u64,
+}
+
+/// The attempts of a call that a service's rejection holds for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RejectionScope {
+    ThisAttempt,
+    AllAttempts,
+}
+
+impl RejectionScope {
+    /// Decodes the scope from a response. The wire format has no field for it.
+    pub(super) fn decode(error: &ServiceError) -> Self {
+        match ErrorCode::named(&error.code) {
+            // A request ID that belongs to another request was just as invalid for the earlier attempts.
+            Some(ErrorCode::RequestIdReused) => Self::AllAttempts,
+            // Another caller holds the load permit. If an earlier attempt held it, the retry would have received it.
+            Some(ErrorCode::Loading) => Self::AllAttempts,
+            // The database's verdict on the one execution that the request ID allows.
+            Some(ErrorCode::WriteRefused) => Self::AllAttempts,
+            // The owner has recorded the rejection under the request ID.
+            _ if error.message.ends_with(FINAL_REJECTION_SUFFIX) => Self::AllAttempts,
+            _ => Self::ThisAttempt,
+        }
+    }
 }
 
 /// The retry state of one call.
@@ -122,17 +146,8 @@ impl RetryState {
 
     /// Whether the call's outcome is still uncertain despite this rejection, because an earlier attempt may have been
     /// executed.
-    pub(super) fn is_inconclusive(&self, error: &ServiceError) -> bool {
-        // These rejections hold for the earlier attempts too. A request ID that belongs to another request was just
-        // as invalid for them. `Loading` comes only from the cache's get-or-load, and means that another caller holds
-        // the permit to load the key: if an earlier attempt held it, the retry would have received that permit.
-        // `WriteRefused` is the database's verdict on the one execution that the request ID allows.
-        let conclusive = error.code == REQUEST_ID_REUSED
-            || error.code == ErrorCode::Loading.as_str()
-            || error.code == ErrorCode::WriteRefused.as_str()
-            || error.message.ends_with(FINAL_REJECTION_SUFFIX);
-
-        self.may_have_executed() && self.may_write && !conclusive
+    pub(super) fn is_inconclusive(&self, scope: RejectionScope) -> bool {
+        self.may_have_executed() && self.may_write && scope == RejectionScope::ThisAttempt
     }
 
     /// How long an inconclusive rejection waits for the responses to earlier attempts, if less than the call's time.
@@ -152,7 +167,10 @@ impl RetryState {
     /// may yet be. `AnswerGone` is passed on, because it says that an earlier attempt definitely was.
     pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
         match &self.unresolved_reason {
-            Some(earlier_reason) if self.is_inconclusive(&error) && error.code != ErrorCode::AnswerGone.as_str() => {
+            Some(earlier_reason)
+                if self.is_inconclusive(RejectionScope::decode(&error))
+                    && error.code != ErrorCode::AnswerGone.as_str() =>
+            {
                 let earlier_reason = error_cause(earlier_reason);
                 let reason = format!(
                     "{earlier_reason}, and a retry was rejected with {}: {}",
@@ -207,6 +225,7 @@ pub(crate) fn error_cause(message: &str) -> &str {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::service::REQUEST_ID_REUSED;
     use crate::types::RandomSource;
 
     const PARTITION: PartitionId = PartitionId::new(0);
@@ -328,10 +347,10 @@ mod tests {
         }
 
         writes.record_not_executed();
-        assert!(writes.may_have_executed() && writes.is_inconclusive(&rejection()));
+        assert!(writes.may_have_executed() && writes.is_inconclusive(RejectionScope::ThisAttempt));
 
         writes.record_not_executed();
-        assert!(!writes.may_have_executed() && !writes.is_inconclusive(&rejection()));
+        assert!(!writes.may_have_executed() && !writes.is_inconclusive(RejectionScope::ThisAttempt));
         assert_eq!(writes.rejection_error(PARTITION, rejection()).code(), "precondition_failed");
         assert_eq!(
             writes.timeout_error(PARTITION, FIRST_RESPONSE_TIMEOUT, "no owner".to_owned()).code(),

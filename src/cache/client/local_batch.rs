@@ -131,6 +131,7 @@ impl<'a> LocalBatch<'a> {
                 partitions.push(self.node.admit(id).map(|local| AdmittedPartition {
                     local,
                     is_open: true,
+                    level: None,
                     wait: None,
                 }));
                 *position = partitions.len() as u32;

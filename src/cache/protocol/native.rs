@@ -72,7 +72,6 @@ pub(in crate::cache) fn body(payload: &[u8]) -> &[u8] {
 }
 
 /// Marks an encoded `incr`, so that its response reports the entry's TTL.
-#[cfg(any(feature = "http", test))]
 pub(in crate::cache) fn ask_for_ttl(payload: &[u8]) -> Bytes {
     let (prefix, body) = split_prefix(payload);
     [prefix, &[WANTS_TTL], body].concat().into()

@@ -67,7 +67,7 @@ impl Decimal {
 
     /// Returns the value if it is an integer that fits in an `i64`.
     pub fn to_i64(self) -> Option<i64> {
-        i64::try_from(self.digits).ok().filter(|_| self.fraction == 0)
+        if self.fraction == 0 { i64::try_from(self.digits).ok() } else { None }
     }
 
     /// Whether the fractional part is zero.
@@ -83,7 +83,8 @@ impl Decimal {
     /// Strips trailing zeros. `None` if too many digits remain.
     fn normalised(mut digits: i128, mut fraction: u8) -> Option<Self> {
         while fraction > 0 && digits % 10 == 0 {
-            (digits, fraction) = (digits / 10, fraction - 1);
+            digits /= 10;
+            fraction -= 1;
         }
 
         (digits.unsigned_abs() < 10_u128.pow(DIGITS_MAX as u32)).then_some(Self { digits, fraction })

@@ -63,7 +63,11 @@ impl FromStr for Version {
         let number = |digits: &str| {
             let canonical =
                 digits.bytes().all(|b| b.is_ascii_digit()) && (digits.len() == 1 || !digits.starts_with('0'));
-            digits.parse().ok().filter(|_| canonical).ok_or(VersionError)
+            if !canonical {
+                return Err(VersionError);
+            }
+
+            digits.parse().map_err(|_| VersionError)
         };
 
         Ok(Self { epoch: Epoch::new(number(epoch)?), sequence: number(sequence)? })

@@ -21,7 +21,8 @@ pub(in crate::cache) fn len(number: u64) -> usize {
 pub(in crate::cache) fn put(mut out: &mut [u8], mut number: u128) -> &mut [u8] {
     while number >> WORD_BITS != 0 {
         out[..8].copy_from_slice(&(spread(number as u64) | CONTINUES).to_le_bytes());
-        (out, number) = (&mut out[8..], number >> WORD_BITS);
+        out = &mut out[8..];
+        number >>= WORD_BITS;
     }
 
     let word = spread(number as u64);

@@ -170,7 +170,11 @@ impl<'a> Effect<'a> {
             Self::Delete { key }
         };
 
-        let legacy_prefix_len = u16::try_from(prefix.len()).ok().filter(|_| is_latest).unwrap_or(SUPERSEDED_MARKER);
+        let legacy_prefix_len = match u16::try_from(prefix.len()) {
+            Ok(length) if is_latest => length,
+            _ => SUPERSEDED_MARKER,
+        };
+
         let out = [&effect.encode(None, Some(legacy_prefix_len))[..], REQUEUE_TAG].concat();
         postcard::to_extend(&(prefix.len(), since, version), out).unwrap_or_default().into()
     }
@@ -197,7 +201,11 @@ impl<'a> Effect<'a> {
 
     /// The version that the entry keeps, if the change is a renewal. `prefix_len` is as [`Effect::decode`] returned it.
     pub(in crate::cache) fn renewed_version(body: &[u8], prefix_len: Option<u16>) -> Option<Version> {
-        let (rest, sequence) = body.split_last_chunk().filter(|_| prefix_len == Some(RENEWAL_MARKER))?;
+        if prefix_len != Some(RENEWAL_MARKER) {
+            return None;
+        }
+
+        let (rest, sequence) = body.split_last_chunk()?;
         let epoch = Epoch::new(u64::from_le_bytes(*rest.last_chunk()?));
         Some(Version { epoch, sequence: u64::from_le_bytes(*sequence) })
     }
@@ -249,7 +257,9 @@ impl<'a> Effect<'a> {
         }
 
         // A renewal's version may start with the same bytes as the tag.
-        if let Some(values) = tail.strip_prefix(REQUEUE_TAG).filter(|_| backing_prefix_len != Some(RENEWAL_MARKER)) {
+        if backing_prefix_len != Some(RENEWAL_MARKER)
+            && let Some(values) = tail.strip_prefix(REQUEUE_TAG)
+        {
             let requeue = effect.decode_requeue(backing_prefix_len != Some(SUPERSEDED_MARKER), values);
             return Ok((requeue.ok_or_else(|| ChangeDecodeError("malformed requeue".to_owned()))?, dedup, None));
         }

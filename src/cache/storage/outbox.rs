@@ -269,7 +269,9 @@ impl Outbox {
     pub(super) fn begin(&mut self) {
         // Forget a rejection from an earlier period of ownership: another owner may have flushed that write since.
         for queue in self.queues.values_mut() {
-            (queue.rejected, queue.held, queue.to_requeue) = (None, HeldKeys::new(), Keys::new());
+            queue.rejected = None;
+            queue.held = HeldKeys::new();
+            queue.to_requeue = Keys::new();
         }
 
         if !self.is_empty() {

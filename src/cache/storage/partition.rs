@@ -148,7 +148,8 @@ impl PartitionData {
         let displaced = self.outbox.displaced();
         let synced_displaced = &self.synced_displaced;
         let needs_sync = displaced > synced_displaced.load(Ordering::Relaxed);
-        let Some(synced) = needs_sync.then(|| log.synced()).flatten() else { return Some(log.committed(upto)) };
+        let synced = if needs_sync { log.synced() } else { None };
+        let Some(synced) = synced else { return Some(log.committed(upto)) };
 
         let synced_displaced = Arc::clone(synced_displaced);
         Some(Box::pin(async move {

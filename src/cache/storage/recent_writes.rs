@@ -61,7 +61,8 @@ impl RecentWrites {
 
     /// Whether it is certain that no write after `position` has affected the key.
     pub(super) fn is_unchanged_since(&self, key: &[u8], position: Version) -> bool {
-        let (Some(recent), hash) = (&self.0, key_hash(key)) else { return false };
+        let Some(recent) = &self.0 else { return false };
+        let hash = key_hash(key);
         let mut later = recent.writes.iter().rev().take_while(|(version, _)| *version > position);
         position >= recent.after && later.all(|(_, written)| *written != hash)
     }

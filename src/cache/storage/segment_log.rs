@@ -317,7 +317,8 @@ mod tests {
         fn dead_bytes_stay_few_and_live_records_stay_whole(
             writes in prop::collection::vec((0u8..50, 0usize..3000), 1..600),
         ) {
-            let (mut log, mut locations) = (SegmentLog::default(), HashMap::new());
+            let mut log = SegmentLog::default();
+            let mut locations = HashMap::new();
             log.size_for(0);
             for (key, len) in writes {
                 let value = vec![key; len];
@@ -329,7 +330,8 @@ mod tests {
                 prop_assert!(log.dead_bytes <= log.live_bytes / DEAD_BYTES_DIVISOR + log.segment_bytes as u64);
             }
             for (key, (location, len)) in &locations {
-                let (key, value) = ([*key], vec![*key; *len]);
+                let value = vec![*key; *len];
+                let key = [*key];
                 prop_assert_eq!(log.read(*location), item(&key, &value));
             }
             locations.values().for_each(|(location, _)| log.release(*location));

@@ -319,7 +319,7 @@ impl SnapshotWriter {
             let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
 
             // A flush in progress may still deliver an abandoned write, so the outcome of its retry must be unknown.
-            let abandoned_from = data.outbox.oldest_unflushed().filter(|_| self.for_handoff);
+            let abandoned_from = if self.for_handoff { data.outbox.oldest_unflushed() } else { None };
             let (kept, dropped): (VecDeque<_>, VecDeque<_>) =
                 newest.partition(|record| abandoned_from.is_none_or(|from| record.version < from));
             (kept, dropped.iter().map(|record| record.at).chain(dropped_until).max())

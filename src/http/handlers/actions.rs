@@ -117,7 +117,11 @@ pub(super) async fn run_action(
 /// must not become the lifetime of the permit, or the time for which a failed load is cached as "not found".
 fn action_ttl(spec: &Spec, uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     match spec.name {
-        "get-or-load" => max_age(headers).and_then(|_| seconds_parameter(uri, "ttl")),
+        "get-or-load" => {
+            // The header must still be valid.
+            max_age(headers)?;
+            seconds_parameter(uri, "ttl")
+        }
         // Existing clients send `max-age` alone to cache "not found".
         "give-up" if stale_for(headers)?.is_some() => seconds_parameter(uri, "ttl"),
         _ if spec.ttl == TakesTtl::No => Ok(None),

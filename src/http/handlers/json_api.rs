@@ -77,7 +77,7 @@ pub(in crate::http) async fn set(
 
 /// Blames the encoding headers for a body that is evidently not JSON. JSON is accepted whatever they say.
 fn explain_encoded(headers: &HeaderMap, body: &[u8]) -> Result<(), ApiError> {
-    wrong_encoding_hint(body).map_or(Ok(()), |_| reject_encoded(headers))
+    if wrong_encoding_hint(body).is_some() { reject_encoded(headers) } else { Ok(()) }
 }
 
 /// Rejects headers and parameters for options that these endpoints take in the body. `json` is the body of a `set`, and
@@ -88,6 +88,7 @@ fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]
             "{operation}: header cache-tag is not supported here; use the field \"tags\""
         )));
     }
+
     reject_preconditions(operation, headers)?;
     let parameters = parameter_names(uri.query().unwrap_or("")).map(|name| ("parameter", name));
     let max_age = headers::has_max_age(headers).then_some(("cache-control", "max-age"));
@@ -95,6 +96,7 @@ fn reject_misplaced(operation: &str, uri: &Uri, headers: &HeaderMap, json: &[u8]
     let is_read =
         |name: &str| REQUEST_OPTIONS.contains(&name) || operation == "set" && VALUE_PARAMETERS.contains(&name);
     let options = options.filter(|(_, name)| !is_read(name));
+
     let spec = find("set")?;
     reject_options_outside_body(spec, json, options)?;
 
@@ -130,7 +132,7 @@ pub(in crate::http) async fn get(
         _ => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),
     };
 
-    let cacheable_for = cacheable_for.filter(|_| reply.found.is_some());
+    let cacheable_for = if reply.found.is_some() { cacheable_for } else { None };
     let remaining_ttl = reply.found.and_then(|entry| entry.remaining_ttl);
     Ok(finish_read(with_permit(response, permit), cacheable_for, remaining_ttl, staleness))
 }
@@ -214,16 +216,19 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
         _ => &["prefix", "tag", "all", "consistency"],
     };
     reject_unknown(query, allowed)?;
+
     let limit = parameter(query, "limit")?.map(|text| {
         text.parse().map_err(|_| {
             ApiError::bad_request(format!("parameter \"limit\": expected a number, got '{}'", text.escape_debug()))
         })
     });
+
     let all = bool_parameter(query, "all")?;
     let prefix = parameter(query, "prefix")?;
     let tag = parameter(query, "tag")?;
     let cursor = parameter(query, "cursor")?;
     let level = consistency(uri, headers)?;
+
     reject_preconditions(operation, headers)?;
     let mut options = headers.keys().map(|name| name.as_str()).filter(|name| Field::of_header(name).is_some());
     if let Some(name) = options.find(|name| !REQUEST_OPTIONS.contains(name)) {

@@ -115,8 +115,9 @@ fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Op
 fn parse_filter(query: &str) -> Result<WatchFilter, ApiError> {
     reject_unknown(query, &["key", "prefix", "tag"])?;
     let mut filter = WatchFilter::default();
-    (filter.key, filter.prefix, filter.tag) =
-        (parameter(query, "key")?, parameter(query, "prefix")?, parameter(query, "tag")?);
+    filter.key = parameter(query, "key")?;
+    filter.prefix = parameter(query, "prefix")?;
+    filter.tag = parameter(query, "tag")?;
 
     if filter.key.is_some() && (filter.prefix.is_some() || filter.tag.is_some()) {
         return Err(ApiError::bad_request("parameter \"key\" cannot be combined with \"prefix\" or \"tag\""));

@@ -58,13 +58,22 @@ impl<S> ErrorBodyStream<S> {
 
     /// Returns `true` if `written` is one of the `REJECTIONS` and has been replaced, so it must not be sent.
     fn intercept(&mut self, written: &[u8]) -> bool {
-        let rewritten = std::mem::take(&mut self.expects_head).then(|| with_error_body(written)).flatten();
-        rewritten.map(|response| self.replacement = response).is_some()
+        if !std::mem::take(&mut self.expects_head) {
+            return false;
+        }
+
+        let Some(response) = with_error_body(written) else { return false };
+        self.replacement = response;
+        true
     }
 }
 
 fn with_error_body(head: &[u8]) -> Option<Bytes> {
-    let status = head.get(STATUS_OFFSET..).filter(|_| head.starts_with(b"HTTP/1."))?;
+    if !head.starts_with(b"HTTP/1.") {
+        return None;
+    }
+
+    let status = head.get(STATUS_OFFSET..)?;
     let (_, message) = REJECTIONS.iter().find(|(line, _)| status.starts_with(line.as_bytes()))?;
     let (before, after) = std::str::from_utf8(head).ok()?.split_once("content-length: 0\r\n")?;
     let body = error_body(ErrorCode::TooLarge.as_str(), message);

@@ -72,9 +72,35 @@ pub(in crate::cache) fn non_object_cause(body: &[u8]) -> String {
 /// # Errors
 /// `bad_request`, with the position of the syntax error.
 pub fn check_json(value: &[u8]) -> Result<(), ServiceError> {
+    if is_plain_string(value) {
+        return Ok(());
+    }
+
     let parsed: Result<&RawValue, _> = serde_json::from_slice(value);
     parsed.map(|_| ()).map_err(|error| {
         let reason = json_error_cause(value, &error);
         bad_request(format!("field \"value\" is not JSON: {reason}"))
     })
+}
+
+/// Whether the value is a JSON string of printable ASCII without escapes, such as a token or base64.
+fn is_plain_string(value: &[u8]) -> bool {
+    let [b'"', text @ .., b'"'] = value else { return false };
+
+    // Without an early exit, the loop checks many bytes at once.
+    text.iter().fold(true, |so_far, byte| so_far & matches!(byte, b' '..=b'~') & (*byte != b'"') & (*byte != b'\\'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_string_is_json_exactly_if_the_parser_accepts_it() {
+        for byte in 0..=u8::MAX {
+            for value in [&[byte][..], &[b'"', byte], &[b'"', byte, b'"']] {
+                assert_eq!(check_json(value).is_ok(), serde_json::from_slice::<&RawValue>(value).is_ok(), "{value:?}");
+            }
+        }
+    }
 }

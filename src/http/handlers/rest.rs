@@ -24,10 +24,10 @@ use crate::http::protocol::headers::{
 };
 pub(in crate::http) use crate::http::protocol::parameters::KEYS_PREFIX;
 use crate::http::protocol::parameters::{
-    condition, has_options, key_in_path, key_in_query, parameter, reject_unsupported, seconds_parameter, ttl, value,
+    condition, key_in_path, key_in_query, parameter, reject_unsupported, seconds_parameter, ttl, value,
 };
 use crate::http::protocol::response::{key_not_found, response_to, typed_response, with_permit};
-use crate::http::protocol::{ApiError, RequestBody};
+use crate::http::protocol::{ApiError, HeaderKinds, RequestBody};
 use crate::types::ErrorCode;
 
 /// Content types accepted for a patch. The last is the default of `curl -d`.
@@ -42,13 +42,13 @@ pub(in crate::http) async fn get(State(state): State<Arc<AppState>>, request: Re
 pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Result<Response, ApiError> {
     let Parts { method, uri, headers, .. } = head;
     let key = key_of(uri)?;
-    let mut wanted = Condition::NONE;
-    let mut cacheable_for = None;
-    let mut reader = None;
+    let given = HeaderKinds::of_request(uri, headers);
 
-    if has_options(uri, headers) {
-        wanted = condition(uri, headers)?;
-        cacheable_for = check_read(uri, headers)?;
+    let wanted = if given.has(HeaderKinds::CONDITION) { condition(uri, headers)? } else { Condition::NONE };
+    let cacheable_for = if given.has(HeaderKinds::OTHER) { check_read(uri, headers)? } else { None };
+
+    let mut reader = None;
+    if given.has(HeaderKinds::CONSISTENCY | HeaderKinds::FRESHNESS) {
         reader = Some(state.reader(uri, headers)?);
     }
 
@@ -84,7 +84,10 @@ pub(in crate::http) async fn head(
     let Some(entry) = decode_inspect_reply(reply)?.found else {
         // Only a read loads the key from a backing database. The router removes the response's body.
         let mut request = Request::new(Body::empty());
-        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (Method::HEAD, uri, headers);
+        *request.method_mut() = Method::HEAD;
+        *request.uri_mut() = uri;
+        *request.headers_mut() = headers;
+
         return get(State(state), request).await;
     };
 
@@ -100,7 +103,7 @@ pub(in crate::http) async fn head(
 /// Checks the options of a `GET` or `HEAD`, and returns its `?cacheable=`.
 fn check_read(uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
     reject_unsupported(find("get")?, uri, headers, &["cacheable", "if_version"], &BodyOptions::default())?;
-    uri.query().map_or(Ok(None), |_| seconds_parameter(uri, "cacheable"))
+    if uri.query().is_some() { seconds_parameter(uri, "cacheable") } else { Ok(None) }
 }
 
 /// Adds the `Stale` header and, with `cacheable_for`, permits downstream caching.
@@ -137,20 +140,22 @@ pub(in crate::http) async fn put_entry(
     // Read the body first, because a response to a client that is still sending may be lost with the connection.
     let body = state.body_reader.read(headers, body).await?;
     let key = key_of(uri)?;
-    let has_options = has_options(uri, headers);
-    let mut condition = Condition::NONE;
-    let mut entry_ttl = None;
-    let mut writer = None;
+    let given = HeaderKinds::of_request(uri, headers);
+    let condition = if given.has(HeaderKinds::CONDITION) { preconditions(headers)? } else { Condition::NONE };
 
-    if has_options {
-        condition = preconditions(headers)?;
+    if given.has(HeaderKinds::OTHER) {
         reject_unsupported(find("set")?, uri, headers, &[], &BodyOptions::default())?;
     }
 
     let (value, content_type) = value(uri, headers, &body.bytes)?;
 
-    if has_options {
+    let mut entry_ttl = None;
+    if given.has(HeaderKinds::FRESHNESS) {
         entry_ttl = with_stale_window(ttl(uri, headers, "ttl")?, &condition, headers)?;
+    }
+
+    let mut writer = None;
+    if given.has(HeaderKinds::CONSISTENCY | HeaderKinds::REQUEST_ID | HeaderKinds::OTHER) {
         writer = Some(state.writer(uri, headers, &BodyOptions::default())?);
     }
 

@@ -18,7 +18,7 @@ use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES, after_local_attempt, ge
 use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::tags;
 use crate::http::protocol::parameters::{consistency, read_from, request_id};
-use crate::http::protocol::{ApiError, BodyReader, RequestLimits, UNCOUNTED_BYTES};
+use crate::http::protocol::{ApiError, BodyReader, HeaderKinds, RequestLimits, UNCOUNTED_BYTES};
 use crate::rpc::Reply;
 use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Consistency};
 
@@ -125,9 +125,12 @@ impl AppState {
         // A local value is copied and counted without a wait in between, so it needs no slot in the window.
         let cache = if let Some(reply) = get_local(client, key).await.transpose()? {
             let bytes = value_bytes(&reply);
-            let permit = (bytes > UNCOUNTED_BYTES).then(|| self.budget().try_reserve(BudgetShare::Responses, bytes));
-            if !matches!(permit, Some(None)) {
-                return Ok(AdmittedRead { reply, staleness: None, permit: permit.flatten() });
+            if bytes <= UNCOUNTED_BYTES {
+                return Ok(AdmittedRead { reply, staleness: None, permit: None });
+            }
+
+            if let Some(permit) = self.budget().try_reserve(BudgetShare::Responses, bytes) {
+                return Ok(AdmittedRead { reply, staleness: None, permit: Some(permit) });
             }
 
             client.clone()
@@ -205,9 +208,13 @@ impl AppState {
 
     /// A cache client for a read, with the request's consistency level, and its read preference or else the ring's.
     pub(super) fn reader(&self, uri: &Uri, headers: &HeaderMap) -> Result<CacheClient, ApiError> {
-        Ok(self
-            .cache_with_consistency(consistency(uri, headers)?)
-            .with_reads_from(read_from(uri, headers)?.unwrap_or_else(|| self.view.reads_from())))
+        let level = consistency(uri, headers)?;
+
+        let given = HeaderKinds::of_request(uri, headers);
+        let preference = if given.has(HeaderKinds::FRESHNESS) { read_from(uri, headers)? } else { None };
+        let preference = preference.unwrap_or_else(|| self.view.reads_from());
+
+        Ok(self.cache_with_consistency(level).with_reads_from(preference))
     }
 
     /// A cache client for a write, with the request's consistency level, tags and request ID.

@@ -1,18 +1,19 @@
 //! Converts between HTTP headers (RFC 9110, RFC 9111) and cache types: entity tags, preconditions, TTLs and content
 //! types.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use axum::http::header::{
-    ACCEPT, ACCEPT_ENCODING, AGE, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH,
-    CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH,
-    TRANSFER_ENCODING, USER_AGENT, VARY, X_CONTENT_TYPE_OPTIONS,
+    ACCEPT_ENCODING, AGE, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
+    HeaderName, IF_MATCH, IF_NONE_MATCH, TRANSFER_ENCODING, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
 
 use super::error::ApiError;
+use super::header_kinds::{CONSISTENCY, HeaderKinds, IDEMPOTENCY_KEY, NATS_CONSISTENCY, NATS_REQUEST_ID, READ_FROM};
 use crate::cache::content_type::is_json_text;
 use crate::cache::json::strip_bom;
 use crate::cache::tags::split_tags;
@@ -27,60 +28,55 @@ struct EntityTag<'a> {
     opaque: &'a [u8],
 }
 
-/// Non-standard request header: the consistency level.
-pub(super) const CONSISTENCY: HeaderName = HeaderName::from_static("consistency");
-
-/// The name that NATS clients use for [`CONSISTENCY`].
-pub(super) const NATS_CONSISTENCY: HeaderName = HeaderName::from_static("nats-ring-consistency");
-
-pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-
-/// The name that NATS clients use for [`IDEMPOTENCY_KEY`].
-const NATS_REQUEST_ID: HeaderName = HeaderName::from_static("nats-ring-request-id");
-
 /// Content type of a JSON merge patch.
 pub(in crate::http) const MERGE_PATCH: &str = "application/merge-patch+json";
 
-/// Whether the request has only the headers that any client may send, none of which is an option. Checking this once is
-/// cheaper than looking up each option.
+/// The lines of the header with this lower-case name. Comparing a request's few names costs less than hashing a
+/// non-standard one.
 #[inline]
-pub(in crate::http) fn has_only_common(headers: &HeaderMap) -> bool {
-    headers.keys().all(is_common)
+pub(in crate::http) fn lines_of<'h>(
+    headers: &'h HeaderMap,
+    name: &'static str,
+) -> impl Iterator<Item = &'h HeaderValue> {
+    headers.iter().filter(move |(given, _)| given.as_str() == name).map(|(_, line)| line)
 }
 
+/// The first of these headers that is present, and its value. Rejects a repeated header.
 #[inline]
-pub(super) fn is_common(name: &HeaderName) -> bool {
-    matches!(
-        *name,
-        HOST | CONTENT_LENGTH | CONTENT_TYPE | USER_AGENT | ACCEPT | ACCEPT_ENCODING | CONNECTION | AUTHORIZATION
-    )
+fn single_line<'h>(
+    headers: &'h HeaderMap,
+    names: [&'static str; 2],
+) -> Result<Option<(&'static str, &'h HeaderValue)>, ApiError> {
+    for name in names {
+        let mut lines = lines_of(headers, name);
+        let Some(line) = lines.next() else { continue };
+
+        if lines.next().is_some() {
+            return Err(ApiError::bad_request(format!("header {name}: specified more than once")));
+        }
+
+        return Ok(Some((name, line)));
+    }
+
+    Ok(None)
 }
 
 /// Parses the `Consistency` header.
 pub(super) fn consistency(headers: &HeaderMap) -> Result<Option<Consistency>, ApiError> {
-    let name = if headers.contains_key(CONSISTENCY) { CONSISTENCY } else { NATS_CONSISTENCY };
-    let mut lines = headers.get_all(&name).iter();
-    let Some(line) = lines.next() else { return Ok(None) };
+    let Some((name, line)) = single_line(headers, [CONSISTENCY, NATS_CONSISTENCY])? else { return Ok(None) };
 
     let text = String::from_utf8_lossy(line.as_bytes());
-
-    if lines.next().is_some() {
-        return Err(ApiError::bad_request(format!("header {name}: specified more than once")));
-    }
-
     let level = text.trim().parse().map_err(|error| ApiError::bad_request(format!("header {name}: {error}")))?;
     Ok(Some(level))
 }
 
-/// Non-standard request header: the read preference.
-pub(super) const READ_FROM: HeaderName = HeaderName::from_static("read-from");
 /// Non-standard response header: the read was served by a replica, and may be this many seconds behind the owner.
 const STALE: HeaderName = HeaderName::from_static("stale");
 
 /// Parses `Read-From`. If it is absent, `Cache-Control: no-cache` or `max-age=0`, as sent by a browser reload, selects
 /// the owner.
 pub(super) fn read_from(headers: &HeaderMap) -> Result<Option<ReadFrom>, ApiError> {
-    let Some(line) = headers.get(READ_FROM) else {
+    let Some(line) = lines_of(headers, READ_FROM).next() else {
         let lines = headers.get_all(CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
         let mut directives =
             lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());
@@ -104,21 +100,13 @@ pub(in crate::http) fn mark_stale(response: &mut Response, staleness: Option<Dur
 
 /// Parses the request ID (draft-ietf-httpapi-idempotency-key-header), with or without quotes.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, ApiError> {
-    let name = if headers.contains_key(IDEMPOTENCY_KEY) { IDEMPOTENCY_KEY } else { NATS_REQUEST_ID };
-    let mut lines = headers.get_all(&name).iter();
-    let Some(line) = lines.next() else { return Ok(None) };
-
-    let invalid = |problem: String| ApiError::bad_request(format!("header {name}: {problem}"));
-
-    if lines.next().is_some() {
-        return Err(invalid("specified more than once".to_owned()));
-    }
+    let Some((name, line)) = single_line(headers, [IDEMPOTENCY_KEY, NATS_REQUEST_ID])? else { return Ok(None) };
 
     let text = line.as_bytes().trim_ascii();
     let request_id = text.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(text);
 
     // The validity of an ID does not depend on the operation or payload.
-    RequestId::named(request_id, "", b"").map_err(|error| invalid(error.to_string()))?;
+    RequestId::named(request_id, "", b"").map_err(|error| ApiError::bad_request(format!("header {name}: {error}")))?;
     Ok(Some(Bytes::copy_from_slice(request_id)))
 }
 
@@ -169,7 +157,9 @@ fn parse_precondition(
 
             // A tag that is not a valid version matches nothing.
             let version: Option<Version> = std::str::from_utf8(tag.opaque).ok().and_then(|text| text.parse().ok());
-            versions.extend(version.filter(|_| can_match(&tag)));
+            if can_match(&tag) {
+                versions.extend(version);
+            }
         }
     }
 
@@ -316,7 +306,7 @@ pub(in crate::http) fn reject_encoded(headers: &HeaderMap) -> Result<(), ApiErro
 /// Parses the body's content type. Partial and encoded bodies are rejected, because a read would return them as a
 /// complete, unencoded value.
 fn content_type(headers: &HeaderMap) -> Result<ContentType, ApiError> {
-    if !has_only_common(headers) {
+    if HeaderKinds::of(headers).has(HeaderKinds::OTHER) {
         if headers.contains_key(CONTENT_RANGE) {
             return Err(ApiError::bad_request("header content-range is not supported; send the whole value"));
         }
@@ -366,6 +356,26 @@ pub(in crate::http) fn etag(version: Version) -> HeaderValue {
     ascii_value(&text[..len])
 }
 
+/// The numbers from `0000` to `9999`, without separators.
+static SMALL_NUMBERS: LazyLock<String> = LazyLock::new(|| {
+    let digits = (0..10_000).flat_map(|number| [number / 1000, number / 100 % 10, number / 10 % 10, number % 10]);
+    digits.filter_map(|digit| char::from_digit(digit, 10)).collect()
+});
+
+/// Allocates nothing for up to four digits, which cover the age of most entries.
+fn seconds_value(seconds: u64) -> HeaderValue {
+    let digit_count = match seconds {
+        0..10 => 1,
+        10..100 => 2,
+        100..1000 => 3,
+        1000..10_000 => 4,
+        _ => return ascii_value(itoa::Buffer::new().format(seconds).as_bytes()),
+    };
+
+    let end = 4 * (seconds as usize + 1);
+    HeaderValue::from_static(&SMALL_NUMBERS.as_str()[end - digit_count..end])
+}
+
 fn ascii_value(text: &[u8]) -> HeaderValue {
     HeaderValue::from_bytes(text).unwrap_or(HeaderValue::from_static(""))
 }
@@ -381,7 +391,7 @@ pub(in crate::http) fn set_entry_headers(
     remaining_ttl: Option<Duration>,
 ) {
     headers.insert(ETAG, etag(version));
-    headers.insert(AGE, ascii_value(itoa::Buffer::new().format(age.as_secs()).as_bytes()));
+    headers.insert(AGE, seconds_value(age.as_secs()));
 
     if let Some(remaining) = remaining_ttl {
         let max_age = age.saturating_add(remaining).as_secs();
@@ -538,7 +548,7 @@ mod tests {
 
     #[test]
     fn idempotency_keys_may_be_quoted_and_invalid_ones_are_rejected() {
-        let parse = |lines: &[&[u8]]| idempotency_key(&headers(IDEMPOTENCY_KEY, lines));
+        let parse = |lines: &[&[u8]]| idempotency_key(&headers(HeaderName::from_static(IDEMPOTENCY_KEY), lines));
         assert_eq!(parse(&[]).unwrap(), None);
 
         for line in ["\"order-7\"", " order-7 ", "order-7"] {
@@ -548,6 +558,13 @@ mod tests {
         let bad: [&[&[u8]]; 5] = [&[b""], &[b"\"\""], &[&[b'x'; 65]], &[b"a", b"a"], &[b"\xc3\xa9"]];
         for lines in bad {
             assert!(parse(lines).is_err(), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn seconds_have_no_leading_zeros() {
+        for seconds in (0..=10_001).chain([u64::MAX]) {
+            assert_eq!(seconds_value(seconds), seconds.to_string());
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod body;
 mod error;
+mod header_kinds;
 pub(super) mod headers;
 mod invalidation_body;
 mod limits;
@@ -13,6 +14,7 @@ pub(super) mod response;
 
 pub(super) use body::{BodyReader, RequestBody};
 pub use error::ApiError;
+pub(super) use header_kinds::HeaderKinds;
 pub(super) use invalidation_body::reject_filter_in_body;
 pub use limits::RequestLimits;
 pub(super) use limits::{ACTIVE_CONNECTION_BYTES, UNCOUNTED_BYTES};

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
 use base64::Engine;
@@ -13,6 +12,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode;
 
 use super::error::ApiError;
+use super::header_kinds::HeaderKinds;
 use super::headers;
 use crate::cache::fields::{Field, is_unset};
 use crate::cache::json::{BodyOptions, parse_version};
@@ -72,16 +72,14 @@ pub(in crate::http) fn key_in_path(rest: &str) -> Result<Cow<'_, str>, ApiError>
     Ok(key)
 }
 
-/// Whether a request may have an option. Most have none, and skip the parsing.
-#[inline]
-pub(in crate::http) fn has_options(uri: &Uri, headers: &HeaderMap) -> bool {
-    uri.query().is_some() || !headers::has_only_common(headers)
-}
-
 /// Returns the decoded query parameter `name`, or `None` if it is absent.
 ///
 /// Unlike common form decoders, this rejects invalid UTF-8, because replacing bytes would make distinct keys collide.
 pub(in crate::http) fn parameter(query: &str, name: &str) -> Result<Option<String>, ApiError> {
+    if query.is_empty() {
+        return Ok(None);
+    }
+
     let mut values = pairs(query).filter(|(key, _)| decode(key).is_some_and(|key| key == name)).map(|(_, value)| value);
     let value = values.next();
     let duplicate = values.next();
@@ -179,15 +177,8 @@ pub(in crate::http) fn reject_unsupported(
             reject_unknown(name, &known.concat())?;
         }
     }
-    let supported = [
-        IF_MATCH,
-        IF_NONE_MATCH,
-        headers::CONSISTENCY,
-        headers::NATS_CONSISTENCY,
-        headers::IDEMPOTENCY_KEY,
-        headers::READ_FROM,
-    ];
-    for name in headers.keys().filter(|name| !headers::is_common(name) && !supported.contains(name)) {
+
+    for name in headers.keys().filter(|name| HeaderKinds::of_name(name) == HeaderKinds::OTHER) {
         let field = Field::of_header(name.as_str());
         if name != headers::CACHE_TAG || !field.is_some_and(|field| field.is_taken_by(spec)) {
             reject_option(spec, "header", name.as_str(), field)?;
@@ -216,7 +207,7 @@ pub(in crate::http) fn find_misspelling<'r>(
             .map(|(name, text)| Argument::parameter(name, percent_decode(text.as_bytes()).decode_utf8_lossy()));
         let in_headers = headers
             .iter()
-            .filter(|(name, _)| !headers::is_common(name))
+            .filter(|(name, _)| HeaderKinds::of_name(name) != HeaderKinds::NONE)
             .map(|(name, value)| Argument::header(name.as_str(), value.to_str().unwrap_or_default()));
 
         in_query.chain(in_headers)

@@ -13,8 +13,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
 use crate::http::handlers::rest::KEYS_PREFIX;
-use crate::http::protocol::ApiError;
-use crate::http::protocol::headers::has_only_common;
+use crate::http::protocol::{ApiError, HeaderKinds};
 use crate::types::ErrorCode;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -129,7 +128,7 @@ impl BrowserPolicy {
         }
 
         let headers = request.headers();
-        if has_only_common(headers) {
+        if !HeaderKinds::of(headers).has(HeaderKinds::OTHER) {
             return BrowserDecision::Handle(None);
         }
 
@@ -272,8 +271,12 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
 
 /// Permits whatever a preflight request asks for. Returns `None` for any other request.
 fn preflight_response<B>(request: &Request<B>) -> Option<Response> {
+    if request.method() != Method::OPTIONS {
+        return None;
+    }
+
     let headers = request.headers();
-    let method = headers.get(header::ACCESS_CONTROL_REQUEST_METHOD).filter(|_| request.method() == Method::OPTIONS)?;
+    let method = headers.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
     let mut permitted = HeaderMap::new();
 
     permitted.insert(header::ACCESS_CONTROL_ALLOW_METHODS, method.clone());

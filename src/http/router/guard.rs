@@ -17,9 +17,9 @@ use futures::future::BoxFuture;
 use tower::Service;
 
 use crate::http::protocol::ApiError;
-use crate::http::protocol::headers::has_only_common;
+use crate::http::protocol::headers::lines_of;
 use crate::http::protocol::response::{admit_response, needs_admission};
-use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
+use crate::rpc::trace::{Span, TRACE_HEADER, with_trace_context};
 use crate::types::{AdmissionBudget, ErrorCode, lazy_timeout};
 
 /// Probes and scrapes. They are never rejected for lack of memory, and are too frequent to trace.
@@ -67,8 +67,7 @@ pub(super) struct RequestGuard {
 impl RequestGuard {
     pub(super) fn new<B>(request: &Request<B>, timeout: Duration) -> Self {
         let span = request_span(request);
-        let headers = Some(request.headers()).filter(|headers| !has_only_common(headers));
-        let traceparent = span.context().or_else(|| parse_traceparent(headers?.get(TRACE_HEADER)?.to_str().ok()?));
+        let traceparent = span.context().or_else(|| given_traceparent(request));
         let may_reject = request.method() == Method::GET && !PROBE_PATHS.contains(&request.uri().path());
 
         Self { span, traceparent, timeout, may_reject }
@@ -118,10 +117,19 @@ impl RequestGuard {
     }
 }
 
+/// The header's text, which `with_trace_context` ignores if it is invalid.
+fn given_traceparent<B>(request: &Request<B>) -> Option<String> {
+    let line = lines_of(request.headers(), TRACE_HEADER).next()?;
+    std::str::from_utf8(line.as_bytes()).ok().map(str::to_owned)
+}
+
 /// The span is named after the route, because the path contains the key, which may be personal data.
 fn request_span<B>(request: &Request<B>) -> Span {
-    let route =
-        Span::is_recording().then(|| request.extensions().get::<MatchedPath>()).flatten().map(MatchedPath::as_str);
+    if !Span::is_recording() {
+        return Span::NONE;
+    }
+
+    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let Some(route) = route.filter(|route| !PROBE_PATHS.contains(route)) else { return Span::NONE };
 
     let span = Span::for_request(

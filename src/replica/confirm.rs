@@ -75,7 +75,9 @@ impl Leader {
         };
 
         let can_confirm = !self.replaced && !self.is_alone();
-        Confirmed { number: number.filter(|_| can_confirm).unwrap_or_default(), committed, replaced: self.replaced }
+        let number = if can_confirm { number.unwrap_or_default() } else { 0 };
+
+        Confirmed { number, committed, replaced: self.replaced }
     }
 
     /// Whether the current or the pending set contains only the owner.

@@ -260,11 +260,13 @@ impl Follower {
             return;
         }
 
-        (self.promised, self.last_message_number) = (epoch, 0);
+        self.promised = epoch;
+        self.last_message_number = 0;
 
         match &mut self.state {
             ReplicaState::Complete(replica) if replica.is_consistent() || !holds(Guard::ReplicaWhole) => {
-                (replica.consistent_from, replica.stream) = (None, None)
+                replica.consistent_from = None;
+                replica.stream = None;
             }
             _ => self.state = ReplicaState::Empty,
         }

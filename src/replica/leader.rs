@@ -164,8 +164,10 @@ impl Leader {
         let departed: Vec<_> =
             departed.filter_map(|(node, peer)| Some((node.node.clone(), peer.acknowledged()?))).collect();
 
-        for (node, at) in departed.into_iter().filter(|_| !self.bounds.return_delay.is_zero()) {
-            self.offline.record_departure(Some(node), at);
+        if !self.bounds.return_delay.is_zero() {
+            for (node, at) in departed {
+                self.offline.record_departure(Some(node), at);
+            }
         }
 
         self.peers.retain(|node, _| is_listed(node));
@@ -174,7 +176,8 @@ impl Leader {
         for node in members.in_sync.iter().chain(members.pending.iter().flatten()).chain(&members.learners) {
             let peer = self.peers.entry(node.clone()).or_insert_with(Peer::new);
             let was_member = peer.is_member();
-            (peer.in_sync, peer.pending) = (members.in_sync.contains(node), in_pending(node));
+            peer.in_sync = members.in_sync.contains(node);
+            peer.pending = in_pending(node);
             peer.added_after_number =
                 (peer.pending && !peer.in_sync).then(|| peer.added_after_number.unwrap_or(self.last_number));
 
@@ -183,7 +186,8 @@ impl Leader {
 
                 // A full sync clears the replica, which must never happen to a member. Cancel it.
                 if matches!(peer.in_flight, Some(InFlightRequest::FullSync { .. })) {
-                    (peer.in_flight, peer.position) = (None, PeerPosition::Unknown);
+                    peer.in_flight = None;
+                    peer.position = PeerPosition::Unknown;
                 }
             } else if was_member {
                 // A member is now a learner because its addition was not recorded or must be redone. If it has every
@@ -267,7 +271,11 @@ impl Leader {
 
     /// Returns the number and the work for a queued follower, with all writes up to now.
     pub(crate) fn take_queued(&mut self, now: Time, to: &NodeId) -> Option<(u64, SendKind)> {
-        let peer = self.peers.get_mut(to).filter(|_| !self.replaced)?;
+        if self.replaced {
+            return None;
+        }
+
+        let peer = self.peers.get_mut(to)?;
         peer.in_flight.take_if(|request| *request == InFlightRequest::Queued)?;
 
         let number = self.last_number + 1;
@@ -320,8 +328,12 @@ impl Leader {
         match response {
             Ok(ReplicationResponse::At(at)) => {
                 self.record_position(from, at);
-                let peer = self.peers.get_mut(from).filter(|peer| peer.acknowledged() == Some(at));
-                peer.into_iter().for_each(|peer| peer.last_acked_number = number);
+
+                if let Some(peer) = self.peers.get_mut(from)
+                    && peer.acknowledged() == Some(at)
+                {
+                    peer.last_acked_number = number;
+                }
             }
             Ok(ReplicationResponse::Elsewhere { at: Some(at) }) => {
                 // The follower rejected an append from the very position that it reports. Pause, or the same exchange
@@ -398,7 +410,9 @@ impl Leader {
 
         match (result, since.filter(|since| self.log.contains(*since))) {
             (Ok(()), Some(since)) => {
-                (peer.position, peer.catch_up_target, peer.unacked_since) = (PeerPosition::At(since), tail, None);
+                peer.position = PeerPosition::At(since);
+                peer.catch_up_target = tail;
+                peer.unacked_since = None;
             }
             (Err(ReplicationFailure::Told(ReplicationResponse::Stale { promised })), _) if promised > self.epoch => {
                 self.mark_replaced(promised);
@@ -549,7 +563,8 @@ impl Leader {
         let Some(peer) = self.peers.get_mut(node) else { return };
 
         // No response is outstanding any more, and a full sync has no silence timeout.
-        (peer.position, peer.unacked_since) = (PeerPosition::NeedsFullSync, None);
+        peer.position = PeerPosition::NeedsFullSync;
+        peer.unacked_since = None;
 
         if !peer.may_be_cleared() && !peer.silent {
             peer.silent = true;
@@ -582,14 +597,16 @@ impl Leader {
 
         for (node, peer) in &mut self.peers {
             // Only an idle learner that has not yet been reported can become caught up.
-            let Some(at) = peer.acknowledged().filter(|_| peer.may_be_cleared() && peer.in_flight.is_none()) else {
+            if !peer.may_be_cleared() || peer.in_flight.is_some() {
                 continue;
-            };
+            }
 
+            let Some(at) = peer.acknowledged() else { continue };
             let is_within_one_batch =
                 self.log.bytes_after(at).is_some_and(|bytes| bytes <= self.bounds.batch_max_bytes);
             if is_within_one_batch && at >= peer.catch_up_target && at >= self.committed {
-                (peer.joining, peer.full_syncs) = (true, 0);
+                peer.joining = true;
+                peer.full_syncs = 0;
                 self.offline.returned(&node.node);
                 self.reports.push(LeaderReport::CaughtUp(node.clone()));
             }

@@ -184,7 +184,8 @@ impl Log {
                 return;
             }
 
-            (self.base, self.total_at_base) = (version, total_bytes);
+            self.base = version;
+            self.total_at_base = total_bytes;
             self.entries.pop_front();
 
             // Release capacity left over from a burst or a pin.

@@ -154,7 +154,8 @@ impl Archive {
             "moved files aside; load their entries with 'nats-ring restore', or delete the directory"
         );
 
-        (self.path, self.is_aside) = (path, true);
+        self.path = path;
+        self.is_aside = true;
         dir.sync()
     }
 

@@ -100,7 +100,11 @@ pub(in crate::node) async fn write_checkpoints(
         let work = move || {
             let _round = lock(&wal.checkpoint_round);
             let round = CheckpointRound { wal: &wal, position: &position, parts: &task_parts, shape: &shape };
-            if is_full_round { _ = round.checkpoint_all() } else { _ = round.checkpoint_new() }
+            if is_full_round {
+                round.checkpoint_all();
+            } else {
+                round.checkpoint_new();
+            }
         };
 
         parts.process.run_blocking(work).await.map_err(|error| error.to_string())?;
@@ -128,17 +132,17 @@ impl Wal {
         let round = CheckpointRound { wal: self, position: &position, parts, shape };
         let unsaved = round.checkpoint_new();
         let is_logging = self.sync();
-        let log = self.log();
-        let is_outdated = log.is_outdated;
-        let log_path = self.dir.numbered_path(FileKind::Log, log.end.log);
+        let state = self.state();
+        let is_outdated = state.is_outdated;
+        let log_path = self.dir.numbered_path(FileKind::Log, state.end.log);
 
-        drop(log);
+        drop(state);
 
         if is_logging && !is_outdated && log_path.exists() {
             return unsaved;
         }
 
-        let recoverable = self.log().recoverable.clone();
+        let recoverable = self.state().recoverable.clone();
         recoverable.difference(&retained.partitions()).for_each(|partition| self.log_dropped(*partition));
         round.checkpoint_all().unwrap_or_else(|| retained.partitions())
     }
@@ -169,7 +173,7 @@ struct Checkpoints {
 impl CheckpointRound<'_> {
     /// Checkpoints the complete replicas that are not yet recoverable from disk. Returns those for which that failed.
     fn checkpoint_new(&self) -> BTreeSet<PartitionId> {
-        let recoverable = self.wal.log().recoverable.clone();
+        let recoverable = self.wal.state().recoverable.clone();
         self.checkpoint_each(|partition| !recoverable.contains(&partition)).failed
     }
 
@@ -180,7 +184,7 @@ impl CheckpointRound<'_> {
         self.wal.alert.clear();
 
         let first_log = self.wal.rotate().inspect_err(|error| self.report(error)).ok()?;
-        let recoverable = self.wal.log().recoverable.clone();
+        let recoverable = self.wal.state().recoverable.clone();
 
         // Repeat the marks of the replicas that are not on disk yet, because the old logs are about to be removed. If
         // the node is killed before they are checkpointed, the next process then knows that its files are incomplete.
@@ -189,12 +193,15 @@ impl CheckpointRound<'_> {
             .filter(|partition| !recoverable.contains(partition))
             .for_each(|partition| self.wal.log_full_sync_started(partition));
 
-        self.wal.sync().then_some(())?;
+        if !self.wal.sync() {
+            return None;
+        }
+
         let Checkpoints { written, failed } = self.checkpoint_each(|_| true);
 
         // A recoverable replica got no new checkpoint, because the disk is full or the incarnation has ended. Keep the
         // logs, which its old checkpoint needs.
-        if self.wal.log().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
+        if self.wal.state().recoverable.intersection(&recoverable).any(|partition| !written.contains_key(partition)) {
             return None;
         }
 
@@ -208,11 +215,13 @@ impl CheckpointRound<'_> {
     /// Removes the logs numbered below `first_log`, and the checkpoints of partitions that are no longer held. Files
     /// that were outdated are then valid again.
     fn remove_before(&self, first_log: u64) -> Option<()> {
-        let recoverable = self.wal.log().recoverable.clone();
+        let recoverable = self.wal.state().recoverable.clone();
 
         // The record that the new checkpoints supersede the old logs must be durable before the removal.
         self.wal.log_checkpoint_complete();
-        self.wal.sync().then_some(())?;
+        if !self.wal.sync() {
+            return None;
+        }
 
         let is_obsolete = |file: &DataFile| match file.kind {
             FileKind::Log => file.number < first_log,
@@ -221,12 +230,18 @@ impl CheckpointRound<'_> {
         };
 
         self.wal.dir.remove(is_obsolete).inspect_err(|error| self.report(error)).ok()?;
-        let mut log = self.wal.log();
-        log.file.as_ref()?;
 
-        let was_outdated = std::mem::take(&mut log.is_outdated);
-        drop(log);
-        (!was_outdated || self.wal.sync()).then_some(())
+        let mut state = self.wal.state();
+        state.file.as_ref()?;
+
+        let was_outdated = std::mem::take(&mut state.is_outdated);
+        drop(state);
+
+        if was_outdated && !self.wal.sync() {
+            return None;
+        }
+
+        Some(())
     }
 
     /// Checkpoints the selected partitions durably.
@@ -255,13 +270,19 @@ impl CheckpointRound<'_> {
     /// Checkpoints one partition and returns the bytes written. Returns `None` if there is no complete replica or the
     /// log is paused.
     fn checkpoint(&self, partition: PartitionId) -> Result<Option<u64>, FileError> {
-        let mut log = self.wal.log();
-        let Some(replay_from) = log.file.is_some().then_some(log.end) else { return Ok(None) };
-        log.checkpointing = Some(partition);
-        drop(log);
+        let mut state = self.wal.state();
+        if state.file.is_none() {
+            return Ok(None);
+        }
+
+        let replay_from = state.end;
+        state.checkpointing = Some(partition);
+        drop(state);
+
         // Read the replica's version after taking `replay_from`, so that every write after that version is logged after
         // `replay_from`.
         let Some((promised, at)) = (self.position)(partition) else { return Ok(None) };
+
         let dir = &*self.wal.dir;
         let parts = self.parts;
         let shape = self.shape;
@@ -277,16 +298,19 @@ impl CheckpointRound<'_> {
 
         // `checkpointing` is cleared if the replica is dropped or replaced. An error may then be due to that.
         let is_valid = |checkpointing| checkpointing == Some(partition);
-        if !is_valid(self.wal.log().checkpointing) {
+        if !is_valid(self.wal.state().checkpointing) {
             return Ok(None);
         }
+
         let Some(staged) = staged? else { return Ok(Some(0)) };
         let bytes = staged.commit(dir, FileKind::Checkpoint, partition)?;
-        let mut log = self.wal.log();
-        if !is_valid(log.checkpointing.take()) {
+
+        let mut state = self.wal.state();
+        if !is_valid(state.checkpointing.take()) {
             return Ok(None);
         }
-        log.recoverable.insert(partition);
+
+        state.recoverable.insert(partition);
         Ok(Some(bytes))
     }
 

@@ -57,7 +57,11 @@ impl DataFile {
 
     /// The partition of a snapshot or checkpoint.
     pub(super) fn partition(&self) -> Option<PartitionId> {
-        u16::try_from(self.number).ok().filter(|_| self.kind != FileKind::Log).map(PartitionId::new)
+        if self.kind == FileKind::Log {
+            return None;
+        }
+
+        u16::try_from(self.number).ok().map(PartitionId::new)
     }
 }
 

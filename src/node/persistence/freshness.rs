@@ -95,7 +95,10 @@ impl RecoveredState {
     pub(super) fn check_freshness(mut self, previous: &PreviousIncarnation, folder: &Path) -> Self {
         let count = self.followers.len();
         let folder = folder.display();
-        let incarnation = self.incarnation.or_else(|| previous.drained_incarnation().filter(|_| count > 0));
+        let incarnation = match self.incarnation {
+            None if count > 0 => previous.drained_incarnation(),
+            recorded => recorded,
+        };
 
         self.freshness = self
             .freshness

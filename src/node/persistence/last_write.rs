@@ -56,7 +56,11 @@ impl ReleasedClaim {
 pub(in crate::node) async fn record(store: &dyn Store, me: &NodeId, versions: &BTreeMap<PartitionId, Version>) {
     rewrite(store, |released| {
         let was_in_sync = released.claim.owner == *me && released.claim.replicas.contains(me);
-        let last_write = versions.get(&released.partition).copied().filter(|_| was_in_sync)?;
+        if !was_in_sync {
+            return None;
+        }
+
+        let last_write = *versions.get(&released.partition)?;
         Some(ReleasedClaim { last_write: Some(last_write), ..released })
     })
     .await;

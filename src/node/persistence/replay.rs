@@ -214,7 +214,8 @@ impl Replay<'_> {
 
     /// The stamp, which says how far the logs had been synced, if the incarnation of the last header wrote it.
     fn own_stamp(&self) -> Option<Stamp> {
-        self.header.as_ref().filter(|header| header.incarnation == self.stamp.incarnation).map(|_| self.stamp)
+        let header = self.header.as_ref()?;
+        (header.incarnation == self.stamp.incarnation).then_some(self.stamp)
     }
 
     fn is_from_earlier_boot(&self) -> bool {

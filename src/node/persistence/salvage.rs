@@ -47,9 +47,12 @@ impl UnusedFiles {
         if nodes != 1 {
             return Err(io::Error::other(format!("{} holds the files of {nodes} nodes, not of one", folder.display())));
         }
-        let (partitions, resumed) = match read_manifest(folder)?.filter(|_| !all) {
-            Some(manifest) => (manifest.partitions.into_keys().collect(), manifest.resumed.into_iter().collect()),
-            None => ((0..PartitionCount::MAX).map(PartitionId::new).collect(), Vec::new()),
+
+        let (partitions, resumed) = match read_manifest(folder)? {
+            Some(manifest) if !all => {
+                (manifest.partitions.into_keys().collect(), manifest.resumed.into_iter().collect())
+            }
+            _ => ((0..PartitionCount::MAX).map(PartitionId::new).collect(), Vec::new()),
         };
 
         let path = lock_path(folder, &files[0].prefix);

@@ -61,7 +61,11 @@ impl Stamp {
         }
 
         let (checksum, body) = bytes.split_at(CHECKSUM_BYTES);
-        Ok(postcard::from_bytes(body).ok().filter(|_| xxh3_64(body).to_le_bytes() == checksum))
+        if xxh3_64(body).to_le_bytes() != checksum {
+            return Ok(None);
+        }
+
+        Ok(postcard::from_bytes(body).ok())
     }
 
     /// Overwrites in place, which works even if the disk is full or no new file can be created.

@@ -10,6 +10,18 @@
 //! If the log cannot be written, it is *paused*: the files stay, but are marked as outdated until a round of
 //! checkpoints has replaced them all.
 //!
+//! # Locks
+//!
+//! A thread takes the mutexes in this order, and may skip any:
+//!
+//! 1. `checkpoint_round`, for a round of checkpoints.
+//! 2. `syncing`, so that the synced position only advances.
+//! 3. `flushing`, so that records reach the file in the order of the queue.
+//! 4. `stamping`, so that an older stamp cannot overwrite a newer one.
+//! 5. `state`, the only one that runtime threads take. It is never held during I/O.
+//!
+//! The locks of a replica and of the service come after `checkpoint_round` and before `state`.
+//!
 //! # Format 1
 //!
 //! A log, `<ring>.<node>.<number>.log`, is `NRJL`, `1`, then records. Each record is the body length (4 bytes), the
@@ -107,7 +119,7 @@ impl WalHeader {
 #[derive(Debug)]
 pub(in crate::node) struct Wal {
     pub(super) dir: Arc<DataDir>,
-    log: Mutex<WalState>,
+    state: Mutex<WalState>,
     /// Wakes the task that calls `flush`.
     pub(super) has_queued: Notify,
     /// The last ticket that no longer delays an acknowledgement.
@@ -173,7 +185,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// Creates an empty log durably. Blocks.
 fn create_log(dir: &DataDir, number: u64) -> io::Result<Arc<File>> {
     let path = dir.numbered_path(FileKind::Log, number);
-    let file = create_private(&path).and_then(|mut file| file.write_all(&MAGIC).map(|()| file)).map_err(at(&path))?;
+    let mut file = create_private(&path).map_err(at(&path))?;
+    file.write_all(&MAGIC).map_err(at(&path))?;
     dir.sync()?;
 
     Ok(Arc::new(file))
@@ -190,34 +203,35 @@ fn encode(record: &WalRecord<&[ReplicatedChange]>) -> io::Result<Vec<u8>> {
 
 // Queueing. Nothing here waits for the disk.
 impl Wal {
-    pub(super) fn log(&self) -> MutexGuard<'_, WalState> {
-        lock(&self.log)
+    pub(super) fn state(&self) -> MutexGuard<'_, WalState> {
+        lock(&self.state)
     }
 
     /// Whether the files should be rewritten before the interval has passed. After a reboot, entry ages are derived
     /// from the wall clock, so a clock step invalidates the recorded times. And `last_ring` reads only a log's first
     /// header.
     pub(super) fn needs_full_round(&self) -> bool {
-        let log = self.log();
-        log.file.is_some() && (log.has_old_header || log.header.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
+        let state = self.state();
+        state.file.is_some()
+            && (state.has_old_header || state.header.has_clock_stepped(since_boot_ms(), wall_clock_ms()))
     }
 
     /// Continues the log for a new incarnation that holds replicas of `held_partitions`.
     pub(in crate::node) fn begin(&self, shape: &RingShape, incarnation: Uuid, held_partitions: &BTreeSet<PartitionId>) {
-        let mut log = self.log();
-        log.has_old_header |= (log.header.ring, log.header.generation) != (shape.nonce, shape.generation);
+        let mut state = self.state();
+        state.has_old_header |= (state.header.ring, state.header.generation) != (shape.nonce, shape.generation);
 
         // The clock readings stay, so that a step since the log began is still noticed.
-        let WalHeader { since_boot_ms, wall_ms, .. } = log.header;
-        log.header = WalHeader { since_boot_ms, wall_ms, ..WalHeader::new(shape, incarnation) };
-        log.stamp = Stamp { incarnation, heartbeat: 0, ..log.stamp };
+        let WalHeader { since_boot_ms, wall_ms, .. } = state.header;
+        state.header = WalHeader { since_boot_ms, wall_ms, ..WalHeader::new(shape, incarnation) };
+        state.stamp = Stamp { incarnation, heartbeat: 0, ..state.stamp };
 
-        let end = log.end;
-        self.append_header(&mut log, Some(end));
+        let end = state.end;
+        self.append_header(&mut state, Some(end));
 
-        let dropped: Vec<PartitionId> = log.recoverable.difference(held_partitions).copied().collect();
-        let unsaved: Vec<PartitionId> = held_partitions.difference(&log.recoverable).copied().collect();
-        drop(log);
+        let dropped: Vec<PartitionId> = state.recoverable.difference(held_partitions).copied().collect();
+        let unsaved: Vec<PartitionId> = held_partitions.difference(&state.recoverable).copied().collect();
+        drop(state);
 
         // Mark the replicas that are not on disk yet as if a full sync had started. If the node is killed before they
         // are checkpointed, the next process then knows that it has less than other nodes expect.
@@ -229,10 +243,10 @@ impl Wal {
     pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> u64 {
         let write_times_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
         let record = encode(&WalRecord::Changes { partition, write_times_ns, changes });
-        let mut log = self.log();
+        let mut state = self.state();
 
-        self.append(&mut log, record);
-        log.ticket
+        self.append(&mut state, record);
+        state.ticket
     }
 
     /// Logs that the replica was dropped.
@@ -246,57 +260,57 @@ impl Wal {
     }
 
     fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[ReplicatedChange]>) {
-        let mut log = self.log();
-        log.checkpointing.take_if(|current| *current == partition);
-        log.recoverable.remove(&partition);
-        self.append(&mut log, encode(record));
+        let mut state = self.state();
+        state.checkpointing.take_if(|current| *current == partition);
+        state.recoverable.remove(&partition);
+        self.append(&mut state, encode(record));
     }
 
     /// Logs that the replica starts empty.
     pub(in crate::node) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
-        let mut log = self.log();
-        self.append(&mut log, encode(&WalRecord::Empty { partition, promised, at }));
-        log.recoverable.insert(partition);
+        let mut state = self.state();
+        self.append(&mut state, encode(&WalRecord::Empty { partition, promised, at }));
+        state.recoverable.insert(partition);
     }
 
     /// Records that the checkpoints and the current log suffice for recovery, so earlier logs may be removed.
     pub(super) fn log_checkpoint_complete(&self) {
-        self.append_header(&mut self.log(), None);
+        self.append_header(&mut self.state(), None);
     }
 
-    fn append_header(&self, log: &mut WalState, previous_end: Option<WalPosition>) {
-        let record = encode(&WalRecord::Header(WalHeader { previous_end, ..log.header.clone() }));
-        self.append(log, record);
+    fn append_header(&self, state: &mut WalState, previous_end: Option<WalPosition>) {
+        let record = encode(&WalRecord::Header(WalHeader { previous_end, ..state.header.clone() }));
+        self.append(state, record);
     }
 
     /// Queues a record, unless the log is paused.
-    fn append(&self, log: &mut WalState, record: io::Result<Vec<u8>>) {
-        let Some(file) = log.file.clone() else { return };
+    fn append(&self, state: &mut WalState, record: io::Result<Vec<u8>>) {
+        let Some(file) = state.file.clone() else { return };
 
         let record = match record {
-            Ok(_) if log.queue.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > QUEUE_BYTES_MAX => {
-                return self.pause(log, &io::Error::other("the disk does not keep up with the writes"));
+            Ok(_) if state.queue.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > QUEUE_BYTES_MAX => {
+                return self.pause(state, &io::Error::other("the disk does not keep up with the writes"));
             }
             Ok(record) => record,
-            Err(error) => return self.pause(log, &error),
+            Err(error) => return self.pause(state, &error),
         };
 
-        log.end.bytes += record.len() as u64;
-        log.ticket += 1;
+        state.end.bytes += record.len() as u64;
+        state.ticket += 1;
 
-        match log.queue.last_mut() {
+        match state.queue.last_mut() {
             Some((queued_for, bytes)) if Arc::ptr_eq(queued_for, &file) => bytes.extend_from_slice(&record),
-            _ => log.queue.push((file, record)),
+            _ => state.queue.push((file, record)),
         }
 
         self.has_queued.notify_one();
     }
 
     /// Stops logging. The new ticket delays acknowledgements until `flush` has marked the files as outdated.
-    fn pause(&self, log: &mut WalState, error: &io::Error) {
+    fn pause(&self, state: &mut WalState, error: &io::Error) {
         self.alert.set(&self.dir.folder, error);
 
-        if log.file.take().is_none() {
+        if state.file.take().is_none() {
             return;
         }
 
@@ -305,8 +319,10 @@ impl Wal {
             "failed to write the write-ahead log; persistence is paused until a retry succeeds"
         );
 
-        (log.queue, log.unsynced_file, log.is_outdated) = (Vec::new(), None, true);
-        log.ticket += 1;
+        state.queue = Vec::new();
+        state.unsynced_file = None;
+        state.is_outdated = true;
+        state.ticket += 1;
         self.has_queued.notify_one();
         self.on_sync.notify_waiters();
     }
@@ -314,9 +330,9 @@ impl Wal {
     /// Pauses the log because a write does not return. Returns the ticket of the waiting acknowledgements, which the
     /// caller must release once it has tried to mark the files as outdated with [`Wal::write_stamp`].
     pub(super) fn abandon_stalled_write(&self) -> u64 {
-        let mut log = self.log();
-        self.pause(&mut log, &io::Error::other("a write has stalled"));
-        log.ticket
+        let mut state = self.state();
+        self.pause(&mut state, &io::Error::other("a write has stalled"));
+        state.ticket
     }
 
     pub(super) fn release(&self, ticket: u64) {
@@ -326,7 +342,7 @@ impl Wal {
 
     /// The ticket that covers all records so far.
     pub(in crate::node) fn last_ticket(&self) -> u64 {
-        self.log().ticket
+        self.state().ticket
     }
 
     /// Completes when the records up to `ticket` would survive a kill, or the log is paused. Returns `None` if that is
@@ -358,7 +374,7 @@ impl Wal {
             // Created before the check, so that a sync just after it is not missed.
             let on_sync = self.on_sync.notified();
 
-            if self.synced_ticket.load(Ordering::SeqCst) >= ticket || self.log().file.is_none() {
+            if self.synced_ticket.load(Ordering::SeqCst) >= ticket || self.state().file.is_none() {
                 return;
             }
 
@@ -390,8 +406,10 @@ impl Wal {
         let header = WalHeader::new(shape, incarnation);
         let record = encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }))?;
 
-        (&*file).write_all(&record).and_then(|()| file.sync_data()).map_err(at(&dir.folder))?;
-        let log = WalState {
+        (&*file).write_all(&record).map_err(at(&dir.folder))?;
+        file.sync_data().map_err(at(&dir.folder))?;
+
+        let state = WalState {
             file: Some(file),
             unsynced_file: None,
             queue: Vec::new(),
@@ -407,7 +425,7 @@ impl Wal {
 
         Ok(Self {
             dir,
-            log: Mutex::new(log),
+            state: Mutex::new(state),
             has_queued: Notify::new(),
             released: AtomicU64::new(0),
             on_release: Notify::new(),
@@ -426,17 +444,16 @@ impl Wal {
     /// Writes the queued records, without syncing them.
     pub(super) fn flush(&self) {
         let _flushing = lock(&self.flushing);
-        let mut log = self.log();
-        let queue = std::mem::take(&mut log.queue);
-        let ticket = log.ticket;
-
-        drop(log);
+        let mut state = self.state();
+        let queue = std::mem::take(&mut state.queue);
+        let ticket = state.ticket;
+        drop(state);
 
         if let Err(error) = queue.iter().try_for_each(|(file, bytes)| (&**file).write_all(bytes)) {
-            self.pause(&mut self.log(), &error);
+            self.pause(&mut self.state(), &error);
         }
 
-        let is_paused = self.log().file.is_none();
+        let is_paused = self.state().file.is_none();
         if is_paused {
             self.write_stamp();
         }
@@ -447,23 +464,24 @@ impl Wal {
     /// Makes all records so far durable. Returns `false` if the log is paused. Writes continue meanwhile.
     pub(in crate::node) fn sync(&self) -> bool {
         let _syncing = lock(&self.syncing);
-        let mut log = self.log();
-        let files = [log.unsynced_file.take(), log.file.clone()];
-        let end = log.end;
-        let ticket = log.ticket;
+        let mut state = self.state();
+        let previous_file = state.unsynced_file.take();
+        let current_file = state.file.clone();
+        let end = state.end;
+        let ticket = state.ticket;
+        drop(state);
 
-        drop(log);
         self.flush();
 
-        let synced = files.iter().flatten().try_for_each(|file| file.sync_data());
-        let mut log = self.log();
+        let synced = previous_file.iter().chain(&current_file).try_for_each(|file| file.sync_data());
+        let mut state = self.state();
         match synced {
-            Ok(()) => log.stamp.synced = Some(end),
-            Err(error) => self.pause(&mut log, &error),
+            Ok(()) => state.stamp.synced = Some(end),
+            Err(error) => self.pause(&mut state, &error),
         }
 
-        let is_logging = files[1].is_some() && log.file.is_some();
-        drop(log);
+        let is_logging = current_file.is_some() && state.file.is_some();
+        drop(state);
         self.write_stamp();
 
         let _ = self.dir.lock_file().sync_data();
@@ -475,9 +493,9 @@ impl Wal {
 
     /// Like `sync`, but does no I/O if all records are durable already.
     pub(super) fn ensure_synced(&self) -> bool {
-        let log = self.log();
-        let is_synced = log.file.is_some() && log.stamp.synced == Some(log.end);
-        drop(log);
+        let state = self.state();
+        let is_synced = state.file.is_some() && state.stamp.synced == Some(state.end);
+        drop(state);
 
         is_synced || self.sync()
     }
@@ -486,36 +504,38 @@ impl Wal {
     /// before it writes a checkpoint that refers to the new log.
     pub(super) fn rotate(&self) -> io::Result<u64> {
         self.dir.recreate_if_removed()?;
-        let number = self.log().end.log + 1;
+        let number = self.state().end.log + 1;
         let file = create_log(&self.dir, number)?;
-        let mut log = self.log();
+        let mut state = self.state();
 
-        log.unsynced_file = log.file.replace(file);
-        let previous_end = log.unsynced_file.is_some().then_some(log.end);
-        log.end = WalPosition { log: number, bytes: MAGIC.len() as u64 };
-        (log.header.since_boot_ms, log.header.wall_ms, log.has_old_header) = (since_boot_ms(), wall_clock_ms(), false);
-        self.append_header(&mut log, previous_end);
+        state.unsynced_file = state.file.replace(file);
+        let previous_end = state.unsynced_file.is_some().then_some(state.end);
+        state.end = WalPosition { log: number, bytes: MAGIC.len() as u64 };
+
+        state.header.since_boot_ms = since_boot_ms();
+        state.header.wall_ms = wall_clock_ms();
+        state.has_old_header = false;
+        self.append_header(&mut state, previous_end);
 
         Ok(number)
     }
 
     /// Records the incarnation's lease renewal count.
     pub(in crate::node) fn record_renewal(&self, incarnation: Uuid, heartbeat: u64) {
-        let mut log = self.log();
-        if log.stamp.incarnation == incarnation {
-            log.stamp.heartbeat = heartbeat;
+        let mut state = self.state();
+        if state.stamp.incarnation == incarnation {
+            state.stamp.heartbeat = heartbeat;
         }
+        drop(state);
 
-        drop(log);
         self.write_stamp();
     }
 
     pub(super) fn write_stamp(&self) {
         let _stamping = lock(&self.stamping);
-        let log = self.log();
-        let stamp = if log.is_outdated { log.stamp.outdated() } else { log.stamp };
-
-        drop(log);
+        let state = self.state();
+        let stamp = if state.is_outdated { state.stamp.outdated() } else { state.stamp };
+        drop(state);
 
         // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
         // complete (see `freshness`).

@@ -35,11 +35,14 @@ impl FullSyncProgress {
     }
 
     pub(super) fn acknowledged(&mut self, now: Time, bytes: usize) {
-        (self.updated_at, self.bytes) = (now, self.bytes + bytes as u64);
+        self.updated_at = now;
+        self.bytes += bytes as u64;
     }
 
     pub(super) fn finish(&mut self, now: Time, shortage: Option<MemoryShortage>) {
-        (self.updated_at, self.done, self.shortage) = (now, true, shortage);
+        self.updated_at = now;
+        self.done = true;
+        self.shortage = shortage;
     }
 
     /// Time from the start to the last acknowledgement or to completion.

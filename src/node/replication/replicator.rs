@@ -219,12 +219,15 @@ impl Replicator {
                     None => {}
                 }
             }
+
             link.defer(due);
 
             if round.is_empty() {
                 continue;
             }
+
             link.on_sent(now);
+
             // Releases 0.1 and 0.2 take one append per message.
             let max_bytes = if self.facts.takes_grouped_appends(peer) { self.max_message_bytes } else { 0 };
             for appends in split_into_messages(round, max_bytes, |append| append.bytes) {

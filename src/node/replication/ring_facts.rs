@@ -96,7 +96,7 @@ impl RingFacts {
     }
 
     pub(super) fn sliding_ttl(&self) -> Option<Duration> {
-        self.default_ttl().filter(|_| self.is_sliding.load(Ordering::Relaxed))
+        if self.is_sliding.load(Ordering::Relaxed) { self.default_ttl() } else { None }
     }
 
     pub(super) fn default_ttl(&self) -> Option<Duration> {

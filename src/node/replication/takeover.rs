@@ -94,7 +94,10 @@ impl Takeover<'_> {
             // owner.
             ReplicaSlot::Follows(follower) => {
                 let is_consistent = follower.is_consistent();
-                follower.promise(epoch).filter(|_| is_consistent).ok_or_else(incomplete)
+                match follower.promise(epoch) {
+                    Some(version) if is_consistent => Ok(version),
+                    _ => Err(incomplete()),
+                }
             }
             ReplicaSlot::Leads(leader) => leader.tail().ok_or_else(incomplete),
         }
@@ -176,7 +179,11 @@ impl Takeover<'_> {
     async fn fetch(&self, node: &NodeId, mut local_version: Version) -> Result<Version, String> {
         let partition = self.partition;
         while let Some(ReplicationResponse::Fetched(changes)) = self.request_writes(node, local_version).await {
-            let Some(mut slot) = self.replicas.slot(partition).filter(|_| !changes.is_empty()) else { break };
+            if changes.is_empty() {
+                break;
+            }
+
+            let Some(mut slot) = self.replicas.slot(partition) else { break };
             let ReplicaSlot::Follows(follower) = &mut *slot else { break };
 
             let apply = follower.fetched(local_version, changes);

@@ -31,7 +31,11 @@ impl WriteTraces {
 
     /// Adds trace headers for the writes in the request, as far as the message has room for them.
     pub(super) fn add_headers(&self, request: &ReplicationRequest, headers: &mut Headers) {
-        let (true, ReplicationRequest::Append { changes, .. }) = (Span::is_recording(), request) else { return };
+        if !Span::is_recording() {
+            return;
+        }
+
+        let ReplicationRequest::Append { changes, .. } = request else { return };
 
         let traces = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sent =

@@ -73,9 +73,9 @@ pub(in crate::node::replication) fn split_into_messages<T>(
     let mut free_bytes = 0;
     for item in round {
         let bytes = bytes_of(&item);
-        match messages.last_mut().filter(|_| bytes <= free_bytes) {
-            Some(message) => message.push(item),
-            None => {
+        match messages.last_mut() {
+            Some(message) if bytes <= free_bytes => message.push(item),
+            _ => {
                 messages.push(vec![item]);
                 free_bytes = max_bytes;
             }

@@ -116,6 +116,11 @@ struct LeaderState {
 }
 
 impl LeaderState {
+    /// The leader, unless ownership has ended or replication has failed.
+    fn running_leader(&mut self) -> Option<&mut Leader> {
+        if self.is_stopped { None } else { self.leader.as_mut() }
+    }
+
     /// Number of replicas that have the committed writes. Includes members that a pending change removes, since commits
     /// still wait for them.
     fn committed_replicas(&self) -> ReplicationState {
@@ -365,7 +370,8 @@ impl LeaderHandle {
         let state = &mut *guard;
         let previous_op = std::mem::replace(&mut state.set_op, op);
 
-        (state.replication, state.settled_replicas) = (replication, 1 + members.in_sync.len());
+        state.replication = replication;
+        state.settled_replicas = 1 + members.in_sync.len();
         state.awaiting_catch_up =
             members.pending.iter().flatten().filter(|node| !members.in_sync.contains(node)).cloned().collect();
 
@@ -390,22 +396,29 @@ impl LeaderHandle {
     pub(super) fn step(&self, now: Time, peers: &ReplicationLinks, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
         let state = &mut *self.state();
         state.is_scheduled = false;
-        let leader = state.leader.as_mut().filter(|_| !state.is_stopped)?;
+        if state.is_stopped {
+            return None;
+        }
+
+        let leader = state.leader.as_mut()?;
         leader.check_overdue(now, |peer, since| peers.silence_begins_at(peer, since));
         leader.queue_due(now, queue);
+
         let mut reports = std::mem::take(&mut state.pending_reports);
         reports.extend(leader.reports().into_iter().map(|report| (report, state.set_op)));
         if !state.awaiting_catch_up.is_empty() {
             let joined = leader.joined().filter_map(|node| state.awaiting_catch_up.take(node));
             reports.extend(joined.map(|node| (LeaderReport::CaughtUp(node), state.set_op)));
         }
+
         let usage = LogUsage::of(leader);
         // Only an update clears the far-ahead flag, and other partitions may have caused it.
         let has_log_changed = state.unreported_bytes >= self.log_change_bytes
             || usage.differs_from(&state.reported_usage, self.log_change_bytes)
             || self.is_far_ahead();
         if has_log_changed {
-            (state.reported_usage, state.unreported_bytes) = (usage, 0);
+            state.reported_usage = usage;
+            state.unreported_bytes = 0;
         }
 
         let sends_at = leader.next_wake();
@@ -631,7 +644,7 @@ impl LeaderHandle {
 
     fn wait_committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         let state = &mut *self.state();
-        match state.leader.as_ref().filter(|_| !state.is_stopped) {
+        match state.running_leader() {
             None => ready(Err(NotCommitted)).boxed(),
             Some(leader) if leader.committed() >= version => ready(Ok(state.committed_replicas())).boxed(),
             Some(_) => state.commit_waiters.add(version).map(|sent| sent.map_err(|_| NotCommitted)).boxed(),
@@ -643,7 +656,7 @@ impl LeaderHandle {
     /// count.
     fn confirm(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
         let state = &mut *self.state();
-        let Some(ticket) = state.leader.as_mut().filter(|_| !state.is_stopped).and_then(Leader::ticket) else {
+        let Some(ticket) = state.running_leader().and_then(Leader::ticket) else {
             return ready(Err(NotCommitted)).boxed();
         };
 

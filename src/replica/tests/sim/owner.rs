@@ -235,7 +235,7 @@ impl ReplicaSim {
             owner.committed = committed;
             self.checker.committed(committed)?;
 
-            let claimed = self.index(&self.claim.owner).filter(|_| !self.claim.recovering);
+            let claimed = if self.claim.recovering { None } else { self.index(&self.claim.owner) };
             if let Some(SimRole::Owner(current)) = claimed.map(|claimed| &self.nodes[claimed].role) {
                 let result = self.checker.has_committed(current.leader.tail());
                 result.map_err(|reason| format!("a later owner lacks a committed write: {reason}"))?;
@@ -271,7 +271,8 @@ impl ReplicaSim {
         tag: RequestTag,
         response: Option<Option<ReplicationResponse>>,
     ) -> Result<(), String> {
-        let (now, Some(node)) = (self.time(), self.index(&to.id)) else { return Ok(()) };
+        let now = self.time();
+        let Some(node) = self.index(&to.id) else { return Ok(()) };
         match &mut self.nodes[node].role {
             SimRole::Recovering(recovery) if recovery.epoch == to.epoch => {
                 self.on_recovery_response(node, from, tag, response.flatten())
@@ -440,7 +441,8 @@ impl ReplicaSim {
         owner.unsettled = false;
         owner.caught_up.retain(|node| !in_sync.contains(node));
         owner.members.learners.retain(|node| !in_sync.contains(node));
-        (owner.members.in_sync, owner.members.pending) = (in_sync, None);
+        owner.members.in_sync = in_sync;
+        owner.members.pending = None;
         owner.leader.set_members(&owner.members);
 
         if matches!(owner.phase, OwnerPhase::Recovering { .. }) {
@@ -650,9 +652,8 @@ impl ReplicaSim {
             let max_entries = self.rng.random_range(1..=2);
             let now = self.now_ms;
             let sim_node = &mut self.nodes[node];
-            let (SimRole::Owner(owner), Some(outgoing)) = (&sim_node.role, sim_node.full_syncs.get_mut(to)) else {
-                return;
-            };
+            let SimRole::Owner(owner) = &sim_node.role else { return };
+            let Some(outgoing) = sim_node.full_syncs.get_mut(to) else { return };
 
             if !outgoing.begin_acked || outgoing.end_version.is_some() {
                 return;
@@ -681,7 +682,8 @@ impl ReplicaSim {
 
             let number = outgoing.next;
             let (body, next) = sim_node.service.chunk(cursor, max_entries);
-            (outgoing.cursor, outgoing.next) = (next, number + 1);
+            outgoing.cursor = next;
+            outgoing.next = number + 1;
             outgoing.sent.insert(number, UnackedChunk { body: body.clone(), created_ms: now });
 
             let mut request = ReplicationRequest::chunk(me.epoch, stream, number, Duration::ZERO, body);
@@ -699,9 +701,8 @@ impl ReplicaSim {
     fn end_full_sync(&mut self, node: usize, to: &NodeId, result: Result<(), ReplicationFailure>) {
         let now = self.time();
         let sim_node = &mut self.nodes[node];
-        let (Some(outgoing), SimRole::Owner(owner)) = (sim_node.full_syncs.remove(to), &mut sim_node.role) else {
-            return;
-        };
+        let Some(outgoing) = sim_node.full_syncs.remove(to) else { return };
+        let SimRole::Owner(owner) = &mut sim_node.role else { return };
 
         owner.leader.finish_full_sync(now, to, outgoing.stream, result.clone());
         self.count(if result.is_ok() { "full sync done" } else { "full sync failed" });
@@ -729,7 +730,8 @@ impl ReplicaSim {
     }
 
     pub(super) fn request_executes(&mut self, by: &Requester, early_ticket: Option<Ticket>) -> Result<(), String> {
-        let (now, Some(node)) = (self.now_ms, self.index(&by.id)) else { return Ok(()) };
+        let now = self.now_ms;
+        let Some(node) = self.index(&by.id) else { return Ok(()) };
         let SimRole::Owner(owner) = &mut self.nodes[node].role else { return Ok(()) };
 
         if owner.leader.epoch() != by.epoch || owner.phase != OwnerPhase::Serving {

@@ -102,8 +102,9 @@ impl ReplicaSim {
             return;
         }
 
-        (sim_node.role, sim_node.service, sim_node.failed) =
-            (SimRole::Follower(Follower::new(epoch, BOUNDS)), SimService::default(), false);
+        sim_node.role = SimRole::Follower(Follower::new(epoch, BOUNDS));
+        sim_node.service = SimService::default();
+        sim_node.failed = false;
         self.count("discarded");
     }
 
@@ -130,7 +131,9 @@ impl ReplicaSim {
         let sim_node = &mut self.nodes[node];
         if !sim_node.alive {
             sim_node.id = id(node, sim_node.id.incarnation.start + 1);
-            (sim_node.alive, sim_node.failed, sim_node.service) = (true, false, SimService::default());
+            sim_node.alive = true;
+            sim_node.failed = false;
+            sim_node.service = SimService::default();
             sim_node.role = SimRole::Follower(Follower::new(epoch, BOUNDS));
             sim_node.full_syncs.clear();
         }
@@ -215,8 +218,9 @@ impl ReplicaSim {
 
         let leader = Leader::new(epoch, Log::starting_at(Version { epoch, sequence: 0 }, BOUNDS.log_bytes), BOUNDS);
         let sim_node = &mut self.nodes[node];
-        (sim_node.service, sim_node.failed, sim_node.role) =
-            (SimService::default(), false, SimRole::Owner(SimOwner::new(leader, BTreeSet::new())));
+        sim_node.service = SimService::default();
+        sim_node.failed = false;
+        sim_node.role = SimRole::Owner(SimOwner::new(leader, BTreeSet::new()));
         self.checker.began(epoch, self.now_ms);
         self.start_owner(&owner);
 

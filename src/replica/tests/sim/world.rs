@@ -403,7 +403,8 @@ impl ReplicaSim {
         tag: RequestTag,
         request: ReplicationRequest,
     ) -> Result<(), String> {
-        let (now, Some(node)) = (self.time(), self.index(to)) else { return Ok(()) };
+        let now = self.time();
+        let Some(node) = self.index(to) else { return Ok(()) };
 
         let fails = self.faults_enabled() && self.roll(0.004);
         let response = match &mut self.nodes[node].role {

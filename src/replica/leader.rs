@@ -212,12 +212,17 @@ impl Leader {
     ///
     /// [`OutOfOrder`] if its version is not [`Leader::next_version`].
     pub fn append(&mut self, change: ReplicatedChange) -> Result<(), OutOfOrder> {
+        self.append_copy(&change)
+    }
+
+    /// Like [`Leader::append`], for a caller that still needs the write.
+    pub(crate) fn append_copy(&mut self, change: &ReplicatedChange) -> Result<(), OutOfOrder> {
         if change.version != self.next_version() {
             return Err(OutOfOrder { given: change.version, epoch: self.epoch, tail: self.log.tail() });
         }
 
         let is_first = change.version == Version::first_of(self.epoch);
-        self.log.push(change);
+        self.log.push_copy(change);
 
         // A write moves no follower, so little of `recompute` applies.
         if !self.peers.values().any(Peer::required_for_commit) {

@@ -5,7 +5,6 @@
 //! removed only when every replica that needs it has a newer checkpoint. Start at `write_checkpoints`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use super::retained::RetainedReplicas;
 use super::snapshot::{FileError, SnapshotMeta, SnapshotWriter};
 use super::usage_file;
 use super::wal::{Wal, lock};
+use super::wal_writer::flush_continuously;
 use crate::node::base::{NodeParts, RingShape};
 use crate::types::{Epoch, PartitionId, Version};
 
@@ -21,52 +21,15 @@ use crate::types::{Epoch, PartitionId, Version};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest interval between fsyncs, which bounds the writes lost in a power failure.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// How long acknowledgements wait for one write to the log. After that, the node serves without the log.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much longer they wait for the files to be marked as outdated. If that stalls too, the missing lease renewals in
-/// the stamp show that the files are behind (see `freshness`).
-const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the queued records, and periodically syncs the log and saves the usage record. None of these waits for
 /// another, or for checkpoints.
 pub(in crate::node) async fn write_log(wal: Arc<Wal>, parts: Arc<NodeParts>) -> Result<(), String> {
     tokio::select! {
         biased;
-        result = flush_continuously(&wal, &parts) => result,
+        result = flush_continuously(&wal, &parts.process) => result,
         result = sync_periodically(&wal, &parts) => result,
         result = usage_file::save_periodically(&wal.dir, &parts) => result,
-    }
-}
-
-async fn flush_continuously(wal: &Arc<Wal>, parts: &NodeParts) -> Result<(), String> {
-    loop {
-        let task_wal = Arc::clone(wal);
-        let mut flush = pin!(parts.process.run_blocking(move || task_wal.flush()));
-
-        // Two waits, so that a process that was frozen for the whole time does not blame the disk.
-        let mut has_timed_out = false;
-        let mut is_marked = false;
-        let flushed = loop {
-            match tokio::time::timeout(WRITE_TIMEOUT / 2, &mut flush).await {
-                Ok(flushed) => break flushed,
-                Err(_) if has_timed_out => {
-                    let ticket = wal.abandon_stalled_write();
-                    let task_wal = Arc::clone(wal);
-
-                    // Once is enough: the mark stays until a flush has returned.
-                    if !std::mem::replace(&mut is_marked, true) {
-                        let mark = parts.process.run_blocking(move || task_wal.write_stamp());
-                        let _ = tokio::time::timeout(MARK_TIMEOUT, mark).await;
-                    }
-
-                    wal.release(ticket);
-                }
-                Err(_) => has_timed_out = true,
-            }
-        };
-
-        flushed.map_err(|error| error.to_string())?;
-        wal.has_queued.notified().await;
     }
 }
 

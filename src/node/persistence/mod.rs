@@ -22,6 +22,7 @@ mod snapshot;
 mod stamp;
 mod usage_file;
 mod wal;
+mod wal_writer;
 
 pub(super) use alert::PersistenceAlert;
 pub(super) use archive::report_unused;

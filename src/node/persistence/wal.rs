@@ -4,8 +4,8 @@
 //! checkpointed periodically, and logs that precede all checkpoints are removed. Start at `Wal::log_changes` and
 //! `Wal::flush`.
 //!
-//! Runtime threads only queue records. A blocking thread writes them, and an acknowledgement waits for that through
-//! `Wal::written`. The mutex that both sides take is never held during I/O.
+//! Runtime threads only queue records, each with a *ticket*, its number in the queue. The writer (see `wal_writer`)
+//! flushes the queue to the file and *releases* the tickets. An acknowledgement waits for that through `Wal::written`.
 //!
 //! If the log cannot be written, it is *paused*: the files stay, but are marked as outdated until a round of
 //! checkpoints has replaced them all.
@@ -35,10 +35,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread::Thread;
 
 use futures::future::BoxFuture;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use tokio::sync::Notify;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
@@ -61,14 +62,16 @@ const CLOCK_STEP_MS: u64 = 1000;
 /// Size of the queued records at which the log is paused. Each writer waits for its record, so the queue grows this far
 /// only if the disk stalls.
 const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A larger buffer is freed after its flush, instead of being reused.
+const SPARE_BUFFER_BYTES_MAX: usize = 1024 * 1024;
 
 /// A log record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum WalRecord<C> {
+pub(super) enum WalRecord<C, T = Vec<u64>> {
     /// Identifies the incarnation that wrote the following records.
     Header(WalHeader),
     /// Writes in order, with the time of each in nanoseconds on the boot clock.
-    Changes { partition: PartitionId, write_times_ns: Vec<u64>, changes: C },
+    Changes { partition: PartitionId, write_times_ns: T, changes: C },
     /// The replica was dropped.
     Dropped { partition: PartitionId },
     /// A full sync has started. Until it is complete and checkpointed, the disk holds less than other nodes may expect.
@@ -76,6 +79,18 @@ pub(super) enum WalRecord<C> {
     /// The replica is empty at version `at`, and follows the owner at epoch `promised`. Equivalent to a checkpoint at
     /// this position.
     Empty { partition: PartitionId, promised: Epoch, at: Version },
+}
+
+/// A record in the form for writing, which needs no allocation.
+type BorrowedRecord<'a> = WalRecord<&'a [ReplicatedChange], WriteTimes<'a>>;
+
+/// Encodes the times of the changes like a `Vec<u64>`.
+struct WriteTimes<'a>(&'a [ReplicatedChange]);
+
+impl Serialize for WriteTimes<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().map(|change| change.made.as_nanos()))
+    }
 }
 
 /// Identifies the ring, incarnation and boot that a log belongs to.
@@ -120,8 +135,12 @@ impl WalHeader {
 pub(in crate::node) struct Wal {
     pub(super) dir: Arc<DataDir>,
     state: Mutex<WalState>,
-    /// Wakes the task that calls `flush`.
+    /// The thread that calls `flush`.
+    pub(super) writer: OnceLock<Thread>,
+    /// Wakes the task that stands in for `writer` in a simulated process.
     pub(super) has_queued: Notify,
+    /// The last ticket that a flush has taken from the queue.
+    taken: AtomicU64,
     /// The last ticket that no longer delays an acknowledgement.
     released: AtomicU64,
     on_release: Notify,
@@ -130,7 +149,7 @@ pub(in crate::node) struct Wal {
     /// The last ticket that `sync` has covered.
     synced_ticket: AtomicU64,
     on_sync: Notify,
-    /// Each of these serialises one kind of I/O. Only blocking threads take them.
+    /// Each of these serialises one kind of I/O. See the [module](self) for their order.
     flushing: Mutex<()>,
     syncing: Mutex<()>,
     stamping: Mutex<()>,
@@ -148,8 +167,14 @@ pub(super) struct WalState {
     unsynced_file: Option<Arc<File>>,
     /// Encoded records that have not been written yet, with the log that they belong to.
     queue: Vec<(Arc<File>, Vec<u8>)>,
+    /// Empty buffers for `queue`.
+    spare_buffers: Vec<Vec<u8>>,
     /// Counts the records and pauses. An acknowledgement waits until its ticket is released.
     ticket: u64,
+    /// The last ticket whose flush has returned.
+    flushed_ticket: u64,
+    /// The writer does not look at the queue again until it is woken.
+    pub(super) is_writer_asleep: bool,
     /// Where the next record will be written.
     pub(super) end: WalPosition,
     header: WalHeader,
@@ -164,6 +189,30 @@ pub(super) struct WalState {
     pub(super) recoverable: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
     pub(super) checkpointing: Option<PartitionId>,
+}
+
+impl WalState {
+    /// The oldest ticket that is queued or being flushed.
+    pub(super) fn first_unflushed(&self) -> Option<u64> {
+        (self.flushed_ticket < self.ticket).then_some(self.flushed_ticket + 1)
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.queue.iter().map(|(_, bytes)| bytes.len()).sum()
+    }
+
+    /// The buffer for the next record, or `None` if the log is paused.
+    fn buffer(&mut self) -> Option<&mut Vec<u8>> {
+        let file = self.file.as_ref()?;
+
+        let has_buffer = self.queue.last().is_some_and(|(queued_for, _)| Arc::ptr_eq(queued_for, file));
+        if !has_buffer {
+            let buffer = self.spare_buffers.pop().unwrap_or_default();
+            self.queue.push((Arc::clone(file), buffer));
+        }
+
+        self.queue.last_mut().map(|(_, buffer)| buffer)
+    }
 }
 
 /// The files that a new [`Wal`] continues.
@@ -192,13 +241,17 @@ fn create_log(dir: &DataDir, number: u64) -> io::Result<Arc<File>> {
     Ok(Arc::new(file))
 }
 
-fn encode(record: &WalRecord<&[ReplicatedChange]>) -> io::Result<Vec<u8>> {
-    let mut bytes = postcard::to_io(record, vec![0; RECORD_HEAD_BYTES]).map_err(io::Error::other)?;
-    let (head, body) = bytes.split_at_mut(RECORD_HEAD_BYTES);
+/// Appends a record to `buffer`, and returns its size. After an error, the buffer must be discarded.
+fn encode(record: &BorrowedRecord<'_>, buffer: &mut Vec<u8>) -> io::Result<usize> {
+    let start = buffer.len();
+    buffer.extend_from_slice(&[0; RECORD_HEAD_BYTES]);
+    postcard::to_io(record, &mut *buffer).map_err(io::Error::other)?;
+
+    let (head, body) = buffer[start..].split_at_mut(RECORD_HEAD_BYTES);
     head[..4].copy_from_slice(&u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes());
     head[4..].copy_from_slice(&xxh3_64(body).to_le_bytes());
 
-    Ok(bytes)
+    Ok(buffer.len() - start)
 }
 
 // Queueing. Nothing here waits for the disk.
@@ -241,11 +294,10 @@ impl Wal {
 
     /// Logs writes to one partition, in order. Returns the ticket to pass to [`Wal::written`].
     pub(in crate::node) fn log_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> u64 {
-        let write_times_ns = changes.iter().map(|change| change.made.as_nanos()).collect();
-        let record = encode(&WalRecord::Changes { partition, write_times_ns, changes });
+        let record = WalRecord::Changes { partition, write_times_ns: WriteTimes(changes), changes };
         let mut state = self.state();
 
-        self.append(&mut state, record);
+        self.append(&mut state, &record);
         state.ticket
     }
 
@@ -259,17 +311,21 @@ impl Wal {
         self.mark_unrecoverable(partition, &WalRecord::FullSyncStarted { partition });
     }
 
-    fn mark_unrecoverable(&self, partition: PartitionId, record: &WalRecord<&[ReplicatedChange]>) {
+    fn mark_unrecoverable(&self, partition: PartitionId, record: &BorrowedRecord<'_>) {
         let mut state = self.state();
         state.checkpointing.take_if(|current| *current == partition);
         state.recoverable.remove(&partition);
-        self.append(&mut state, encode(record));
+        self.append(&mut state, record);
+        drop(state);
+
+        // No acknowledgement may be waiting, yet the files now claim a replica that is gone.
+        self.unpark_writer();
     }
 
     /// Logs that the replica starts empty.
     pub(in crate::node) fn log_empty(&self, partition: PartitionId, promised: Epoch, at: Version) {
         let mut state = self.state();
-        self.append(&mut state, encode(&WalRecord::Empty { partition, promised, at }));
+        self.append(&mut state, &WalRecord::Empty { partition, promised, at });
         state.recoverable.insert(partition);
     }
 
@@ -279,31 +335,44 @@ impl Wal {
     }
 
     fn append_header(&self, state: &mut WalState, previous_end: Option<WalPosition>) {
-        let record = encode(&WalRecord::Header(WalHeader { previous_end, ..state.header.clone() }));
-        self.append(state, record);
+        let header = WalHeader { previous_end, ..state.header.clone() };
+        self.append(state, &WalRecord::Header(header));
     }
 
     /// Queues a record, unless the log is paused.
-    fn append(&self, state: &mut WalState, record: io::Result<Vec<u8>>) {
-        let Some(file) = state.file.clone() else { return };
-
-        let record = match record {
-            Ok(_) if state.queue.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() > QUEUE_BYTES_MAX => {
-                return self.pause(state, &io::Error::other("the disk does not keep up with the writes"));
-            }
-            Ok(record) => record,
-            Err(error) => return self.pause(state, &error),
-        };
-
-        state.end.bytes += record.len() as u64;
-        state.ticket += 1;
-
-        match state.queue.last_mut() {
-            Some((queued_for, bytes)) if Arc::ptr_eq(queued_for, &file) => bytes.extend_from_slice(&record),
-            _ => state.queue.push((file, record)),
+    fn append(&self, state: &mut WalState, record: &BorrowedRecord<'_>) {
+        if state.queued_bytes() > QUEUE_BYTES_MAX {
+            return self.pause(state, &io::Error::other("the disk does not keep up with the writes"));
         }
 
-        self.has_queued.notify_one();
+        let Some(buffer) = state.buffer() else { return };
+        match encode(record, buffer) {
+            Ok(bytes) => {
+                state.end.bytes += bytes as u64;
+                self.issue_ticket(state);
+            }
+            Err(error) => self.pause(state, &error),
+        }
+    }
+
+    /// Adds a ticket, and ensures that a flush follows even if no acknowledgement waits for it.
+    fn issue_ticket(&self, state: &mut WalState) {
+        state.ticket += 1;
+
+        if state.is_writer_asleep {
+            state.is_writer_asleep = false;
+            self.unpark_writer();
+        }
+
+        if self.writer.get().is_none() {
+            self.has_queued.notify_one();
+        }
+    }
+
+    pub(super) fn unpark_writer(&self) {
+        if let Some(writer) = self.writer.get() {
+            writer.unpark();
+        }
     }
 
     /// Stops logging. The new ticket delays acknowledgements until `flush` has marked the files as outdated.
@@ -322,8 +391,8 @@ impl Wal {
         state.queue = Vec::new();
         state.unsynced_file = None;
         state.is_outdated = true;
-        state.ticket += 1;
-        self.has_queued.notify_one();
+
+        self.issue_ticket(state);
         self.on_sync.notify_waiters();
     }
 
@@ -346,25 +415,31 @@ impl Wal {
     }
 
     /// Completes when the records up to `ticket` would survive a kill, or the log is paused. Returns `None` if that is
-    /// already so.
+    /// already so. The flush is requested when the future is first polled, so all records until then share one write.
     pub(in crate::node) fn written(self: &Arc<Self>, ticket: u64) -> Option<BoxFuture<'static, ()>> {
-        if self.released.load(Ordering::SeqCst) >= ticket {
+        if self.is_released(ticket) {
             return None;
         }
 
         let wal = Arc::clone(self);
         Some(Box::pin(async move {
-            loop {
-                // Created before the check, so that a release just after it is not missed.
+            if wal.taken.load(Ordering::SeqCst) < ticket {
+                wal.unpark_writer();
+            }
+
+            while !wal.is_released(ticket) {
+                // Created before the second check, so that a release just after it is not missed.
                 let on_release = wal.on_release.notified();
 
-                if wal.released.load(Ordering::SeqCst) >= ticket {
-                    return;
+                if !wal.is_released(ticket) {
+                    on_release.await;
                 }
-
-                on_release.await;
             }
         }))
+    }
+
+    fn is_released(&self, ticket: u64) -> bool {
+        self.released.load(Ordering::SeqCst) >= ticket
     }
 
     /// Requests a sync, and completes when all records so far would survive a power failure, or the log is paused.
@@ -404,7 +479,8 @@ impl Wal {
         dir.set_stamp(stamp)?;
         let file = create_log(&dir, number)?;
         let header = WalHeader::new(shape, incarnation);
-        let record = encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }))?;
+        let mut record = Vec::new();
+        encode(&WalRecord::Header(WalHeader { previous_end, ..header.clone() }), &mut record)?;
 
         (&*file).write_all(&record).map_err(at(&dir.folder))?;
         file.sync_data().map_err(at(&dir.folder))?;
@@ -413,7 +489,10 @@ impl Wal {
             file: Some(file),
             unsynced_file: None,
             queue: Vec::new(),
+            spare_buffers: Vec::new(),
             ticket: 0,
+            flushed_ticket: 0,
+            is_writer_asleep: false,
             end: WalPosition { log: number, bytes: (MAGIC.len() + record.len()) as u64 },
             header,
             has_old_header: false,
@@ -426,7 +505,9 @@ impl Wal {
         Ok(Self {
             dir,
             state: Mutex::new(state),
+            writer: OnceLock::new(),
             has_queued: Notify::new(),
+            taken: AtomicU64::new(0),
             released: AtomicU64::new(0),
             on_release: Notify::new(),
             sync_wanted: Notify::new(),
@@ -445,10 +526,11 @@ impl Wal {
     pub(super) fn flush(&self) {
         let _flushing = lock(&self.flushing);
         let mut state = self.state();
-        let queue = std::mem::take(&mut state.queue);
+        let mut queue = std::mem::take(&mut state.queue);
         let ticket = state.ticket;
         drop(state);
 
+        self.taken.store(ticket, Ordering::SeqCst);
         if let Err(error) = queue.iter().try_for_each(|(file, bytes)| (&**file).write_all(bytes)) {
             self.pause(&mut self.state(), &error);
         }
@@ -458,6 +540,14 @@ impl Wal {
             self.write_stamp();
         }
 
+        if let Some((_, mut buffer)) = queue.pop()
+            && buffer.capacity() <= SPARE_BUFFER_BYTES_MAX
+        {
+            buffer.clear();
+            self.state().spare_buffers.push(buffer);
+        }
+
+        self.state().flushed_ticket = ticket;
         self.release(ticket);
     }
 
@@ -543,6 +633,13 @@ impl Wal {
     }
 }
 
+impl Drop for Wal {
+    fn drop(&mut self) {
+        // The writer finds the log gone, and ends.
+        self.unpark_writer();
+    }
+}
+
 #[cfg(test)]
 impl Wal {
     pub(in crate::node) fn for_test(folder: &std::path::Path) -> io::Result<Self> {
@@ -575,6 +672,25 @@ mod tests {
         assert!(wal.sync_wanted.notified().now_or_never().is_some());
         assert!(wal.sync());
         assert!(synced.now_or_never().is_some());
+
+        Ok(())
+    }
+
+    #[test]
+    fn records_that_share_a_buffer_each_have_the_bytes_of_format_1() -> io::Result<()> {
+        let version = Version { epoch: Epoch::new(2), sequence: 8 };
+        let made = crate::types::Time::ZERO + std::time::Duration::from_nanos(5);
+        let changes: &[_] = &[ReplicatedChange { version, made, body: "b".into() }];
+        let record =
+            WalRecord::Changes { partition: PartitionId::new(3), write_times_ns: WriteTimes(changes), changes };
+
+        let body = [1, 3, 1, 5, 1, 2, 8, 1, b'b'];
+        let expected = [&9_u32.to_le_bytes()[..], &xxh3_64(&body).to_le_bytes()[..], &body[..]].concat();
+
+        let mut buffer = Vec::new();
+        encode(&record, &mut buffer)?;
+        assert_eq!(encode(&record, &mut buffer)?, expected.len());
+        assert_eq!(buffer, expected.repeat(2));
 
         Ok(())
     }

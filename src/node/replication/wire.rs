@@ -120,10 +120,19 @@ pub(super) fn encode_group(appends: &[(PartitionId, ReplicationRequest)], now: T
 
     let changes = appends.iter().flat_map(|(_, request)| changes_in(request));
 
-    // Encoding behind the header spares a copy of all the writes.
-    let mut message = Vec::from(seal(&ReplicationHeader { partition: GROUP }, &[])?);
-    message.reserve_exact(appends.len() * OVERHEAD_BYTES_HINT + size_hint(changes.clone()));
-    Ok(postcard::to_io(&WireBody { content, ages_ms: ages_ms(changes, now) }, message).map_err(malformed)?.into())
+    let message = start_message(GROUP, appends.len() * OVERHEAD_BYTES_HINT + size_hint(changes.clone()))?;
+    let body = WireBody { content, ages_ms: ages_ms(changes, now) };
+
+    Ok(postcard::to_io(&body, message).map_err(malformed)?.into())
+}
+
+/// A header with room for the body. Encoding the body behind it spares a copy of all the writes.
+fn start_message(partition: PartitionId, body_bytes: usize) -> Result<Vec<u8>, EnvelopeError> {
+    let header = seal(&ReplicationHeader { partition }, &[])?;
+    let mut message = Vec::with_capacity(header.len() + body_bytes);
+    message.extend_from_slice(&header);
+
+    Ok(message)
 }
 
 pub(in crate::node) fn encode_group_response(responses: &[ReplicationResponse]) -> Result<Bytes, EnvelopeError> {
@@ -151,13 +160,13 @@ pub(super) fn encode_request(
     request: &ReplicationRequest,
     now: Time,
 ) -> Result<Bytes, EnvelopeError> {
-    let mut body = encode_body(request, changes_in(request).iter(), now)?;
+    let mut message = encode_single(partition, request, changes_in(request).iter(), now)?;
 
     if let ReplicationRequest::Append { committed, .. } = request {
-        body = postcard::to_extend(committed, body).map_err(malformed)?;
+        message = postcard::to_extend(committed, message).map_err(malformed)?;
     }
 
-    seal(&ReplicationHeader { partition }, &body)
+    Ok(message.into())
 }
 
 pub(in crate::node) fn encode_response(
@@ -166,23 +175,27 @@ pub(in crate::node) fn encode_response(
     now: Time,
 ) -> Result<Bytes, EnvelopeError> {
     let changes = if let ReplicationResponse::Fetched(changes) = &response.response { &changes[..] } else { &[] };
-    let mut body = encode_body(&response.response, changes.iter(), now)?;
+    let mut message = encode_single(partition, &response.response, changes.iter(), now)?;
 
     if let Some(shortage) = &response.shortage {
         // Appended after the original fields, so that earlier releases ignore it.
-        body = postcard::to_extend(shortage, body).map_err(malformed)?;
+        message = postcard::to_extend(shortage, message).map_err(malformed)?;
     }
 
-    seal(&ReplicationHeader { partition }, &body)
+    Ok(message.into())
 }
 
-fn encode_body<'a, T: Serialize>(
+/// Encodes a message of one partition, up to its trailing fields.
+fn encode_single<'a, T: Serialize>(
+    partition: PartitionId,
     content: &T,
     changes: impl Iterator<Item = &'a ReplicatedChange> + Clone,
     now: Time,
 ) -> Result<Vec<u8>, EnvelopeError> {
     let body = WireBody { content, ages_ms: ages_ms(changes.clone(), now) };
-    postcard::to_io(&body, Vec::with_capacity(size_hint(changes))).map_err(malformed)
+    let message = start_message(partition, size_hint(changes))?;
+
+    postcard::to_io(&body, message).map_err(malformed)
 }
 
 fn ages_ms<'a>(changes: impl Iterator<Item = &'a ReplicatedChange>, now: Time) -> Vec<u32> {
@@ -282,9 +295,7 @@ mod tests {
         let (ReplicationHeader { .. }, payload) = open(&message).unwrap();
         assert_eq!(decode_body::<ReplicationRequest>(&payload).unwrap().0.content, request(Version::default()));
 
-        let old_format =
-            seal(&ReplicationHeader { partition }, &encode_body(&request(version(6)), [].iter(), now).unwrap())
-                .unwrap();
+        let old_format = Bytes::from(encode_single(partition, &request(version(6)), [].iter(), now).unwrap());
 
         assert_eq!(
             decode_message(&old_format, now),

@@ -42,14 +42,15 @@ impl LeaderChangeLog {
 impl ChangeLog for LeaderChangeLog {
     fn append(&self, change: ReplicatedChange) {
         self.0.traces.record(change.version);
+
         let mut guard = self.0.state();
         let state = &mut *guard;
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
         let Some(leader) = &mut state.leader else { return };
-        let wal = self.0.wal.get().map(|wal| (wal, change.clone()));
+
         let bytes = change.weight();
         state.unreported_bytes += bytes;
-        if let Err(error) = leader.append(change) {
+        if let Err(error) = leader.append_copy(&change) {
             // A gap would propagate to every replica, so stop leading.
             state.fatal_error.get_or_insert_with(|| format!("partition {}: {error}", self.0.partition()));
             return self.0.stop(state);
@@ -75,18 +76,16 @@ impl ChangeLog for LeaderChangeLog {
             state.release_waiters();
         }
         drop(guard);
+
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
-        if let Some((wal, change)) = wal {
-            self.0.wal_ticket.store(wal.log_changes(self.0.partition(), &[change]), Ordering::SeqCst);
+        if let Some(wal) = self.0.wal.get() {
+            let ticket = wal.log_changes(self.0.partition(), &[change]);
+            self.0.wal_ticket.store(ticket, Ordering::SeqCst);
         }
     }
 
     fn logged(&self) -> Option<BoxFuture<'static, ()>> {
         self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
-    }
-
-    fn has_write_ahead_log(&self) -> bool {
-        self.0.wal.get().is_some()
     }
 
     fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
@@ -105,6 +104,13 @@ impl ChangeLog for LeaderChangeLog {
 
     fn committed(&self, version: Version) -> BoxFuture<'static, Result<ReplicationState, NotCommitted>> {
         self.0.wait_committed(version)
+    }
+
+    fn committed_now(&self, version: Version) -> Option<ReplicationState> {
+        let mut state = self.0.state();
+        let committed = state.running_leader()?.committed();
+
+        (committed >= version).then(|| state.committed_replicas())
     }
 
     fn is_far_ahead(&self) -> bool {

@@ -19,7 +19,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
-.PHONY: instructions build-release bench-workers bench-ui bench-overload lint
+.PHONY: instructions build-release bench-workers bench-ui bench-overload lint test-long
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -38,11 +38,13 @@ run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nod
 	@exec $(BINARY) dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
 
 # The tools are installed at low priority during the build, which often uses only one core.
-test: ## run all tests, with real NATS servers; ONLY='http lib::cache' selects by name
+test: ## run the tests, except the long ones, with real NATS servers; ONLY='http lib::cache' selects by name
 	{ nice -n 10 $(INSTALL) && nice -n 10 scripts/client_deps.sh; } & \
 		$(TEST_CARGO) test --locked --no-run; built=$$?; wait $$! && exit $$built
-	@scripts/previous.sh
 	$(TEST_CARGO) test --locked --test runner -- $(ONLY)
+
+test-long: install clients previous ### run the upgrade tests and the long fault tests, as `make checks` does; takes ONLY
+	$(TEST_CARGO) test --locked --test runner -- --long $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, nginx and Chromium
 	@$(INSTALL) --old-servers
@@ -61,7 +63,7 @@ features: ### lint the library with each of its cargo features alone
 
 verify: test checks ## everything a change must pass
 
-checks: ## linters, documentation, the simulation, short benchmarks and a short fault campaign
+checks: ## linters, documentation, the simulation, upgrade and long fault tests, and short benchmarks
 	@MAKE='$(MAKE)' scripts/verify.sh
 
 fix: ## format the code and apply clippy's fixes
@@ -71,9 +73,9 @@ fix: ## format the code and apply clippy's fixes
 
 memory: install build-release ### resident memory of release nodes under write and client load; MEMORY_MIB=1024 FILL_SECONDS=20
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' MEMORY_MIB='$(or $(MEMORY_MIB),1024)' FILL_SECONDS='$(or $(FILL_SECONDS),20)' \
-		$(TEST_CARGO) test --locked --test node_memory -- --nocapture
+		$(TEST_CARGO) test --locked --test processes node_memory:: -- --nocapture
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' FULL_SIZE=1 \
-		$(TEST_CARGO) test --locked --test admission -- --nocapture --test-threads=1 peak::
+		$(TEST_CARGO) test --locked --test processes -- --nocapture --test-threads=1 admission::peak::
 
 rules: ### all seeds of the ring and replication model tests, optimised; `make test` runs a tenth
 	$(CARGO) test --release --locked --lib -- ring::machine:: replica::
@@ -99,10 +101,10 @@ bench-check: install instructions ### fail if requests need more allocations, me
 	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES_CHECKED:%=--bench %)
 
 # The targets are defined for the program as it is shipped, so this needs a release build.
-instructions: install ### fail if the release program takes more instructions per command than its targets
+instructions: install ### fail if the release program takes more instructions per command than its limits; SETTINGS=log
 ifneq ($(shell command -v valgrind 2>/dev/null),)
 	@$(MAKE) --no-print-directory build-release
-	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' python3 -B benches/table/table.py --check
+	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' python3 -B benches/table/table.py --check $(SETTINGS)
 else ifdef NATS_RING_REQUIRE_VALGRIND
 	@echo 'valgrind is required, and missing'; exit 1
 else
@@ -194,17 +196,18 @@ build-tests:
 	$(TEST_CARGO) test --locked --no-run
 
 # Built beforehand, so that the steps that measure do not wait for a compiler.
-build-checks:
+build-checks: build-tests
 	$(TEST_CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
-	$(TEST_CARGO) build --locked --examples
 
-# Every regression seed and guard seed, 500 others, 90 with withdrawals and 150 with slow links.
+# Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
+# and 120 that vary how a command reaches its owner.
 # Seeds below 501 never read from replicas.
 sim-short:
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=4000000000..4000000090 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=5000000000..5000000150 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
+	SIM_SEEDS=6000000000..6000000120 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install

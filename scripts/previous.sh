@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the program of each release in tests/previous-version, for tests/rolling_upgrade.rs. The result is
+# Builds the program of each release in tests/previous-version, for the upgrade tests. The result is
 # target/previous/nats-ring-COMMIT, named by the first seven digits of the commit.
 #
 # The sources come from `git archive`, and nothing outside target/ is written. The releases are built in one workspace with
@@ -19,7 +19,7 @@ say() { printf 'scripts/previous.sh: %s\n' "$*"; }
 
 # Nothing can be built: loud, and fatal only where it is required.
 without() {
-    say "**** $1: tests/rolling_upgrade.rs cannot be run ****" >&2
+    say "**** $1: the upgrade tests cannot be run ****" >&2
     [ "${NATS_RING_REQUIRE_PREVIOUS:-0}" != 1 ] || { say "NATS_RING_REQUIRE_PREVIOUS=1 asks for it" >&2; exit 1; }
     exit 0
 }

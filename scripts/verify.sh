@@ -53,7 +53,10 @@ beside() {
     return "$failed"
 }
 
-steps format-check lint deny build-checks &&
-    beside "faults-short" "sim-short" &&
-    steps clippy docs light bench-short bench-check busy-short || exit 1
+# All compiling comes first, because tests on real servers fail beside a compiler. The release build has its own folder
+# and mostly uses one core, which leaves the other for the remaining builds.
+steps format-check lint deny &&
+    beside "build-release" "clippy docs light previous build-checks" &&
+    beside "faults-short test-long" "sim-short" &&
+    steps bench-short bench-check busy-short || exit 1
 echo "make checks: all passed in $SECONDS s"

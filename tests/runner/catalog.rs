@@ -5,6 +5,31 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
+/// Name prefixes of the tests of `make test-long`: those that need earlier releases, and the long fault tests.
+const LONG: &[&str] = &[
+    "faults::drill::",
+    "faults::moves::",
+    "faults::plain_clients::",
+    "faults::rolling_upgrade::",
+    "faults::slow_links::",
+    "faults::suspended::",
+    "processes::workers::exclusive::",
+    "processes::workers::upgrade::",
+];
+
+/// Name prefixes of the tests that are exclusive although the rest of their program is not.
+const EXCLUSIVE: &[&str] = &[
+    "faults::drill::",
+    "faults::edited_bucket::",
+    "faults::moves::",
+    "faults::rolling_upgrade::",
+    "faults::slow_links::",
+    "faults::suspended::",
+    "processes::admission::",
+    "processes::node_memory::",
+    "processes::workers::exclusive::",
+];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
     /// Needs no server. Runs at the lowest priority, so that it cannot make a lease expire in another test.
@@ -16,12 +41,16 @@ pub enum Class {
 }
 
 /// A program that is not listed is exclusive, which is slow but always safe.
-fn class_of(program: &str, test: &str) -> Class {
+fn class_of(program: &str, name: &str) -> Class {
+    if EXCLUSIVE.iter().any(|prefix| name.starts_with(prefix)) {
+        return Class::Exclusive;
+    }
+
     match program {
-        "lib" | "doc" | "allocations" | "architecture" | "cache_memory" | "memory" | "model" | "protocol"
-        | "released" | "sim" => Class::Computing,
-        "embedded" | "faults" | "plain_clients" | "processes" => Class::Waiting,
-        "workers" if !test.starts_with("exclusive::") => Class::Waiting,
+        "lib" | "doc" | "allocations" | "architecture" | "cache_memory" | "memory" | "model" | "released" | "sim" => {
+            Class::Computing
+        }
+        "embedded" | "faults" | "processes" => Class::Waiting,
         _ => Class::Exclusive,
     }
 }
@@ -36,7 +65,14 @@ pub struct Test {
 impl Test {
     fn new(program: &str, test: &str, executable: OsString, arguments: &[&str]) -> Self {
         let arguments = std::iter::once(executable).chain(arguments.iter().map(OsString::from)).collect();
-        Self { name: format!("{program}::{test}"), class: class_of(program, test), arguments }
+        let name = format!("{program}::{test}");
+        let class = class_of(program, &name);
+
+        Self { name, class, arguments }
+    }
+
+    pub fn is_long(&self) -> bool {
+        LONG.iter().any(|prefix| self.name.starts_with(prefix))
     }
 
     pub fn command(&self) -> Command {

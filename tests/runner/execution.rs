@@ -43,8 +43,8 @@ pub fn execute(mut command: Command, limit: Duration) -> Outcome {
 
     // A second panic or a hang is a failure, whatever came before it.
     let only_skipped = !timed_out && output.matches(" panicked at ").count() == 1;
-    match output.lines().find_map(|line| line.strip_prefix(MARKER)).filter(|_| only_skipped) {
-        Some(tool) => Outcome::Skipped { missing_tool: tool.to_owned() },
-        None => Outcome::Failed { output: format!("{output}\n{ending}") },
+    match output.lines().find_map(|line| line.strip_prefix(MARKER)) {
+        Some(tool) if only_skipped => Outcome::Skipped { missing_tool: tool.to_owned() },
+        _ => Outcome::Failed { output: format!("{output}\n{ending}") },
     }
 }

@@ -1,4 +1,5 @@
 //! The test runner behind `make test`. Arguments select the tests whose full name contains one of them.
+//! With `--long`, it runs the long tests instead of the others.
 //!
 //! `cargo test` runs one test program at a time, with one test per core. Most tests here wait for servers and leases,
 //! so that leaves the machine idle, and it cannot report a test as skipped. This runner starts each test as its own
@@ -26,9 +27,18 @@ use report::Report;
 const TEST_LIMIT: Duration = Duration::from_secs(15 * 60);
 
 fn main() -> ExitCode {
-    let filters: Vec<String> = std::env::args().skip(1).collect();
+    let mut filters: Vec<String> = std::env::args().skip(1).collect();
+    let wants_long = filters.iter().any(|argument| argument == "--long");
+    filters.retain(|argument| argument != "--long");
+
     let mut tests = catalog::discover();
     tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter)));
+
+    let (tests, others): (Vec<Test>, Vec<Test>) = tests.into_iter().partition(|test| test.is_long() == wants_long);
+    if !others.is_empty() {
+        let target = if wants_long { "test" } else { "test-long" };
+        println!("`make {target}` runs {} other tests", others.len());
+    }
 
     if tests.is_empty() {
         println!("no test matches {filters:?}");

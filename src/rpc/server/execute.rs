@@ -182,7 +182,8 @@ impl Server {
         scratch.now = Some(now);
 
         let logged = execution.logged();
-        if logged.is_none() {
+        let is_logged = logged.is_none();
+        if is_logged {
             self.parts.observer.answered(request.operation, "ok", now.since(started));
 
             if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
@@ -215,7 +216,12 @@ impl Server {
             }
         };
 
-        self.poll_or_queue(partition, send.boxed(), request.waiting_bytes);
+        // Polling the log's wait requests a flush, which the rest of the bundle should share.
+        if is_logged {
+            self.poll_or_queue(partition, send.boxed(), request.waiting_bytes);
+        } else {
+            self.queue_waiting(partition, send.boxed(), request.waiting_bytes);
+        }
     }
 
     /// Offers the request to the service as a synchronous call. `None` if the service declines.

@@ -41,7 +41,7 @@ pub(crate) use raw::protocol::RawMessage;
 pub(crate) use raw::text::{decode_text, read_headers};
 pub(crate) use request::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, NOP_HEADER,
-    Outbound, RESPONSE_MARKS, Reassembly, RequestBundle, SEND_TIMEOUT, add_response_marks, is_standard_inbox,
-    split_into_parts, subject_of_response_parts,
+    Outbound, RESPONSE_MARKS, Reassembly, ReplyTo, RequestBundle, SEND_TIMEOUT, add_frame, add_response_marks,
+    is_standard_inbox, split_into_parts, subject_of_response_parts,
 };
 pub(crate) use stream_client::{JetStreamError, PullInbox, Pulled, StreamClient, StreamDelivery};

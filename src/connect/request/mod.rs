@@ -18,8 +18,8 @@ mod response_marks;
 mod stream_ack;
 
 pub(crate) use bundle::{
-    BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, Outbound, RequestBundle, SEND_TIMEOUT,
-    subject_of_response_parts,
+    BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, Outbound, ReplyTo, RequestBundle, SEND_TIMEOUT,
+    add_frame, subject_of_response_parts,
 };
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};

@@ -34,8 +34,8 @@ pub(crate) use queue::BUNDLED_PAYLOAD_MAX_BYTES;
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
 pub(crate) use received::{BundledReply, RequestBundle};
-pub(crate) use wire::subject_of_response_parts;
-pub(super) use wire::{ACCEPTANCE, ReplyTo, frames};
+pub(super) use wire::{ACCEPTANCE, frames};
+pub(crate) use wire::{ReplyTo, add_frame, subject_of_response_parts};
 
 /// Maximum wait for space in the NATS client's send queue, which stays full only if the server is stuck.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(2);

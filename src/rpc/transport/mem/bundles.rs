@@ -3,12 +3,11 @@
 //! Senders, faults and taps therefore see single messages. Inbox numbers are unique within a switch, and serve as the
 //! tokens. `connect::request::bundle::wire` defines the format.
 
-use bytes::BufMut;
 use tokio::sync::mpsc;
 
 use super::delivery::Routed;
 use super::{INBOX_PREFIX, inbox_of};
-use crate::connect::BUNDLED_PAYLOAD_MAX_BYTES;
+use crate::connect::{BUNDLED_PAYLOAD_MAX_BYTES, ReplyTo, add_frame};
 use crate::rpc::wire::Message;
 use crate::rpc::wire::envelope::{CallHead, open};
 use crate::rpc::wire::subject::{Intent, last_token};
@@ -26,12 +25,6 @@ fn token_of(message: &Message) -> Option<u64> {
     }
 
     inbox_of(message.reply.as_ref()?)
-}
-
-fn add_frame(frames: &mut Vec<u8>, token: u64, payload: &[u8]) {
-    frames.put_u64_le(token);
-    frames.put_u32_le(payload.len() as u32);
-    frames.put_slice(payload);
 }
 
 /// If `first` can be bundled, replaces it by a bundle that also has the calls directly behind it. Returns the message
@@ -52,7 +45,7 @@ pub(super) fn bundle_waiting(first: &mut Message, waiting: &mut mpsc::Receiver<R
         }
     };
 
-    first.reply = Some(format!("{INBOX_PREFIX}bundle-{first_token}"));
+    first.reply = Some(ReplyTo::Bundle(first_token).at(INBOX_PREFIX));
     first.payload = frames.into();
     next
 }

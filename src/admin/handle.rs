@@ -357,18 +357,4 @@ impl Admin {
     pub async fn query_nodes(&self, overview: &Overview) -> NodeReports {
         node_reports::collect(&*self.bus, self.ring(), self.bucket.timeout, overview).await
     }
-
-    /// The former name of [`Self::query_nodes`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `query_nodes`")]
-    pub async fn ask_nodes(&self, overview: &Overview) -> NodeReports {
-        self.query_nodes(overview).await
-    }
-
-    /// The former name of [`Self::wait_for_convergence`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `wait_for_convergence`")]
-    pub async fn wait_at_rest(&self, limit: Duration) -> Result<Overview, AdminError> {
-        self.wait_for_convergence(limit).await
-    }
 }

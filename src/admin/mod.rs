@@ -14,6 +14,7 @@
 
 mod bucket;
 mod bucket_view;
+mod compat;
 mod config;
 mod drain;
 mod error;
@@ -35,22 +36,6 @@ pub use types::{
     Safety,
 };
 
-/// The former name of [`ConfigChange`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ConfigChange`")]
-pub type Change = ConfigChange;
-
-/// The former name of [`NodeReports`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `NodeReports`")]
-pub type Told = NodeReports;
-
-/// The former name of [`ReservationOverview`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReservationOverview`")]
-pub type PlacesKeptFor = ReservationOverview;
-
-/// The former name of [`OwnershipState`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `OwnershipState`")]
-pub use types::OwnershipState as PartitionStanding;
+#[allow(deprecated)]
+pub use compat::{Change, PartitionStanding, PlacesKeptFor, Told};

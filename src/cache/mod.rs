@@ -23,6 +23,7 @@
 
 mod backing;
 mod client;
+mod compat;
 mod engine;
 mod model;
 mod protocol;
@@ -84,17 +85,6 @@ pub(crate) use protocol::{command, fields, json, misnamed_fields, misspellings, 
 #[cfg(feature = "cli")]
 pub(crate) use service::export::export_entries;
 
-/// Former name of [`EntryTotals`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `EntryTotals`")]
-pub type Held = EntryTotals;
-
-/// Former name of [`WriteFence`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `WriteFence`")]
-pub type Turn = WriteFence;
-
-/// Former name of [`WatchFilter`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `WatchFilter`")]
-pub type Watched = WatchFilter;
+#[allow(deprecated)]
+pub use compat::{Held, Turn, Watched};

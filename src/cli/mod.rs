@@ -21,6 +21,7 @@ mod args;
 mod bench;
 mod commands;
 mod common;
+mod compat;
 mod completion;
 mod data;
 mod dev;
@@ -46,6 +47,10 @@ pub use serve::configure_allocator;
 
 use args::{Cli, CliCommand};
 use common::logging;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::{Failure, give_freed_memory_back_at_once};
 
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
@@ -135,15 +140,3 @@ fn one_line_message(parse_error: &Error, arguments: &[OsString]) -> String {
 
     normalise::negative_value_message(&message, arguments).unwrap_or(message)
 }
-
-/// The old name of [`configure_allocator`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `configure_allocator`")]
-pub fn give_freed_memory_back_at_once() {
-    configure_allocator();
-}
-
-/// The old name of [`CliError`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `CliError`")]
-pub type Failure = CliError;

@@ -7,6 +7,7 @@
 //! *Metadata loss* is the deletion or rollback of the store. A watch reports it as a *reset*. `records` defines what is
 //! stored under each key. Start at `store`.
 
+mod compat;
 mod drains;
 mod generation_start;
 pub mod mem;
@@ -36,27 +37,6 @@ pub use store::{
 
 pub use crate::types::OnLoss;
 
-/// The name of [`RecordWatcher`] in release 0.2.
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `RecordWatcher`")]
-pub type Follower = RecordWatcher;
-
-/// The name of [`RecordEvent`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `RecordEvent`")]
-pub use record_watcher::RecordEvent as Followed;
-
-/// The name of [`PriorKnowledge`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PriorKnowledge`")]
-pub type Knew = PriorKnowledge;
-
-/// The name of [`RejoinInfo`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `RejoinInfo`")]
-pub type Resumed = RejoinInfo;
-
-/// The name of [`PlanReservation`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PlanReservation`")]
-pub type KeptPlaces = PlanReservation;
+#[allow(deprecated)]
+pub use compat::{Followed, Follower, KeptPlaces, Knew, Resumed};

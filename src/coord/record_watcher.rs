@@ -248,14 +248,3 @@ pub(crate) async fn read_meta_value(
         Err(error) => Err(ReadMetaError::Unreadable(error.to_string())),
     }
 }
-
-// Deprecated names.
-impl RecordWatcher {
-    /// The name of [`Self::with_rng`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `with_rng`")]
-    #[must_use]
-    pub fn with_chance(self, rng: RandomSource) -> Self {
-        self.with_rng(rng)
-    }
-}

@@ -74,14 +74,3 @@ impl RingConfig {
         Self { other: Map::new(), ..self.clone() }
     }
 }
-
-// Deprecated names.
-impl RingConfig {
-    /// The name of [`Self::replication_settings`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `replication_settings`")]
-    #[must_use]
-    pub fn copy_rules(&self) -> ReplicationSettings {
-        self.replication_settings()
-    }
-}

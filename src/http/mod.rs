@@ -15,6 +15,7 @@
 //! 4. `router`: the routes ([`app`]), [`BrowserPolicy`], authentication and the request timeout.
 //! 5. `server`: the listener ([`bind`], [`serve`]), TLS and graceful shutdown.
 
+mod compat;
 mod handlers;
 mod introspection;
 mod protocol;
@@ -37,21 +38,6 @@ pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
 #[cfg(feature = "cli")]
 pub(crate) use server::{TlsFiles, serve_with};
 
-use crate::cache::CacheStats;
-use crate::metrics::{Gauges, SampledMetric};
-use crate::node::Status;
-
-/// The former name of [`cache_metrics`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `cache_metrics`")]
-pub fn cache_figures(stats: &CacheStats) -> Vec<SampledMetric> {
-    cache_metrics(stats)
-}
-
-/// The former [`node_gauges`], with the totals of dropped messages and retries as a pair.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "use `node_gauges`")]
-pub fn gauges(status: &Status, totals: (u64, u64), cache: Vec<SampledMetric>) -> Gauges {
-    let (dropped_messages, retries) = totals;
-    node_gauges(status, dropped_messages, retries, cache)
-}
+#[allow(deprecated)]
+pub use compat::{cache_figures, gauges};

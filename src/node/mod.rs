@@ -18,6 +18,7 @@
 //! - `handle` is the public handle and its builder.
 
 mod base;
+mod compat;
 mod driver;
 mod events;
 mod handle;
@@ -43,27 +44,11 @@ pub use membership::MetaError;
 #[cfg(feature = "cli")]
 pub(crate) use persistence::UnusedFiles;
 
-/// The former name of [`FullSyncLimits`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `FullSyncLimits`")]
-pub type Copying = FullSyncLimits;
-
-/// The former name of [`InitialRingSettings`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `InitialRingSettings`")]
-pub type CreatedWith = InitialRingSettings;
-
-/// The former name of [`ReservationStatus`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReservationStatus`")]
-pub type PlacesKept = ReservationStatus;
-
-/// The former name of [`RejoinSettings`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `RejoinSettings`")]
-pub type Returning = RejoinSettings;
-
 /// Former names of re-exported types.
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::rpc::status::{CopiesUnderWay, CopyStatus, Waits, WaitsFor};
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::{Copying, CreatedWith, PlacesKept, Returning};

@@ -45,14 +45,3 @@ impl Bounds {
         }
     }
 }
-
-// Deprecated names.
-impl Bounds {
-    /// The name of [`Self::scaled_to_memory`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `scaled_to_memory`")]
-    #[must_use]
-    pub fn within(self, memory_bytes: u64, partitions: PartitionCount) -> Self {
-        self.scaled_to_memory(memory_bytes, partitions)
-    }
-}

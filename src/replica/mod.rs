@@ -15,6 +15,7 @@
 //! full sync, and `stream` is the ID of one.
 
 mod bounds;
+mod compat;
 mod confirm;
 mod follower;
 mod incoming_sync;
@@ -37,42 +38,6 @@ pub use log::{Log, ReplicatedChange};
 pub use message::{CHUNK_WINDOW, ReplicationRequest, ReplicationResponse};
 pub use peer::{PeerState, Progress};
 
-/// The name of [`ReplicationRequest`] in release 0.2.
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReplicationRequest`")]
-pub use message::ReplicationRequest as Ask;
-
-/// The name of [`ReplicationResponse`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReplicationResponse`")]
-pub use message::ReplicationResponse as Told;
-
-/// The name of [`ReplicatedChange`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReplicatedChange`")]
-pub type Change = ReplicatedChange;
-
-/// The name of [`ReplicationFailure`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReplicationFailure`")]
-pub use leader::ReplicationFailure as Failure;
-
-/// The name of [`LeaderReport`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `LeaderReport`")]
-pub use leader::LeaderReport as Report;
-
-/// The name of [`PeerState`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PeerState`")]
-pub use peer::PeerState as Standing;
-
-/// The name of [`ScheduledSend`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ScheduledSend`")]
-pub type Due = ScheduledSend;
-
-/// The name of [`SendKind`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `SendKind`")]
-pub use leader::SendKind as Send;
+#[allow(deprecated)]
+pub use compat::{Ask, Change, Due, Failure, Report, Send, Standing, Told};

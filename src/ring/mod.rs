@@ -5,6 +5,7 @@
 //!
 //! An embedder needs only [`Event`], the types in its variants, and [`Timing`].
 
+mod compat;
 mod congestion;
 mod event;
 mod io;
@@ -29,32 +30,6 @@ pub use report::{
 };
 pub use settings::{Identity, PreviousMembership, Timing};
 
-/// The former name of [`PreviousMembership`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PreviousMembership`")]
-pub type Former = PreviousMembership;
-
-/// The former name of [`ReservationReport`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReservationReport`")]
-pub type PlacesReport = ReservationReport;
-
-/// The former name of [`MachineReport`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `MachineReport`")]
-pub type Report = MachineReport;
-
-/// The former name of [`IncarnationOutcome`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `IncarnationOutcome`")]
-pub use io::IncarnationOutcome as Outcome;
-
-/// The former name of [`ReservationEnd`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReservationEnd`")]
-pub use event::ReservationEnd as PlacesEnd;
-
-/// The former name of [`OwnershipStatus`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `OwnershipStatus`")]
-pub use report::OwnershipStatus as Standing;
+#[allow(deprecated)]
+pub use compat::{Former, Outcome, PlacesEnd, PlacesReport, Report, Standing};

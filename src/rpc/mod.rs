@@ -17,6 +17,7 @@
 //! 5. `server`: executes, parks or forwards the requests that reach a node.
 //! 6. `router`: sends a call to the key's owner or a replica, and retries when that is safe.
 
+mod compat;
 mod router;
 mod routes;
 pub mod server;
@@ -58,14 +59,6 @@ pub(crate) use wire::link_probe::{LINK_PROBE, ProbeReport};
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
 
-/// Former name of [`CallOptions`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `CallOptions`")]
-pub type How = CallOptions;
-
-/// Former name of [`parse_traceparent`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `parse_traceparent`")]
-pub fn sound_trace(text: &str) -> Option<String> {
-    parse_traceparent(text)
-}
+#[allow(deprecated)]
+pub use compat::{How, sound_trace};

@@ -1,6 +1,7 @@
 //! The interface between the ring and a service: ownership hooks, request handling and grants. Start at [`Service`].
 
 mod change_log;
+mod compat;
 mod error;
 mod grant;
 mod journal_buffer;
@@ -25,6 +26,10 @@ use crate::health::Vitals;
 #[doc(inline)]
 pub use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, DedupInfo, ErrorCode, NodeName, PartitionId};
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::{Copies, Notes};
 
 /// Any error of a service.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -594,13 +599,3 @@ pub trait Service: Send + Sync + 'static {
         let _ = partition;
     }
 }
-
-/// The name of [`JournalBuffer`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `JournalBuffer`")]
-pub type Notes = JournalBuffer;
-
-/// The name of [`ReplicationState`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReplicationState`")]
-pub type Copies = ReplicationState;

@@ -151,13 +151,6 @@ impl Database {
     pub async fn evict_on_notify(self, channel: String, prefix: String, cache: CacheClient) {
         change_listener::run(&self.engine, &self.name, &channel, &prefix, &cache).await;
     }
-
-    /// The former name of [`Self::evict_on_notify`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `evict_on_notify`")]
-    pub async fn keep_evicting(self, channel: String, prefix: String, cache: CacheClient) {
-        self.evict_on_notify(channel, prefix, cache).await;
-    }
 }
 
 /// Percent-encodes each `@` in the query string of a URL. The client ends the login at the first `@` wherever it is, so

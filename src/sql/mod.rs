@@ -7,6 +7,7 @@
 //! - `database`, `loader`, `writer`: the public handles.
 
 mod change_listener;
+mod compat;
 mod database;
 mod driver;
 mod loader;
@@ -20,7 +21,6 @@ pub(crate) use model::RejectedWrite;
 pub use model::{CheckError, DatabaseError, InvalidIdentifier, RefusedRow, Rows};
 pub use writer::RowWriter;
 
-/// The former name of [`InvalidIdentifier`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `InvalidIdentifier`")]
-pub use model::InvalidIdentifier as InvalidRows;
+#[allow(deprecated)]
+pub use compat::InvalidRows;

@@ -111,27 +111,11 @@ impl TestRingBuilder {
         self
     }
 
-    /// The former name of [`Self::full_sync_limits`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `full_sync_limits`")]
-    #[must_use]
-    pub fn copying(self, limits: FullSyncLimits) -> Self {
-        self.full_sync_limits(limits)
-    }
-
     /// Sets how the ring handles nodes that return after a short absence.
     #[must_use]
     pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
         self.rejoin_settings = settings;
         self
-    }
-
-    /// The former name of [`Self::rejoin_settings`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `rejoin_settings`")]
-    #[must_use]
-    pub fn returning(self, settings: RejoinSettings) -> Self {
-        self.rejoin_settings(settings)
     }
 
     /// Makes running nodes persist their replicas at this interval, in the real directory [`RejoinSettings::keep`].

@@ -185,27 +185,3 @@ impl TestRing {
         counts
     }
 }
-
-// Deprecated names.
-impl TestRing {
-    /// The name of [`Self::fault_counts`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `fault_counts`")]
-    pub fn fired(&self) -> BTreeMap<FaultKind, u64> {
-        self.fault_counts()
-    }
-
-    /// The name of [`Self::collect_garbage`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `collect_garbage`")]
-    pub async fn tidy(&self, max_age: Duration) -> Vec<NodeName> {
-        self.collect_garbage(max_age).await
-    }
-
-    /// The name of [`Self::set_nats_outage`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `set_nats_outage`")]
-    pub fn set_away(&self, link: Link) {
-        self.set_nats_outage(link);
-    }
-}

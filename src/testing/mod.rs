@@ -151,6 +151,7 @@
 
 mod builder;
 mod clock;
+mod compat;
 mod delayed_watch;
 mod environment;
 mod fault_injection;
@@ -173,12 +174,6 @@ pub use crate::rpc::mem::BusFaultCounts;
 #[doc(inline)]
 pub use crate::rpc::mem::{BusFaults, LinkShape};
 
-/// The name of [`ObservedWrite`] in release 0.2.
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ObservedWrite`")]
-pub type Write = ObservedWrite;
-
-/// The former name of [`BusFaultCounts`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `BusFaultCounts`")]
-pub type BusFired = BusFaultCounts;
+#[allow(deprecated)]
+pub use compat::{BusFired, Write};

@@ -543,27 +543,3 @@ impl AnyNode {
         node.unwrap_or_else(|| panic!("cannot make the call: the ring has no participating node"))
     }
 }
-
-// Deprecated names.
-impl TestRing {
-    /// The name of [`Self::fork_rng`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `fork_rng`")]
-    pub fn chance(&self) -> RandomSource {
-        self.fork_rng()
-    }
-
-    /// The name of [`Self::participating_nodes`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `participating_nodes`")]
-    pub fn takes_part(&self) -> Vec<NodeName> {
-        self.participating_nodes()
-    }
-
-    /// The name of [`Self::crash_supervised`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `crash_supervised`")]
-    pub async fn crash_seen(&self, name: &str) {
-        self.crash_supervised(name).await;
-    }
-}

@@ -5,6 +5,7 @@
 
 mod admission;
 mod capability;
+mod compat;
 mod decimal;
 mod error_code;
 mod flow;
@@ -58,27 +59,6 @@ pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;
 pub use version::{Version, VersionError};
 
-/// The name of [`RandomSource`] in release 0.2.
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `RandomSource`")]
-pub type Chance = RandomSource;
-
-/// The name of [`DedupInfo`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `DedupInfo`")]
-pub type Once = DedupInfo;
-
-/// The name of [`ReplicationSettings`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ReplicationSettings`")]
-pub type CopyRules = ReplicationSettings;
-
-/// The name of [`InvalidRequestId`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `InvalidRequestId`")]
-pub type InvalidRequestName = InvalidRequestId;
-
-/// The name of [`REQUEST_ID_MAX_BYTES`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `REQUEST_ID_MAX_BYTES`")]
-pub const REQUEST_NAME_MAX_BYTES: usize = REQUEST_ID_MAX_BYTES;
+#[allow(deprecated)]
+pub use compat::{Chance, CopyRules, InvalidRequestName, Once, REQUEST_NAME_MAX_BYTES};

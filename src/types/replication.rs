@@ -222,16 +222,6 @@ pub struct ReplicationSettings {
     pub on_loss: OnLoss,
 }
 
-// Deprecated names.
-impl Consistency {
-    /// The name of [`Self::replicas_needed`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `replicas_needed`")]
-    pub const fn copies_needed(self, factor: usize) -> usize {
-        self.replicas_needed(factor)
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

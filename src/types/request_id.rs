@@ -135,23 +135,6 @@ pub struct DedupInfo {
     pub again: bool,
 }
 
-// Deprecated names.
-impl RequestId {
-    /// The name of [`Self::generate`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `generate`")]
-    pub fn draw(rng: &RandomSource) -> Self {
-        Self::generate(rng)
-    }
-
-    /// The name of [`Self::is_generated`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `is_generated`")]
-    pub const fn is_drawn(self) -> bool {
-        self.is_generated()
-    }
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {

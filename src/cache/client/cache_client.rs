@@ -15,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryFutureExt;
 
-use super::decode::is_unknown_command;
 use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
 use super::local;
 #[cfg(feature = "http")]
@@ -27,6 +26,7 @@ use crate::cache::model::limits::{LOADING, Limits, bad_request, check_key};
 use crate::cache::model::replies::GetReply;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::Command;
+use crate::cache::protocol::compat::is_unknown_command;
 use crate::cache::protocol::native::{append_command, encode_command};
 use crate::rpc::{
     CallError, CallOptions, Caller, OneCall, QueuedCall, READ_TIMEOUT, Reply, Resend, RouterRef, WRITE_TIMEOUT,

@@ -5,10 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cache::model::content_type::ContentType;
-use crate::cache::model::limits::BAD_REQUEST;
 use crate::cache::model::replies::{CacheEntry, EntryInfo, GetReply, InspectReply};
 use crate::cache::protocol::command::{CacheResponse, EntryMetadata, FoundEntry};
-use crate::cache::protocol::native::{UNKNOWN_COMMAND, decode};
+use crate::cache::protocol::native::decode;
 use crate::rpc::{CallError, Reply};
 use crate::service::ServiceError;
 
@@ -70,11 +69,6 @@ fn entry_info(metadata: &EntryMetadata<'_>) -> Result<EntryInfo, ServiceError> {
         age: Duration::from_millis(metadata.age_ms),
         remaining_ttl: metadata.remaining_ttl_ms.map(Duration::from_millis),
     })
-}
-
-/// Whether an older node rejected the command as unknown. Such a command was certainly not executed.
-pub(in crate::cache) fn is_unknown_command(error: &ServiceError) -> bool {
-    error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
 }
 
 /// The error for a response of the wrong variant.

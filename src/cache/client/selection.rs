@@ -12,11 +12,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::cache_client::CacheClient;
-use super::decode::{decode_response, is_unknown_command, unexpected};
+use super::decode::{decode_response, unexpected};
 use crate::cache::model::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
+use crate::cache::protocol::compat::is_unknown_command;
 use crate::rpc::{CallError, OneCall, Reply, error_cause};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, Executed, NodeName, PartitionId, Version};

@@ -426,15 +426,6 @@ impl<'a> Command<'a> {
         self.is_read_only() || matches!(self, Self::GetAndTouch { .. } | Self::Arrived { .. })
     }
 
-    /// An equivalent command for an owner that does not support this one, if there is one.
-    pub(in crate::cache) fn legacy_equivalent(&self) -> Option<Self> {
-        match self {
-            Self::Add { by, ttl_ms, new_ttl_ms: None } => by.to_i64().map(|by| Self::Increment { by, ttl_ms: *ttl_ms }),
-            Self::Missing { condition, .. } => Some(Self::GiveUp { condition: condition.clone() }),
-            _ => None,
-        }
-    }
-
     /// The command's precondition.
     pub(in crate::cache) fn condition(&self) -> &Condition {
         match self {

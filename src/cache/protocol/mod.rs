@@ -9,6 +9,7 @@
 //! - The change feed: `subjects`.
 
 pub(crate) mod command;
+pub(super) mod compat;
 pub(crate) mod fields;
 pub(crate) mod json;
 pub(super) mod keyed;

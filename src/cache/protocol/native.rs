@@ -19,7 +19,7 @@ const FORMAT_WITH_CONSISTENCY: u8 = 2;
 const ADDS_TAGS: u8 = 127;
 /// Precedes an `incr` whose sender can decode a sum with its TTL. Release 0.2 takes this byte for an unknown command
 /// too, and no variant of [`Command`] may have this index either.
-const WANTS_TTL: u8 = 126;
+pub(super) const WANTS_TTL: u8 = 126;
 
 /// Clients match on this text to detect an unsupported command. It must not change, because older releases send it too.
 pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
@@ -82,14 +82,8 @@ pub(in crate::cache) fn wants_ttl(payload: &[u8]) -> bool {
     split_prefix(payload).1.starts_with(&[WANTS_TTL])
 }
 
-/// Undoes `ask_for_ttl`. `None` if the request has no such mark.
-pub(in crate::cache) fn without_ttl_mark(payload: &[u8]) -> Option<Bytes> {
-    let (prefix, marked) = split_prefix(payload);
-    Some([prefix, marked.strip_prefix(&[WANTS_TTL])?].concat().into())
-}
-
 /// Splits a request after its format and consistency level.
-fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
+pub(super) fn split_prefix(payload: &[u8]) -> (&[u8], &[u8]) {
     let prefix_len = if payload.starts_with(&[FORMAT_WITH_CONSISTENCY]) { 2 } else { 1 };
     payload.split_at(prefix_len.min(payload.len()))
 }
@@ -190,6 +184,7 @@ mod tests {
     use super::*;
     use crate::cache::model::condition::{Condition, Matching};
     use crate::cache::protocol::command::{CacheResponse, FoundEntry};
+    use crate::cache::protocol::compat::without_ttl_mark;
     use crate::types::{Epoch, Version};
 
     #[test]

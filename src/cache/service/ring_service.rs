@@ -14,12 +14,12 @@ use super::cache_service::CacheService;
 use super::preparation::{prepare_backing, prepare_replication};
 use super::request::DecodedRequest;
 use super::retention;
-use crate::cache::client::decode::is_unknown_command;
 use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::engine::ttl::is_renewal_due;
 use crate::cache::model::limits::{UNAVAILABLE, check_key};
 use crate::cache::protocol::command::{CacheResponse, Command};
+use crate::cache::protocol::compat::{is_unknown_command, without_ttl_mark};
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
@@ -112,7 +112,7 @@ impl Service for CacheService {
     }
 
     fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        if is_unknown_command(error) { native::without_ttl_mark(payload) } else { None }
+        if is_unknown_command(error) { without_ttl_mark(payload) } else { None }
     }
 
     fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {

@@ -22,6 +22,10 @@ use crate::coord::store::{
 };
 use crate::types::guard::{self, Guard};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::coord::compat::WatchesFired;
+
 /// Maximum number of writes that [`MemStore::rollback`] can undo.
 const UNDO_MAX: usize = 4096;
 
@@ -400,21 +404,6 @@ impl Store for MemStore {
         Ok(StoreIdentity(format!("life {}, meta {}", state.incarnation, state.last_revision_of(&Key::Meta.text()).0)))
     }
 }
-
-// Deprecated names.
-impl MemStore {
-    /// The name of [`Self::fault_counts`] in release 0.2.
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `fault_counts`")]
-    pub fn fired(&self) -> WatchFaultCounts {
-        self.fault_counts()
-    }
-}
-
-/// The name of [`WatchFaultCounts`] in release 0.2.
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `WatchFaultCounts`")]
-pub type WatchesFired = WatchFaultCounts;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -78,22 +78,6 @@ impl AppState {
         Self { shutdown, ..self }
     }
 
-    /// The former name of [`Self::with_watch_hub`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `with_watch_hub`")]
-    #[must_use]
-    pub fn watched_by(self, watch_hub: Arc<WatchHub>) -> Self {
-        self.with_watch_hub(watch_hub)
-    }
-
-    /// The former name of [`Self::with_shutdown_token`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `with_shutdown_token`")]
-    #[must_use]
-    pub fn leaving_once(self, shutdown: CancellationToken) -> Self {
-        self.with_shutdown_token(shutdown)
-    }
-
     /// Uses `budget` instead of the one that was sized by the request limits.
     #[cfg(feature = "cli")]
     pub(in crate::http) fn with_budget(mut self, budget: &Arc<AdmissionBudget>) -> Self {

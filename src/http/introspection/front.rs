@@ -45,6 +45,10 @@ use crate::rpc::server::RequestObserver;
 use crate::service::{ReadThrough, Request, ServiceError};
 use crate::types::{NodeName, ReadFrom, RequestTotals};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::http::compat::{Answers, Counting, Front};
+
 /// The [`NodeView`] of a cache node. See the [module's example](crate::http::front).
 pub struct CacheNodeView {
     /// The node.
@@ -268,18 +272,3 @@ fn count_event(metrics: &Metrics, ring: &WeakRing, event: &Event) {
         _ => {}
     }
 }
-
-/// The former name of [`CacheNodeView`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `CacheNodeView`")]
-pub type Front = CacheNodeView;
-
-/// The former name of [`CacheQueries`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `CacheQueries`")]
-pub type Answers = CacheQueries;
-
-/// The former name of [`RequestCounter`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `RequestCounter`")]
-pub use self::RequestCounter as Counting;

@@ -210,14 +210,6 @@ impl NodeBuilder {
         self
     }
 
-    /// The former name of [`Self::initial_settings`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `initial_settings`")]
-    #[must_use]
-    pub fn created_with(self, settings: InitialRingSettings) -> Self {
-        self.initial_settings(settings)
-    }
-
     /// The lease duration and other timeouts; by default, those for [`DEFAULT_LEASE`].
     #[must_use]
     pub fn timing(mut self, timing: Timing) -> Self {
@@ -246,27 +238,11 @@ impl NodeBuilder {
         self
     }
 
-    /// The former name of [`Self::full_sync_limits`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `full_sync_limits`")]
-    #[must_use]
-    pub fn copying(self, limits: FullSyncLimits) -> Self {
-        self.full_sync_limits(limits)
-    }
-
     /// Settings for nodes that return after a short absence, including this one.
     #[must_use]
     pub fn rejoin_settings(mut self, settings: RejoinSettings) -> Self {
         self.rejoin_settings = settings;
         self
-    }
-
-    /// The former name of [`Self::rejoin_settings`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `rejoin_settings`")]
-    #[must_use]
-    pub fn returning(self, settings: RejoinSettings) -> Self {
-        self.rejoin_settings(settings)
     }
 
     /// Interval between snapshots of all replicas to the directory [`RejoinSettings::keep`]. Setting it also logs each

@@ -68,14 +68,6 @@ impl Ring {
         }
     }
 
-    /// The former name of [`Ring::treat_as_degraded`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `treat_as_degraded`")]
-    #[cfg(feature = "testing")]
-    pub fn take_for_degraded(&self, nodes: BTreeSet<crate::types::NodeName>) {
-        self.treat_as_degraded(nodes);
-    }
-
     /// Starts health monitoring, which runs until the node ends. `meter` measures resource usage. The node is degraded
     /// above the utilisation `degraded_above`, or never if that is `None`.
     pub(super) fn monitor(&self, mut meter: impl FnMut(Time) -> Usage + Send + 'static, degraded_above: Option<f64>) {

@@ -342,13 +342,6 @@ impl Ring {
         self.inner.view.borrow().machine.as_ref()?.lock().id()
     }
 
-    /// The former name of [`Ring::node_id`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `node_id`")]
-    pub fn life(&self) -> Option<NodeId> {
-        self.node_id()
-    }
-
     /// The node's core NATS connection, which the cache's change feed and watches need.
     pub fn bus(&self) -> Arc<dyn Bus> {
         Arc::clone(&self.inner.parts.bus)

@@ -94,13 +94,6 @@ impl Machine {
         fencing::previous_membership(&self.state)
     }
 
-    /// The former name of [`Machine::previous_membership`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `previous_membership`")]
-    pub fn former(&self) -> Option<PreviousMembership> {
-        self.previous_membership()
-    }
-
     /// The initial scope of the lease watch.
     pub fn first_scope(&self) -> WatchScope {
         WatchScope::Leases(vec![self.state.identity.node.clone()])

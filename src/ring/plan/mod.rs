@@ -66,7 +66,6 @@ pub use model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput}
 pub use records::{PlanConstraints, Planned, plan_rows};
 pub use solve::plan;
 
-/// The former name of [`PlanConstraints`].
 #[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PlanConstraints`")]
-pub type Wishes<'a> = PlanConstraints<'a>;
+#[allow(deprecated)]
+pub use crate::ring::compat::Wishes;

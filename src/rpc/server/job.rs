@@ -52,13 +52,6 @@ impl Job {
         Self { partition, epoch, hops, request, trace, deadline: now + remaining, answer: target }
     }
 
-    /// Former name of [`Job::from_head`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `from_head`")]
-    pub fn arrived(head: CallHead, payload: Bytes, (now, is_retry): (Time, bool), target: ResponseTarget) -> Self {
-        Self::from_head(head, payload, now, is_retry, target)
-    }
-
     /// The memory that the request holds while it waits, with one copy of its payload for the service. `None` for a
     /// caller in this process, which accounts for its own memory.
     pub(super) fn waiting_bytes(&self) -> Option<usize> {

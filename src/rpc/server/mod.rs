@@ -59,6 +59,10 @@ pub use response::{Refusal, ResponseTarget, error_body, plain_message};
 use waiting::WaitingResponse;
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::rpc::compat::Answer;
+
 /// Minimum number of worker threads for more than one lane. With fewer, the NATS connection and the task that reads
 /// the requests already keep all threads busy.
 const MIN_THREADS_FOR_LANES: usize = 3;
@@ -534,13 +538,6 @@ impl Server {
         self.request_parked.notified().await;
     }
 
-    /// Former name of [`Self::wait_for_parked`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `wait_for_parked`")]
-    pub async fn something_parked(&self) {
-        self.wait_for_parked().await;
-    }
-
     /// Rejects parked requests whose deadline has passed. Call periodically while any request is parked.
     pub async fn expire_parked(&self) {
         let now = self.parts.clock.now();
@@ -622,11 +619,6 @@ impl Server {
         let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
     }
 }
-
-/// Former name of [`ResponseTarget`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `ResponseTarget`")]
-pub use response::ResponseTarget as Answer;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -17,6 +17,10 @@ use crate::service::{Form, ServiceError, UpcomingKey};
 use crate::types::guard::{self, Guard};
 use crate::types::{DedupInfo, Epoch, NodeName, PartitionId, RequestId, Time};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::rpc::compat::OnceHead;
+
 /// The format this release writes, and the only one it reads.
 pub const FORMAT: u8 = 1;
 
@@ -324,11 +328,6 @@ pub fn open<T: DeserializeOwned>(message: &Bytes) -> Result<(T, Bytes), Envelope
     let (head, _) = postcard::take_from_bytes(head).map_err(|error| EnvelopeError::Malformed(error.to_string()))?;
     Ok((head, message.slice(end..)))
 }
-
-/// Former name of [`DedupHead`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `DedupHead`")]
-pub type OnceHead = DedupHead;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

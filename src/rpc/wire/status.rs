@@ -10,6 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{NodeName, PartitionId};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::rpc::compat::{CopiesUnderWay, CopyStatus, Waiting, Waits, WaitsFor};
+
 /// Maximum number of learners, and of waiting partitions, that are listed individually.
 #[doc(hidden)]
 pub const LISTED_MAX: usize = 64;
@@ -161,13 +165,6 @@ impl CatchUpProgress {
         total.with_estimate()
     }
 
-    /// Former name of [`Self::merge`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `merge`")]
-    pub fn together(reports: impl IntoIterator<Item = Self>, listed_max: usize) -> Self {
-        Self::merge(reports, listed_max)
-    }
-
     fn with_estimate(mut self) -> Self {
         let remaining_bytes = self.total_bytes.saturating_sub(self.copied_bytes);
         self.remaining_seconds =
@@ -218,31 +215,6 @@ impl StatusAnswer {
         serde_json::from_slice(payload).map_err(|error| format!("cannot decode the node's response: {error}"))
     }
 }
-
-/// Former name of [`LossWait`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `LossWait`")]
-pub type Waits = LossWait;
-
-/// Former name of [`WaitingPartition`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `WaitingPartition`")]
-pub type Waiting = WaitingPartition;
-
-/// Former name of [`CatchUpProgress`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `CatchUpProgress`")]
-pub type CopiesUnderWay = CatchUpProgress;
-
-/// Former name of [`PartitionLearner`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PartitionLearner`")]
-pub type CopyStatus = PartitionLearner;
-
-/// Former name of [`LossWaitKind`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `LossWaitKind`")]
-pub use self::LossWaitKind as WaitsFor;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

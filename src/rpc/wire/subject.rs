@@ -2,6 +2,10 @@
 
 use crate::types::{NodeId, NodeName, PartitionId, RingName};
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::rpc::compat::{Asked, any_of, asked, node_start};
+
 /// Queue group for requests that any node may handle.
 pub const QUEUE: &str = "nats-ring";
 const KEY_TOKEN: &str = "key";
@@ -178,32 +182,6 @@ impl Intent {
             [Self::Call, Self::Again, Self::Chunk, Self::Offer, Self::Copy, Self::Switch, Self::Farewell];
         between_nodes.into_iter().chain([Self::Drain, Self::Status]).find(|intent| intent.token() == token)
     }
-}
-
-/// Former name of [`PlainSubject`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `PlainSubject`")]
-pub type Asked<'a> = PlainSubject<'a>;
-
-/// Former name of [`parse_plain`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `parse_plain`")]
-pub fn asked(subject: &str) -> PlainSubject<'_> {
-    parse_plain(subject)
-}
-
-/// Former name of [`matching_subject`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `matching_subject`")]
-pub fn any_of(pattern: &str) -> String {
-    matching_subject(pattern)
-}
-
-/// Former name of [`node_with_token`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `node_with_token`")]
-pub fn node_start(ring: &RingName, node: &NodeName, incarnation: &str) -> String {
-    node_with_token(ring, node, incarnation)
 }
 
 #[cfg(test)]

@@ -73,22 +73,6 @@ impl Rows {
         Self { content_type: Some(content_type), ..self }
     }
 
-    /// The former name of [`Self::with_prefix`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `with_prefix`")]
-    #[must_use]
-    pub fn after(self, prefix: impl Into<String>) -> Self {
-        self.with_prefix(prefix)
-    }
-
-    /// The former name of [`Self::with_content_type`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `with_content_type`")]
-    #[must_use]
-    pub fn typed(self, content_type: ContentType) -> Self {
-        self.with_content_type(content_type)
-    }
-
     /// The same rows, with only the ASCII letters of unquoted names lowercased, as both databases do. Returns `None` if
     /// that makes no difference.
     #[cfg(feature = "cli")]

@@ -207,7 +207,9 @@ impl DedupTable {
     /// `dropped_until`, so no period counts as unrecorded any more.
     pub(super) fn merge(&mut self, records: Vec<DedupRecord>, dropped_until: Option<Time>) {
         self.dropped_until = self.dropped_until.max(dropped_until);
-        (self.unrecorded_until, self.owner_lacks_ids) = (None, false);
+        self.unrecorded_until = None;
+        self.owner_lacks_ids = false;
+
         records.into_iter().for_each(|record| self.record(record));
     }
 

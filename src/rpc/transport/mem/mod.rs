@@ -31,6 +31,10 @@ use delivery::{DeliveryQueue, Routed};
 pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::rpc::compat::BusFired;
+
 /// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;
 /// Prefix of reply subjects; the inbox number follows.
@@ -146,13 +150,6 @@ impl MemSwitch {
         Self { shared: Arc::new(SwitchShared { state: Mutex::new(state), wake_delivery, process }) }
     }
 
-    /// Former name of [`Self::with_process`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `with_process`")]
-    pub fn under(seed: u64, process: Process) -> Self {
-        Self::with_process(seed, process)
-    }
-
     /// Connects a new bus.
     pub fn bus(&self) -> MemBus {
         self.connect(None)
@@ -200,13 +197,6 @@ impl MemSwitch {
         self.state().fault_counts
     }
 
-    /// Former name of [`Self::fault_counts`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `fault_counts`")]
-    pub fn fired(&self) -> BusFaultCounts {
-        self.fault_counts()
-    }
-
     fn state(&self) -> MutexGuard<'_, SwitchState> {
         self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -225,13 +215,6 @@ impl MemBus {
         self.port.inbound_open.store(inbound, Ordering::SeqCst);
     }
 
-    /// Former name of [`Self::set_link_open`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `set_link_open`")]
-    pub fn set_carries(&self, outbound: bool, inbound: bool) {
-        self.set_link_open(outbound, inbound);
-    }
-
     /// Sets the maximum one-way delay of messages to and from this bus, in whole milliseconds.
     pub fn set_delay(&self, max_delay: Duration) {
         self.port.delay_ms.store(u64::try_from(max_delay.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -245,13 +228,6 @@ impl MemBus {
     /// Simulates a round trip, which registers all of this bus's earlier subscriptions at the switch.
     pub fn simulate_round_trip(&self) {
         self.switch.state().subscriptions.register_all(self.port.number);
-    }
-
-    /// Former name of [`Self::simulate_round_trip`].
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `simulate_round_trip`")]
-    pub fn made_round_trip(&self) {
-        self.simulate_round_trip();
     }
 
     /// Number of this bus's requests that are awaiting a response.
@@ -454,11 +430,6 @@ impl Drop for MemSubscription {
         self.switch.state().subscriptions.remove(self.id);
     }
 }
-
-/// Former name of [`BusFaultCounts`].
-#[doc(hidden)]
-#[deprecated(since = "0.3.0", note = "renamed to `BusFaultCounts`")]
-pub type BusFired = BusFaultCounts;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

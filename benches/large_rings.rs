@@ -24,7 +24,7 @@ use observed::Observed;
 use worker::Worker;
 
 /// Timeout for the ring to become whole.
-const WHOLE_LIMIT: Duration = Duration::from_secs(300);
+const SETTLE_LIMIT: Duration = Duration::from_secs(300);
 /// Time for background work to finish once the ring is whole. The last step is one more full listing by each node.
 const CALM: Duration = Duration::from_secs(45);
 
@@ -90,10 +90,10 @@ async fn measure(size: Size) {
     let mut workers: Vec<Worker> =
         (0..nodes).map(|number| Worker::start(&server.url(), number, partitions, logs.as_deref())).collect();
     let mut ring = Observed::begin(&server).await;
-    let owned = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_owned()).await;
+    let owned = ring.until(SETTLE_LIMIT, |ring| ring.members() == nodes && ring.is_owned()).await;
 
     println!("every partition has its owner after {:.1?}", owned - began);
-    let whole = ring.until(WHOLE_LIMIT, |ring| ring.members() == nodes && ring.is_whole()).await;
+    let settled_at = ring.until(SETTLE_LIMIT, |ring| ring.members() == nodes && ring.is_settled()).await;
     let pids: Vec<u32> = workers.iter().flat_map(Worker::pids).collect();
     let all = || pids.iter().copied().map(cpu).sum::<Duration>();
     let server_used = cpu(server.process_id());
@@ -101,7 +101,7 @@ async fn measure(size: Size) {
 
     println!(
         "whole with all copies after {:.1?}; {}; processor time: server {server_used:.1?}, nodes {nodes_used:.1?}",
-        whole - began,
+        settled_at - began,
         ring.summary()
     );
 
@@ -124,9 +124,9 @@ async fn measure(size: Size) {
     drop(last);
 
     let killed = Instant::now();
-    let owned = ring.until(WHOLE_LIMIT, |ring| !ring.is_owner(&gone) && ring.is_owned()).await;
+    let owned = ring.until(SETTLE_LIMIT, |ring| !ring.is_owner(&gone) && ring.is_owned()).await;
     println!("killed {gone}: its partitions have owners after {:.1?}", owned - killed);
 
-    let whole = ring.until(WHOLE_LIMIT, |ring| !ring.is_planned(&gone) && ring.is_whole()).await;
-    println!("all copies are there again after {:.1?}; load of the machine: {}", whole - killed, load());
+    let settled_at = ring.until(SETTLE_LIMIT, |ring| !ring.is_planned(&gone) && ring.is_settled()).await;
+    println!("all copies are there again after {:.1?}; load of the machine: {}", settled_at - killed, load());
 }

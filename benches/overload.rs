@@ -11,7 +11,7 @@
 #[path = "../tests/common/mod.rs"]
 mod common;
 #[allow(dead_code)] // The tests use the rest.
-#[path = "../tests/slow_links/ring.rs"]
+#[path = "../tests/faults/slow_links/ring.rs"]
 mod ring;
 
 use std::sync::Arc;

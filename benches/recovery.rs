@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use common::cli::PROGRAM;
 use common::http::Http;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
@@ -61,7 +62,7 @@ fn main() {
 /// Starts a node that logs each finished move.
 fn spawn(number: usize, server: &NatsServer) -> NodeProcess {
     let name = format!("node-{number}");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", &name, "--nats", &server.url(), "--http", ":0"]);
     command.env("RUST_LOG", "info,nats_ring::node::events=debug");
 

@@ -18,6 +18,7 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use common::cli::PROGRAM;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
 use futures::StreamExt;
@@ -107,7 +108,7 @@ async fn start_here(server: &NatsServer) -> (Ring, CacheClient) {
 
 async fn measure(shape: &str, node_threads: &str, plan: &Plan) -> (f64, f64) {
     let server = NatsServer::start();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", "other", "--nats", &server.url(), "--http", ":0"]);
     command.env("TOKIO_WORKER_THREADS", node_threads);
 

@@ -19,6 +19,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::kv;
+use common::cli::PROGRAM;
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
@@ -59,14 +61,14 @@ fn main() {
 }
 
 async fn measure(bytes: usize, switches: usize) {
-    let mut bed = Bed::start().await;
-    bed.fill(bytes).await;
+    let mut fixture = MeasuredRing::start().await;
+    fixture.fill(bytes).await;
 
     let megabytes = bytes / MEGABYTE;
-    let load = Load::start(&bed.cache);
+    let load = Load::start(fixture.cluster.cache());
     load.flows().await;
 
-    let took = bed.third_copy().await;
+    let took = fixture.third_copy().await;
     let rate = bytes as f64 / MEGABYTE as f64 / took.as_secs_f64();
     let gap = load.longest_gap_since(Instant::now() - took);
 
@@ -74,10 +76,10 @@ async fn measure(bytes: usize, switches: usize) {
         "{megabytes:3} MB  copy under writes, planned to in sync: {took:.2?}, {rate:.0} MB/s; longest gap of the writers {gap:.1?}"
     );
 
-    let gaps = bed.switch(switches, &load).await;
+    let gaps = fixture.switch(switches, &load).await;
     let (written, failed) = load.end().await;
     let of = format!("partition={PARTITION} ");
-    let logs = bed.nodes.iter().map(NodeProcess::log).collect::<Vec<_>>().join("\n");
+    let logs = fixture.cluster.nodes.iter().map(NodeProcess::log).collect::<Vec<_>>().join("\n");
     let own = logs.lines().filter(|line| line.contains(&of)).collect::<Vec<_>>().join("\n");
 
     row(&format!("{megabytes:3} MB  pause of a planned switch"), pauses_in(&own));
@@ -88,15 +90,13 @@ async fn measure(bytes: usize, switches: usize) {
 }
 
 /// A ring and its clients.
-struct Bed {
-    server: NatsServer,
-    nodes: Vec<NodeProcess>,
+struct MeasuredRing {
+    cluster: Cluster,
     admin: Admin,
-    cache: CacheClient,
     store: kv::Store,
 }
 
-impl Bed {
+impl MeasuredRing {
     async fn start() -> Self {
         let server = NatsServer::start();
         let nodes = vec![spawn(&server, 1), spawn(&server, 2)];
@@ -111,16 +111,17 @@ impl Bed {
         let limits = Limits::within_payload(nats.server_info().max_payload);
         let cache = CacheClient::new(Arc::new(client), limits).with_consistency(Consistency::Quorum);
         let store = async_nats::jetstream::new(nats).get_key_value("ring-cache-platform").await.unwrap();
-        let bed = Self { server, nodes, admin, cache, store };
+        let cluster = Cluster::new(server, nodes).with_cache(cache).with_server_killed_first();
+        let fixture = Self { cluster, admin, store };
 
-        bed.copies(2).await;
-        bed
+        fixture.copies(2).await;
+        fixture
     }
 
     async fn fill(&self, bytes: usize) {
         let value = format!("\"{}\"", "v".repeat(VALUE_BYTES));
         let writes = keys("bulk").take(bytes / VALUE_BYTES).map(|key| {
-            let cache = self.cache.clone();
+            let cache = self.cluster.cache().clone();
             let value = value.clone();
             async move { cache.set(key.into(), value.into(), None).await.map(|_| ()) }
         });
@@ -130,7 +131,7 @@ impl Bed {
 
     /// Adds a third node, and measures the time from the plan that assigns it a replica to the claim that lists it.
     async fn third_copy(&mut self) -> Duration {
-        self.nodes.push(spawn(&self.server, 3));
+        self.cluster.nodes.push(spawn(&self.cluster.server, 3));
         eventually(LIMIT, "a third copy is planned", || async {
             let Record::Plan(PlanRecord { rows, .. }) = self.read(Key::Plan).await else { return Err("no plan") };
             if rows[PARTITION.index()].len() == 3 { Ok(()) } else { Err("two copies") }
@@ -152,7 +153,8 @@ impl Bed {
 
     /// Performs `switches` handoffs, and returns the longest time without an acknowledged write around each.
     async fn switch(&self, switches: usize, load: &Load) -> Vec<Duration> {
-        let names: Vec<NodeName> = self.nodes.iter().map(|node| NodeName::new(node.name.as_str()).unwrap()).collect();
+        let names: Vec<NodeName> =
+            self.cluster.nodes.iter().map(|node| NodeName::new(node.name.as_str()).unwrap()).collect();
         let mut gaps = Vec::new();
         for _ in 0..switches {
             let owner = self.claim().await.owner.node;
@@ -271,7 +273,7 @@ fn keys(of: &str) -> impl Iterator<Item = String> {
 
 fn spawn(server: &NatsServer, number: usize) -> NodeProcess {
     let name = format!("node-{number}");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", &name, "--nats", &server.url(), "--http", ":0", "--partitions", &PARTITIONS.to_string()]);
     command.args(["--memory", "1GiB"]).env("RUST_LOG", "info,nats_ring::node::events=debug");
 

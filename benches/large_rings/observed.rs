@@ -130,7 +130,7 @@ impl Observed {
         self.plan.is_some() && self.rows().all(|row| self.held_as_planned(row).is_some())
     }
 
-    pub fn is_whole(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         let all_copies = |(partition, row): (usize, &Vec<NodeName>)| {
             let claim = self.held_as_planned((partition, row));
             claim.is_some_and(|claim| {

@@ -6,6 +6,8 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::common::cli::selected_program;
+
 pub const RING: &str = "large";
 
 /// A running `nats-ring` command. Dropping it kills the supervisor and the node, as if their machine had failed.
@@ -19,7 +21,7 @@ impl Worker {
     pub fn start(url: &str, number: usize, partitions: u16, logs: Option<&Path>) -> Self {
         let name = format!("node-{number}");
         let log = logs.map_or_else(Stdio::null, |logs| File::create(logs.join(format!("{name}.log"))).unwrap().into());
-        let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
+        let program = selected_program();
         let mut command = Command::new(program);
 
         command.args(["--platform", RING, "--node", &name, "--nats", url, "--http", "127.0.0.1:0"]);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nats_ring::coord::LeaseState;
 
 use crate::checker::ownership::{Change, Ownership, What};
-use crate::clients::{CACHE_RING, Clients, Doors};
+use crate::clients::{CACHE_RING, Clients, Endpoints};
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -97,16 +97,16 @@ async fn under_load() -> Vec<String> {
     let nodes: Vec<NodeProcess> = (1..=NODES).map(spawn).collect();
 
     ready(&nodes).await;
-    let doors = Doors::default();
+    let endpoints = Endpoints::default();
     for node in &nodes {
         let base = node.url("").await;
-        doors.write().unwrap().push((node.name.clone(), base));
+        endpoints.write().unwrap().push((node.name.clone(), base));
     }
 
     let observer = Observer::start(&server.url(), CACHE_RING).await;
     let cores = std::thread::available_parallelism().unwrap().get();
     let burners: Vec<Burner> = (0..BURNERS_EACH * cores).map(|_| Burner::start()).collect();
-    let clients = Clients::start_light(&[server.url()], &doors, clock, &history).await;
+    let clients = Clients::start_light(&[server.url()], &endpoints, clock, &history).await;
     let began = Instant::now();
 
     while began.elapsed() < length {

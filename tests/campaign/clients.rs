@@ -53,7 +53,7 @@ const NATS_LIMIT: Duration = Duration::from_secs(3);
 const NATS_LIMIT_SAID_MS: &str = "2500";
 
 /// The name and HTTP base URL of each node.
-pub type Doors = Arc<RwLock<Vec<(String, String)>>>;
+pub type Endpoints = Arc<RwLock<Vec<(String, String)>>>;
 
 /// Handle to the running clients.
 pub struct Clients {
@@ -91,16 +91,22 @@ pub fn keys() -> Vec<String> {
 
 impl Clients {
     /// Starts the full set of clients. `nats` holds the server URLs for each plain NATS connection.
-    pub async fn start(seed: u64, nats: &[String], doors: &Doors, clock: Clock, history: &History) -> Self {
-        Self::of(CREW, seed, nats, doors, (clock, history)).await
+    pub async fn start(seed: u64, nats: &[String], endpoints: &Endpoints, clock: Clock, history: &History) -> Self {
+        Self::of(CREW, seed, nats, endpoints, (clock, history)).await
     }
 
     /// Starts a few clients, none of which appends.
-    pub async fn start_light(nats: &[String], doors: &Doors, clock: Clock, history: &History) -> Self {
-        Self::of(LIGHT_CREW, 0, nats, doors, (clock, history)).await
+    pub async fn start_light(nats: &[String], endpoints: &Endpoints, clock: Clock, history: &History) -> Self {
+        Self::of(LIGHT_CREW, 0, nats, endpoints, (clock, history)).await
     }
 
-    async fn of(crew: Crew, seed: u64, nats: &[String], doors: &Doors, (clock, history): (Clock, &History)) -> Self {
+    async fn of(
+        crew: Crew,
+        seed: u64,
+        nats: &[String],
+        endpoints: &Endpoints,
+        (clock, history): (Clock, &History),
+    ) -> Self {
         let stop = Arc::<AtomicBool>::default();
         let keys = Arc::new(keys());
         let mut tasks = JoinSet::new();
@@ -123,7 +129,7 @@ impl Clients {
             let connection = connections[number % connections.len()].clone();
 
             if number < crew.over_http {
-                tasks.spawn(client.over_http(rng, Arc::clone(doors)));
+                tasks.spawn(client.over_http(rng, Arc::clone(endpoints)));
             } else {
                 tasks.spawn(client.over_nats(rng, connection, number >= crew.over_http + crew.over_nats));
             }
@@ -143,10 +149,10 @@ impl Clients {
 }
 
 /// A parsed response: outcome, responding node and version.
-type Told = (Outcome, Option<String>, Option<Version>);
+type ParsedResponse = (Outcome, Option<String>, Option<Version>);
 
 impl Client {
-    async fn over_http(self, mut rng: StdRng, doors: Doors) {
+    async fn over_http(self, mut rng: StdRng, endpoints: Endpoints) {
         let http = Http::with_limit(HTTP_LIMIT);
         let mut at = self.number as usize;
         let mut tick = tokio::time::interval(PACE);
@@ -162,17 +168,17 @@ impl Client {
 
             let (key, action) = self.choose(&mut rng, round, false);
             let (node, base) = {
-                let doors = doors.read().unwrap();
-                doors[at % doors.len()].clone()
+                let endpoints = endpoints.read().unwrap();
+                endpoints[at % endpoints.len()].clone()
             };
 
             let asked = self.clock.now();
-            let told = over_http(&http, &base, (&self.keys[key], level_of(key)), action).await;
-            if !matches!(told.0, Outcome::Ok { .. }) {
+            let response = over_http(&http, &base, (&self.keys[key], level_of(key)), action).await;
+            if !matches!(response.0, Outcome::Ok { .. }) {
                 at += 1;
             }
 
-            self.note(key, action, asked, node, told).await;
+            self.note(key, action, asked, node, response).await;
         }
     }
 
@@ -189,9 +195,9 @@ impl Client {
 
             let (key, action) = self.choose(&mut rng, round, appends);
             let asked = self.clock.now();
-            let told = over_nats(&connection, (&self.keys[key], level_of(key)), action).await;
+            let response = over_nats(&connection, (&self.keys[key], level_of(key)), action).await;
 
-            self.note(key, action, asked, "nats".to_owned(), told).await;
+            self.note(key, action, asked, "nats".to_owned(), response).await;
         }
     }
 
@@ -207,7 +213,14 @@ impl Client {
         (rng.random_range(0..keys), action)
     }
 
-    async fn note(&self, key: usize, action: Action, asked: u64, through: String, (outcome, by, version): Told) {
+    async fn note(
+        &self,
+        key: usize,
+        action: Action,
+        asked: u64,
+        through: String,
+        (outcome, by, version): ParsedResponse,
+    ) {
         let answered = self.clock.now();
         let ok = matches!(outcome, Outcome::Ok { .. });
         self.history.add(Operation { key, action, asked, answered, outcome, through, by, version });
@@ -237,7 +250,7 @@ pub async fn read_all(name: &str, base: &str, clock: Clock, history: &History) -
     unanswered
 }
 
-async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: Action) -> Told {
+async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: Action) -> ParsedResponse {
     let answer = match action {
         Action::Get => http.request(Method::GET, &format!("{base}/get?key={key}&consistency={level}"), None).await,
         Action::Set(value) | Action::Append(value) => {
@@ -247,7 +260,7 @@ async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: 
 
     match answer {
         Ok(answer) => match serde_json::from_slice(&answer.body) {
-            Ok(body) => told(action, &body),
+            Ok(body) => parse_response(action, &body),
             Err(_) => (Outcome::Absurd(format!("{} {}", answer.status, answer.text())), None, None),
         },
         // The connection failed, so the request was never sent.
@@ -256,7 +269,7 @@ async fn over_http(http: &Http, base: &str, (key, level): (&str, &str), action: 
     }
 }
 
-async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), action: Action) -> Told {
+async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), action: Action) -> ParsedResponse {
     let (subject, body) = match action {
         Action::Get => (format!("{CACHE_RING}.get"), json!({ "key": key, "consistency": level })),
         Action::Set(value) => (format!("{CACHE_RING}.set"), json!({"key": key, "value": value, "consistency": level})),
@@ -269,7 +282,7 @@ async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), acti
     let asking = client.request_with_headers(subject, headers, body.to_string().into());
     match tokio::time::timeout(NATS_LIMIT, asking).await {
         Ok(Ok(message)) => match serde_json::from_slice(&message.payload) {
-            Ok(body) => told(action, &body),
+            Ok(body) => parse_response(action, &body),
             Err(_) => (Outcome::Absurd(String::from_utf8_lossy(&message.payload).into_owned()), None, None),
         },
         Ok(Err(error)) if error.kind() == RequestErrorKind::NoResponders => {
@@ -281,7 +294,7 @@ async fn over_nats(client: &async_nats::Client, (key, level): (&str, &str), acti
 }
 
 /// Parses a JSON response, which has the same format over HTTP and NATS.
-fn told(action: Action, body: &Json) -> Told {
+fn parse_response(action: Action, body: &Json) -> ParsedResponse {
     if let Some(code) = body["error"]["code"].as_str() {
         let said = format!("{code}: {}", body["error"]["message"].as_str().unwrap_or(""));
         let outcome = match code {

@@ -13,7 +13,8 @@ use serde_json::json;
 use tokio::net::TcpStream;
 
 use crate::checker::ownership::Eviction;
-use crate::clients::{CACHE_RING, Doors, WRITERS_RING};
+use crate::clients::{CACHE_RING, Endpoints, WRITERS_RING};
+use crate::common::cli::PROGRAM;
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
@@ -27,7 +28,7 @@ use crate::schedule::{
 use crate::servers::{PASSWORD, Servers};
 
 /// Time allowed for the cache ring to recover after all faults are healed: two JetStream elections plus a margin.
-pub const WHOLE_LIMIT: Duration = Duration::from_secs(40);
+pub const SETTLE_LIMIT: Duration = Duration::from_secs(40);
 /// How long all nodes may report ready while one of them cannot execute a write.
 const READY_BUT_FAILING_LIMIT: Duration = Duration::from_secs(15);
 /// Number of keys written through each node to show that it serves. They are spread over all owners.
@@ -57,7 +58,7 @@ struct Reason {
 }
 
 /// The servers, nodes and links of a round.
-pub struct Ground {
+pub struct Environment {
     pub servers: Servers,
     members: BTreeMap<String, Member>,
     leaving: Vec<NodeProcess>,
@@ -69,7 +70,7 @@ pub struct Ground {
     /// The node with misbehaving hooks that the current stress has started.
     faulty_node: Option<Member>,
     data_dirs: tempfile::TempDir,
-    pub doors: Doors,
+    pub endpoints: Endpoints,
     sink: String,
     logs: PathBuf,
     clock: Clock,
@@ -81,7 +82,7 @@ fn is_writer(name: &str) -> bool {
     name.starts_with("writer")
 }
 
-impl Ground {
+impl Environment {
     /// Starts the servers and the initial nodes of both rings, and waits until the cache ring is healthy.
     pub async fn start(topology: Topology, sink: &str, logs: &Path, clock: Clock) -> Self {
         std::fs::create_dir_all(logs).unwrap();
@@ -98,9 +99,9 @@ impl Ground {
         let wrong = Vec::new();
         let sink = sink.to_owned();
         let logs = logs.to_owned();
-        let doors = Doors::default();
+        let endpoints = Endpoints::default();
 
-        let mut ground = Self {
+        let mut environment = Self {
             servers,
             members,
             leaving,
@@ -109,7 +110,7 @@ impl Ground {
             held_connections: Vec::new(),
             faulty_node: None,
             data_dirs: tempfile::tempdir().unwrap(),
-            doors,
+            endpoints,
             sink,
             logs,
             clock,
@@ -119,11 +120,11 @@ impl Ground {
 
         let (nodes, writers) = first_nodes();
         for name in nodes.iter().chain(&writers) {
-            ground.join(name).await;
+            environment.join(name).await;
         }
 
-        ground.whole().await;
-        ground
+        environment.wait_settled().await;
+        environment
     }
 
     /// The server URLs for each plain NATS client connection.
@@ -147,7 +148,7 @@ impl Ground {
             command.args(common).args(["--nats", &urls(&links), "--ring", WRITERS_RING, "--sink", &self.sink]);
             command
         } else {
-            let mut command = exhaustion::limited(env!("CARGO_BIN_EXE_nats-ring"));
+            let mut command = exhaustion::limited(PROGRAM);
             command.args(common).args(["--platform", CACHE_RING, "--http", ":0", "--partitions", "64"]);
             command.args(["--nats", &urls(&links).replace("://", &format!("://{name}:{PASSWORD}@"))]);
             command.args(["--memory", "128MiB", "--snapshot-interval", "10s", "--return-delay", "2s"]);
@@ -164,12 +165,12 @@ impl Ground {
     /// call.
     pub fn open_doors(&self) {
         let nodes = self.members.iter().filter(|(name, _)| !is_writer(name));
-        let doors: Vec<_> = nodes
+        let endpoints: Vec<_> = nodes
             .filter_map(|(name, member)| Some((name.clone(), format!("http://{}", member.process.known_address()?))))
             .collect();
 
-        if !doors.is_empty() {
-            *self.doors.write().unwrap() = doors;
+        if !endpoints.is_empty() {
+            *self.endpoints.write().unwrap() = endpoints;
         }
     }
 
@@ -182,7 +183,7 @@ impl Ground {
 
         // A killed node is evicted only once JetStream responds, which can take a while. A surviving node can renew its
         // lease by then.
-        let later = if kills { WHOLE_LIMIT } else { LEASE * 2 };
+        let later = if kills { SETTLE_LIMIT } else { LEASE * 2 };
         let to = now + nanos(lasts + fault.round_trip + later);
         self.reasons.push(Reason { nodes: fault.nodes.clone(), any, from: now, to });
 
@@ -352,12 +353,12 @@ impl Ground {
 
     /// Waits until every cache node is ready and executes writes, and returns the time taken. A timeout is recorded as
     /// a violation.
-    pub async fn whole(&mut self) -> Duration {
+    pub async fn wait_settled(&mut self) -> Duration {
         let began = Instant::now();
         let mut last = String::new();
         let mut ready_since = None;
 
-        while began.elapsed() < WHOLE_LIMIT {
+        while began.elapsed() < SETTLE_LIMIT {
             self.open_doors();
 
             if let Some(missing) = self.missing().await {
@@ -377,21 +378,21 @@ impl Ground {
             tokio::time::sleep(LOOK_EVERY).await;
         }
 
-        self.wrong.push(format!("not whole {WHOLE_LIMIT:?} after all was healed: {last}"));
+        self.wrong.push(format!("not whole {SETTLE_LIMIT:?} after all was healed: {last}"));
         began.elapsed()
     }
 
     /// Describes the first problem found: a node that is not ready, or that reports unserved partitions.
     async fn missing(&self) -> Option<String> {
         let http = Http::with_limit(Duration::from_secs(2));
-        let doors = self.doors.read().unwrap().clone();
+        let endpoints = self.endpoints.read().unwrap().clone();
         let count = self.members.keys().filter(|name| !is_writer(name)).count();
 
-        if doors.len() < count {
-            return Some(format!("{} of {count} nodes listen", doors.len()));
+        if endpoints.len() < count {
+            return Some(format!("{} of {count} nodes listen", endpoints.len()));
         }
 
-        for (name, base) in doors {
+        for (name, base) in endpoints {
             for path in ["/ready", "/health?scope=ring"] {
                 match http.get(&format!("{base}{path}")).await {
                     Ok(answer) if answer.status == 200 => {}
@@ -407,7 +408,7 @@ impl Ground {
     /// Writes keys at `quorum` through every node, and describes the first failure.
     async fn failed_write(&self) -> Option<String> {
         let http = Http::with_limit(Duration::from_secs(2));
-        let doors = self.doors.read().unwrap().clone();
+        let endpoints = self.endpoints.read().unwrap().clone();
         let write = async |name: &str, base: &str, number: usize| {
             let entry = json!({ "key": format!("probe-{number}"), "value": number, "consistency": "quorum" });
             match http.post(&format!("{base}/set"), &entry).await {
@@ -417,7 +418,7 @@ impl Ground {
             }
         };
 
-        let writes = doors.iter().flat_map(|(name, base)| (0..PROBE_KEYS).map(|number| write(name, base, number)));
+        let writes = endpoints.iter().flat_map(|(name, base)| (0..PROBE_KEYS).map(|number| write(name, base, number)));
         join_all(writes).await.into_iter().flatten().next()
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use hyper::Method;
 
-use crate::clients::Doors;
+use crate::clients::Endpoints;
 use crate::common::http::Http;
 
 const CLIENTS: usize = 12;
@@ -29,18 +29,18 @@ pub struct Writer {
 }
 
 /// Writes through all nodes in turn for this long, and waits for the last responses.
-pub async fn store(doors: &Doors, duration: Duration) -> Vec<Writer> {
+pub async fn store(endpoints: &Endpoints, duration: Duration) -> Vec<Writer> {
     let end = Instant::now() + duration;
-    join_all((0..CLIENTS).map(|client| Writer::run(client, doors, end))).await
+    join_all((0..CLIENTS).map(|client| Writer::run(client, endpoints, end))).await
 }
 
 impl Writer {
-    async fn run(client: usize, doors: &Doors, end: Instant) -> Self {
+    async fn run(client: usize, endpoints: &Endpoints, end: Instant) -> Self {
         let http = Http::new();
         let mut writer = Self { path: format!("/v1/keys/large-{client}?consistency=quorum"), ..Self::default() };
         for turn in (client..).take_while(|_| Instant::now() < end) {
             let value = Bytes::from(rand::random::<[u8; 8]>().repeat(SIZES[turn % SIZES.len()] / 8));
-            let response = http.request_with(Method::PUT, &writer.url(doors, turn), &[], Some(value.clone())).await;
+            let response = http.request_with(Method::PUT, &writer.url(endpoints, turn), &[], Some(value.clone())).await;
 
             let status = response.as_ref().map_or(504, |response| response.status);
             writer.record(value, status);
@@ -67,17 +67,17 @@ impl Writer {
         }
     }
 
-    fn url(&self, doors: &Doors, turn: usize) -> String {
-        let doors = doors.read().unwrap();
-        format!("{}{}", doors[turn % doors.len()].1, self.path)
+    fn url(&self, endpoints: &Endpoints, turn: usize) -> String {
+        let endpoints = endpoints.read().unwrap();
+        format!("{}{}", endpoints[turn % endpoints.len()].1, self.path)
     }
 
     /// Describes a violation, unless the key has its last acknowledged value or a later one.
-    pub async fn verify(&self, doors: &Doors) -> Option<String> {
+    pub async fn verify(&self, endpoints: &Endpoints) -> Option<String> {
         let acknowledged = self.acknowledged.as_ref()?;
         let end = Instant::now() + READ_LIMIT;
         for turn in (0..).take_while(|_| Instant::now() < end) {
-            match Http::new().get(&self.url(doors, turn)).await {
+            match Http::new().get(&self.url(endpoints, turn)).await {
                 Ok(response) if response.body == acknowledged || self.unknown.contains(&response.body) => return None,
                 Ok(response) if matches!(response.status, 200 | 404) => {
                     return Some(format!("{}: the last acknowledged value is lost ({})", self.path, response.status));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::checker::Evidence;
-use crate::history::{Action, Counts, Moment, Outcome as Told};
+use crate::history::{Action, Counts, Moment, Outcome as OperationOutcome};
 use crate::planted_violations::{Plant, Recorded};
 use crate::schedule::{Kind, Planned, Step, StressKind, Topology};
 
@@ -33,7 +33,7 @@ pub struct Figures {
     faults: BTreeMap<Kind, usize>,
     stresses: BTreeMap<StressKind, usize>,
     /// Longest recovery time for each kind of fault, measured from the end of the fault.
-    whole_after: BTreeMap<Kind, Duration>,
+    settled_after: BTreeMap<Kind, Duration>,
     /// Number of unsuccessful operations for each reason.
     reasons: BTreeMap<String, usize>,
     joins: usize,
@@ -58,7 +58,7 @@ impl Figures {
             ended: began,
             faults: BTreeMap::new(),
             stresses: BTreeMap::new(),
-            whole_after: BTreeMap::new(),
+            settled_after: BTreeMap::new(),
             reasons: BTreeMap::new(),
             joins: 0,
             drains: 0,
@@ -72,16 +72,16 @@ impl Figures {
         }
     }
 
-    pub fn count(&mut self, step: &Step, whole_after: Option<Duration>) {
+    pub fn count(&mut self, step: &Step, settled_after: Option<Duration>) {
         *self.faults.entry(step.fault.kind).or_default() += 1;
 
         if let Some(stress) = &step.stress {
             *self.stresses.entry(stress.kind).or_default() += 1;
         }
 
-        if let Some(whole_after) = whole_after {
-            let longest = self.whole_after.entry(step.fault.kind).or_default();
-            *longest = whole_after.max(*longest);
+        if let Some(settled_after) = settled_after {
+            let longest = self.settled_after.entry(step.fault.kind).or_default();
+            *longest = settled_after.max(*longest);
         }
 
         match step.planned {
@@ -96,7 +96,7 @@ impl Figures {
         let mut answered: Vec<Vec<Moment>> = vec![vec![self.began]; evidence.partitions];
         for operation in evidence.operations.iter().filter(|operation| operation.asked <= self.ended) {
             let took = Duration::from_nanos(operation.answered - operation.asked);
-            let ok = matches!(operation.outcome, Told::Ok { .. });
+            let ok = matches!(operation.outcome, OperationOutcome::Ok { .. });
             self.lost.0 += if ok { Duration::ZERO } else { took };
             self.lost.1 += took;
 
@@ -144,7 +144,7 @@ impl Figures {
         );
 
         eprintln!("  planted into the record, and found: {:?}", self.planted);
-        eprintln!("  whole again at the latest after: {:.1?}", self.whole_after);
+        eprintln!("  whole again at the latest after: {:.1?}", self.settled_after);
 
         let mut reasons: Vec<_> = self.reasons.iter().map(|(reason, count)| (count, reason)).collect();
         reasons.sort_unstable();
@@ -153,11 +153,11 @@ impl Figures {
 }
 
 /// The failure reason, with numbers masked so that similar failures are grouped.
-fn reason(outcome: &Told) -> Option<String> {
+fn reason(outcome: &OperationOutcome) -> Option<String> {
     let (how, why) = match outcome {
-        Told::Ok { .. } => return None,
-        Told::Fail(why) => ("fail", why),
-        Told::Unknown(why) | Told::Absurd(why) => ("unknown", why),
+        OperationOutcome::Ok { .. } => return None,
+        OperationOutcome::Fail(why) => ("fail", why),
+        OperationOutcome::Unknown(why) | OperationOutcome::Absurd(why) => ("unknown", why),
     };
 
     let plain = |c: char| if c.is_ascii_digit() { '#' } else { c };

@@ -14,7 +14,7 @@ use crate::checker::ownership::Ownership;
 use crate::checker::{Evidence, judge};
 use crate::clients::{CACHE_RING, Clients, WRITERS_RING, read_all};
 use crate::common::sink::{HoldUp, Sink};
-use crate::environment::{Ground, WHOLE_LIMIT};
+use crate::environment::{Environment, SETTLE_LIMIT};
 use crate::history::{Clock, History, Moment};
 use crate::large_values;
 use crate::observer::Observer;
@@ -50,10 +50,11 @@ impl Round {
         let history = History::default();
         let began = Instant::now();
         let (sink, address) = Sink::listen(hold_up(self.seed)).await;
-        let mut ground = Ground::start(self.topology, &address, self.kept.path(), clock).await;
-        let urls = ground.servers.urls();
+        let mut environment = Environment::start(self.topology, &address, self.kept.path(), clock).await;
+        let urls = environment.servers.urls();
         let observers = (Observer::start(&urls, CACHE_RING).await, Observer::start(&urls, WRITERS_RING).await);
-        let clients = Clients::start(self.seed, &ground.client_urls(), &ground.doors, clock, &history).await;
+        let clients =
+            Clients::start(self.seed, &environment.client_urls(), &environment.endpoints, clock, &history).await;
         let now = Now::default();
         let telling = tell(began, history.clone(), Arc::clone(&now));
         let mut figures = Figures::new(self.topology, clock.now());
@@ -66,50 +67,58 @@ impl Round {
                 break;
             }
             if step.fault.kind.is_isolated() {
-                wait_at_rest(&mut ground, &observers.0).await;
+                wait_at_rest(&mut environment, &observers.0).await;
                 has_recovered = true;
             }
 
             let step_began = clock.now();
             let is_single_fault =
                 has_recovered && step.is_single_fault() && observers.0.ownership().is_fully_replicated();
-            let whole_after = self.step(&mut ground, &step, is_single_fault, &now).await;
-            has_recovered = whole_after.is_some();
+            let settled_after = self.step(&mut environment, &step, is_single_fault, &now).await;
+            has_recovered = settled_after.is_some();
             if is_single_fault {
                 single_faults.push(step_began..clock.now());
             }
             if step.fault.kind == Kind::Saturation
                 && let dropped @ 1.. = observers.0.ownership().under_replicated_since(step_began)
             {
-                ground.wrong.push(format!("saturation from {step_began} dropped a replica of {dropped} partitions"));
+                environment
+                    .wrong
+                    .push(format!("saturation from {step_began} dropped a replica of {dropped} partitions"));
             }
-            figures.count(&step, whole_after);
+            figures.count(&step, settled_after);
         }
 
-        *now.lock().unwrap() = ("none, waiting until all is whole".to_owned(), ground.names());
-        ground.whole().await;
-        ground.left().await;
+        *now.lock().unwrap() = ("none, waiting until all is whole".to_owned(), environment.names());
+        environment.wait_settled().await;
+        environment.left().await;
 
         // All faults are healed. Leave time for any spurious eviction to occur.
         tokio::time::sleep(LEASE * 2).await;
         clients.stop().await;
         figures.ended = clock.now();
 
-        let doors = ground.doors.read().unwrap().clone();
-        for (name, base) in &doors {
+        let endpoints = environment.endpoints.read().unwrap().clone();
+        for (name, base) in &endpoints {
             let unanswered = read_all(name, base, clock, &history).await;
             if unanswered > 0 {
-                ground.wrong.push(format!("{unanswered} keys cannot be read through {name} with all healed"));
+                environment.wrong.push(format!("{unanswered} keys cannot be read through {name} with all healed"));
             }
         }
 
         telling.abort();
-        self.judged(ground, figures, history, single_faults, &sink, (&observers.0, &observers.1))
+        self.judged(environment, figures, history, single_faults, &sink, (&observers.0, &observers.1))
     }
 
     /// Runs one fault, its planned change and the pause after it. Returns the recovery time if the step waits for
     /// recovery.
-    async fn step(&self, ground: &mut Ground, step: &Step, is_single_fault: bool, now: &Now) -> Option<Duration> {
+    async fn step(
+        &self,
+        environment: &mut Environment,
+        step: &Step,
+        is_single_fault: bool,
+        now: &Now,
+    ) -> Option<Duration> {
         let planned = step.planned.as_ref().map_or(String::new(), |planned| format!(", {planned:?}"));
         let kind = step.fault.kind;
         let nodes = step.fault.nodes.join(" ");
@@ -119,49 +128,49 @@ impl Round {
         self.kept.note(&format!("{what}, for {:?}", step.lasts));
 
         if let Some(stress) = &step.stress {
-            ground.apply_stress(stress, step.lasts).await;
+            environment.apply_stress(stress, step.lasts).await;
         }
 
-        ground.inject(&step.fault, step.lasts).await;
+        environment.inject(&step.fault, step.lasts).await;
 
         if let Some(planned) = &step.planned {
-            ground.begin(planned).await;
+            environment.begin(planned).await;
         }
 
-        *now.lock().unwrap() = (what, ground.names());
+        *now.lock().unwrap() = (what, environment.names());
         let writers = if matches!(kind, Kind::LinkThrottled | Kind::Saturation) {
-            fill_links(ground, step).await
+            fill_links(environment, step).await
         } else {
             tokio::time::sleep(step.lasts).await;
             Vec::new()
         };
 
-        ground.heal(&step.fault).await;
+        environment.heal(&step.fault).await;
 
         if let Some(stress) = &step.stress {
-            ground.end_stress(stress);
+            environment.end_stress(stress);
         }
 
         self.kept.note("healed");
-        *now.lock().unwrap() = ("none".to_owned(), ground.names());
+        *now.lock().unwrap() = ("none".to_owned(), environment.names());
 
-        let whole_after = if step.patient { Some(ground.whole().await) } else { None };
+        let settled_after = if step.patient { Some(environment.wait_settled().await) } else { None };
         tokio::time::sleep(step.rest).await;
-        ground.open_doors();
-        ground.look_after().await;
+        environment.open_doors();
+        environment.look_after().await;
 
         if is_single_fault {
             for writer in writers {
-                ground.wrong.extend(writer.verify(&ground.doors).await);
+                environment.wrong.extend(writer.verify(&environment.endpoints).await);
             }
         }
 
-        whole_after
+        settled_after
     }
 
     fn judged(
         self,
-        ground: Ground,
+        environment: Environment,
         mut figures: Figures,
         history: History,
         single_faults: Vec<Range<Moment>>,
@@ -185,7 +194,7 @@ impl Round {
 
         let writers = Ownership::of(&recorded.writers);
         let evidence = Evidence { operations, partitions: PARTITIONS, cache: &cache, writers: &writers, writes };
-        let mut wrong = ground.wrong.clone();
+        let mut wrong = environment.wrong.clone();
         let unaccepted = judge(&evidence);
 
         if unaccepted.is_empty() {
@@ -197,11 +206,11 @@ impl Round {
         wrong.extend(unaccepted);
 
         for ownership in [&cache, &writers] {
-            let unexplained = ground.unexplained(&ownership.evictions);
+            let unexplained = environment.unexplained(&ownership.evictions);
             wrong.extend(unexplained.iter().map(|e| format!("{} was evicted at {} for nothing", e.node, e.at)));
         }
 
-        if self.topology == Topology::Cluster && ground.servers.routed() == 0 {
+        if self.topology == Topology::Cluster && environment.servers.routed() == 0 {
             wrong.push("no connection between servers went through a proxy: routes were never broken".to_owned());
         }
 
@@ -215,30 +224,32 @@ impl Round {
     }
 }
 
-async fn wait_at_rest(ground: &mut Ground, observer: &Observer) {
-    ground.left().await;
-    ground.whole().await;
+async fn wait_at_rest(environment: &mut Environment, observer: &Observer) {
+    environment.left().await;
+    environment.wait_settled().await;
 
-    if !observer.comes_to_rest(WHOLE_LIMIT).await {
-        ground.wrong.push(format!("replicas are missing or moving {WHOLE_LIMIT:?} after all was healed"));
+    if !observer.comes_to_rest(SETTLE_LIMIT).await {
+        environment.wrong.push(format!("replicas are missing or moving {SETTLE_LIMIT:?} after all was healed"));
     }
 }
 
 /// Stores large values during the step. Saturation alone may neither fail them nor multiply their traffic.
-async fn fill_links(ground: &mut Ground, step: &Step) -> Vec<large_values::Writer> {
-    let sent_before = ground.sent_bytes();
-    let writers = large_values::store(&ground.doors, step.lasts).await;
+async fn fill_links(environment: &mut Environment, step: &Step) -> Vec<large_values::Writer> {
+    let sent_before = environment.sent_bytes();
+    let writers = large_values::store(&environment.endpoints, step.lasts).await;
     if step.fault.kind != Kind::Saturation {
         return writers;
     }
 
-    let sent_bytes = ground.sent_bytes() - sent_before;
+    let sent_bytes = environment.sent_bytes() - sent_before;
     let needed_bytes: u64 = writers.iter().map(|writer| writer.needed_bytes).sum();
     if sent_bytes > needed_bytes * 3 / 2 {
-        ground.wrong.push(format!("saturation multiplied the traffic: sent {sent_bytes} bytes, needed {needed_bytes}"));
+        environment
+            .wrong
+            .push(format!("saturation multiplied the traffic: sent {sent_bytes} bytes, needed {needed_bytes}"));
     }
     if let Some(failure) = writers.iter().find_map(|writer| writer.failure.as_ref()) {
-        ground.wrong.push(format!("saturation failed a write other than as overloaded: {failure}"));
+        environment.wrong.push(format!("saturation failed a write other than as overloaded: {failure}"));
     }
     writers
 }

@@ -1,10 +1,18 @@
-//! Finds the NATS programs that tests run. `nats-server` is required; tests that need the `nats` CLI are skipped
+//! Finds the programs that tests run. `nats-server` is required; tests that need the `nats` CLI are skipped
 //! without it.
 
 use std::env;
 use std::path::{Path, PathBuf};
 
 use super::skip::skip;
+
+/// The `nats-ring` program that cargo built for this test.
+pub const PROGRAM: &str = env!("CARGO_BIN_EXE_nats-ring");
+
+/// For tests that can measure another build: `NATS_RING_PROGRAM`, else [`PROGRAM`].
+pub fn selected_program() -> PathBuf {
+    env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| PROGRAM.into()).into()
+}
 
 /// The project's root.
 pub fn root() -> &'static Path {

@@ -3,6 +3,7 @@
 
 pub mod bulk;
 pub mod cli;
+pub mod cluster;
 pub mod documents;
 pub mod eventually;
 pub mod http;

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
 
+use super::cli::PROGRAM;
 use super::eventually::eventually;
 use super::http::Http;
 
@@ -62,7 +63,7 @@ pub struct NodeProcess {
 impl NodeProcess {
     /// Starts a node without waiting for it. `nats` is the value of `--nats`: comma-separated server URLs.
     pub fn spawn(name: &str, nats: &str, more: &[&str]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
         command.args(["--node", name, "--nats", nats, "--http", ":0"]).args(more);
         Self::spawn_command(name, command)
     }

@@ -30,7 +30,7 @@ pub fn name(text: &str) -> NodeName {
 
 /// How the node handles subsequent calls.
 #[derive(Clone)]
-pub enum Mood {
+pub enum Behaviour {
     Serves,
     Fails(CallError),
     Hangs,
@@ -44,7 +44,7 @@ pub struct Fake {
     pub cache: CacheService,
     gate: Arc<Gate>,
     count: PartitionCount,
-    mood: Mutex<Mood>,
+    behaviour: Mutex<Behaviour>,
     status: Mutex<Status>,
     metrics: Metrics,
     asked: watch::Sender<usize>,
@@ -73,7 +73,7 @@ impl Fake {
             cache: CacheService::new(config, clock),
             gate,
             count,
-            mood: Mutex::new(Mood::Serves),
+            behaviour: Mutex::new(Behaviour::Serves),
             status: Mutex::new(status(count)),
             metrics: Metrics::new(&["get", "set", "delete"]),
             asked: watch::Sender::new(0),
@@ -99,8 +99,8 @@ impl Fake {
         KeyHash::Xxh3.partition(key, self.count)
     }
 
-    pub fn becomes(&self, mood: Mood) {
-        *self.mood.lock().unwrap() = mood;
+    pub fn becomes(&self, behaviour: Behaviour) {
+        *self.behaviour.lock().unwrap() = behaviour;
     }
 
     /// Waits until at least `calls` calls have arrived.
@@ -117,13 +117,13 @@ impl Fake {
 impl Caller for Fake {
     async fn call(&self, key: Bytes, operation: &str, payload: Bytes, timeout: Duration) -> Result<Reply, CallError> {
         self.asked.send_modify(|calls| *calls += 1);
-        let mood = self.mood.lock().unwrap().clone();
-        match mood {
-            Mood::Serves => {}
-            Mood::Fails(error) => return Err(error),
-            Mood::Hangs => std::future::pending().await,
-            Mood::Panics => panic!("as told by the test"),
-            Mood::Waits(permits) => permits.acquire().await.unwrap().forget(),
+        let behaviour = self.behaviour.lock().unwrap().clone();
+        match behaviour {
+            Behaviour::Serves => {}
+            Behaviour::Fails(error) => return Err(error),
+            Behaviour::Hangs => std::future::pending().await,
+            Behaviour::Panics => panic!("as told by the test"),
+            Behaviour::Waits(permits) => permits.acquire().await.unwrap().forget(),
         }
 
         let partition = self.partition(&key);

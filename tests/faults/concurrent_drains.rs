@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use nats_ring::coord::ClaimState;
 
+use crate::common::cli::PROGRAM;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, Proxy};
@@ -62,7 +63,7 @@ async fn drain_all_at_once<'a>(server: &NatsServer, nodes: &'a [NodeProcess]) ->
     let proxy = Proxy::to(server.port()).await;
     proxy.set(Link::Slow(Duration::from_millis(100)));
     let commands = Vec::from_iter(nodes.iter().map(|node| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
         command.args(["drain", &node.name, "--nats", &proxy.url()]);
         NodeProcess::spawn_command("drain", command)
     }));

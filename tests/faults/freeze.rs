@@ -18,11 +18,11 @@ use crate::world::{
 /// How long to keep reading from the resumed node.
 const HAMMERING: Duration = Duration::from_secs(4);
 /// Request timeout. Requests sent while the node is frozen wait in its socket.
-const PATIENCE: Duration = Duration::from_secs(20);
+const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 
 /// Repeatedly reads the key of each of `partitions` through the node at `base`.
 fn hammer(base: String, partitions: &[usize]) -> Vec<JoinHandle<Vec<Read>>> {
-    let http = Http::with_limit(PATIENCE);
+    let http = Http::with_limit(REQUEST_LIMIT);
     let began = Instant::now();
     let reader = |p: usize| {
         let http = http.clone();
@@ -62,7 +62,7 @@ async fn ask_its_subject(nats: &str, subject: &str, partitions: &[usize]) -> Vec
         let message = seal(&head, body.as_bytes()).unwrap();
 
         tokio::spawn(async move {
-            match tokio::time::timeout(PATIENCE, client.request(subject, message)).await {
+            match tokio::time::timeout(REQUEST_LIMIT, client.request(subject, message)).await {
                 Ok(Ok(message)) => String::from_utf8_lossy(&message.payload).into_owned(),
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "no answer".to_owned(),

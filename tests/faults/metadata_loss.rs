@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -215,7 +216,7 @@ async fn status_check_fails_after_all_nodes_die_undetected() {
     let nodes = start(&server.url(), &["node-1"], &["--watched", "false"]).await;
     nodes[0].kill9();
 
-    let mut status = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut status = tokio::process::Command::new(PROGRAM);
     let status = status.args(["status", "--check", "--nats", &server.url()]).kill_on_drop(true).output();
     let status = tokio::time::timeout(DRAIN_LIMIT, status).await.unwrap().unwrap();
     assert_eq!(status.status.code(), Some(11), "{status:?}");

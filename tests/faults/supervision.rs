@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -18,7 +19,7 @@ const LONG_LEASE: &str = "20s";
 const SOON: Duration = Duration::from_secs(10);
 
 fn spawn(server: &NatsServer, name: &str) -> NodeProcess {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--lease", LONG_LEASE]);
     NodeProcess::spawn_command(name, command_watched(command))
 }
@@ -55,9 +56,9 @@ async fn copied(nodes: &[NodeProcess]) {
     eventually(SETTLE_LIMIT, "three copies of each partition", || async {
         let ring = http.get(&url).await?.json();
         let rows = ring["partitions"].as_array().cloned().unwrap_or_default();
-        let whole = rows.iter().filter(|row| row["replicas"].as_array().is_some_and(|all| all.len() == 3)).count();
+        let replicated = rows.iter().filter(|row| row["replicas"].as_array().is_some_and(|all| all.len() == 3)).count();
 
-        if whole == 64 { Ok(()) } else { Err(format!("{whole} have")) }
+        if replicated == 64 { Ok(()) } else { Err(format!("{replicated} have")) }
     })
     .await;
 }
@@ -116,7 +117,7 @@ async fn node_leaves_the_ring_and_exits_when_its_parent_is_killed() {
 
 /// Runs `nats-ring ended`, as a supervisor does after a service stops. Returns the exit code and output.
 async fn ended(server: &NatsServer, file: &Path) -> (Option<i32>, String) {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = tokio::process::Command::new(PROGRAM);
     command.args(["ended", "--nats", &server.url(), "--life-file"]).arg(file);
 
     let told = command.output().await.unwrap();

@@ -14,7 +14,7 @@ const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const KEYS: usize = 3000;
 
-struct World {
+struct Fixture {
     ring: TestRing,
     nodes: Vec<(Ring, Arc<CacheService>)>,
     cache: CacheClient,
@@ -24,7 +24,7 @@ fn key(number: usize) -> Bytes {
     Bytes::from(format!("key-{number}"))
 }
 
-impl World {
+impl Fixture {
     /// Starts three nodes with anti-entropy running, waits for three replicas per partition, and writes `KEYS` entries.
     async fn new() -> Self {
         let ring = TestRing::builder().partitions(4).build();
@@ -73,7 +73,7 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn corrupt_value_missing_entry_and_missed_delete_are_repaired_within_a_minute() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let flipped = key(1);
     let dropped = key(2);
     let deleted = key(3);
@@ -96,7 +96,7 @@ async fn corrupt_value_missing_entry_and_missed_delete_are_repaired_within_a_min
 
 #[tokio::test(start_paused = true)]
 async fn replicas_need_no_repair_under_steady_writes() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     for round in 0..250 {
         for number in 0..20 {
             let key = key((round * 20 + number) % KEYS);

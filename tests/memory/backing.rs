@@ -65,13 +65,13 @@ impl Table {
     }
 }
 
-struct World {
+struct Fixture {
     ring: TestRing,
     nodes: Vec<Ring>,
     table: Table,
 }
 
-impl World {
+impl Fixture {
     async fn new(names: &[&str], store: impl Fn(BackingStore) -> BackingStore) -> Self {
         let ring = TestRing::builder().partitions(8).build();
         let table = Table::default();
@@ -114,7 +114,7 @@ fn some(text: &'static str) -> Option<Bytes> {
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_misses_share_one_load_and_distinct_keys_are_batched() {
-    let world = World::new(&["a", "b", "c"], |store| store).await;
+    let world = Fixture::new(&["a", "b", "c"], |store| store).await;
     world.table.takes_ms.store(300, Ordering::SeqCst);
     world.table.put("row:1", "17");
 
@@ -141,7 +141,7 @@ async fn concurrent_misses_share_one_load_and_distinct_keys_are_batched() {
 
 #[tokio::test(start_paused = true)]
 async fn commands_that_depend_on_the_entry_load_it_but_set_and_inspect_do_not() {
-    let world = World::new(&["a"], |store| store).await;
+    let world = Fixture::new(&["a"], |store| store).await;
     for key in ["row:1", "row:2", "row:3", "row:4", "row:5"] {
         world.table.put(key, "40");
     }
@@ -162,7 +162,7 @@ async fn commands_that_depend_on_the_entry_load_it_but_set_and_inspect_do_not() 
 
 #[tokio::test(start_paused = true)]
 async fn load_does_not_undo_a_concurrent_write_or_delete() {
-    let world = World::new(&["a", "b"], |store| store).await;
+    let world = Fixture::new(&["a", "b"], |store| store).await;
     world.table.takes_ms.store(500, Ordering::SeqCst);
 
     for (key, is_written) in [("row:1", true), ("row:2", false)] {
@@ -187,7 +187,7 @@ async fn load_does_not_undo_a_concurrent_write_or_delete() {
 
 #[tokio::test(start_paused = true)]
 async fn store_error_timeout_or_panic_is_reported_and_the_next_read_loads_again() {
-    let world = World::new(&["a"], |store| store.timeout(SECOND)).await;
+    let world = Fixture::new(&["a"], |store| store.timeout(SECOND)).await;
     world.table.put("row:1", "1");
 
     let refused = |says: &'static str| {
@@ -212,7 +212,7 @@ async fn store_error_timeout_or_panic_is_reported_and_the_next_read_loads_again(
 
 #[tokio::test(start_paused = true)]
 async fn cached_miss_is_reloaded_after_it_expires_or_the_key_is_deleted() {
-    let world = World::new(&["a"], |store| store.missing_for(10 * SECOND)).await;
+    let world = Fixture::new(&["a"], |store| store.missing_for(10 * SECOND)).await;
     for _ in 0..3 {
         assert_eq!(world.read("row:1").await.unwrap(), None);
     }
@@ -234,7 +234,7 @@ async fn cached_miss_is_reloaded_after_it_expires_or_the_key_is_deleted() {
 async fn stale_entry_is_served_while_revalidating_and_for_longer_on_error() {
     let store =
         |store: BackingStore| store.ttl(10 * SECOND).stale_while_revalidate(5 * SECOND).stale_if_error(60 * SECOND);
-    let world = World::new(&["a"], store).await;
+    let world = Fixture::new(&["a"], store).await;
     world.table.put("row:1", "1");
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
 
@@ -264,7 +264,7 @@ async fn stale_entry_is_served_while_revalidating_and_for_longer_on_error() {
 #[tokio::test(start_paused = true)]
 async fn all_readers_get_stale_entries_once_the_store_has_timed_out() {
     let store = |store: BackingStore| store.ttl(SECOND).stale_if_error(60 * SECOND).timeout(2 * SECOND);
-    let world = World::new(&["a"], store).await;
+    let world = Fixture::new(&["a"], store).await;
     let all = || {
         let cache = world.cache(0);
         let read = move |number| {
@@ -289,14 +289,14 @@ async fn all_readers_get_stale_entries_once_the_store_has_timed_out() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_set_with_a_ttl_within_the_grace_period_is_not_stale() {
-    let world = World::new(&["a"], |store| store.stale_if_error(3600 * SECOND)).await;
+    let world = Fixture::new(&["a"], |store| store.stale_if_error(3600 * SECOND)).await;
     world.cache(0).set(Bytes::from("row:1"), Bytes::from("1"), Some(600 * SECOND)).await.unwrap();
     assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("1"), 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_that_is_set_only_in_the_cache_lasts_for_its_whole_ttl() {
-    let world = World::new(&["a"], |store| store.stale_if_error(60 * SECOND)).await;
+    let world = Fixture::new(&["a"], |store| store.stale_if_error(60 * SECOND)).await;
     world.cache(0).set(Bytes::from("row:1"), Bytes::from("1"), Some(70 * SECOND)).await.unwrap();
     tokio::time::sleep(69 * SECOND).await;
     assert_eq!((world.read("row:1").await.unwrap(), world.table.asked()), (some("1"), 0));
@@ -307,7 +307,7 @@ async fn an_entry_that_is_set_only_in_the_cache_lasts_for_its_whole_ttl() {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_row_disappears_when_its_entry_is_reloaded() {
-    let world = World::new(&["a"], |store| store.ttl(SECOND).stale_while_revalidate(60 * SECOND)).await;
+    let world = Fixture::new(&["a"], |store| store.ttl(SECOND).stale_while_revalidate(60 * SECOND)).await;
     world.table.put("row:1", "1");
     assert_eq!(world.read("row:1").await.unwrap(), some("1"));
 
@@ -322,7 +322,7 @@ async fn deleted_row_disappears_when_its_entry_is_reloaded() {
 #[tokio::test(start_paused = true)]
 async fn partitions_move_during_loads_and_the_new_owner_serves_waiting_readers() {
     let store = |store: BackingStore| store.timeout(4 * SECOND);
-    let mut world = World::new(&["a"], store).await;
+    let mut world = Fixture::new(&["a"], store).await;
     world.table.takes_ms.store(700, Ordering::SeqCst);
 
     for number in 0..40 {
@@ -350,7 +350,7 @@ async fn partitions_move_during_loads_and_the_new_owner_serves_waiting_readers()
 
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_load_a_key_for_which_another_member_has_a_store_with_a_longer_prefix() {
-    let mut world = World::new(&["a"], |store| store).await;
+    let mut world = Fixture::new(&["a"], |store| store).await;
     world.add("b", &|store: BackingStore| store.for_keys("row:nested:")).await;
     world.ring.settled().await;
     world.ring.advance(2 * SECOND).await;

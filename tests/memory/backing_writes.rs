@@ -152,7 +152,7 @@ struct Node {
     backing: Option<AbortOnDropHandle<()>>,
 }
 
-struct World {
+struct Fixture {
     ring: TestRing,
     nodes: BTreeMap<String, Node>,
     table: Table,
@@ -160,7 +160,7 @@ struct World {
     reads_back: bool,
 }
 
-impl World {
+impl Fixture {
     /// Uses write-behind with `delay`, or write-through if it is `None`.
     async fn new(seed: u64, names: &[&str], delay: Option<Duration>) -> Self {
         Self::start(seed, names, delay, false).await
@@ -262,7 +262,7 @@ fn value(text: &'static str) -> Bytes {
 
 #[tokio::test(start_paused = true)]
 async fn write_through_is_neither_acknowledged_nor_readable_until_the_table_has_it() {
-    let world = World::new(1, &["a", "b", "c"], None).await;
+    let world = Fixture::new(1, &["a", "b", "c"], None).await;
     let cache = world.cache();
     cache.set(value("row:1"), value("1"), None).await.unwrap();
     assert_eq!(world.table.row("row:1"), Some(value("1")));
@@ -290,7 +290,7 @@ async fn write_through_is_neither_acknowledged_nor_readable_until_the_table_has_
 
 #[tokio::test(start_paused = true)]
 async fn write_through_reports_rejected_writes_and_stops_while_the_table_is_offline() {
-    let world = World::new(1, &["a", "b", "c"], None).await;
+    let world = Fixture::new(1, &["a", "b", "c"], None).await;
     let cache = world.cache();
     cache.set(value("row:1"), value("1"), None).await.unwrap();
 
@@ -313,7 +313,7 @@ async fn write_through_reports_rejected_writes_and_stops_while_the_table_is_offl
 
 #[tokio::test(start_paused = true)]
 async fn write_behind_coalesces_writes_per_key_and_reads_see_the_latest() {
-    let world = World::new(1, &["a", "b", "c"], Some(SECOND)).await;
+    let world = Fixture::new(1, &["a", "b", "c"], Some(SECOND)).await;
     let cache = world.cache();
     for number in 0..500 {
         cache.increment(Bytes::from(format!("row:{}", number % 5)), 1, None).await.unwrap();
@@ -333,7 +333,7 @@ async fn write_behind_coalesces_writes_per_key_and_reads_see_the_latest() {
 /// table.
 #[tokio::test(start_paused = true)]
 async fn increments_are_exact_under_constant_eviction() {
-    let world = World::new(1, &["a", "b", "c"], None).await;
+    let world = Fixture::new(1, &["a", "b", "c"], None).await;
     let cache = world.cache();
     let evicting = world.cache();
 
@@ -356,7 +356,7 @@ async fn increments_are_exact_under_constant_eviction() {
 
 #[tokio::test(start_paused = true)]
 async fn replaced_owner_cannot_write_to_the_table() {
-    let mut world = World::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
+    let mut world = Fixture::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
     let cache = world.cache();
     for number in 0..40 {
         cache.set(Bytes::from(format!("row:{number}")), value("1"), None).await.unwrap();
@@ -384,7 +384,7 @@ async fn replaced_owner_cannot_write_to_the_table() {
 
 /// Increments counters while nodes crash and restart and the table fails intermittently.
 async fn campaign(seed: u64, delay: Option<Duration>) {
-    let mut world = World::new(seed, &["a", "b", "c"], delay).await;
+    let mut world = Fixture::new(seed, &["a", "b", "c"], delay).await;
     let chance = nats_ring::types::RandomSource::seeded(seed);
     let counted: Arc<Mutex<BTreeMap<String, (i64, i64)>>> = Arc::default();
 
@@ -454,7 +454,7 @@ async fn acknowledged_writes_reach_the_table_once_and_in_order_despite_crashes()
 
 #[tokio::test(start_paused = true)]
 async fn database_outage_queues_writes_up_to_the_limit_and_raises_an_alert() {
-    let world = World::new(1, &["node-1"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["node-1"], Some(SECOND / 5)).await;
     let node = &world.nodes["node-1"];
     let cache = world.cache().with_consistency(Consistency::Eventual);
     node.ring.monitor_by(|_| Default::default());
@@ -486,7 +486,7 @@ async fn database_outage_queues_writes_up_to_the_limit_and_raises_an_alert() {
 
 #[tokio::test(start_paused = true)]
 async fn node_recovers_from_a_writer_panic_without_duplicate_writes() {
-    let world = World::new(1, &["a"], Some(SECOND)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     world.table.panics_once_written.store(true, Ordering::SeqCst);
 
@@ -505,7 +505,7 @@ async fn node_recovers_from_a_writer_panic_without_duplicate_writes() {
 #[tokio::test(start_paused = true)]
 async fn a_rejected_write_is_neither_written_nor_served_by_a_later_owner() {
     for (delay, crashes) in [(None, true), (None, false), (Some(SECOND), true), (Some(SECOND), false)] {
-        let mut world = World::new(1, &["a", "b", "c"], delay).await;
+        let mut world = Fixture::new(1, &["a", "b", "c"], delay).await;
         let cache = world.cache();
         let keys = (0..24).map(|number| Bytes::from(format!("row:{number}")));
 
@@ -554,7 +554,7 @@ async fn a_rejected_write_is_neither_written_nor_served_by_a_later_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn the_writes_around_a_rejected_one_reach_the_table_also_while_the_last_node_leaves() {
-    let world = World::new(1, &["a"], Some(60 * SECOND)).await;
+    let world = Fixture::new(1, &["a"], Some(60 * SECOND)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     for number in 0..60 {
         let text = if number % 3 == 1 { "\"bad\"" } else { "1" };
@@ -569,7 +569,7 @@ async fn the_writes_around_a_rejected_one_reach_the_table_also_while_the_last_no
 /// The first new owner followed the rejection as a replica; the second one got the partition by a full sync.
 #[tokio::test(start_paused = true)]
 async fn a_retry_of_a_rejected_write_is_not_acknowledged_by_a_later_owner() {
-    let mut world = World::new(1, &["a", "b", "c"], None).await;
+    let mut world = Fixture::new(1, &["a", "b", "c"], None).await;
     for round in 0..3 {
         for number in 0..24 {
             let cache = world.cache().with_request_id(format!("request-{number}"));
@@ -589,7 +589,7 @@ async fn a_retry_of_a_rejected_write_is_not_acknowledged_by_a_later_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn reads_and_increments_of_a_busy_write_through_key_are_not_overtaken() {
-    let world = World::new(1, &["a", "b", "c"], None).await;
+    let world = Fixture::new(1, &["a", "b", "c"], None).await;
     let cache = &world.cache();
     let is_done = &AtomicBool::new(false);
 
@@ -621,7 +621,7 @@ async fn reads_and_increments_of_a_busy_write_through_key_are_not_overtaken() {
 
 #[tokio::test(start_paused = true)]
 async fn a_rejected_write_is_not_executed_again_by_an_owner_that_joined_later() {
-    let mut world = World::new(1, &["a"], None).await;
+    let mut world = Fixture::new(1, &["a"], None).await;
     for name in ["b", "c", "d"] {
         // The first attempts are rejected. The table would accept any that were executed again.
         world.table.is_closed.store(name == "b", Ordering::SeqCst);
@@ -642,7 +642,7 @@ async fn a_rejected_write_is_not_executed_again_by_an_owner_that_joined_later() 
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_write_through_callers_each_get_the_verdict_on_their_own_value() {
-    let world = World::new(1, &["a", "b", "c"], None).await;
+    let world = Fixture::new(1, &["a", "b", "c"], None).await;
     world.table.takes_ms.store(10, Ordering::SeqCst);
 
     let cache = &world.cache();
@@ -664,7 +664,7 @@ async fn concurrent_write_through_callers_each_get_the_verdict_on_their_own_valu
 
 #[tokio::test(start_paused = true)]
 async fn write_behind_rejects_only_the_decrement_below_zero_also_after_a_crash() {
-    let mut world = World::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
+    let mut world = Fixture::new(1, &["a", "b", "c"], Some(5 * SECOND)).await;
     let cache = world.cache();
     let keys = (0..12).map(|number| format!("row:{number}"));
 
@@ -691,7 +691,7 @@ async fn write_behind_rejects_only_the_decrement_below_zero_also_after_a_crash()
 #[tokio::test(start_paused = true)]
 async fn children_that_are_queued_before_their_parents_arrive_also_while_the_last_node_leaves() {
     for names in [&["a"][..], &["a", "b", "c"]] {
-        let world = World::new(1, names, Some(SECOND)).await;
+        let world = Fixture::new(1, names, Some(SECOND)).await;
         let cache = world.cache().with_consistency(Consistency::Eventual);
         for number in 0..40 {
             cache.set(format!("row:child{number}").into(), format!("\"row:{number}\"").into(), None).await.unwrap();
@@ -711,7 +711,7 @@ async fn children_that_are_queued_before_their_parents_arrive_also_while_the_las
 
 #[tokio::test(start_paused = true)]
 async fn a_write_without_its_parent_is_rejected_after_30_seconds_in_which_the_table_was_available() {
-    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND / 5)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     world.table.is_away.store(true, Ordering::SeqCst);
     cache.set(value("row:1"), value("\"row:none\""), None).await.unwrap();
@@ -726,7 +726,7 @@ async fn a_write_without_its_parent_is_rejected_after_30_seconds_in_which_the_ta
 
 #[tokio::test(start_paused = true)]
 async fn a_child_waits_for_as_long_as_its_parent_is_blocked() {
-    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND / 5)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     world.table.database.lock().unwrap().locked.push(value("row:1"));
     cache.set(value("row:1"), value("1"), None).await.unwrap();
@@ -741,7 +741,7 @@ async fn a_child_waits_for_as_long_as_its_parent_is_blocked() {
 #[tokio::test(start_paused = true)]
 async fn a_long_chain_of_rows_arrives_in_whichever_order_it_was_written() {
     for (is_reversed, takes_ms, limit) in [(false, 0, 30 * SECOND), (true, 0, 30 * SECOND), (true, 300, 300 * SECOND)] {
-        let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+        let world = Fixture::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
         world.table.database.lock().unwrap().rows.insert(value("row:0"), value("1"));
         world.table.takes_ms.store(takes_ms, Ordering::SeqCst);
 
@@ -759,7 +759,7 @@ async fn a_long_chain_of_rows_arrives_in_whichever_order_it_was_written() {
 #[tokio::test(start_paused = true)]
 async fn a_child_waits_for_a_parent_that_is_locked_or_failing_on_another_node() {
     for is_locked in [true, false] {
-        let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+        let world = Fixture::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
         let parent = world.key_on("b").await;
         let child = world.key_on("c").await;
 
@@ -782,7 +782,7 @@ async fn a_child_waits_for_a_parent_that_is_locked_or_failing_on_another_node() 
 
 #[tokio::test(start_paused = true)]
 async fn a_child_waits_for_a_parent_that_is_queued_behind_an_orphan_of_the_same_key() {
-    let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
     world.set_child("row:child", "row:parent").await;
     world.ring.advance(15 * SECOND).await;
     world.set_child("row:parent", "row:none").await;
@@ -795,7 +795,7 @@ async fn a_child_waits_for_a_parent_that_is_queued_behind_an_orphan_of_the_same_
 
 #[tokio::test(start_paused = true)]
 async fn an_orphan_and_a_cycle_are_rejected_on_time_in_a_ring_that_is_busy_with_other_children() {
-    let world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
     for (key, parent) in [("row:orphan", "row:none"), ("row:x", "row:y"), ("row:y", "row:x")] {
         world.set_child(key, parent).await;
     }
@@ -815,7 +815,7 @@ async fn an_orphan_and_a_cycle_are_rejected_on_time_in_a_ring_that_is_busy_with_
 
 #[tokio::test(start_paused = true)]
 async fn without_write_behind_an_orphan_is_rejected_within_its_request() {
-    let world = World::new(1, &["a"], None).await;
+    let world = Fixture::new(1, &["a"], None).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     let refused = cache.set(value("row:1"), value("\"row:none\""), None).await.unwrap_err();
     assert_eq!(refused.code(), "write_refused");
@@ -823,7 +823,7 @@ async fn without_write_behind_an_orphan_is_rejected_within_its_request() {
 
 #[tokio::test(start_paused = true)]
 async fn write_behind_sends_a_delete_and_the_values_around_it() {
-    let world = World::new(1, &["a"], Some(SECOND)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     cache.set(value("row:1"), value("1"), None).await.unwrap();
     cache.delete(value("row:1")).await.unwrap();
@@ -836,7 +836,7 @@ async fn write_behind_sends_a_delete_and_the_values_around_it() {
 
 #[tokio::test(start_paused = true)]
 async fn locked_rows_delay_no_other_row_and_are_written_after_a_crash_and_a_join() {
-    let mut world = World::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
+    let mut world = Fixture::new(1, &["a", "b", "c"], Some(SECOND / 5)).await;
     let cache = world.cache();
     let locked = (0..12).map(|number| Bytes::from(format!("row:locked{number}")));
 
@@ -868,7 +868,7 @@ async fn locked_rows_delay_no_other_row_and_are_written_after_a_crash_and_a_join
 
 #[tokio::test(start_paused = true)]
 async fn a_delete_reports_a_row_that_is_not_cached_and_works_while_the_table_is_offline() {
-    let world = World::new(1, &["a"], Some(SECOND)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     world.table.database.lock().unwrap().rows.extend(["row:1", "row:2"].map(|key| (value(key), value("1"))));
     assert!(cache.delete(value("row:1")).await.unwrap().existed);
@@ -883,7 +883,7 @@ async fn a_delete_reports_a_row_that_is_not_cached_and_works_while_the_table_is_
 
 #[tokio::test(start_paused = true)]
 async fn a_written_entry_follows_the_table_after_a_conversion_and_after_the_ttl_of_the_store() {
-    let world = World::reading_back(&["a"]).await;
+    let world = Fixture::reading_back(&["a"]).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     let read = || async { cache.get(value("row:1")).await.unwrap().found.unwrap().value };
 
@@ -900,7 +900,7 @@ async fn a_written_entry_follows_the_table_after_a_conversion_and_after_the_ttl_
 
 #[tokio::test(start_paused = true)]
 async fn write_behind_stops_acknowledging_while_the_table_belongs_to_another_ring() {
-    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND / 5)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     world.table.is_foreign.store(true, Ordering::SeqCst);
     cache.set(value("row:1"), value("1"), None).await.unwrap();
@@ -916,7 +916,7 @@ async fn write_behind_stops_acknowledging_while_the_table_belongs_to_another_rin
 
 #[tokio::test(start_paused = true)]
 async fn the_last_node_does_not_wait_out_its_back_off_before_it_leaves() {
-    let world = World::new(1, &["a"], Some(SECOND / 5)).await;
+    let world = Fixture::new(1, &["a"], Some(SECOND / 5)).await;
     world.table.is_away.store(true, Ordering::SeqCst);
     world.cache().with_consistency(Consistency::Eventual).set(value("row:1"), value("1"), None).await.unwrap();
 
@@ -930,7 +930,7 @@ async fn the_last_node_does_not_wait_out_its_back_off_before_it_leaves() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_never_sees_a_write_through_value_that_the_table_converts() {
-    let world = World::reading_back(&["a", "b", "c"]).await;
+    let world = Fixture::reading_back(&["a", "b", "c"]).await;
     world.table.takes_ms.store(100, Ordering::SeqCst);
 
     let cache = &world.cache();
@@ -948,7 +948,7 @@ async fn a_reader_never_sees_a_write_through_value_that_the_table_converts() {
 
 #[tokio::test(start_paused = true)]
 async fn inspect_shows_a_write_through_value_only_if_the_table_accepts_it() {
-    let world = World::new(1, &["a", "b", "c"], None).await;
+    let world = Fixture::new(1, &["a", "b", "c"], None).await;
     world.table.takes_ms.store(200, Ordering::SeqCst);
 
     let cache = world.cache();
@@ -965,7 +965,7 @@ async fn inspect_shows_a_write_through_value_only_if_the_table_accepts_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_flush_loop_resumes_the_pending_writes() {
-    let mut world = World::new(1, &["a"], Some(SECOND)).await;
+    let mut world = Fixture::new(1, &["a"], Some(SECOND)).await;
     let cache = world.cache().with_consistency(Consistency::Eventual);
     cache.set(value("row:1"), value("1"), None).await.unwrap();
 
@@ -982,7 +982,7 @@ async fn a_restarted_flush_loop_resumes_the_pending_writes() {
 #[tokio::test(start_paused = true)]
 async fn a_plain_client_gets_the_verdict_on_a_write_whose_partition_moves() {
     for (text, error_code, stored) in [("1.005", None, Some("1.01")), ("-1", Some("write_refused"), None)] {
-        let mut world = World::reading_back(&["a", "b", "c"]).await;
+        let mut world = Fixture::reading_back(&["a", "b", "c"]).await;
         world.table.takes_ms.store(200, Ordering::SeqCst);
 
         let owners = world.ring.owners().await;

@@ -28,7 +28,7 @@ fn cache_of(ring: &TestRing, node: &str) -> Arc<CacheService> {
     Arc::new(CacheService::new(config, ring.clock()))
 }
 
-struct Bed {
+struct Fixture {
     ring: TestRing,
     cache: CacheClient,
 }
@@ -41,7 +41,7 @@ fn key(number: usize) -> Bytes {
     format!("key-{number}").into()
 }
 
-impl Bed {
+impl Fixture {
     /// Starts three nodes that each replicate all 6 MB of entries.
     async fn start(builder: TestRingBuilder) -> Self {
         let ring = builder.partitions(4).build();
@@ -115,13 +115,13 @@ fn started(events: &mut Receiver<Arc<Event>>) -> Vec<Event> {
     all.filter(|event| matches!(**event, Event::CopyStarted { .. })).map(|event| (*event).clone()).collect()
 }
 
-fn listeners(bed: &Bed) -> Vec<Receiver<Arc<Event>>> {
+fn listeners(bed: &Fixture) -> Vec<Receiver<Arc<Event>>> {
     NODES[..2].iter().map(|node| bed.ring.node(node)).map(|ring: Ring| ring.events()).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_evicted_while_frozen_receives_only_the_writes_it_missed() {
-    let bed = Bed::start(TestRing::builder()).await;
+    let bed = Fixture::start(TestRing::builder()).await;
     let mut events = listeners(&bed);
     let before = bed.sent(&NODES[..2]);
 
@@ -148,7 +148,7 @@ async fn a_node_evicted_while_frozen_receives_only_the_writes_it_missed() {
 
 #[tokio::test(start_paused = true)]
 async fn an_isolated_node_catches_up_without_a_full_sync() {
-    let bed = Bed::start(TestRing::builder()).await;
+    let bed = Fixture::start(TestRing::builder()).await;
     let before = bed.sent(&NODES[..2]);
     bed.ring.cut("node-3");
     bed.ring.advance(10 * SECOND).await;
@@ -168,7 +168,7 @@ async fn an_isolated_node_catches_up_without_a_full_sync() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
     let returning = RejoinSettings { delay: 20 * SECOND, ..RejoinSettings::default() };
-    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
+    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
 
     bed.ring.pause("node-3");
@@ -190,7 +190,7 @@ async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
 #[tokio::test(start_paused = true)]
 async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
     let returning = RejoinSettings { delay: 20 * SECOND, max_bytes: 500_000, ..RejoinSettings::default() };
-    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
+    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
 
     bed.ring.pause("node-3");
@@ -211,7 +211,7 @@ async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
 #[tokio::test(start_paused = true)]
 async fn zero_return_delay_retains_nothing_and_forces_a_full_sync() {
     let returning = RejoinSettings { delay: Duration::ZERO, ..RejoinSettings::default() };
-    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
+    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
     let before = bed.sent(&NODES[..2]);
 
     bed.ring.pause("node-3");
@@ -226,7 +226,7 @@ async fn zero_return_delay_retains_nothing_and_forces_a_full_sync() {
 /// The store is deleted and recreated empty, so it has no record of the existing replicas.
 #[tokio::test(start_paused = true)]
 async fn recreating_the_store_loses_no_entries_of_running_nodes() {
-    let bed = Bed::start(TestRing::builder()).await;
+    let bed = Fixture::start(TestRing::builder()).await;
     bed.ring.pause("node-3");
     bed.ring.advance(6 * SECOND).await;
     bed.ring.recreate_store();
@@ -407,7 +407,7 @@ fn moved_aside(folder: &std::path::Path) -> Vec<usize> {
 async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     let folder = tempfile::tempdir().unwrap();
     let returning = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
-    let bed = Bed::start(TestRing::builder().rejoin_settings(returning)).await;
+    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
     let owned_by = |node: &str| bed.status_of(node).owned();
     assert!(owned_by("node-3") > 0, "what it owned itself is kept too");
 

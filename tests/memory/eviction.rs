@@ -13,7 +13,7 @@ const LIMITS: Limits = Limits { max_value_bytes: 64 * 1024 };
 const MEMORY_BYTES: u64 = 1 << 20;
 const HOT_KEYS: usize = 300;
 
-struct World {
+struct Fixture {
     ring: TestRing,
     /// The services of `node-1`, `node-2` and so on.
     services: Vec<Arc<CacheService>>,
@@ -24,7 +24,7 @@ fn key(prefix: &str, number: usize) -> Bytes {
     Bytes::from(format!("{prefix}-{number}"))
 }
 
-impl World {
+impl Fixture {
     /// Starts three nodes with these memory limits, and waits until each holds every partition.
     async fn new(memory_bytes: [u64; 3]) -> Self {
         let ring = TestRing::builder().partitions(6).build();
@@ -98,7 +98,7 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn hot_keys_survive_the_drain_of_a_full_node() {
-    let world = World::new([MEMORY_BYTES; 3]).await;
+    let world = Fixture::new([MEMORY_BYTES; 3]).await;
     let hot = world.fill_while_reading().await;
     world.ring.leave("node-1").await.unwrap();
     world.ring.settled().await;
@@ -107,7 +107,7 @@ async fn hot_keys_survive_the_drain_of_a_full_node() {
 
 #[tokio::test(start_paused = true)]
 async fn hot_keys_survive_the_crash_of_a_full_node() {
-    let world = World::new([MEMORY_BYTES; 3]).await;
+    let world = Fixture::new([MEMORY_BYTES; 3]).await;
     let hot = world.fill_while_reading().await;
     world.ring.crash("node-1").await;
     world.ring.settled().await;
@@ -116,7 +116,7 @@ async fn hot_keys_survive_the_crash_of_a_full_node() {
 
 #[tokio::test(start_paused = true)]
 async fn an_owner_keeps_the_keys_that_are_read_only_at_a_replica() {
-    let world = World::new([MEMORY_BYTES; 3]).await;
+    let world = Fixture::new([MEMORY_BYTES; 3]).await;
     let hot = world.owned_by_first("hot", 100);
     world.write(hot.clone(), None).await;
 
@@ -136,7 +136,7 @@ async fn an_owner_keeps_the_keys_that_are_read_only_at_a_replica() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_that_became_hot_just_before_the_drain_of_a_full_node_survive_it() {
-    let world = World::new([MEMORY_BYTES; 3]).await;
+    let world = Fixture::new([MEMORY_BYTES; 3]).await;
     world.write((0..1000).map(|number| key("old", number)), None).await;
     world.ring.advance(Duration::from_secs(3)).await;
 
@@ -152,7 +152,7 @@ async fn keys_that_became_hot_just_before_the_drain_of_a_full_node_survive_it() 
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_keeps_entries_that_the_replicas_had_evicted_before_their_first_read() {
-    let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
+    let world = Fixture::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
     let early = world.owned_by_first("early", 50);
     world.write(early.clone(), None).await;
     world.write((0..1500).map(|number| key("cold", number)), None).await;
@@ -170,7 +170,7 @@ async fn a_drain_keeps_entries_that_the_replicas_had_evicted_before_their_first_
 
 #[tokio::test(start_paused = true)]
 async fn a_small_replica_fetches_evicted_entries_once_they_are_read() {
-    let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
+    let world = Fixture::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
     let early = world.owned_by_first("early", 50);
     world.write(early.clone(), None).await;
     world.write((0..1500).map(|number| key("cold", number)), None).await;
@@ -184,7 +184,7 @@ async fn a_small_replica_fetches_evicted_entries_once_they_are_read() {
 
 #[tokio::test(start_paused = true)]
 async fn a_drain_keeps_unread_entries_that_the_successor_has_room_for_again() {
-    let world = World::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
+    let world = Fixture::new([16 * MEMORY_BYTES, MEMORY_BYTES, MEMORY_BYTES]).await;
     let early = world.owned_by_first("early", 50);
     world.write(early.clone(), None).await;
     world.write((0..1500).map(|number| key("cold", number)), Some(Duration::from_secs(10))).await;

@@ -37,13 +37,13 @@ impl Loader for Table {
 }
 
 /// A ring of one node, which has too few replicas for `strong`.
-struct World {
+struct Fixture {
     ring: TestRing,
     queries: CacheQueries,
     routes: Router,
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         let ring = TestRing::builder().partitions(2).build();
         let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1000, node: "node-1".parse().unwrap() };
@@ -90,7 +90,7 @@ async fn send(routes: &Router, line: &str, headers: &[(&str, &str)], body: &'sta
 
 #[tokio::test(start_paused = true)]
 async fn the_consistency_level_is_honoured_under_each_of_its_names() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let strong = [("nats-ring-consistency", "strong")];
     for (line, headers, body) in [
         ("GET /v1/keys/k", &strong[..], ""),
@@ -110,7 +110,7 @@ async fn the_consistency_level_is_honoured_under_each_of_its_names() {
 
 #[tokio::test(start_paused = true)]
 async fn the_read_preference_is_honoured_in_the_query() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let clock = world.ring.clock();
     let process = world.ring.process();
     let cache = CacheClient::new(Arc::new(world.ring.node("node-1")), Limits::default());
@@ -128,7 +128,7 @@ async fn the_read_preference_is_honoured_in_the_query() {
 
 #[tokio::test(start_paused = true)]
 async fn a_write_runs_once_under_each_name_of_the_request_id() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     for _ in 0..2 {
         world.command("incr", &[("Idempotency-Key", "\"json\"")], r#"{"key":"n"}"#).await;
         world.command("key.incr.n", &[("idempotency-key", "subject")], "").await;
@@ -142,7 +142,7 @@ async fn a_write_runs_once_under_each_name_of_the_request_id() {
 
 #[tokio::test(start_paused = true)]
 async fn incr_over_nats_reports_the_time_left() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     assert_eq!(world.command("incr", &[], r#"{"key":"n","new_ttl":60}"#).await["ttl"], 60.0);
 
     world.ring.advance(SECOND * 20).await;
@@ -152,7 +152,7 @@ async fn incr_over_nats_reports_the_time_left() {
 
 #[tokio::test(start_paused = true)]
 async fn head_of_a_row_that_is_not_cached_has_the_length_of_the_row() {
-    let world = World::new().await;
+    let world = Fixture::new().await;
     let length = [("content-length", Some("3"))];
     send(&world.routes, "HEAD /v1/keys/row:1", &[], "").await.is(200, &length, b"");
     send(&world.routes, "HEAD /v1/keys/row:2", &[("if-none-match", "*")], "").await.is(304, &length, b"");
@@ -160,7 +160,7 @@ async fn head_of_a_row_that_is_not_cached_has_the_length_of_the_row() {
 
 #[tokio::test(start_paused = true)]
 async fn a_ttl_of_zero_gets_the_rings_default_and_head_renews_it() {
-    let World { ring, routes, .. } = &World::new().await;
+    let Fixture { ring, routes, .. } = &Fixture::new().await;
     let name = ring.node("node-1").status().ring;
     let admin = Admin::over(name, Arc::new(ring.store().clone()), Arc::new(ring.bus())).await.unwrap();
 

@@ -21,7 +21,7 @@ use nats_ring::types::PartitionId;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use one_node::{Fake, Mood, VALUE_MAX_BYTES, name};
+use one_node::{Behaviour, Fake, VALUE_MAX_BYTES, name};
 
 struct Answer {
     status: StatusCode,
@@ -245,7 +245,7 @@ async fn every_call_error_maps_to_its_status_and_code() {
         (own("internal"), 500, "internal", false),
         (own("of_its_own"), 500, "of_its_own", false),
     ] {
-        fake.becomes(Mood::Fails(error));
+        fake.becomes(Behaviour::Fails(error));
 
         for line in ["GET /get?key=k", "DELETE /delete?key=k", "POST /set"] {
             let answer = ask_with(RequestLimits::default(), &fake, request(line, r#"{"key":"k","value":1}"#)).await;
@@ -262,13 +262,13 @@ async fn every_call_error_maps_to_its_status_and_code() {
 async fn call_that_hangs_or_panics_still_gets_a_response() {
     let fake = Fake::new().await;
     let limits = RequestLimits { request_timeout: Duration::from_millis(50), ..RequestLimits::default() };
-    fake.becomes(Mood::Hangs);
+    fake.becomes(Behaviour::Hangs);
 
     let hung = ask_with(limits, &fake, request("GET /get?key=k", Body::empty())).await;
     hung.refused(504, "unknown", "may have been executed");
-    fake.becomes(Mood::Panics);
+    fake.becomes(Behaviour::Panics);
     ask(&fake, "GET /get?key=k").await.refused(500, "internal", "may have been executed");
-    fake.becomes(Mood::Serves);
+    fake.becomes(Behaviour::Serves);
     assert_eq!(ask(&fake, "GET /get?key=k").await.status, StatusCode::NOT_FOUND);
 }
 
@@ -387,15 +387,16 @@ async fn node_health_is_independent_of_ring_state() {
 async fn the_ring_check_passes_only_while_every_partition_has_a_serving_owner() {
     let fake = Fake::new().await;
     let ask_ring = || ask(&fake, "GET /health?scope=ring");
-    let mut whole = json!({"status": "ok", "partitions": 4, "not_served": 0, "under_replicated": 0, "suspended": null});
+    let mut expected_health =
+        json!({"status": "ok", "partitions": 4, "not_served": 0, "under_replicated": 0, "suspended": null});
     let reasons = ["node-3 is unreachable", "4 of 4 partitions are missing replicas"];
 
-    whole["health"] = json!({"status": "degraded", "reasons": reasons});
-    assert_eq!(ask_ring().await.json(), whole);
+    expected_health["health"] = json!({"status": "degraded", "reasons": reasons});
+    assert_eq!(ask_ring().await.json(), expected_health);
 
     fake.set_status(|s| s.partitions[3].under_replicated = true);
-    whole["under_replicated"] = json!(1);
-    assert_eq!(ask_ring().await.json(), whole);
+    expected_health["under_replicated"] = json!(1);
+    assert_eq!(ask_ring().await.json(), expected_health);
 
     fake.set_status(|s| s.partitions[1].state = PartitionState::Moving);
     assert_eq!(ask_ring().await.status, StatusCode::OK);

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use one_node::{Fake, Mood};
+use one_node::{Behaviour, Fake};
 
 /// Timeout for each wait in these tests.
 const LIMIT: Duration = Duration::from_secs(20);
@@ -100,7 +100,7 @@ async fn shutdown_closes_idle_connections_and_completes_in_flight_requests() {
     }
 
     let permits = Arc::new(Semaphore::new(0));
-    served.fake.becomes(Mood::Waits(permits.clone()));
+    served.fake.becomes(Behaviour::Waits(permits.clone()));
     send(&mut busy, "GET /v1/keys/k", b"").await;
 
     // Wait until the request has reached the cache.
@@ -170,7 +170,7 @@ async fn shutdown_completes_a_request_whose_body_is_still_arriving() {
 async fn shutdown_aborts_requests_after_the_drain_timeout_and_reports_it() {
     let served = start(1000, Duration::from_millis(200)).await;
     let mut stream = served.connect().await;
-    served.fake.becomes(Mood::Hangs);
+    served.fake.becomes(Behaviour::Hangs);
     send(&mut stream, "GET /v1/keys/k", b"").await;
     timeout(LIMIT, served.fake.wait_until_asked(1)).await.unwrap();
     served.stop.send(()).unwrap();

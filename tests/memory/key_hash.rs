@@ -23,10 +23,10 @@ fn from_hex(text: &str) -> Vec<u8> {
 
 #[test]
 fn keys_hash_as_in_the_reference_implementation() {
-    let (tagged, whole): (Vec<_>, Vec<_>) = lines("key").into_iter().partition(|fields| has_tag(fields[1]));
-    assert!(whole.len() >= 60 && tagged.len() >= 10, "{} and {} keys", whole.len(), tagged.len());
+    let (tagged, untagged): (Vec<_>, Vec<_>) = lines("key").into_iter().partition(|fields| has_tag(fields[1]));
+    assert!(untagged.len() >= 60 && tagged.len() >= 10, "{} and {} keys", untagged.len(), tagged.len());
 
-    for fields in whole {
+    for fields in untagged {
         let expected: u64 = fields[2].parse().unwrap();
         assert_eq!(xxh3_64(&from_hex(fields[1])), expected, "key {}", fields[1]);
     }
@@ -86,8 +86,8 @@ fn tagged_keys_map_to_the_partition_of_their_tag_in_both_hashes() {
         }
 
         let of = |key: &str| hash.partition(key.as_bytes(), PartitionCount::new(4096).unwrap());
-        for whole in ["{}user:1", "{}{user:1}", "{user:1", "user:1}"] {
-            assert_ne!(of(whole), of("user:1"), "{hash}: {whole} has no tag");
+        for untagged in ["{}user:1", "{}{user:1}", "{user:1", "user:1}"] {
+            assert_ne!(of(untagged), of("user:1"), "{hash}: {untagged} has no tag");
         }
     }
 }

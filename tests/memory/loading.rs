@@ -18,13 +18,13 @@ const NODES: [&str; 5] = ["node-1", "node-2", "node-3", "node-4", "node-5"];
 const LIMITS: Limits = Limits { max_value_bytes: 1 << 20 };
 const SOON: Duration = Duration::from_millis(50);
 
-struct Bed {
+struct Fixture {
     ring: TestRing,
     /// One client per node.
     caches: Vec<CacheClient>,
 }
 
-impl Bed {
+impl Fixture {
     async fn start() -> Self {
         let ring = TestRing::builder().partitions(8).build();
         for name in NODES {
@@ -61,7 +61,7 @@ async fn loads(cache: &CacheClient, key: &'static str, value: &'static str, take
 
 #[tokio::test(start_paused = true)]
 async fn thousand_callers_on_five_nodes_share_one_load() {
-    let bed = Bed::start().await;
+    let bed = Fixture::start().await;
     let loaded = Arc::new(AtomicUsize::new(0));
     let ask = |number: usize| {
         let cache = bed.caches[number % NODES.len()].clone();
@@ -85,7 +85,7 @@ async fn thousand_callers_on_five_nodes_share_one_load() {
 
 #[tokio::test(start_paused = true)]
 async fn next_loader_starts_at_once_after_failure_or_cancellation_and_ten_seconds_after_a_hang() {
-    let bed = Bed::start().await;
+    let bed = Fixture::start().await;
     let fails = bed.caches[0].get_or_load("k".into(), || async {
         tokio::time::sleep(SOON).await;
         Err::<NewEntry, _>("no database")
@@ -124,7 +124,7 @@ async fn next_loader_starts_at_once_after_failure_or_cancellation_and_ten_second
 
 #[tokio::test(start_paused = true)]
 async fn loaded_value_is_not_stored_after_a_concurrent_write_delete_or_invalidation() {
-    let bed = Bed::start().await;
+    let bed = Fixture::start().await;
     let change = async |what: &str, key: &'static str| {
         bed.ring.advance(SOON).await;
 
@@ -144,7 +144,7 @@ async fn loaded_value_is_not_stored_after_a_concurrent_write_delete_or_invalidat
 
 #[tokio::test(start_paused = true)]
 async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
-    let bed = Bed::start().await;
+    let bed = Fixture::start().await;
     let short = NewEntry { ttl: Some(Duration::from_secs(10)), ..new("1") };
     bed.caches[0].put("k".into(), short, nats_ring::cache::Condition::NONE).await.unwrap();
 
@@ -177,7 +177,7 @@ async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
 
 #[tokio::test(start_paused = true)]
 async fn not_found_result_is_cached_for_its_ttl() {
-    let bed = Bed::start().await;
+    let bed = Fixture::start().await;
     let load = async |node: usize, found: Option<&'static str>| {
         let load = || async move { Ok::<_, String>(found.map(new)) };
         let entry = bed.caches[node].get_or_load_optional("report".into(), Duration::from_secs(5), load).await;
@@ -196,7 +196,7 @@ async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
     const FRESH: Duration = Duration::from_secs(10);
     const READS: usize = 250_000;
 
-    let bed = Bed::start().await;
+    let bed = Fixture::start().await;
 
     // Load times per key. A key's value is the number of times it has been loaded.
     let loads: Arc<Vec<Mutex<Vec<Instant>>>> = Arc::new((0..1000).map(|_| Mutex::default()).collect());

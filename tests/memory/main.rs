@@ -52,6 +52,7 @@ mod locks;
 mod overload;
 mod oversized_response;
 mod planner;
+mod protocol;
 mod refused_snapshot;
 mod replica_reads;
 mod request_fields;

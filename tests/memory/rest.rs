@@ -20,7 +20,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use one_node::{Fake, Mood, VALUE_MAX_BYTES};
+use one_node::{Behaviour, Fake, VALUE_MAX_BYTES};
 use rest_model::{Model, Step, steps};
 
 pub(crate) struct Answer {
@@ -373,7 +373,7 @@ async fn ring_errors_map_to_the_usual_statuses() {
         (CallError::Overloaded { partition, reason: reason.clone() }, 429, "overloaded"),
         (CallError::Unknown { partition, reason }, 504, "unknown"),
     ] {
-        fake.becomes(Mood::Fails(error));
+        fake.becomes(Behaviour::Fails(error));
 
         for line in ["GET /v1/keys/k", "PUT /v1/keys/k", "DELETE /v1/keys/k", "POST /v1/keys/k/persist"] {
             ask(&fake, line, &[], "").await.refused(status, code, "");
@@ -403,11 +403,11 @@ async fn stalled_bodies_and_hung_calls_time_out() {
     let pieces = Body::from_stream(futures::stream::iter(pieces));
 
     Answer::of(app.clone().oneshot(put(pieces)).await.unwrap()).await.refused(413, "too_large", "in chunks");
-    fake.becomes(Mood::Hangs);
+    fake.becomes(Behaviour::Hangs);
 
     let hung = Answer::of(app.clone().oneshot(put("v".into())).await.unwrap()).await;
     hung.refused(504, "unknown", "may have been executed");
-    fake.becomes(Mood::Serves);
+    fake.becomes(Behaviour::Serves);
 
     // The budget fits one body, so this request would block if an earlier one had leaked its reservation.
     Answer::of(app.oneshot(put("v".into())).await.unwrap()).await.status_is(201);

@@ -30,7 +30,7 @@ enum Ending {
     Killed,
 }
 
-struct Site {
+struct Fixture {
     ring: TestRing,
     folder: tempfile::TempDir,
     ending: Ending,
@@ -40,7 +40,7 @@ struct Site {
     rounds: usize,
 }
 
-impl Site {
+impl Fixture {
     async fn new(seed: u64, ending: Ending, names: &[&str]) -> Self {
         // Prefer tmpfs, because files are synced every simulated second.
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
@@ -169,7 +169,7 @@ impl Site {
 async fn restart_as_drawn(seed: u64, age: Duration) {
     let ending = if seed.is_multiple_of(2) { Ending::Drained } else { Ending::Killed };
     let mut names = ["a", "b", "c", "d", "e"][..3 + seed as usize % 3].to_vec();
-    let mut site = Site::new(seed, ending, &names).await;
+    let mut site = Fixture::new(seed, ending, &names).await;
 
     site.ring.advance(age).await;
     let chance = site.ring.fork_rng();
@@ -230,7 +230,7 @@ fn a_restart_recovers_the_newest_files_if_the_store_predates_the_first_claims() 
 
 #[tokio::test(start_paused = true)]
 async fn four_of_five_directories_recover_every_entry_after_metadata_loss() {
-    let site = Site::new(1, Ending::Killed, &["a", "b", "c", "d", "e"]).await;
+    let site = Fixture::new(1, Ending::Killed, &["a", "b", "c", "d", "e"]).await;
     site.end(&["a", "b", "c", "d", "e"]).await;
     site.ring.recreate_store();
     site.start(&["a", "b", "c", "d"]).await;
@@ -238,7 +238,7 @@ async fn four_of_five_directories_recover_every_entry_after_metadata_loss() {
 }
 
 /// Stops all nodes, `a` first, so that `a` misses a round of changes.
-async fn with_one_ended_early(mut site: Site) -> Site {
+async fn with_one_ended_early(mut site: Fixture) -> Fixture {
     site.end(&["a"]).await;
     site.change().await;
     site.end(&["b", "c"]).await;
@@ -249,7 +249,7 @@ async fn with_one_ended_early(mut site: Site) -> Site {
 #[tokio::test(start_paused = true)]
 async fn stale_files_of_a_node_that_stopped_early_restore_nothing() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let site = with_one_ended_early(Site::new(1, ending, &THREE).await).await;
+        let site = with_one_ended_early(Fixture::new(1, ending, &THREE).await).await;
         site.start(&["a"]).await;
         site.assert_holds_nothing().await;
     }
@@ -266,7 +266,7 @@ async fn after_metadata_loss_a_node_that_stopped_early_moves_its_files_aside() {
 
     for (ending, before, after) in cases {
         println!("{ending:?}: {before:?}, then {after:?}");
-        let mut site = Site::new(1, ending, before).await;
+        let mut site = Fixture::new(1, ending, before).await;
         site.end(&["a"]).await;
         site.change().await;
         site.end(&before[1..]).await;
@@ -283,7 +283,7 @@ async fn after_metadata_loss_a_node_that_stopped_early_moves_its_files_aside() {
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_the_node_that_stopped_last_recovers_alone() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let mut site = Site::new(1, ending, &["a", "b"]).await;
+        let mut site = Fixture::new(1, ending, &["a", "b"]).await;
         site.end(&["a"]).await;
         site.change().await;
         site.end(&["b"]).await;
@@ -295,8 +295,8 @@ async fn after_metadata_loss_the_node_that_stopped_last_recovers_alone() {
 
 /// Drains `c`, `b` and `a`, with writes in between. The metadata is then lost, and the files of `a` are either lost too
 /// or replaced by an old copy.
-async fn without_the_last_files(on_loss: OnLoss, has_old_copy: bool) -> Site {
-    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+async fn without_the_last_files(on_loss: OnLoss, has_old_copy: bool) -> Fixture {
+    let mut site = Fixture::new(1, Ending::Drained, &THREE).await;
     site.configure(Revision::NONE, |config| config.on_loss = on_loss).await;
 
     let backup = if has_old_copy { site.restart_with_backup().await } else { Vec::new() };
@@ -346,7 +346,7 @@ async fn after_metadata_loss_the_nodes_that_drained_earlier_do_not_stand_in_for_
 async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members() {
     for order in ORDERS {
         println!("{order}");
-        let mut site = Site::new(1, Ending::Killed, &THREE).await;
+        let mut site = Fixture::new(1, Ending::Killed, &THREE).await;
         let backup = site.restart_with_backup().await;
 
         site.change().await;
@@ -361,7 +361,7 @@ async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_an_old_copy_from_the_last_node_to_stop_waits_for_those_that_stopped_before() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let mut site = Site::new(1, ending, &THREE).await;
+        let mut site = Fixture::new(1, ending, &THREE).await;
         for name in ["c", "b"] {
             site.end(&[name]).await;
             site.ring.settled().await;
@@ -385,7 +385,7 @@ async fn after_metadata_loss_an_old_copy_from_the_last_node_to_stop_waits_for_th
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
-    let site = Site::new(1, Ending::Killed, &THREE).await;
+    let site = Fixture::new(1, Ending::Killed, &THREE).await;
     site.end(&["a"]).await;
     site.ring.settled().await;
     site.ring.advance(SECOND * 5).await;
@@ -407,7 +407,7 @@ async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_an_old_copy_is_detected_although_its_node_restarts_during_the_recovery() {
-    let mut site = Site::new(1, Ending::Killed, &THREE).await;
+    let mut site = Fixture::new(1, Ending::Killed, &THREE).await;
     site.ending = Ending::Drained;
 
     let backup = site.restart_with_backup().await;
@@ -428,7 +428,7 @@ async fn after_metadata_loss_an_old_copy_is_detected_although_its_node_restarts_
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_a_node_without_files_does_not_vouch_for_those_of_another() {
-    let mut site = Site::new(1, Ending::Killed, &["a", "b"]).await;
+    let mut site = Fixture::new(1, Ending::Killed, &["a", "b"]).await;
     site.end(&["b"]).await;
     site.change().await;
     site.end(&["a"]).await;
@@ -452,7 +452,7 @@ async fn restored_claims_of_absent_nodes_do_not_count_as_served() {
 
 #[tokio::test(start_paused = true)]
 async fn on_loss_wait_survives_metadata_loss_and_makes_a_lone_node_wait() {
-    let site = Site::new(1, Ending::Killed, &THREE).await;
+    let site = Fixture::new(1, Ending::Killed, &THREE).await;
     site.configure(Revision::NONE, |config| config.on_loss = OnLoss::Wait).await;
 
     let site = with_one_ended_early(site).await;
@@ -466,7 +466,7 @@ async fn on_loss_wait_survives_metadata_loss_and_makes_a_lone_node_wait() {
 #[tokio::test(start_paused = true)]
 async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing_alone() {
     for (restored, is_alone) in [(".a.", false), (".a.", true), (".a.1.log", false), (".a.1.log", true)] {
-        let mut site = Site::new(1, Ending::Killed, &THREE).await;
+        let mut site = Fixture::new(1, Ending::Killed, &THREE).await;
         let backup: Vec<_> =
             site.files(restored).into_iter().map(|file| (std::fs::read(&file).unwrap(), file)).collect();
         site.change().await;
@@ -489,7 +489,7 @@ async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing
 
 #[tokio::test(start_paused = true)]
 async fn a_backup_is_not_taken_for_current_while_the_lease_is_unreadable() {
-    let mut site = Site::new(1, Ending::Killed, &["a"]).await;
+    let mut site = Fixture::new(1, Ending::Killed, &["a"]).await;
     let backup = site.read_files();
     site.change().await;
     site.ring.advance(SECOND * 30).await;
@@ -508,7 +508,7 @@ async fn a_backup_is_not_taken_for_current_while_the_lease_is_unreadable() {
 
 #[tokio::test(start_paused = true)]
 async fn complete_files_are_used_without_the_node_that_stopped_last_and_others_are_not() {
-    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+    let mut site = Fixture::new(1, Ending::Drained, &THREE).await;
     site.end(&["a"]).await;
     site.change().await;
     site.end(&["b"]).await;
@@ -529,7 +529,7 @@ async fn complete_files_are_used_without_the_node_that_stopped_last_and_others_a
 #[tokio::test(start_paused = true)]
 async fn the_node_that_stopped_last_waits_for_the_others_if_it_has_lost_files() {
     for lost in [".c.", ".c.3."] {
-        let site = Site::new(1, Ending::Drained, &THREE).await;
+        let site = Fixture::new(1, Ending::Drained, &THREE).await;
         for name in THREE {
             site.end(&[name]).await;
         }
@@ -546,7 +546,7 @@ async fn the_node_that_stopped_last_waits_for_the_others_if_it_has_lost_files() 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_snapshot_on_every_node_costs_neither_entries_nor_a_wait() {
     for (damaged, head_start) in (0..8).zip([0, 20].into_iter().cycle()) {
-        let site = Site::new(1, Ending::Killed, &THREE).await;
+        let site = Fixture::new(1, Ending::Killed, &THREE).await;
         site.ring.advance(SECOND * 45).await;
         site.end(&THREE).await;
 
@@ -565,7 +565,7 @@ async fn a_damaged_snapshot_on_every_node_costs_neither_entries_nor_a_wait() {
 #[tokio::test(start_paused = true)]
 async fn two_nodes_with_damaged_snapshots_wait_for_the_third() {
     for (ending, extension) in [(Ending::Killed, ".base"), (Ending::Drained, ".copy")] {
-        let site = Site::new(1, ending, &THREE).await;
+        let site = Fixture::new(1, ending, &THREE).await;
         site.ring.advance(SECOND * 45).await;
         site.end(&THREE).await;
 
@@ -583,7 +583,7 @@ async fn two_nodes_with_damaged_snapshots_wait_for_the_third() {
 
 #[tokio::test(start_paused = true)]
 async fn partitions_whose_only_files_are_damaged_get_owners_in_a_larger_ring() {
-    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
     site.end(&["a"]).await;
     site.files(".copy").into_iter().skip(1).for_each(|file| std::fs::write(file, "").unwrap());
     site.start(&THREE).await;
@@ -594,7 +594,7 @@ async fn partitions_whose_only_files_are_damaged_get_owners_in_a_larger_ring() {
 #[tokio::test(start_paused = true)]
 async fn files_that_a_running_ring_has_superseded_are_removed() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let mut site = Site::new(1, ending, &THREE).await;
+        let mut site = Fixture::new(1, ending, &THREE).await;
         site.end(&["a"]).await;
         site.ring.advance(SECOND * 60).await;
         site.change().await;
@@ -607,7 +607,7 @@ async fn files_that_a_running_ring_has_superseded_are_removed() {
 
 #[tokio::test(start_paused = true)]
 async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves() {
-    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
     site.end(&["a"]).await;
     site.start(&["a"]).await;
     site.assert_holds_all().await;
@@ -630,8 +630,8 @@ async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves()
 }
 
 /// Drains the nodes one by one. Each has writes that the one before lacks.
-async fn drained_under_writes() -> Site {
-    let mut site = Site::new(1, Ending::Drained, &THREE).await;
+async fn drained_under_writes() -> Fixture {
+    let mut site = Fixture::new(1, Ending::Drained, &THREE).await;
     for name in ["a", "b"] {
         site.end(&[name]).await;
         site.change().await;
@@ -675,7 +675,7 @@ async fn a_restart_in_time_moves_no_files_aside_in_any_order() {
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
 async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_its_end() {
-    let mut site = Site::new(1, Ending::Killed, &["a"]).await;
+    let mut site = Fixture::new(1, Ending::Killed, &["a"]).await;
     let mut files = site.read_files();
     let values = site.values.clone();
 
@@ -732,7 +732,7 @@ fn from_another_boot(log: &[u8], count: usize) -> Vec<u8> {
 
 #[tokio::test(start_paused = true)]
 async fn a_failing_checkpoint_raises_an_alert_and_retains_its_logs() {
-    let mut site = Site::new(1, Ending::Killed, &["a"]).await;
+    let mut site = Fixture::new(1, Ending::Killed, &["a"]).await;
     site.ring.node("a").monitor_by(|_| Default::default());
     site.ring.advance(SECOND * 25).await;
     site.change().await;
@@ -754,7 +754,7 @@ async fn a_failing_checkpoint_raises_an_alert_and_retains_its_logs() {
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_data_directory_is_rewritten() {
-    let site = Site::new(1, Ending::Killed, &["a"]).await;
+    let site = Fixture::new(1, Ending::Killed, &["a"]).await;
     std::fs::remove_dir_all(site.folder.path()).unwrap();
     site.ring.advance(SECOND * 25).await;
     site.end(&["a"]).await;
@@ -764,7 +764,7 @@ async fn a_removed_data_directory_is_rewritten() {
 
 #[tokio::test(start_paused = true)]
 async fn the_latest_config_survives_a_store_rollback() {
-    let site = Site::new(1, Ending::Drained, &THREE).await;
+    let site = Fixture::new(1, Ending::Drained, &THREE).await;
     let first = site.configure(Revision::NONE, |config| config.paused = true).await;
     site.ring.advance(SECOND * 20).await;
     site.configure(first, |config| config.consistency = Consistency::Quorum).await;
@@ -779,7 +779,7 @@ async fn the_latest_config_survives_a_store_rollback() {
 
 #[tokio::test(start_paused = true)]
 async fn the_ring_does_not_wait_for_a_node_that_drains_during_metadata_loss() {
-    let site = Site::new(1, Ending::Drained, &THREE).await;
+    let site = Fixture::new(1, Ending::Drained, &THREE).await;
     site.ring.recreate_store();
     site.end(&["c"]).await;
     site.ring.settles_within(SECOND * 5).await.unwrap();
@@ -788,7 +788,7 @@ async fn the_ring_does_not_wait_for_a_node_that_drains_during_metadata_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn a_joining_node_creates_no_ring_while_existing_nodes_are_frozen() {
-    let site = Site::new(1, Ending::Drained, &THREE).await;
+    let site = Fixture::new(1, Ending::Drained, &THREE).await;
     THREE.iter().for_each(|name| site.ring.pause(name));
     site.ring.recreate_store();
 
@@ -804,7 +804,7 @@ async fn a_joining_node_creates_no_ring_while_existing_nodes_are_frozen() {
 
 #[tokio::test(start_paused = true)]
 async fn a_wildcard_subscriber_is_not_mistaken_for_a_frozen_node() {
-    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
     site.end(&["a"]).await;
     site.ring.recreate_store();
 
@@ -818,7 +818,7 @@ async fn a_wildcard_subscriber_is_not_mistaken_for_a_frozen_node() {
 
 #[tokio::test(start_paused = true)]
 async fn an_aborted_start_after_metadata_loss_loses_no_entries() {
-    let site = Site::new(1, Ending::Drained, &THREE).await;
+    let site = Fixture::new(1, Ending::Drained, &THREE).await;
     for name in THREE {
         site.end(&[name]).await;
     }
@@ -835,7 +835,7 @@ async fn an_aborted_start_after_metadata_loss_loses_no_entries() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_stopped_during_a_nats_outage_persists_its_replicas() {
-    let site = Site::new(1, Ending::Drained, &["a"]).await;
+    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
     site.ring.cut("a");
     site.ring.leave("a").await.unwrap_err();
     site.start(&["a"]).await;

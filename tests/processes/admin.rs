@@ -34,14 +34,14 @@ fn ring_name(text: &str) -> RingName {
 }
 
 /// A ring of in-process nodes, with an `Admin` handle.
-struct World {
+struct EmbeddedRing {
     server: NatsServer,
     embedded: Embedded,
     nodes: BTreeMap<String, Ring>,
     admin: Admin,
 }
 
-impl World {
+impl EmbeddedRing {
     async fn of(names: &[&str]) -> Self {
         let server = NatsServer::start();
         let mut embedded = Embedded::fast(server.connect_options());
@@ -52,16 +52,16 @@ impl World {
         let first = embedded.start(names[0], Recorder::new(names[0])).await;
         let admin = Admin::open(&server.connect().await, &ring_name("embedded")).await.unwrap();
         let nodes = BTreeMap::from([(names[0].to_owned(), first)]);
-        let mut world = Self { server, embedded, nodes, admin };
+        let mut fixture = Self { server, embedded, nodes, admin };
 
-        world.active(names[0]).await;
+        fixture.active(names[0]).await;
 
         for node in &names[1..] {
-            world.join(node).await;
+            fixture.join(node).await;
         }
 
-        world.at_rest().await;
-        world
+        fixture.at_rest().await;
+        fixture
     }
 
     /// Starts a node and waits until it is a member.
@@ -144,101 +144,101 @@ async fn opening_a_missing_ring_fails_and_creates_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_a_paused_ring_gets_nothing_until_it_is_resumed() {
-    let mut world = World::of(&["one", "two"]).await;
-    let before = world.overview().await;
-    let paused = world.admin.pause().await.unwrap();
+    let mut fixture = EmbeddedRing::of(&["one", "two"]).await;
+    let before = fixture.overview().await;
+    let paused = fixture.admin.pause().await.unwrap();
     assert!(paused.changed && paused.config.paused);
-    assert!(!world.admin.pause().await.unwrap().changed, "asked twice");
+    assert!(!fixture.admin.pause().await.unwrap().changed, "asked twice");
 
-    world.join("three").await;
-    let joined = world.at_rest().await;
+    fixture.join("three").await;
+    let joined = fixture.at_rest().await;
     assert_eq!(owners(&joined), owners(&before));
     assert!(joined.plan_current && joined.config.paused && joined.moves.is_empty());
 
     // A paused ring still reassigns the partitions of a node that leaves.
-    world.nodes.remove("two").unwrap().shutdown().await.unwrap();
-    let left = world.at_rest().await;
+    fixture.nodes.remove("two").unwrap().shutdown().await.unwrap();
+    let left = fixture.at_rest().await;
     assert_eq!(changed(&before, &left), owned_by(&before, "two"));
-    assert!(world.admin.resume().await.unwrap().changed);
+    assert!(fixture.admin.resume().await.unwrap().changed);
 
-    let resumed = world.at_rest().await;
-    assert_eq!((owned_by(&resumed, "one").len(), world.owned("three").await.len()), (8, 8));
+    let resumed = fixture.at_rest().await;
+    assert_eq!((owned_by(&resumed, "one").len(), fixture.owned("three").await.len()), (8, 8));
 
-    world.close().await;
+    fixture.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cordoned_node_keeps_its_partitions_and_gets_no_more_until_uncordoned() {
-    let mut world = World::of(&["one", "two"]).await;
-    let before = world.overview().await;
-    let unknown = world.admin.cordon(&name("seven")).await.unwrap_err();
+    let mut fixture = EmbeddedRing::of(&["one", "two"]).await;
+    let before = fixture.overview().await;
+    let unknown = fixture.admin.cordon(&name("seven")).await.unwrap_err();
     let known = vec![name("one"), name("two")];
     assert_eq!(unknown, AdminError::UnknownNode { node: name("seven"), known });
-    assert!(world.admin.cordon(&name("two")).await.unwrap().changed);
-    assert!(!world.admin.cordon(&name("two")).await.unwrap().changed);
+    assert!(fixture.admin.cordon(&name("two")).await.unwrap().changed);
+    assert!(!fixture.admin.cordon(&name("two")).await.unwrap().changed);
 
-    world.join("three").await;
-    let joined = world.at_rest().await;
+    fixture.join("three").await;
+    let joined = fixture.at_rest().await;
     assert_eq!(owned_by(&joined, "two"), owned_by(&before, "two"));
-    assert_eq!(world.owned("three").await.len(), 4, "half of what the other one had");
+    assert_eq!(fixture.owned("three").await.len(), 4, "half of what the other one had");
     assert!(joined.nodes.iter().any(|node| node.node == name("two") && node.cordoned && node.owned == 8));
 
-    world.admin.uncordon(&name("two")).await.unwrap();
-    let after = world.at_rest().await;
+    fixture.admin.uncordon(&name("two")).await.unwrap();
+    let after = fixture.at_rest().await;
     let shares: Vec<usize> = ["one", "two", "three"].map(|node| owned_by(&after, node).len()).to_vec();
     assert!(shares.iter().all(|share| (5..=6).contains(share)), "{shares:?}");
 
-    world.close().await;
+    fixture.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pinned_partition_moves_and_stays_through_pause_resume_and_a_join() {
-    let mut world = World::of(&["one", "two"]).await;
-    let before = world.overview().await;
+    let mut fixture = EmbeddedRing::of(&["one", "two"]).await;
+    let before = fixture.overview().await;
     let pinned = owned_by(&before, "one")[3];
-    let nowhere = world.admin.pin(PartitionId::new(PARTITIONS), &name("two")).await.unwrap_err();
+    let nowhere = fixture.admin.pin(PartitionId::new(PARTITIONS), &name("two")).await.unwrap_err();
     assert_eq!(nowhere.code(), "unknown_partition", "{nowhere}");
 
-    world.admin.pause().await.unwrap();
-    let change = world.admin.pin(pinned, &name("two")).await.unwrap();
+    fixture.admin.pause().await.unwrap();
+    let change = fixture.admin.pin(pinned, &name("two")).await.unwrap();
     assert!(change.changed && change.notes.is_empty(), "{change:?}");
 
-    let moved = world.at_rest().await;
+    let moved = fixture.at_rest().await;
     assert_eq!(changed(&before, &moved), [pinned], "exactly that one, although the ring is paused");
-    assert!(world.owned("two").await.contains(&pinned));
+    assert!(fixture.owned("two").await.contains(&pinned));
 
-    world.admin.resume().await.unwrap();
-    let balanced = world.at_rest().await;
+    fixture.admin.resume().await.unwrap();
+    let balanced = fixture.at_rest().await;
     assert_eq!(changed(&moved, &balanced).len(), 1, "another one goes back for it");
 
-    world.join("three").await;
-    let joined = world.at_rest().await;
+    fixture.join("three").await;
+    let joined = fixture.at_rest().await;
     assert_eq!(joined.partitions[pinned.index()].owner, Some(name("two")));
     assert_eq!(joined.partitions[pinned.index()].pinned, Some(name("two")));
 
     // The pin has no effect while its node is offline.
-    world.nodes.remove("two").unwrap().shutdown().await.unwrap();
-    let away = world.at_rest().await;
+    fixture.nodes.remove("two").unwrap().shutdown().await.unwrap();
+    let away = fixture.at_rest().await;
     assert_ne!(away.partitions[pinned.index()].owner, Some(name("two")));
     assert!(away.warnings.iter().any(|warning| warning.contains("has no effect")), "{:?}", away.warnings);
-    assert!(world.admin.unpin(pinned).await.unwrap().changed);
-    assert!(world.overview().await.warnings.is_empty());
+    assert!(fixture.admin.unpin(pinned).await.unwrap().changed);
+    assert!(fixture.overview().await.warnings.is_empty());
 
-    world.close().await;
+    fixture.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plan_previews_match_the_actual_moves() {
-    let mut world = World::of(&["one", "two"]).await;
-    let before = world.overview().await;
-    let preview = world.admin.plan_with(&name("three"), Some("z"), 1).await.unwrap();
-    assert_eq!(world.admin.plan_with(&name("two"), None, 1).await.unwrap_err().code(), "already_member");
+    let mut fixture = EmbeddedRing::of(&["one", "two"]).await;
+    let before = fixture.overview().await;
+    let preview = fixture.admin.plan_with(&name("three"), Some("z"), 1).await.unwrap();
+    assert_eq!(fixture.admin.plan_with(&name("two"), None, 1).await.unwrap_err().code(), "already_member");
 
     let share = |node: &str| preview.nodes.iter().find(|n| n.node == name(node)).map(|n| (n.before, n.after)).unwrap();
     assert_eq!((share("three"), preview.moves.len()), ((0, 5), 5));
 
-    world.join("three").await;
-    let joined = world.at_rest().await;
+    fixture.join("three").await;
+    let joined = fixture.at_rest().await;
     let happened = |before: &Overview, after: &Overview| -> Vec<PartitionMove> {
         let both = before.partitions.iter().zip(&after.partitions).filter(|(b, a)| b.owner != a.owner);
         let moved = |(b, a): (&nats_ring::admin::PartitionOverview, &nats_ring::admin::PartitionOverview)| {
@@ -249,54 +249,54 @@ async fn plan_previews_match_the_actual_moves() {
     };
 
     assert_eq!(happened(&before, &joined), preview.moves);
-    let without = world.admin.plan_without(&name("one")).await.unwrap();
+    let without = fixture.admin.plan_without(&name("one")).await.unwrap();
     assert_eq!(without.moves.len(), owned_by(&joined, "one").len());
 
-    world.nodes.remove("one").unwrap().shutdown().await.unwrap();
-    assert_eq!(happened(&joined, &world.at_rest().await), without.moves);
+    fixture.nodes.remove("one").unwrap().shutdown().await.unwrap();
+    assert_eq!(happened(&joined, &fixture.at_rest().await), without.moves);
 
-    let gone = world.admin.plan_without(&name("one")).await.unwrap_err();
+    let gone = fixture.admin.plan_without(&name("one")).await.unwrap_err();
     assert_eq!(gone, AdminError::NotLive { node: name("one"), state: "left" });
 
-    world.close().await;
+    fixture.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreadable_config_is_ignored_and_not_overwritten() {
-    let mut world = World::of(&["one", "two"]).await;
-    world.admin.pause().await.unwrap();
+    let mut fixture = EmbeddedRing::of(&["one", "two"]).await;
+    fixture.admin.pause().await.unwrap();
 
-    let store = NatsStore::find(&world.server.connect().await, world.admin.ring()).await.unwrap().unwrap();
+    let store = NatsStore::find(&fixture.server.connect().await, fixture.admin.ring()).await.unwrap().unwrap();
     let now = store.get("config").await.unwrap().unwrap().revision;
     let bad = store.cas("config", now, "{\"format\":1,\"paused\":".into(), LIMIT).await.unwrap();
 
-    world.join("three").await;
-    let seen = world.overview().await;
+    fixture.join("three").await;
+    let seen = fixture.overview().await;
     assert!(seen.config.paused && owned_by(&seen, "three").is_empty(), "the last good one holds");
     assert!(seen.warnings.iter().any(|warning| warning.contains("'config'")), "{:?}", seen.warnings);
 
-    let refused = world.admin.resume().await.unwrap_err();
+    let refused = fixture.admin.resume().await.unwrap_err();
     assert!(matches!(&refused, AdminError::Unreadable { key, .. } if key == "config"), "{refused}");
 
     let mended = r#"{"format":1,"paused":false,"of_another_release":{"x":1}}"#;
     store.cas("config", bad, mended.into(), LIMIT).await.unwrap();
-    assert_eq!(owned_by(&world.at_rest().await, "three").len(), 5);
+    assert_eq!(owned_by(&fixture.at_rest().await, "three").len(), 5);
 
-    world.admin.cordon(&name("one")).await.unwrap();
+    fixture.admin.cordon(&name("one")).await.unwrap();
     let kept: Value = serde_json::from_slice(&store.get("config").await.unwrap().unwrap().value.unwrap()).unwrap();
     assert_eq!((&kept["of_another_release"], &kept["cordoned"]), (&json!({"x": 1}), &json!(["one"])));
 
-    world.close().await;
+    fixture.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_streams_ring_changes_as_typed_events() {
-    let mut world = World::of(&["one"]).await;
-    let mut events = world.admin.watch().await.unwrap();
-    world.join("two").await;
-    world.at_rest().await;
-    world.admin.cordon(&name("two")).await.unwrap();
-    world.nodes.remove("two").unwrap().shutdown().await.unwrap();
+    let mut fixture = EmbeddedRing::of(&["one"]).await;
+    let mut events = fixture.admin.watch().await.unwrap();
+    fixture.join("two").await;
+    fixture.at_rest().await;
+    fixture.admin.cordon(&name("two")).await.unwrap();
+    fixture.nodes.remove("two").unwrap().shutdown().await.unwrap();
 
     let two = name("two");
     let to = |told: &[RingEvent], node: &str| {
@@ -323,7 +323,7 @@ async fn watch_streams_ring_changes_as_typed_events() {
         assert!(types.contains(&json!(wanted)), "{wanted}: {types:?}");
     }
 
-    world.close().await;
+    fixture.close().await;
 }
 
 /// Starts a ring of node processes and returns them with an `Admin` handle.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use common::cli::PROGRAM;
 use common::identity::{Authority, Identity, Operator};
 use common::nats_server::{NatsServer, ServerOptions};
 use common::node::NodeProcess;
@@ -30,7 +31,7 @@ fn host(server: &NatsServer) -> String {
 
 /// Spawns the binary with these arguments. It reads `nats` contexts from `home`.
 fn program(home: &Path, arguments: &[&str]) -> NodeProcess {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--http", ":0"]).args(arguments);
 
     // Log verbosely, to expose any secret that could leak.

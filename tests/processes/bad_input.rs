@@ -5,9 +5,10 @@ use crate::common;
 
 use std::time::Duration;
 
-use async_nats::{Client, Message};
+use async_nats::Message;
 use bytes::Bytes;
-use common::http::{Answer, Http};
+use common::cluster::Cluster;
+use common::http::Answer;
 use common::nats_server::{NatsServer, ServerOptions};
 use common::node::NodeProcess;
 use futures::{StreamExt, stream};
@@ -25,68 +26,59 @@ const VALUE_MAX_BYTES: usize = 768 * 1024;
 const HTTP_BODY_MAX_BYTES: usize = VALUE_MAX_BYTES + 6 * 1024 + 4096;
 
 /// A single node with an HTTP client and a NATS client.
-struct Node {
-    process: NodeProcess,
-    client: Client,
-    http: Http,
-    _server: NatsServer,
+async fn start_cluster(extra: &str) -> Cluster {
+    let server = NatsServer::start_with(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() });
+    let process = NodeProcess::spawn("node-1", &server.url(), &[]);
+    process.wait_ready(READY).await;
+
+    let options = async_nats::ConnectOptions::new().request_timeout(Some(Duration::from_secs(10)));
+    let client = options.connect(server.url()).await.unwrap();
+    let cluster = Cluster::new(server, [process]).with_nats(client);
+
+    common::eventually::eventually(READY, "all partitions are served", || async {
+        let answer = cluster.http.get(&cluster.nodes[0].url("/health?scope=ring").await).await?;
+        if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
+    })
+    .await;
+
+    cluster
 }
 
-impl Node {
-    async fn start(extra: &str) -> Self {
-        let server = NatsServer::start_with(ServerOptions { extra: extra.to_owned(), ..ServerOptions::default() });
-        let process = NodeProcess::spawn("node-1", &server.url(), &[]);
-        process.wait_ready(READY).await;
+async fn ask_http(cluster: &Cluster, method: Method, path: &str, body: Option<Bytes>) -> Answer {
+    cluster.http.request(method, &cluster.nodes[0].url(path).await, body).await.unwrap()
+}
 
-        let options = async_nats::ConnectOptions::new().request_timeout(Some(Duration::from_secs(10)));
-        let client = options.connect(server.url()).await.unwrap();
-        let node = Self { process, client, http: Http::new(), _server: server };
+async fn ask_nats(cluster: &Cluster, subject: &str, body: impl Into<Bytes>) -> Message {
+    cluster.nats().request(subject.to_owned(), body.into()).await.unwrap_or_else(|e| panic!("{subject}: {e}"))
+}
 
-        common::eventually::eventually(READY, "all partitions are served", || async {
-            let answer = node.http.get(&node.process.url("/health?scope=ring").await).await?;
-            if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
-        })
-        .await;
+async fn stats(cluster: &Cluster) -> Value {
+    ask_http(cluster, Method::GET, "/stats", None).await.json()
+}
 
-        node
-    }
+/// The owner and epoch of each partition.
+async fn ring(cluster: &Cluster) -> Value {
+    ask_http(cluster, Method::GET, "/ring", None).await.json()["partitions"].clone()
+}
 
-    async fn over_http(&self, method: Method, path: &str, body: Option<Bytes>) -> Answer {
-        self.http.request(method, &self.process.url(path).await, body).await.unwrap()
-    }
+/// Asserts that valid HTTP and NATS requests succeed, no stray entry exists, and no panic was logged.
+async fn is_well(cluster: &Cluster) {
+    let set = ask_http(cluster, Method::POST, "/set", Some(r#"{"key":"good","value":1}"#.into())).await;
+    assert_eq!(set.status, 200, "{}", set.text());
 
-    async fn over_nats(&self, subject: &str, body: impl Into<Bytes>) -> Message {
-        self.client.request(subject.to_owned(), body.into()).await.unwrap_or_else(|e| panic!("{subject}: {e}"))
-    }
+    let got = ask_nats(cluster, "cache-platform.get", r#"{"key":"good"}"#).await;
+    let got: Value = serde_json::from_slice(&got.payload).unwrap();
+    assert_eq!((&got["found"], &got["value"]), (&json!(true), &json!(1)));
+    assert_eq!(stats(cluster).await["cache"]["entries"], 1);
 
-    async fn stats(&self) -> Value {
-        self.over_http(Method::GET, "/stats", None).await.json()
-    }
+    let log = cluster.nodes[0].log();
+    assert!(cluster.nodes[0].is_running() && !log.contains("panicked"), "{log}");
+}
 
-    /// The owner and epoch of each partition.
-    async fn ring(&self) -> Value {
-        self.over_http(Method::GET, "/ring", None).await.json()["partitions"].clone()
-    }
-
-    /// Asserts that valid HTTP and NATS requests succeed, no stray entry exists, and no panic was logged.
-    async fn is_well(&self) {
-        let set = self.over_http(Method::POST, "/set", Some(r#"{"key":"good","value":1}"#.into())).await;
-        assert_eq!(set.status, 200, "{}", set.text());
-
-        let got = self.over_nats("cache-platform.get", r#"{"key":"good"}"#).await;
-        let got: Value = serde_json::from_slice(&got.payload).unwrap();
-        assert_eq!((&got["found"], &got["value"]), (&json!(true), &json!(1)));
-        assert_eq!(self.stats().await["cache"]["entries"], 1);
-
-        let log = self.process.log();
-        assert!(self.process.is_running() && !log.contains("panicked"), "{log}");
-    }
-
-    fn resident_kib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.pid())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        line.split_whitespace().next().unwrap().parse().unwrap()
-    }
+fn resident_kib(cluster: &Cluster) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
 /// Checks the status and error body of an HTTP response.
@@ -143,23 +135,23 @@ fn bad_sets() -> Vec<(String, u16, &'static str, Vec<&'static str>)> {
 
 #[tokio::test]
 async fn invalid_set_errors_name_field_value_and_limit_over_http_and_nats() {
-    let node = Node::start("").await;
+    let cluster = start_cluster("").await;
     for (body, status, code, says) in bad_sets() {
-        let over_http = node.over_http(Method::POST, "/set", Some(body.clone().into())).await;
+        let over_http = ask_http(&cluster, Method::POST, "/set", Some(body.clone().into())).await;
         refused_over_http(&over_http, status, code, &says);
 
         for subject in ["cache-platform.set", "cache-platform.p.7.set"] {
-            let over_nats = node.over_nats(subject, body.clone()).await;
+            let over_nats = ask_nats(&cluster, subject, body.clone()).await;
             refused_over_nats(&over_nats, status, code, &says);
         }
     }
 
-    node.is_well().await;
+    is_well(&cluster).await;
 }
 
 #[tokio::test]
 async fn every_operation_rejects_an_invalid_key_over_http_and_nats() {
-    let node = Node::start("").await;
+    let cluster = start_cluster("").await;
     let long = "k".repeat(1025);
     let keys = [
         ("?key=".to_owned(), json!({"key": ""}), 400, "bad_request", vec!["\"key\"", "empty", "1024"]),
@@ -169,32 +161,32 @@ async fn every_operation_rejects_an_invalid_key_over_http_and_nats() {
 
     for (method, operation) in [(Method::GET, "get"), (Method::DELETE, "delete"), (Method::GET, "owner")] {
         for (query, body, status, code, says) in &keys {
-            let over_http = node.over_http(method.clone(), &format!("/{operation}{query}"), None).await;
+            let over_http = ask_http(&cluster, method.clone(), &format!("/{operation}{query}"), None).await;
             refused_over_http(&over_http, *status, code, says);
 
-            let over_nats = node.over_nats(&format!("cache-platform.{operation}"), body.to_string()).await;
+            let over_nats = ask_nats(&cluster, &format!("cache-platform.{operation}"), body.to_string()).await;
             refused_over_nats(&over_nats, *status, code, says);
         }
     }
 
-    node.is_well().await;
+    is_well(&cluster).await;
 }
 
 #[tokio::test]
 async fn bodies_over_the_limit_wrong_methods_and_unknown_paths_are_refused_over_http() {
-    let node = Node::start("").await;
+    let cluster = start_cluster("").await;
     let body = Bytes::from(vec![b' '; 8 * 1024 * 1024]);
 
     // The response must reach a client that is still uploading.
     for _ in 0..8 {
-        let refused = node.over_http(Method::POST, "/set", Some(body.clone())).await;
+        let refused = ask_http(&cluster, Method::POST, "/set", Some(body.clone())).await;
         refused_over_http(&refused, 413, "too_large", &["8388608 bytes", &HTTP_BODY_MAX_BYTES.to_string()]);
     }
 
     for (method, path, allow) in
         [(Method::GET, "/set", "POST"), (Method::POST, "/get?key=k", "GET,HEAD"), (Method::PUT, "/stats", "GET,HEAD")]
     {
-        let url = node.process.url(path).await;
+        let url = cluster.nodes[0].url(path).await;
         let output = std::process::Command::new("curl")
             .args(["-s", "-i", "--noproxy", "*", "-X", method.as_str(), &url])
             .output()
@@ -208,32 +200,32 @@ async fn bodies_over_the_limit_wrong_methods_and_unknown_paths_are_refused_over_
         assert!(text.contains("\"code\":\"method_not_allowed\""), "{text}");
     }
 
-    let unknown = node.over_http(Method::GET, "/sett", None).await;
+    let unknown = ask_http(&cluster, Method::GET, "/sett", None).await;
     refused_over_http(&unknown, 404, "not_found", &["/sett", "POST /set"]);
-    node.is_well().await;
+    is_well(&cluster).await;
 }
 
 #[tokio::test]
 async fn the_limit_of_values_follows_a_small_max_payload_of_the_server() {
-    let node = Node::start("max_payload: 65536").await;
+    let cluster = start_cluster("max_payload: 65536").await;
     let limit = 65_536 - 5 * 1024;
     let body = |size: usize| format!(r#"{{"key":"k","value":"{}"}}"#, "v".repeat(size - 2));
     let says = ["\"value\"".to_owned(), format!("{} bytes", limit + 1), format!("{limit} bytes")];
     let says: Vec<&str> = says.iter().map(String::as_str).collect();
-    let over_http = node.over_http(Method::POST, "/set", Some(body(limit + 1).into())).await;
+    let over_http = ask_http(&cluster, Method::POST, "/set", Some(body(limit + 1).into())).await;
 
     refused_over_http(&over_http, 413, "too_large", &says);
-    refused_over_nats(&node.over_nats("cache-platform.set", body(limit + 1)).await, 413, "too_large", &says);
+    refused_over_nats(&ask_nats(&cluster, "cache-platform.set", body(limit + 1)).await, 413, "too_large", &says);
 
     // A value exactly at the limit is accepted over HTTP and can be read over NATS.
-    assert_eq!(node.over_http(Method::POST, "/set", Some(body(limit).into())).await.status, 200);
-    let got = node.over_nats("cache-platform.get", r#"{"key":"k"}"#).await;
+    assert_eq!(ask_http(&cluster, Method::POST, "/set", Some(body(limit).into())).await.status, 200);
+    let got = ask_nats(&cluster, "cache-platform.get", r#"{"key":"k"}"#).await;
     assert!(got.payload.len() > limit && got.headers.is_none());
 
-    let deleted = node.over_http(Method::DELETE, "/delete?key=k", None).await;
+    let deleted = ask_http(&cluster, Method::DELETE, "/delete?key=k", None).await;
     assert_eq!(deleted.json()["deleted"], true);
 
-    node.is_well().await;
+    is_well(&cluster).await;
 }
 
 /// Invalid messages: truncated, in another format, random, or well-formed with absurd field values.
@@ -313,8 +305,8 @@ fn absurd() -> Vec<Bytes> {
 }
 
 /// The prefix of the node's own subjects.
-async fn own_subject(node: &Node) -> String {
-    let store = async_nats::jetstream::new(node.client.clone()).get_key_value("ring-cache-platform").await.unwrap();
+async fn own_subject(cluster: &Cluster) -> String {
+    let store = async_nats::jetstream::new(cluster.nats().clone()).get_key_value("ring-cache-platform").await.unwrap();
     let lease = store.get("lease.node-1").await.unwrap().unwrap();
     let lease: Value = serde_json::from_slice(&lease).unwrap();
     let incarnation: Incarnation = serde_json::from_value(lease["incarnation"].clone()).unwrap();
@@ -324,72 +316,72 @@ async fn own_subject(node: &Node) -> String {
 
 #[tokio::test]
 async fn garbage_on_every_subject_of_the_node_is_survived_and_stores_nothing() {
-    let node = Node::start("").await;
-    let own = own_subject(&node).await;
+    let cluster = start_cluster("").await;
+    let own = own_subject(&cluster).await;
     let mut subjects: Vec<String> = ["call", "chunk", "offer", "nothing"].map(|token| format!("{own}.{token}")).into();
     let plain = ["get", "set", "delete", "owner", "stats", "ring", "p.0.get", "p.63.set", "p.5.nothing", "p.5.get"];
 
     subjects.extend(plain.map(|operation| format!("cache-platform.{operation}")));
-    let before = node.ring().await;
-    let replies = node.client.new_inbox();
+    let before = ring(&cluster).await;
+    let replies = cluster.nats().new_inbox();
 
     for subject in subjects {
         for message in garbage() {
             // With and without a reply subject.
-            node.client.publish(subject.clone(), message.clone()).await.unwrap();
-            node.client.publish_with_reply(subject.clone(), replies.clone(), message).await.unwrap();
+            cluster.nats().publish(subject.clone(), message.clone()).await.unwrap();
+            cluster.nats().publish_with_reply(subject.clone(), replies.clone(), message).await.unwrap();
         }
     }
 
     // Each subject is processed in order, so a response to a later request proves that the garbage was read.
-    node.over_nats(&format!("{own}.chunk"), "last").await;
+    ask_nats(&cluster, &format!("{own}.chunk"), "last").await;
 
     for operation in plain {
-        node.over_nats(&format!("cache-platform.{operation}"), "last").await;
+        ask_nats(&cluster, &format!("cache-platform.{operation}"), "last").await;
     }
 
-    node.is_well().await;
-    assert_eq!(node.over_http(Method::GET, "/ready", None).await.status, 200);
-    assert_eq!(node.ring().await, before, "forged offers changed who owns what");
-    assert!(!node.process.log().contains("restarted"), "{}", node.process.log());
+    is_well(&cluster).await;
+    assert_eq!(ask_http(&cluster, Method::GET, "/ready", None).await.status, 200);
+    assert_eq!(ring(&cluster).await, before, "forged offers changed who owns what");
+    assert!(!cluster.nodes[0].log().contains("restarted"), "{}", cluster.nodes[0].log());
 }
 
 #[tokio::test]
 async fn requests_without_a_reply_subject_are_executed_or_silently_dropped() {
-    let node = Node::start("").await;
+    let cluster = start_cluster("").await;
     for (operation, body) in
         [("set", "{}"), ("get", ""), ("delete", "[]"), ("owner", "{}"), ("stats", ""), ("get", "{\"key\":\"k\"}")]
     {
-        node.client.publish(format!("cache-platform.{operation}"), body.into()).await.unwrap();
+        cluster.nats().publish(format!("cache-platform.{operation}"), body.into()).await.unwrap();
     }
 
-    node.client.publish("cache-platform.set", r#"{"key":"quiet","value":1}"#.into()).await.unwrap();
+    cluster.nats().publish("cache-platform.set", r#"{"key":"quiet","value":1}"#.into()).await.unwrap();
     common::eventually::eventually(READY, "it is stored", || async {
-        let got = node.over_http(Method::GET, "/get?key=quiet", None).await;
+        let got = ask_http(&cluster, Method::GET, "/get?key=quiet", None).await;
         if got.status == 200 { Ok(()) } else { Err(got.text()) }
     })
     .await;
 
-    assert_eq!(node.over_http(Method::DELETE, "/delete?key=quiet", None).await.json()["deleted"], true);
-    node.is_well().await;
+    assert_eq!(ask_http(&cluster, Method::DELETE, "/delete?key=quiet", None).await.json()["deleted"], true);
+    is_well(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_bad_requests_leave_no_entry_and_no_memory_behind() {
     const EACH: usize = 5_000;
 
-    let node = Node::start("").await;
+    let cluster = start_cluster("").await;
     let bodies = [r#"{"key":"","value":1}"#, "{", "[]", r#"{"key":"k","value":1,"ttl":-1}"#, r#"{"key":"k"}"#];
     let burst = async |count: usize| {
-        let node = &node;
+        let cluster = &cluster;
         let bodies = &bodies;
         let over_http = stream::iter(0..count).for_each_concurrent(32, |at| async move {
-            let answer = node.over_http(Method::POST, "/set", Some(bodies[at % bodies.len()].into())).await;
+            let answer = ask_http(cluster, Method::POST, "/set", Some(bodies[at % bodies.len()].into())).await;
             assert_eq!(answer.status, 400, "{}", answer.text());
         });
 
         let over_nats = stream::iter(0..count).for_each_concurrent(32, |at| async move {
-            let answer = node.over_nats("cache-platform.set", bodies[at % bodies.len()]).await;
+            let answer = ask_nats(cluster, "cache-platform.set", bodies[at % bodies.len()]).await;
             assert_eq!(answer.headers.unwrap().get("Nats-Service-Error-Code").unwrap().as_str(), "400");
         });
 
@@ -398,13 +390,13 @@ async fn ten_thousand_bad_requests_leave_no_entry_and_no_memory_behind() {
 
     // Warm up connections and pools before measuring.
     burst(500).await;
-    let before = node.resident_kib();
+    let before = resident_kib(&cluster);
     burst(EACH).await;
 
-    let after = node.resident_kib();
+    let after = resident_kib(&cluster);
     eprintln!("{} bad requests: resident memory {before} KiB before, {after} KiB after", 2 * EACH);
     assert!(after < before + 8 * 1024, "{before} KiB before, {after} KiB after");
-    assert_eq!(node.stats().await["cache"]["entries"], 0);
+    assert_eq!(stats(&cluster).await["cache"]["entries"], 0);
 
-    node.is_well().await;
+    is_well(&cluster).await;
 }

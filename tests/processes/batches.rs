@@ -70,17 +70,17 @@ async fn oversized_batch_responses_fail_over_nats_but_succeed_over_http() {
 
     let get: Vec<Value> = (0..8).map(|n| json!({"command": "get", "key": format!("large-{n}")})).collect();
     let answer = http.post(&nodes[0].url("/v1/batch").await, &json!(get)).await.unwrap().json();
-    let whole = answer["answers"].as_array().unwrap().iter().filter(|answer| answer["value"] == value.as_str());
-    assert_eq!(whole.count(), 8);
+    let complete = answer["answers"].as_array().unwrap().iter().filter(|answer| answer["value"] == value.as_str());
+    assert_eq!(complete.count(), 8);
 
     let answer = nats.request("cache-platform.batch", json!(get).to_string().into()).await.unwrap();
     let answer: Value = serde_json::from_slice(&answer.payload).unwrap();
     let answers = answer["answers"].as_array().unwrap();
-    let (whole, too_large): (Vec<_>, Vec<_>) = answers.iter().partition(|answer| answer["value"] == value.as_str());
+    let (complete, too_large): (Vec<_>, Vec<_>) = answers.iter().partition(|answer| answer["value"] == value.as_str());
     assert!(
-        whole.len() == 2 && too_large.iter().all(|answer| answer["error"]["code"] == "too_large"),
+        complete.len() == 2 && too_large.iter().all(|answer| answer["error"]["code"] == "too_large"),
         "{}",
-        whole.len()
+        complete.len()
     );
 }
 

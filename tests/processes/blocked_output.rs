@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::common::cli::selected_program;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -21,7 +22,7 @@ use crate::common::node::NodeProcess;
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn command(nats_url: &str) -> Command {
-    let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
+    let program = selected_program();
     let mut command = Command::new(program);
     command.args(["--node", "node-1", "--http", ":0", "--lease", "10s", "--nats", nats_url]);
 

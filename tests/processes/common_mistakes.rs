@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
 use crate::common::nats_server::NatsServer;
@@ -15,41 +17,32 @@ use crate::common::node::NodeProcess;
 const READY: Duration = Duration::from_secs(30);
 const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 
-struct Node {
-    http: Http,
-    nats: async_nats::Client,
-    process: NodeProcess,
-    _server: NatsServer,
+async fn start_cluster() -> Cluster {
+    let server = NatsServer::start();
+    let process = NodeProcess::spawn("node-1", &server.url(), &[]);
+    process.wait_ready(READY).await;
+
+    let nats = async_nats::connect(server.url()).await.unwrap();
+    Cluster::new(server, [process]).with_nats(nats)
 }
 
-impl Node {
-    async fn start() -> Self {
-        let server = NatsServer::start();
-        let process = NodeProcess::spawn("node-1", &server.url(), &[]);
-        process.wait_ready(READY).await;
+async fn ask(cluster: &Cluster, line: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+    let (method, path) = line.split_once(' ').unwrap();
+    let method = Method::from_bytes(method.as_bytes()).unwrap();
+    let body = body.to_owned().into();
 
-        let nats = async_nats::connect(server.url()).await.unwrap();
-        Self { http: Http::new(), nats, process, _server: server }
-    }
+    cluster.http.request_with(method, &cluster.nodes[0].url(path).await, headers, Some(body)).await.unwrap()
+}
 
-    async fn ask(&self, line: &str, headers: &[(&str, &str)], body: &str) -> Answer {
-        let (method, path) = line.split_once(' ').unwrap();
-        let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let body = body.to_owned().into();
-
-        self.http.request_with(method, &self.process.url(path).await, headers, Some(body)).await.unwrap()
-    }
-
-    async fn over_nats(&self, subject: &str, body: &str) -> Value {
-        let answer = self.nats.request(format!("cache-platform.{subject}"), body.to_owned().into()).await.unwrap();
-        serde_json::from_slice(&answer.payload).unwrap()
-    }
+async fn over_nats(cluster: &Cluster, subject: &str, body: &str) -> Value {
+    let answer = cluster.nats().request(format!("cache-platform.{subject}"), body.to_owned().into()).await.unwrap();
+    serde_json::from_slice(&answer.payload).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
-    let node = Node::start().await;
-    assert_eq!(node.ask("PUT /v1/keys/kept", &[], "one").await.status, 201);
+    let cluster = start_cluster().await;
+    assert_eq!(ask(&cluster, "PUT /v1/keys/kept", &[], "one").await.status, 201);
 
     for (line, headers, body, names) in [
         ("DELETE /v1/keys?prefix=", &[][..], "", "empty"),
@@ -76,7 +69,7 @@ async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
         ("GET /v1/keys?limit=0", &[], "", "1 to 10000"),
         ("GET /v1/keys?consistency=most", &[], "", "consistency"),
     ] {
-        let answer = node.ask(line, headers, body).await;
+        let answer = ask(&cluster, line, headers, body).await;
         assert!(answer.status == 400 && answer.text().contains(names), "{line}: {} {}", answer.status, answer.text());
     }
 
@@ -90,85 +83,90 @@ async fn unsupported_options_are_rejected_by_name_and_change_nothing() {
         ("set", r#"{"key":"kept","value":2,"if_absnet":true}"#),
         ("merge", r#"{"key":"kept","value":"{}"}"#),
     ] {
-        assert_eq!(node.over_nats(subject, body).await["error"]["code"], "bad_request", "{subject} {body}");
+        assert_eq!(over_nats(&cluster, subject, body).await["error"]["code"], "bad_request", "{subject} {body}");
     }
 
     let patch = [("content-type", "application/json-patch+json")];
-    let refused = node.ask("PATCH /v1/keys/kept", &patch, r#"[{"op":"remove","path":"/a"}]"#).await;
+    let refused = ask(&cluster, "PATCH /v1/keys/kept", &patch, r#"[{"op":"remove","path":"/a"}]"#).await;
     assert_eq!(
         (refused.status, &refused.headers["accept-patch"]),
         (415, &"application/merge-patch+json".parse().unwrap())
     );
-    assert_eq!(node.ask("GET /v1/keys/kept", &[], "").await.text(), "one");
-    assert_eq!(node.ask("GET /v1/keys/rl", &[], "").await.status, 404);
+    assert_eq!(ask(&cluster, "GET /v1/keys/kept", &[], "").await.text(), "one");
+    assert_eq!(ask(&cluster, "GET /v1/keys/rl", &[], "").await.status, 404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_with_curls_default_content_type_is_json_and_tag_headers_are_merged() {
-    let node = Node::start().await;
-    node.ask("PUT /v1/keys/cart", &[FORM], r#"{"apple":1}"#).await;
-    assert_eq!(node.ask("PATCH /v1/keys/cart", &[FORM], "\u{feff}{\"pear\":2}").await.status, 204);
-    let cart = node.ask("GET /v1/keys/cart", &[], "").await;
+    let cluster = start_cluster().await;
+    ask(&cluster, "PUT /v1/keys/cart", &[FORM], r#"{"apple":1}"#).await;
+    assert_eq!(ask(&cluster, "PATCH /v1/keys/cart", &[FORM], "\u{feff}{\"pear\":2}").await.status, 204);
+    let cart = ask(&cluster, "GET /v1/keys/cart", &[], "").await;
     assert_eq!(
         (cart.text().as_str(), &cart.headers["content-type"]),
         (r#"{"apple":1,"pear":2}"#, &"application/json".parse().unwrap())
     );
-    let created = node.ask("POST /v1/keys/dir%2Flist/append", &[FORM], r#"["x"]"#).await;
+    let created = ask(&cluster, "POST /v1/keys/dir%2Flist/append", &[FORM], r#"["x"]"#).await;
     assert_eq!((created.status, &created.headers["location"]), (201, &"../dir%2Flist".parse().unwrap()));
-    node.ask("POST /v1/keys/dir%2Flist/append", &[("content-type", "application/json; charset=utf-8")], r#"["y"]"#)
-        .await;
-    assert_eq!(node.ask("GET /v1/keys/dir%2Flist", &[], "").await.text(), r#"["x","y"]"#);
-    assert_eq!(node.ask("PUT /v1/keys/form", &[FORM], "a=1&b=2").await.status, 201);
-    assert_eq!(node.ask("GET /v1/keys/form", &[], "").await.headers["content-type"], FORM.1);
+    ask(
+        &cluster,
+        "POST /v1/keys/dir%2Flist/append",
+        &[("content-type", "application/json; charset=utf-8")],
+        r#"["y"]"#,
+    )
+    .await;
+    assert_eq!(ask(&cluster, "GET /v1/keys/dir%2Flist", &[], "").await.text(), r#"["x","y"]"#);
+    assert_eq!(ask(&cluster, "PUT /v1/keys/form", &[FORM], "a=1&b=2").await.status, 201);
+    assert_eq!(ask(&cluster, "GET /v1/keys/form", &[], "").await.headers["content-type"], FORM.1);
 
     let tags = [("cache-tag", "a"), ("cache-tag", "b, c")];
-    node.ask("PUT /v1/keys/page", &tags, "x").await;
-    node.ask("PATCH /v1/keys/profile", &tags, r#"{"a":1}"#).await;
+    ask(&cluster, "PUT /v1/keys/page", &tags, "x").await;
+    ask(&cluster, "PATCH /v1/keys/profile", &tags, r#"{"a":1}"#).await;
     for tag in ["a", "b", "c"] {
-        assert_eq!(node.ask(&format!("GET /v1/count?tag={tag}"), &[], "").await.json()["count"], 2, "{tag}");
+        assert_eq!(ask(&cluster, &format!("GET /v1/count?tag={tag}"), &[], "").await.json()["count"], 2, "{tag}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_require_revalidation_and_carry_the_current_version() {
-    let node = Node::start().await;
-    node.ask("PUT /v1/keys/page", &[], "one").await;
+    let cluster = start_cluster().await;
+    ask(&cluster, "PUT /v1/keys/page", &[], "one").await;
 
     for line in ["GET /v1/keys/page", "GET /v1/keys/none", "HEAD /v1/keys/page", "GET /get?key=page", "GET /stats"] {
-        assert_eq!(node.ask(line, &[], "").await.headers["cache-control"], "no-cache", "{line}");
+        assert_eq!(ask(&cluster, line, &[], "").await.headers["cache-control"], "no-cache", "{line}");
     }
 
-    let replaced = node.ask("POST /v1/keys/page/get-and-set", &[], "two").await;
-    let now = node.ask("HEAD /v1/keys/page", &[], "").await;
+    let replaced = ask(&cluster, "POST /v1/keys/page/get-and-set", &[], "two").await;
+    let now = ask(&cluster, "HEAD /v1/keys/page", &[], "").await;
     assert_eq!((replaced.text().as_str(), &replaced.headers["etag"]), ("one", &now.headers["etag"]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retried_batch_executes_once_and_a_discarded_response_fails_fast() {
-    let node = Node::start().await;
+    let cluster = start_cluster().await;
     let name = [("idempotency-key", "batch-1")];
     let twice = json!([{"command":"incr","key":"n"},{"command":"incr","key":"n"}]).to_string();
     for _ in 0..2 {
-        let answers = node.ask("POST /v1/batch", &name, &twice).await.json();
+        let answers = ask(&cluster, "POST /v1/batch", &name, &twice).await.json();
         assert_eq!((&answers["answers"][0]["value"], &answers["answers"][1]["value"]), (&json!(1), &json!(2)));
     }
-    let strong = node.ask("POST /v1/batch", &[("consistency", "strong")], &twice).await.json();
+    let strong = ask(&cluster, "POST /v1/batch", &[("consistency", "strong")], &twice).await.json();
     assert_eq!(strong["answers"][0]["error"]["code"], "not_enough_replicas", "{strong}");
 
-    node.ask("PUT /v1/keys/code", &[], "4711").await;
+    ask(&cluster, "PUT /v1/keys/code", &[], "4711").await;
     let name = [("idempotency-key", "take-1")];
-    assert_eq!(node.ask("POST /v1/keys/code/take", &name, "").await.text(), "4711");
+    assert_eq!(ask(&cluster, "POST /v1/keys/code/take", &name, "").await.text(), "4711");
     let asked = Instant::now();
-    let again = node.ask("POST /v1/keys/code/take", &name, "").await;
+    let again = ask(&cluster, "POST /v1/keys/code/take", &name, "").await;
     assert_eq!((again.status, &again.json()["error"]["code"]), (409, &json!("answer_gone")));
     assert!(asked.elapsed() < Duration::from_secs(2), "{:?}", asked.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pattern_that_matches_nothing_gets_a_hint() {
-    let node = Node::start().await;
-    node.ask("PUT /v1/keys/user:1", &[], "1").await;
-    node.ask("PUT /v1/keys/star*", &[], "1").await;
+    let cluster = start_cluster().await;
+    ask(&cluster, "PUT /v1/keys/user:1", &[], "1").await;
+    ask(&cluster, "PUT /v1/keys/star*", &[], "1").await;
 
     for (line, has_hint) in [
         ("GET /v1/keys?prefix=user:*", true),
@@ -180,12 +178,12 @@ async fn a_pattern_that_matches_nothing_gets_a_hint() {
         ("GET /v1/keys?prefix=none", false),
         ("DELETE /v1/keys?prefix=none", false),
     ] {
-        let answer = node.ask(line, &[], "").await;
+        let answer = ask(&cluster, line, &[], "").await;
         assert_eq!(answer.status, 200, "{line}");
         assert_eq!(answer.json().get("hint").is_some(), has_hint, "{line}");
     }
 
-    let counted = node.over_nats("count", r#"{"prefix":"user:*"}"#).await;
+    let counted = over_nats(&cluster, "count", r#"{"prefix":"user:*"}"#).await;
     assert!(counted["hint"].as_str().unwrap().contains("use 'user:'"), "{counted}");
 }
 
@@ -224,7 +222,7 @@ async fn requests_to_a_frozen_owner_are_served_after_takeover() {
     nodes[1].sigstop();
     let read = nodes[0].url(&format!("/v1/keys/{}", owned[0])).await;
     let take = nodes[0].url(&format!("/v1/keys/{}/take", owned[1])).await;
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = tokio::process::Command::new(PROGRAM);
     let command = command.args(["get", owned[2], "--timeout", "9s", "--nats", &server.url()]).output();
     let (read, take, command) = tokio::join!(http.get(&read), http.request(Method::POST, &take, None), command);
 

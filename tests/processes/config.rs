@@ -9,6 +9,8 @@ use nats_ring::config::{Config, ConfigError, LogFormat, NatsLogin, Settings};
 use nats_ring::types::KeyHash;
 use tempfile::TempDir;
 
+use crate::common::cli::PROGRAM;
+
 const ZONE_TOO_LONG: &str = "zzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzzz";
 
 fn written(name: &str, text: &str) -> (TempDir, PathBuf) {
@@ -35,7 +37,7 @@ fn some(text: &str) -> Option<String> {
 
 /// Runs the binary and returns its exit code and the last line of stderr.
 fn refused(arguments: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     let output = command.args(arguments).envs(variables.iter().copied()).output().unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
 
@@ -340,7 +342,7 @@ fn an_unknown_flag_is_reported_on_one_line_with_a_hint() {
 
 #[test]
 fn help_lists_every_flag_with_its_variable_and_every_exit_code() {
-    let output = Command::new(env!("CARGO_BIN_EXE_nats-ring")).arg("--help").output().unwrap();
+    let output = Command::new(PROGRAM).arg("--help").output().unwrap();
     assert_eq!(output.status.code(), Some(0));
 
     let help = String::from_utf8(output.stdout).unwrap();

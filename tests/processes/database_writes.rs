@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use hyper::Method;
 
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
-use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::postgres::PostgresServer;
@@ -40,20 +40,17 @@ enum Database {
 }
 
 /// Two nodes in front of `TABLES`.
-struct Shop {
-    _nodes: [NodeProcess; 2],
-    _server: NatsServer,
+struct DatabaseRing {
+    cluster: Cluster,
     database: Database,
     _folder: tempfile::TempDir,
     url: String,
-    http: Http,
 }
 
-impl Shop {
+impl DatabaseRing {
     async fn start(postgres: Option<PostgresServer>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = NatsServer::start();
-        let http = Http::new();
 
         let (url, database) = match postgres {
             Some(postgres) => {
@@ -86,7 +83,8 @@ impl Shop {
         }
 
         let url = nodes[0].url("").await;
-        Self { _nodes: nodes, _server: server, database, _folder: folder, url, http }
+        let cluster = Cluster::new(server, nodes);
+        Self { cluster, database, _folder: folder, url }
     }
 
     /// Returns the response's status. A retry has the same request ID, so a slow machine cannot change the result.
@@ -94,7 +92,8 @@ impl Shop {
         let url = format!("{}/v1/keys/{path}", self.url);
         let headers = [("consistency", "quorum"), ("content-type", "application/json"), ("idempotency-key", id)];
         eventually(LIMIT, path, || async {
-            let answer = self.http.request_with(method.clone(), &url, &headers, Some(body.to_string().into())).await?;
+            let answer =
+                self.cluster.http.request_with(method.clone(), &url, &headers, Some(body.to_string().into())).await?;
             if answer.status < 500 { Ok(answer.status) } else { Err(answer.text()) }
         })
         .await
@@ -106,7 +105,7 @@ impl Shop {
     }
 
     async fn partition_of(&self, key: &str) -> u64 {
-        let answer = self.http.get(&format!("{}/owner?key={key}", self.url)).await.unwrap();
+        let answer = self.cluster.http.get(&format!("{}/owner?key={key}", self.url)).await.unwrap();
         answer.json()["partition"].as_u64().unwrap()
     }
 
@@ -188,12 +187,12 @@ impl Shop {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sqlite_constraints_affect_only_the_write_that_violates_them() {
-    Shop::start(None).await.check_constraints().await;
+    DatabaseRing::start(None).await.check_constraints().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_constraints_affect_only_the_write_that_violates_them() {
-    Shop::start(Some(PostgresServer::start())).await.check_constraints().await;
+    DatabaseRing::start(Some(PostgresServer::start())).await.check_constraints().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,29 +203,29 @@ async fn a_locked_postgres_row_delays_no_other_row_and_is_written_later() {
     let mut psql = Command::new("psql");
     psql.args(["-X", &postgres.url()]).stdin(Stdio::piped()).stdout(Stdio::null());
 
-    let shop = Shop::start(Some(postgres)).await;
+    let ring = DatabaseRing::start(Some(postgres)).await;
     let mut locker = psql.spawn().unwrap();
     let mut input = locker.stdin.take().unwrap();
 
     writeln!(input, "begin; select * from price for update; select pg_advisory_xact_lock(7, 7);").unwrap();
-    shop.expect("select count(*) from pg_locks where locktype = 'advisory' and classid = 7 and objid = 7", 1).await;
+    ring.expect("select count(*) from pg_locks where locktype = 'advisory' and classid = 7 and objid = 7", 1).await;
 
-    let url = format!("{}/v1/keys/price:1", shop.url);
+    let url = format!("{}/v1/keys/price:1", ring.url);
     eventually(LIMIT, "the write of the locked row times out", || async {
         let headers = [("content-type", "application/json")];
-        let answer = shop.http.request_with(Method::PUT, &url, &headers, Some("5".to_owned().into())).await?;
+        let answer = ring.cluster.http.request_with(Method::PUT, &url, &headers, Some("5".to_owned().into())).await?;
         if answer.status == 504 { Ok(()) } else { Err(answer.text()) }
     })
     .await;
 
     for id in 2..52 {
-        shop.put(&format!("price:{id}"), 1).await;
+        ring.put(&format!("price:{id}"), 1).await;
     }
 
-    shop.expect("select sum(v) from price", 50).await;
+    ring.expect("select sum(v) from price", 50).await;
 
     // The end of its input makes psql exit, which releases the lock.
     drop(input);
     locker.wait().unwrap();
-    shop.expect("select v from price where id = 1", 5).await;
+    ring.expect("select v from price where id = 1", 5).await;
 }

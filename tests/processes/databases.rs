@@ -11,6 +11,7 @@ use nats_ring::sql::{Database, Rows};
 use nats_ring::types::{Epoch, PartitionId};
 use uuid::Uuid;
 
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
 use crate::common::nats_server::NatsServer;
@@ -85,7 +86,7 @@ impl Ring {
     }
 
     fn program(&self) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
         command.env("DATABASE", self.database.url()).current_dir(self.folder.path());
         command
     }
@@ -274,7 +275,7 @@ async fn invalid_store_settings_are_rejected_by_name() {
     ] {
         std::fs::write(&file, format!("[store]\n{store}\n")).unwrap();
         let server = NatsServer::start();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
 
         command.args(["--http", ":0", "--nats", &server.url(), "--config", file.to_str().unwrap()]);
         let output = command.env("NATS_RING_WATCHED", "false").output().unwrap();
@@ -306,7 +307,7 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
     std::fs::write(folder.path().join("ring.toml"), store).unwrap();
 
     let start = |name: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
         command.current_dir(folder.path()).args(["--node", name, "--nats", &server.url(), "--http", ":0"]);
         command.args(["--config", "ring.toml", "--partitions", "6", "--data-dir", name, "--snapshot-interval", "1m"]);
 
@@ -320,9 +321,10 @@ async fn a_write_that_sqlite_rejected_is_not_executed_after_a_crash() {
         eventually(READY * 2, "every partition has three replicas", || async {
             let ring = http.get(&format!("{url}/ring")).await?.json();
             let is_whole = |one: &serde_json::Value| one["replicas"].as_array().is_some_and(|all| all.len() == 3);
-            let whole = ring["partitions"].as_array().map_or(0, |all| all.iter().filter(|one| is_whole(one)).count());
+            let replicated =
+                ring["partitions"].as_array().map_or(0, |all| all.iter().filter(|one| is_whole(one)).count());
 
-            if whole == 6 { Ok(()) } else { Err(ring.to_string()) }
+            if replicated == 6 { Ok(()) } else { Err(ring.to_string()) }
         })
         .await;
 
@@ -394,7 +396,7 @@ async fn check_retry(url: &str, sql: impl Fn(&str) -> String, allow_all: &str) {
     let settings = folder.path().join("ring.toml");
     std::fs::write(&settings, RETRY_STORES.replace("URL", url)).unwrap();
     let program = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
         command.args(arguments).args(["--nats", &server.url(), "--config", settings.to_str().unwrap()]);
         command
     };

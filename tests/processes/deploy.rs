@@ -10,6 +10,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::cli;
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
 use crate::common::node::NodeProcess;
@@ -154,7 +155,7 @@ impl Container {
         let of_image = include_str!("../../deploy/Dockerfile").lines();
         let of_image = of_image.filter_map(|line| line.strip_prefix("ENV ")?.split_once('='));
         let variables = of_image.chain(environment.iter().map(|(name, value)| (&**name, &**value)));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
 
         command.env_clear().envs(variables.map(|(name, value)| (name, self.localise(value, servers))));
         command
@@ -212,7 +213,7 @@ fn variables(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting() {
-    let help = stdout(Command::new(env!("CARGO_BIN_EXE_nats-ring")).arg("--help"));
+    let help = stdout(Command::new(PROGRAM).arg("--help"));
     let known = variables(&help);
     let files = [
         include_str!("../../deploy/Dockerfile"),

@@ -5,9 +5,11 @@ use std::process::Command;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::common::cli::selected_program;
+
 /// The program, with only these variables.
 pub(crate) fn program(arguments: &[&str], variables: &[(&str, &str)]) -> Command {
-    let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
+    let program = selected_program();
     let mut command = Command::new(program);
     command.args(arguments).env_clear().envs(variables.iter().copied());
 

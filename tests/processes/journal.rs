@@ -8,6 +8,7 @@ use async_nats::jetstream::stream;
 use nats_ring::journal::{Journal, JournalQuery};
 use serde_json::{Value, json};
 
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions};
@@ -17,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// Runs `nats-ring journal` and returns its exit code, stdout and stderr.
 fn journal(nats: &str, more: &[&str]) -> (Option<i32>, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     let run = command.args(["journal", "--nats", nats]).args(more).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
 
@@ -135,8 +136,8 @@ async fn requests_are_journalled_and_every_front_end_reads_the_same_pages() {
     let pages = [&first, &rest].map(|page| page["entries"].as_array().unwrap().clone());
     assert_eq!((pages[0].len(), pages[1].len(), &rest["cursor"]), (40, 24, &Value::Null));
     let journal = Journal::of(&server.connect().await, &"cache-platform".parse().unwrap());
-    let whole = journal.read(&JournalQuery::default().of_type("partition.owned")).await.unwrap();
-    assert_eq!(json!(whole.entries), json!(pages.concat()));
+    let unpaged = journal.read(&JournalQuery::default().of_type("partition.owned")).await.unwrap();
+    assert_eq!(json!(unpaged.entries), json!(pages.concat()));
     assert_eq!(get("/journal?since=2h&until=1h").await.json()["entries"], json!([]));
     assert_eq!(get("/journal?typ=node").await.status, 400);
 }

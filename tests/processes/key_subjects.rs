@@ -9,7 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use async_nats::client::RequestErrorKind;
-use async_nats::{Client, HeaderMap, Message, Subscriber};
+use async_nats::{HeaderMap, Message, Subscriber};
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::{NatsServer, ServerOptions};
@@ -24,79 +25,71 @@ const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
 const MAPPING: &str = include_str!("../../nats/mapping.conf");
 
 /// Two nodes, each with half of the partitions.
-struct Ring {
-    client: Client,
-    nodes: [NodeProcess; 2],
-    _server: NatsServer,
+async fn start_cluster(conf: &str, flags: &[&str]) -> Cluster {
+    let server = NatsServer::start_with(ServerOptions { extra: conf.to_owned(), ..ServerOptions::default() });
+    let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), flags));
+    let options = async_nats::ConnectOptions::new().request_timeout(Some(REQUEST_LIMIT));
+    let client = options.connect(server.url()).await.unwrap();
+    let cluster = Cluster::new(server, nodes).with_nats(client);
+    let http = Http::new();
+
+    // Either node may answer an owner query, so both must have the final routing table.
+    for node in &cluster.nodes {
+        let url = node.url("/ring").await;
+        eventually(READY, &format!("{} sees that both have their half", node.name), || async {
+            let seen = http.get(&url).await?.json();
+            let of = |name: &str| {
+                let rows = seen["partitions"].as_array().cloned().unwrap_or_default();
+                rows.iter().filter(|row| row["owner"] == name && row["state"] == "serving").count()
+            };
+
+            if (of("node-1"), of("node-2")) == (32, 32) { Ok(()) } else { Err(seen.to_string()) }
+        })
+        .await;
+    }
+
+    cluster
 }
 
-impl Ring {
-    async fn start(conf: &str, flags: &[&str]) -> Self {
-        let server = NatsServer::start_with(ServerOptions { extra: conf.to_owned(), ..ServerOptions::default() });
-        let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), flags));
-        let options = async_nats::ConnectOptions::new().request_timeout(Some(REQUEST_LIMIT));
-        let client = options.connect(server.url()).await.unwrap();
-        let ring = Self { client, nodes, _server: server };
-        let http = Http::new();
+async fn send_request(cluster: &Cluster, subject: &str, headers: &[(&str, &str)], payload: &str) -> Message {
+    let headers: HeaderMap =
+        headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+    let answer = cluster.nats().request_with_headers(subject.to_owned(), headers, payload.to_owned().into()).await;
+    answer.unwrap_or_else(|error| panic!("{subject}: {error}"))
+}
 
-        // Either node may answer an owner query, so both must have the final routing table.
-        for node in &ring.nodes {
-            let url = node.url("/ring").await;
-            eventually(READY, &format!("{} sees that both have their half", node.name), || async {
-                let seen = http.get(&url).await?.json();
-                let of = |name: &str| {
-                    let rows = seen["partitions"].as_array().cloned().unwrap_or_default();
-                    rows.iter().filter(|row| row["owner"] == name && row["state"] == "serving").count()
-                };
+async fn ask(cluster: &Cluster, subject: &str, payload: &str) -> Value {
+    serde_json::from_slice(&send_request(cluster, subject, &[], payload).await.payload).unwrap()
+}
 
-                if (of("node-1"), of("node-2")) == (32, 32) { Ok(()) } else { Err(seen.to_string()) }
-            })
-            .await;
-        }
+async fn owner_of(cluster: &Cluster, key: &str) -> Value {
+    let answer = ask(cluster, "cache-platform.owner", &json!({ "key": key }).to_string()).await;
+    assert!(answer["owner"].is_string(), "{answer}");
+    answer["owner"].clone()
+}
 
-        ring
-    }
+/// Subscribes to calls between nodes: forwarded requests and replication traffic.
+async fn between_nodes(cluster: &Cluster) -> Subscriber {
+    overhear(cluster, "cache-platform.node.*.*.call").await
+}
 
-    async fn message(&self, subject: &str, headers: &[(&str, &str)], payload: &str) -> Message {
-        let headers: HeaderMap =
-            headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        let answer = self.client.request_with_headers(subject.to_owned(), headers, payload.to_owned().into()).await;
-        answer.unwrap_or_else(|error| panic!("{subject}: {error}"))
-    }
+async fn overhear(cluster: &Cluster, subject: &'static str) -> Subscriber {
+    let subscriber = cluster.nats().subscribe(subject).await.unwrap();
 
-    async fn ask(&self, subject: &str, payload: &str) -> Value {
-        serde_json::from_slice(&self.message(subject, &[], payload).await.payload).unwrap()
-    }
+    // A round trip on the same connection proves that the server has registered the subscription.
+    ask(cluster, "cache-platform.ring", "").await;
+    subscriber
+}
 
-    async fn owner(&self, key: &str) -> Value {
-        let answer = self.ask("cache-platform.owner", &json!({ "key": key }).to_string()).await;
-        assert!(answer["owner"].is_string(), "{answer}");
-        answer["owner"].clone()
-    }
+/// Returns the messages received so far, using a marker on the same connection as a barrier.
+async fn collect_heard(cluster: &Cluster, mut overheard: Subscriber) -> Vec<Message> {
+    let end = "overheard.end";
+    let mut until = cluster.nats().subscribe(end).await.unwrap();
+    cluster.nats().publish(end, "".into()).await.unwrap();
+    tokio::time::timeout(REQUEST_LIMIT, until.next()).await.unwrap().unwrap();
+    overheard.unsubscribe().await.unwrap();
 
-    /// Subscribes to calls between nodes: forwarded requests and replication traffic.
-    async fn between_nodes(&self) -> Subscriber {
-        self.overheard("cache-platform.node.*.*.call").await
-    }
-
-    async fn overheard(&self, subject: &'static str) -> Subscriber {
-        let subscriber = self.client.subscribe(subject).await.unwrap();
-
-        // A round trip on the same connection proves that the server has registered the subscription.
-        self.ask("cache-platform.ring", "").await;
-        subscriber
-    }
-
-    /// Returns the messages received so far, using a marker on the same connection as a barrier.
-    async fn heard(&self, mut overheard: Subscriber) -> Vec<Message> {
-        let end = "overheard.end";
-        let mut until = self.client.subscribe(end).await.unwrap();
-        self.client.publish(end, "".into()).await.unwrap();
-        tokio::time::timeout(REQUEST_LIMIT, until.next()).await.unwrap().unwrap();
-        overheard.unsubscribe().await.unwrap();
-
-        overheard.collect().await
-    }
+    overheard.collect().await
 }
 
 fn speaks_of(message: &Message, key: &str) -> bool {
@@ -115,14 +108,14 @@ fn refused(answer: &Message, status: &str, says: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_mapping_any_node_takes_the_request_and_the_owner_answers() {
-    let ring = Ring::start("", &[]).await;
+    let cluster = start_cluster("", &[]).await;
     let mut answered = BTreeSet::new();
     for number in 0..20 {
         let key = format!("user:{number}");
-        let set = ring.ask(&format!("cache-platform.key.set.{key}"), "Alice").await;
-        assert_eq!((&set["success"], &set["node"]), (&json!(true), &ring.owner(&key).await), "{key}");
+        let set = ask(&cluster, &format!("cache-platform.key.set.{key}"), "Alice").await;
+        assert_eq!((&set["success"], &set["node"]), (&json!(true), &owner_of(&cluster, &key).await), "{key}");
 
-        let got = ring.ask("cache-platform.get", &json!({ "key": key }).to_string()).await;
+        let got = ask(&cluster, "cache-platform.get", &json!({ "key": key }).to_string()).await;
         assert_eq!(got["value"], "Alice");
 
         answered.insert(set["node"].to_string());
@@ -131,63 +124,71 @@ async fn without_a_mapping_any_node_takes_the_request_and_the_owner_answers() {
     assert_eq!(answered.len(), 2, "keys of both nodes were asked for");
 
     // Everything after the operation is the key, so keys may contain dots.
-    ring.ask("cache-platform.key.set.a.dotted.key", "[1, 2.50]").await;
-    let got = ring.ask("cache-platform.key.get.a.dotted.key", "").await;
+    ask(&cluster, "cache-platform.key.set.a.dotted.key", "[1, 2.50]").await;
+    let got = ask(&cluster, "cache-platform.key.get.a.dotted.key", "").await;
     assert_eq!((&got["found"], &got["value"]), (&json!(true), &json!([1, 2.5])));
-    assert_eq!(ring.ask("cache-platform.get", r#"{"key":"a.dotted.key"}"#).await["found"], true);
-    assert_eq!(ring.ask("cache-platform.key.delete.a.dotted.key", "").await["deleted"], true);
-    assert_eq!(ring.ask("cache-platform.key.get.a.dotted.key", "").await["found"], false);
+    assert_eq!(ask(&cluster, "cache-platform.get", r#"{"key":"a.dotted.key"}"#).await["found"], true);
+    assert_eq!(ask(&cluster, "cache-platform.key.delete.a.dotted.key", "").await["deleted"], true);
+    assert_eq!(ask(&cluster, "cache-platform.key.get.a.dotted.key", "").await["found"], false);
 
-    let owner = ring.ask("cache-platform.key.owner.user:1", "").await;
-    assert_eq!((&owner["key"], &owner["owner"]), (&json!("user:1"), &ring.owner("user:1").await));
+    let owner = ask(&cluster, "cache-platform.key.owner.user:1", "").await;
+    assert_eq!((&owner["key"], &owner["owner"]), (&json!("user:1"), &owner_of(&cluster, "user:1").await));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn set_uses_payload_and_headers_and_rejects_invalid_ones() {
-    let ring = Ring::start("", &[]).await;
+    let cluster = start_cluster("", &[]).await;
     let set = "cache-platform.key.set.k";
-    let value = || async { ring.ask("cache-platform.key.get.k", "").await["value"].clone() };
+    let value = || async { ask(&cluster, "cache-platform.key.get.k", "").await["value"].clone() };
 
-    ring.message(set, &[], r#"{"name":"Bob"}"#).await;
+    send_request(&cluster, set, &[], r#"{"name":"Bob"}"#).await;
     assert_eq!(value().await, json!({"name": "Bob"}));
 
-    ring.message(set, &[("Content-Type", "text/plain")], "12").await;
+    send_request(&cluster, set, &[("Content-Type", "text/plain")], "12").await;
     assert_eq!(value().await, json!("12"));
 
-    ring.message(set, &[("Nats-Ring-Ttl", "1.5")], "short").await;
+    send_request(&cluster, set, &[("Nats-Ring-Ttl", "1.5")], "short").await;
     assert_eq!(value().await, json!("short"));
 
     eventually(READY, "its time to live is over", || async {
-        let answer = ring.ask("cache-platform.key.get.k", "").await;
+        let answer = ask(&cluster, "cache-platform.key.get.k", "").await;
         if answer["found"] == false { Ok(()) } else { Err(answer) }
     })
     .await;
 
-    refused(&ring.message(set, &[("Nats-Ring-Ttl", "soon")], "x").await, "400", "Nats-Ring-Ttl");
-    refused(&ring.message(set, &[("Nats-Ring-Timeout-Ms", "abc")], "x").await, "400", "Nats-Ring-Timeout-Ms");
-    refused(&ring.message(set, &[("Content-Type", "application/json")], "Alice").await, "400", "not JSON");
-    refused(&ring.message("cache-platform.key.frobnicate.k", &[], "").await, "400", "one of: get, set, delete");
-    refused(&ring.message("cache-platform.p.3.frobnicate.k", &[], "").await, "400", "one of: get, set, delete");
-    refused(&ring.message("cache-platform.key.get", &[], "").await, "400", "missing key");
+    refused(&send_request(&cluster, set, &[("Nats-Ring-Ttl", "soon")], "x").await, "400", "Nats-Ring-Ttl");
+    refused(&send_request(&cluster, set, &[("Nats-Ring-Timeout-Ms", "abc")], "x").await, "400", "Nats-Ring-Timeout-Ms");
+    refused(&send_request(&cluster, set, &[("Content-Type", "application/json")], "Alice").await, "400", "not JSON");
+    refused(
+        &send_request(&cluster, "cache-platform.key.frobnicate.k", &[], "").await,
+        "400",
+        "one of: get, set, delete",
+    );
+    refused(
+        &send_request(&cluster, "cache-platform.p.3.frobnicate.k", &[], "").await,
+        "400",
+        "one of: get, set, delete",
+    );
+    refused(&send_request(&cluster, "cache-platform.key.get", &[], "").await, "400", "missing key");
 
     let long = format!("cache-platform.key.get.{}", "k".repeat(1025));
-    refused(&ring.message(&long, &[], "").await, "413", "1025 bytes");
-    assert_eq!(ring.ask("cache-platform.key.get.k", "").await["found"], false);
+    refused(&send_request(&cluster, &long, &[], "").await, "413", "1025 bytes");
+    assert_eq!(ask(&cluster, "cache-platform.key.get.k", "").await["found"], false);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_the_mapping_the_owner_gets_the_request_at_the_first_hop() {
-    let ring = Ring::start(MAPPING, &["--key-hash", "nats"]).await;
-    let between = ring.between_nodes().await;
-    let partitions = ring.overheard("cache-platform.p.>").await;
+    let cluster = start_cluster(MAPPING, &["--key-hash", "nats"]).await;
+    let between = between_nodes(&cluster).await;
+    let partitions = overhear(&cluster, "cache-platform.p.>").await;
     let keys: Vec<String> = (0..320).map(|n| format!("{}:{n}", ["user", "ключ", "a-b_c", "{"][n % 4])).collect();
     let mut answered = BTreeSet::new();
 
     for key in &keys {
-        let set = ring.ask(&format!("cache-platform.key.set.{key}"), key).await;
+        let set = ask(&cluster, &format!("cache-platform.key.set.{key}"), key).await;
         assert_eq!(set["success"], true, "{key}: {set}");
 
-        let got = ring.ask(&format!("cache-platform.key.get.{key}"), "").await;
+        let got = ask(&cluster, &format!("cache-platform.key.get.{key}"), "").await;
         assert_eq!((&got["value"], &got["node"]), (&json!(key), &set["node"]), "{key}");
 
         answered.insert(set["node"].to_string());
@@ -195,13 +196,13 @@ async fn with_the_mapping_the_owner_gets_the_request_at_the_first_hop() {
 
     assert_eq!(answered.len(), 2, "keys of both nodes were asked for");
 
-    for message in ring.heard(between).await {
+    for message in collect_heard(&cluster, between).await {
         assert!(!keys.iter().any(|key| speaks_of(&message, key)), "a request was forwarded: {message:?}");
     }
 
     let partition = |key: &str| KeyHash::Nats.partition(key.as_bytes(), PartitionCount::DEFAULT);
     let both = |key: &String| ["set", "get"].map(|op| format!("cache-platform.p.{}.{op}.{key}", partition(key)));
-    let heard = ring.heard(partitions).await;
+    let heard = collect_heard(&cluster, partitions).await;
     let subjects: Vec<&str> = heard.iter().map(|message| message.subject.as_str()).collect();
     assert_eq!(subjects, keys.iter().flat_map(both).collect::<Vec<_>>());
 }
@@ -248,17 +249,17 @@ async fn the_header_command_generates_a_mapping_for_another_ring() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_misrouted_tagged_key_is_forwarded_to_the_owner_of_its_tag() {
-    let ring = Ring::start(MAPPING, &["--key-hash", "nats"]).await;
+    let cluster = start_cluster(MAPPING, &["--key-hash", "nats"]).await;
     let mut forwarded = 0;
     for number in 0..40 {
         let key = format!("{{user:1}}:{number}");
-        let status = ring.ask("cache-platform.ring", "").await;
+        let status = ask(&cluster, "cache-platform.ring", "").await;
         let there = &status["partitions"][fnv_modulo(&key)]["owner"];
-        let mut between = ring.between_nodes().await;
-        let set = ring.ask(&format!("cache-platform.key.set.{key}"), "1").await;
+        let mut between = between_nodes(&cluster).await;
+        let set = ask(&cluster, &format!("cache-platform.key.set.{key}"), "1").await;
 
         if *there == set["node"] {
-            let heard = ring.heard(between).await;
+            let heard = collect_heard(&cluster, between).await;
             assert!(
                 !heard.iter().any(|message| speaks_of(message, &key)),
                 "{key} was forwarded by its owner: {heard:?}"
@@ -272,8 +273,8 @@ async fn a_misrouted_tagged_key_is_forwarded_to_the_owner_of_its_tag() {
             forwarded += 1;
         }
 
-        assert_eq!(set["node"], ring.owner("user:1").await, "{key} is where its tag is");
-        let got = ring.ask("cache-platform.get", &json!({ "key": key }).to_string()).await;
+        assert_eq!(set["node"], owner_of(&cluster, "user:1").await, "{key} is where its tag is");
+        let got = ask(&cluster, "cache-platform.get", &json!({ "key": key }).to_string()).await;
         assert_eq!(got["value"], 1, "{key} is found by others too");
     }
 
@@ -289,20 +290,20 @@ fn fnv_modulo(token: &str) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_at_another_partitions_subject_is_executed_by_the_keys_owner() {
     // The server and the ring use different hashes, so nearly every request is mapped to the wrong partition.
-    let ring = Ring::start(MAPPING, &["--key-hash", "xxh3"]).await;
+    let cluster = start_cluster(MAPPING, &["--key-hash", "xxh3"]).await;
     let mut elsewhere = 0;
     for number in 0..40 {
         let key = format!("user:{number}");
-        let set = ring.ask(&format!("cache-platform.key.set.{key}"), "1").await;
-        let owner = ring.owner(&key).await;
+        let set = ask(&cluster, &format!("cache-platform.key.set.{key}"), "1").await;
+        let owner = owner_of(&cluster, &key).await;
         assert_eq!(set["node"], owner, "{key}");
 
         for partition in [0, 63] {
-            let got = ring.ask(&format!("cache-platform.p.{partition}.get.{key}"), "").await;
+            let got = ask(&cluster, &format!("cache-platform.p.{partition}.get.{key}"), "").await;
             assert_eq!((&got["value"], &got["node"]), (&json!(1), &owner), "{key} at {partition}");
         }
 
-        let status = ring.ask("cache-platform.ring", "").await;
+        let status = ask(&cluster, "cache-platform.ring", "").await;
         elsewhere += usize::from(status["partitions"][fnv_modulo(&key)]["owner"] != owner);
     }
 
@@ -311,20 +312,20 @@ async fn a_request_at_another_partitions_subject_is_executed_by_the_keys_owner()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_of_a_crashed_owner_have_no_responders_until_takeover() {
-    let ring = Ring::start(MAPPING, &["--key-hash", "nats"]).await;
+    let cluster = start_cluster(MAPPING, &["--key-hash", "nats"]).await;
     let mut key = String::new();
     for number in 0..64 {
         key = format!("user:{number}");
 
-        if ring.owner(&key).await == "node-2" {
+        if owner_of(&cluster, &key).await == "node-2" {
             break;
         }
     }
 
     // Time out quickly, because the server may still route a request to the dead node.
-    let request = || ring.client.request(format!("cache-platform.key.get.{key}"), "".into());
+    let request = || cluster.nats().request(format!("cache-platform.key.get.{key}"), "".into());
     let mapped = || async { tokio::time::timeout(ATTEMPT_LIMIT, request()).await.map_err(|_| "no answer") };
-    ring.nodes[1].kill9();
+    cluster.nodes[1].kill9();
 
     // This happens as soon as the server notices the disconnect, long before the lease expires.
     eventually(READY, "nobody is on the subject", || async {

@@ -6,6 +6,7 @@ use crate::common;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use common::cli::PROGRAM;
 use common::eventually::eventually;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
@@ -21,7 +22,7 @@ fn lines_with<'a>(log: &'a str, text: &str) -> Vec<&'a str> {
 
 /// Spawns a node with the given `RUST_LOG`.
 fn node(nats: &str, rust_log: &str) -> NodeProcess {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", "node-1", "--http", ":0", "--lease", "1s", "--nats", nats]).env("RUST_LOG", rust_log);
     NodeProcess::spawn_command("node-1", command)
 }

@@ -7,6 +7,8 @@ use nats_ring::admin::{Admin, NodeState, Overview};
 use nats_ring::types::RingName;
 use serde_json::Value;
 
+use crate::common::cli::selected_program;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -15,44 +17,38 @@ use crate::common::node::NodeProcess;
 const LIMIT: Duration = Duration::from_secs(90);
 
 /// A NATS server with a ring of eight partitions.
-struct Cluster {
-    server: NatsServer,
+fn start_cluster() -> Cluster {
+    Cluster::new(NatsServer::start(), [])
 }
 
-impl Cluster {
-    fn new() -> Self {
-        Self { server: NatsServer::start() }
-    }
+fn cli_command(cluster: &Cluster, arguments: &[&str]) -> Command {
+    let program = selected_program();
+    let mut command = Command::new(program);
+    command.args(arguments).args(["--nats", &cluster.server.url()]);
 
-    fn program(&self, arguments: &[&str]) -> Command {
-        let program = std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into());
-        let mut command = Command::new(program);
-        command.args(arguments).args(["--nats", &self.server.url()]);
+    command
+}
 
-        command
-    }
+fn spawn_node(cluster: &Cluster, name: &str, more: &[&str]) -> NodeProcess {
+    let arguments = [&["--node", name, "--http", "127.0.0.1:0", "--partitions", "8"], more].concat();
+    NodeProcess::spawn_command(name, cli_command(cluster, &arguments))
+}
 
-    fn spawn(&self, name: &str, more: &[&str]) -> NodeProcess {
-        let arguments = [&["--node", name, "--http", "127.0.0.1:0", "--partitions", "8"], more].concat();
-        NodeProcess::spawn_command(name, self.program(&arguments))
-    }
+async fn start_node(cluster: &Cluster, name: &str, more: &[&str]) -> NodeProcess {
+    let node = spawn_node(cluster, name, more);
+    node.wait_ready(LIMIT).await;
+    node
+}
 
-    async fn start(&self, name: &str, more: &[&str]) -> NodeProcess {
-        let node = self.spawn(name, more);
-        node.wait_ready(LIMIT).await;
-        node
-    }
+/// Runs a command. Returns its exit code, and its stdout followed by its stderr.
+async fn run(cluster: &Cluster, arguments: &[&str]) -> (Option<i32>, String) {
+    let mut command = cli_command(cluster, arguments);
+    let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
+    (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
 
-    /// Runs a command. Returns its exit code, and its stdout followed by its stderr.
-    async fn run(&self, arguments: &[&str]) -> (Option<i32>, String) {
-        let mut command = self.program(arguments);
-        let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
-    }
-
-    async fn admin(&self) -> Admin {
-        Admin::open(&self.server.connect().await, &RingName::new("cache-platform").unwrap()).await.unwrap()
-    }
+async fn open_admin(cluster: &Cluster) -> Admin {
+    Admin::open(&cluster.server.connect().await, &RingName::new("cache-platform").unwrap()).await.unwrap()
 }
 
 async fn await_overview(admin: &Admin, limit: Duration, what: &str, holds: impl Fn(&Overview) -> bool) -> Overview {
@@ -97,27 +93,27 @@ async fn await_alert(node: &NodeProcess, name: &str, text: Option<&str>) {
 /// Kills the node and ends its lease, as its supervisor would.
 async fn crash(cluster: &Cluster, node: NodeProcess, incarnation_file: &str) {
     node.kill9();
-    let (code, output) = cluster.run(&["ended", "--life-file", incarnation_file]).await;
+    let (code, output) = run(cluster, &["ended", "--life-file", incarnation_file]).await;
     assert_eq!(code, Some(0), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_keeps_crashing_is_held_back_and_named_until_it_is_forgotten() {
-    let cluster = Cluster::new();
+    let cluster = start_cluster();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("incarnation");
     let file = file.to_str().unwrap();
     // The long leases keep a busy machine from causing evictions of its own.
-    let healthy = cluster.start("healthy", &["--lease", "30s"]).await;
+    let healthy = start_node(&cluster, "healthy", &["--lease", "30s"]).await;
     let flags = ["--lease", "30s", "--life-file", file];
-    let admin = cluster.admin().await;
+    let admin = open_admin(&cluster).await;
     for _ in 0..2 {
-        crash(&cluster, cluster.start("faulty", &flags).await, file).await;
+        crash(&cluster, start_node(&cluster, "faulty", &flags).await, file).await;
     }
     for failures in 2..5 {
         // An empty file shows that the new process has not recorded its incarnation yet.
         std::fs::write(file, "").unwrap();
-        let faulty = cluster.spawn("faulty", &flags);
+        let faulty = spawn_node(&cluster, "faulty", &flags);
         await_alert(&healthy, "crash-loop", Some(&format!("faulty failed {failures} times"))).await;
 
         let is_recorded =
@@ -125,7 +121,7 @@ async fn a_node_that_keeps_crashing_is_held_back_and_named_until_it_is_forgotten
         eventually(LIMIT, "the incarnation is recorded", is_recorded).await;
         crash(&cluster, faulty, file).await;
     }
-    let faulty = cluster.spawn("faulty", &flags);
+    let faulty = spawn_node(&cluster, "faulty", &flags);
     await_alert(&healthy, "crash-loop", Some("faulty failed 5 times in a row soon after it started, and gets no"))
         .await;
     // Without the delay of 30 s, it would have partitions by now.
@@ -135,35 +131,35 @@ async fn a_node_that_keeps_crashing_is_held_back_and_named_until_it_is_forgotten
     assert!(overview.nodes.iter().all(|node| node.node.as_str() == "healthy" || node.planned + node.copies == 0));
 
     crash(&cluster, faulty, file).await;
-    assert_eq!(cluster.run(&["forget", "faulty"]).await.0, Some(0));
+    assert_eq!(run(&cluster, &["forget", "faulty"]).await.0, Some(0));
     await_alert(&healthy, "crash-loop", None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forgetting_a_dead_node_ends_its_reservation_cordon_and_pins() {
-    let cluster = Cluster::new();
+    let cluster = start_cluster();
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("incarnation");
     let file = file.to_str().unwrap();
     let mut others = Vec::new();
     for name in ["a", "b", "c"] {
-        others.push(cluster.start(name, &["--lease", "30s"]).await);
+        others.push(start_node(&cluster, name, &["--lease", "30s"]).await);
     }
-    let dead = cluster.start("dead", &["--lease", "30s", "--life-file", file, "--evicted-delay", "10m"]).await;
-    let admin = cluster.admin().await;
+    let dead = start_node(&cluster, "dead", &["--lease", "30s", "--life-file", file, "--evicted-delay", "10m"]).await;
+    let admin = open_admin(&cluster).await;
     admin.pin(nats_ring::PartitionId::new(3), &"dead".parse().unwrap()).await.unwrap();
     admin.wait_for_convergence(LIMIT).await.unwrap();
     admin.cordon(&"dead".parse().unwrap()).await.unwrap();
 
-    let (code, output) = cluster.run(&["forget", "dead"]).await;
+    let (code, output) = run(&cluster, &["forget", "dead"]).await;
     assert!(code == Some(11) && output.contains("still holds its lease"), "{code:?} {output}");
-    let (code, output) = cluster.run(&["forget", "other"]).await;
+    let (code, output) = run(&cluster, &["forget", "other"]).await;
     assert!(code == Some(10) && output.contains("there is no node 'other'"), "{code:?} {output}");
 
     crash(&cluster, dead, file).await;
     await_overview(&admin, LIMIT, "its replicas are reserved", |overview| !overview.places_kept.is_empty()).await;
     assert_eq!(
-        cluster.run(&["forget", "dead"]).await,
+        run(&cluster, &["forget", "dead"]).await,
         (Some(0), "dead is forgotten (ring 'cache-platform')\n".to_owned())
     );
     let is_whole = |overview: &Overview| overview.places_kept.is_empty() && overview.under_replicated.is_empty();
@@ -176,20 +172,20 @@ async fn forgetting_a_dead_node_ends_its_reservation_cordon_and_pins() {
     })
     .await;
     assert_eq!(
-        cluster.run(&["forget", "dead"]).await,
+        run(&cluster, &["forget", "dead"]).await,
         (Some(0), "nothing to change: dead is forgotten (ring 'cache-platform')\n".to_owned())
     );
-    cluster.start("dead", &["--lease", "30s"]).await;
+    start_node(&cluster, "dead", &["--lease", "30s"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_long_lease_is_reported_and_does_not_delay_the_failover_of_another_node() {
-    let cluster = Cluster::new();
-    let coordinator = cluster.start("long", &["--lease", "60s", "--replicas", "1"]).await;
-    let survivor = cluster.start("survivor", &[]).await;
-    let victim = cluster.start("victim", &[]).await;
+    let cluster = start_cluster();
+    let coordinator = start_node(&cluster, "long", &["--lease", "60s", "--replicas", "1"]).await;
+    let survivor = start_node(&cluster, "survivor", &[]).await;
+    let victim = start_node(&cluster, "victim", &[]).await;
     await_alert(&coordinator, "leases-differ", Some("; 60s on long")).await;
-    let admin = cluster.admin().await;
+    let admin = open_admin(&cluster).await;
     admin.wait_for_convergence(LIMIT).await.unwrap();
 
     coordinator.kill9();
@@ -209,12 +205,12 @@ async fn a_long_lease_is_reported_and_does_not_delay_the_failover_of_another_nod
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_in_its_drain_delay_does_not_count_as_a_survivor() {
-    let cluster = Cluster::new();
-    let leaving = cluster.start("leaving", &["--drain-delay", "60s"]).await;
-    let _last = cluster.start("last", &[]).await;
+    let cluster = start_cluster();
+    let leaving = start_node(&cluster, "leaving", &["--drain-delay", "60s"]).await;
+    let _last = start_node(&cluster, "last", &[]).await;
 
     eventually(LIMIT, "either node can be stopped", || async {
-        let (code, output) = cluster.run(&["safe-to-stop", "last"]).await;
+        let (code, output) = run(&cluster, &["safe-to-stop", "last"]).await;
         if code == Some(0) { Ok(()) } else { Err(output) }
     })
     .await;
@@ -227,21 +223,25 @@ async fn a_node_in_its_drain_delay_does_not_count_as_a_survivor() {
     .await;
 
     for command in ["safe-to-stop", "drain"] {
-        let (code, output) = cluster.run(&[command, "last"]).await;
+        let (code, output) = run(&cluster, &[command, "last"]).await;
         assert_eq!(code, Some(11), "{output}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_cordoned_node_gets_the_replicas_that_no_other_node_can_take() {
-    let cluster = Cluster::new();
-    let nodes = [cluster.start("a", &[]).await, cluster.start("b", &[]).await, cluster.start("c", &[]).await];
-    assert_eq!(cluster.run(&["cordon", "a"]).await.0, Some(0));
+    let cluster = start_cluster();
+    let nodes = [
+        start_node(&cluster, "a", &[]).await,
+        start_node(&cluster, "b", &[]).await,
+        start_node(&cluster, "c", &[]).await,
+    ];
+    assert_eq!(run(&cluster, &["cordon", "a"]).await.0, Some(0));
 
     nodes[0].sigterm();
     assert_eq!(nodes[0].wait_exit(LIMIT).await, Some(0));
 
-    let restarted = cluster.start("a", &[]).await;
+    let restarted = start_node(&cluster, "a", &[]).await;
     let ring = get(&restarted, "/ring").await.unwrap();
     for partition in ring["partitions"].as_array().unwrap() {
         assert!(partition["in_sync"].as_array().unwrap().contains(&"a".into()), "{partition}");

@@ -12,6 +12,7 @@ use nats_ring::health::AlertKind;
 use serde_json::{Value, json};
 
 use crate::cli;
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -280,7 +281,7 @@ async fn consumer_scrape(server: &NatsServer, folder: &Path) -> String {
     client.request("$JS.API.STREAM.CREATE.S", config.to_string().into()).await.unwrap();
 
     let worker = format!("http://127.0.0.1:{}", crate::common::ports::free_ports(1)[0]);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args("sidecar --platform p --http :0 --partitions 1 --consume S".split(' ')).current_dir(folder);
     command
         .args(["--nats", &server.url(), "--worker", &worker, "--", "python3"])
@@ -362,12 +363,7 @@ async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
 
     // Pin the node to one core, so that 1% means the same load on any machine.
     let mut command = Command::new("bash");
-    command.args([
-        "-c",
-        r#"exec taskset -c "$(ps -o psr= $$ | tr -d ' ')" "$@""#,
-        "-",
-        env!("CARGO_BIN_EXE_nats-ring"),
-    ]);
+    command.args(["-c", r#"exec taskset -c "$(ps -o psr= $$ | tr -d ' ')" "$@""#, "-", PROGRAM]);
 
     command.args(["--node", "node-2", "--http", ":0", "--nats", &server.url(), "--degraded-above", "1%"]);
     let busy = NodeProcess::spawn_command("node-2", command);
@@ -390,7 +386,7 @@ async fn an_overloaded_node_is_reported_as_degraded_everywhere() {
     for (command, code, says) in
         [("alerts --check", 11, "node-degraded, node-2, active"), ("nodes", 0, "degraded"), ("status", 0, "of its CPU")]
     {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut program = Command::new(PROGRAM);
         program.args(command.split(' ')).args(["--nats", &server.url()]);
 
         // Retry, because two of these commands wait only a second for the nodes' reports.

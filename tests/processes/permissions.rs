@@ -60,7 +60,7 @@ async fn plain(server: &NatsServer, user: &str) -> (async_nats::Client, Arc<Mute
     (options.connect(server.url()).await.unwrap(), refusals)
 }
 
-async fn whole(nodes: &[NodeProcess]) {
+async fn wait_settled(nodes: &[NodeProcess]) {
     let http = Http::new();
     for node in nodes {
         node.wait_ready(LIMIT).await;
@@ -96,7 +96,7 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
     };
 
     let mut nodes = vec![spawn("node-1"), spawn("node-2"), spawn("node-3")];
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
 
     let (client, refusals) = plain(&server, "app").await;
     let set_and_get = async |round: &str| {
@@ -140,7 +140,7 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
     }
 
     nodes.pop().unwrap().kill9();
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
     set_and_get("second").await;
 
     for node in nodes.iter().chain([&leaving]) {
@@ -154,7 +154,7 @@ async fn the_documented_permissions_allow_join_requests_handoff_and_takeover() {
 async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_server() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
 
     let ring = RingName::new("cache-platform").unwrap();
     let connection = Connection::open(&options(&server, "router")).await.unwrap();
@@ -193,7 +193,7 @@ async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_s
 async fn a_routing_client_can_watch_the_ring_and_call_any_node() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
 
     let connection = Connection::open(&options(&server, "router")).await.unwrap();
     let store = NatsStore::open(&connection, &RingName::new("cache-platform").unwrap(), None).await.unwrap();
@@ -221,7 +221,7 @@ async fn a_routing_client_can_watch_the_ring_and_call_any_node() {
 async fn an_operator_can_configure_and_drain_but_not_write_claims() {
     let server = server();
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &NODE));
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
 
     let ops = ConnectOptions { inbox_prefix: Some("_INBOX_ops".to_owned()), ..options(&server, "ops") };
     let connection = Connection::open(&ops).await.unwrap();
@@ -258,7 +258,7 @@ async fn a_node_with_client_credentials_exits_with_code_4_and_names_the_permissi
 async fn a_denied_lease_write_is_logged_and_does_not_switch_servers() {
     let server = server();
     let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
 
     let two_names = format!("{},nats://localhost:{}", server.url(), server.port());
     let login = ["--nats-user", "router", "--nats-password", "change-me-router", "--nats-inbox-prefix", "_INBOX_app"];

@@ -5,6 +5,7 @@
 
 use crate::common;
 
+use common::cli::PROGRAM;
 use common::{eventually, node};
 
 use std::collections::BTreeMap;
@@ -30,7 +31,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Spawns a node with only these arguments.
 fn program(arguments: &[&str]) -> NodeProcess {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(arguments);
     NodeProcess::spawn_command("refused", command)
 }
@@ -200,7 +201,7 @@ async fn wrong_credentials_are_refused_and_right_ones_from_flag_or_variable_take
     assert_refused(&wrong, 4, &["rejected the credentials", "check user"]).await;
     assert_refused(&NodeProcess::spawn("node-1", &server.url(), &[]), 4, &["rejected the credentials"]).await;
 
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--nats", &server.url(), "--http", ":0", "--nats-user", "ring"]);
     command.env("NATS_RING_NATS_PASSWORD", "right");
     NodeProcess::spawn_command("right", command).address().await;
@@ -225,7 +226,7 @@ async fn a_key_hash_mismatch_is_rejected_even_for_the_default() {
     let second = NodeProcess::spawn("node-2", &server.url(), &[]);
     assert_refused(&second, 7, &["key hash = nats", "key hash = xxh3", "start it with the ring's value"]).await;
 
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", "node-2", "--nats", &server.url(), "--http", ":0"]).env("NATS_RING_KEY_HASH", "nats");
     NodeProcess::spawn_command("node-2", command).address().await;
 }
@@ -268,16 +269,7 @@ async fn sighup_drains_a_node_unless_it_is_ignored() {
     let connection = server.connect().await;
     let spawn = |name: &str, hang_up: &str| {
         let mut command = Command::new("env");
-        command.args([
-            hang_up,
-            env!("CARGO_BIN_EXE_nats-ring"),
-            "--node",
-            name,
-            "--nats",
-            &server.url(),
-            "--http",
-            ":0",
-        ]);
+        command.args([hang_up, PROGRAM, "--node", name, "--nats", &server.url(), "--http", ":0"]);
 
         NodeProcess::spawn_command(name, command)
     };
@@ -363,7 +355,7 @@ async fn a_node_waiting_for_nats_is_live_and_serves_queued_requests_after_joinin
 
     let port = crate::common::ports::free_ports(1)[0];
     let at = format!("127.0.0.1:{port}");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
 
     command.args(["--node", "node-1", "--nats", &server.url(), "--http", &at]);
     let node = NodeProcess::spawn_command("node-1", command);
@@ -396,7 +388,7 @@ async fn a_write_whose_deadline_passes_while_the_node_starts_is_not_executed() {
     let mut server = NatsServer::start();
     server.stop();
     let at = format!("127.0.0.1:{}", crate::common::ports::free_ports(1)[0]);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", "node-1", "--nats", &server.url(), "--http", &at]);
     let node = NodeProcess::spawn_command("node-1", command);
 
@@ -429,7 +421,7 @@ async fn a_node_whose_log_cannot_be_written_serves_and_drains() {
     let connection = server.connect().await;
     for log in ["2>/dev/full", "2> >(exit)"] {
         let mut command = Command::new("bash");
-        command.args(["-c", &format!("exec \"$@\" {log}"), "-", env!("CARGO_BIN_EXE_nats-ring")]);
+        command.args(["-c", &format!("exec \"$@\" {log}"), "-", PROGRAM]);
         command.args(["--node", "node-1", "--http", ":0", "--nats", &server.url()]);
 
         let node = NodeProcess::spawn_command("node-1", command);

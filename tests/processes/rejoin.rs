@@ -7,6 +7,7 @@ use crate::common;
 use std::path::Path;
 use std::time::Duration;
 
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
@@ -23,12 +24,6 @@ const MEGABYTE: u64 = 1_000_000;
 const ENTRIES: usize = 1000;
 const AGAIN: usize = 20;
 
-struct Bed {
-    server: NatsServer,
-    nodes: [NodeProcess; 2],
-    cache: CacheClient,
-}
-
 fn spawn(server: &NatsServer, name: &str, more: &[&str]) -> NodeProcess {
     // A long lease, so that a loaded machine causes no unintended eviction.
     let settings = ["--partitions", "1", "--lease", "4s", "--return-delay", "3m"];
@@ -39,69 +34,66 @@ fn value(number: usize, round: usize) -> String {
     format!("\"{round}-{}\"", char::from(b'a' + (number % 26) as u8).to_string().repeat(VALUE_BYTES))
 }
 
-impl Bed {
-    /// Starts two nodes; the second replicates everything that the first owns.
-    async fn start(more: &[&str]) -> Self {
-        let server = NatsServer::start();
-        let first = spawn(&server, "node-1", more);
-        first.wait_ready(LIMIT).await;
+/// Starts two nodes; the second replicates everything that the first owns.
+async fn start_cluster(more: &[&str]) -> Cluster {
+    let server = NatsServer::start();
+    let first = spawn(&server, "node-1", more);
+    first.wait_ready(LIMIT).await;
 
-        let second = spawn(&server, "node-2", more);
-        second.wait_ready(LIMIT).await;
+    let second = spawn(&server, "node-2", more);
+    second.wait_ready(LIMIT).await;
 
-        let ring = RingName::new("cache-platform").unwrap();
-        let client = RingClient::connect(server.connect_options(), ring).await.unwrap();
-        let cache = CacheClient::new(std::sync::Arc::new(client), Limits { max_value_bytes: 1 << 19 });
-        let bed = Self { server, nodes: [first, second], cache };
+    let ring = RingName::new("cache-platform").unwrap();
+    let client = RingClient::connect(server.connect_options(), ring).await.unwrap();
+    let cache = CacheClient::new(std::sync::Arc::new(client), Limits { max_value_bytes: 1 << 19 });
+    let cluster = Cluster::new(server, [first, second]).with_cache(cache).with_server_killed_first();
 
-        bed.two_copies().await;
-        bed.write(ENTRIES, 0, Consistency::Quorum).await;
-        bed
-    }
+    two_copies(&cluster).await;
+    write(&cluster, ENTRIES, 0, Consistency::Quorum).await;
+    cluster
+}
 
-    async fn two_copies(&self) {
-        let http = Http::with_limit(Duration::from_secs(5));
-        let url = self.nodes[0].url("/ring").await;
-        eventually(LIMIT, "two copies in sync", || async {
-            let ring = http.get(&url).await?.json();
-            let copies = ring["partitions"][0]["replicas"].as_array().map_or(0, Vec::len);
-            if copies == 2 { Ok(()) } else { Err(ring.to_string()) }
-        })
-        .await;
-    }
+async fn two_copies(cluster: &Cluster) {
+    let http = Http::with_limit(Duration::from_secs(5));
+    let url = cluster.nodes[0].url("/ring").await;
+    eventually(LIMIT, "two copies in sync", || async {
+        let ring = http.get(&url).await?.json();
+        let copies = ring["partitions"][0]["replicas"].as_array().map_or(0, Vec::len);
+        if copies == 2 { Ok(()) } else { Err(ring.to_string()) }
+    })
+    .await;
+}
 
-    async fn write(&self, count: usize, round: usize, level: Consistency) {
-        let cache = self.cache.clone().with_consistency(level);
-        let writes = (0..count).map(|number| {
-            let cache = cache.clone();
-            async move { cache.set(format!("key-{number}").into(), value(number, round).into(), None).await.map(|_| ()) }
-        });
+async fn write(cluster: &Cluster, count: usize, round: usize, level: Consistency) {
+    let cache = cluster.cache().clone().with_consistency(level);
+    let writes = (0..count).map(|number| {
+        let cache = cache.clone();
+        async move { cache.set(format!("key-{number}").into(), value(number, round).into(), None).await.map(|_| ()) }
+    });
 
-        futures::stream::iter(writes).buffer_unordered(8).try_collect::<()>().await.unwrap();
-    }
+    futures::stream::iter(writes).buffer_unordered(8).try_collect::<()>().await.unwrap();
+}
 
-    /// The bytes that the first node has sent in full syncs and in incremental catch-up.
-    async fn sent(&self) -> (u64, u64) {
-        let text = Http::new().get(&self.nodes[0].url("/metrics").await).await.unwrap().text();
-        let of = |name: &str| {
-            let line =
-                text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}: {text}"));
-            line.trim().parse::<f64>().unwrap() as u64
-        };
+/// The bytes that the first node has sent in full syncs and in incremental catch-up.
+async fn count_sent(cluster: &Cluster) -> (u64, u64) {
+    let text = Http::new().get(&cluster.nodes[0].url("/metrics").await).await.unwrap().text();
+    let of = |name: &str| {
+        let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}: {text}"));
+        line.trim().parse::<f64>().unwrap() as u64
+    };
 
-        (of("nats_ring_copied_bytes_total "), of("nats_ring_difference_bytes_total "))
-    }
+    (of("nats_ring_copied_bytes_total "), of("nats_ring_difference_bytes_total "))
+}
 
-    /// Stops the first node, so that reads are served from the second node's data.
-    async fn assert_second_has_all(&mut self) {
-        self.nodes[0].sigterm();
-        assert_eq!(self.nodes[0].wait_exit(LIMIT).await, Some(0));
+/// Stops the first node, so that reads are served from the second node's data.
+async fn assert_second_has_all(cluster: &mut Cluster) {
+    cluster.nodes[0].sigterm();
+    assert_eq!(cluster.nodes[0].wait_exit(LIMIT).await, Some(0));
 
-        for number in (0..ENTRIES).step_by(7).chain(0..AGAIN) {
-            let found = self.cache.get(format!("key-{number}").into()).await.unwrap().found.map(|found| found.value);
-            let expected = value(number, usize::from(number < AGAIN));
-            assert!(found.as_deref() == Some(expected.as_bytes()), "key-{number}");
-        }
+    for number in (0..ENTRIES).step_by(7).chain(0..AGAIN) {
+        let found = cluster.cache().get(format!("key-{number}").into()).await.unwrap().found.map(|found| found.value);
+        let expected = value(number, usize::from(number < AGAIN));
+        assert!(found.as_deref() == Some(expected.as_bytes()), "key-{number}");
     }
 }
 
@@ -115,19 +107,19 @@ fn report(what: &str, (before, after): ((u64, u64), (u64, u64))) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_frozen_past_its_lease_is_sent_what_it_missed() {
-    let mut bed = Bed::start(&[]).await;
-    let before = bed.sent().await;
-    bed.nodes[1].sigstop();
-    bed.nodes[0].wait_log("evicted an unresponsive node", LIMIT).await;
-    bed.write(AGAIN, 1, Consistency::Eventual).await;
-    bed.nodes[1].sigcont();
-    bed.two_copies().await;
+    let mut cluster = start_cluster(&[]).await;
+    let before = count_sent(&cluster).await;
+    cluster.nodes[1].sigstop();
+    cluster.nodes[0].wait_log("evicted an unresponsive node", LIMIT).await;
+    write(&cluster, AGAIN, 1, Consistency::Eventual).await;
+    cluster.nodes[1].sigcont();
+    two_copies(&cluster).await;
 
-    let sent = report("frozen past its lease", (before, bed.sent().await));
+    let sent = report("frozen past its lease", (before, count_sent(&cluster).await));
 
     // Writes replicated while the node was still in the in-sync set reached its socket, and are not counted.
     assert!((MEGABYTE / 2..=2 * MEGABYTE).contains(&sent), "{sent}");
-    bed.assert_second_has_all().await;
+    assert_second_has_all(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,20 +127,20 @@ async fn a_restarted_node_resumes_from_its_persisted_data() {
     let folder = tempfile::tempdir().unwrap();
     let kept = |folder: &Path| std::fs::read_dir(folder).unwrap().count();
     let keep = ["--keep", folder.path().to_str().unwrap()];
-    let mut bed = Bed::start(&keep).await;
-    let before = bed.sent().await;
+    let mut cluster = start_cluster(&keep).await;
+    let before = count_sent(&cluster).await;
 
-    bed.nodes[1].sigterm();
-    assert_eq!(bed.nodes[1].wait_exit(LIMIT).await, Some(0));
-    assert_eq!(kept(folder.path()), 4, "one partition, the ring file and two locks: {}", bed.nodes[1].log());
+    cluster.nodes[1].sigterm();
+    assert_eq!(cluster.nodes[1].wait_exit(LIMIT).await, Some(0));
+    assert_eq!(kept(folder.path()), 4, "one partition, the ring file and two locks: {}", cluster.nodes[1].log());
 
-    bed.write(AGAIN, 1, Consistency::Eventual).await;
-    bed.nodes[1] = spawn(&bed.server, "node-2", &keep);
-    bed.two_copies().await;
+    write(&cluster, AGAIN, 1, Consistency::Eventual).await;
+    cluster.nodes[1] = spawn(&cluster.server, "node-2", &keep);
+    two_copies(&cluster).await;
 
-    let sent = report("restarted with what it kept", (before, bed.sent().await));
+    let sent = report("restarted with what it kept", (before, count_sent(&cluster).await));
     assert!((MEGABYTE..=2 * MEGABYTE).contains(&sent), "{sent}");
     assert_eq!(kept(folder.path()), 3, "two locks, and the directory of the loaded files");
 
-    bed.assert_second_has_all().await;
+    assert_second_has_all(&mut cluster).await;
 }

@@ -8,6 +8,7 @@ use crate::common;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
@@ -25,10 +26,8 @@ const VALUE_BYTES: usize = 20_000;
 const ENTRIES: usize = 600;
 const AGAIN: usize = 60;
 
-struct Bed {
-    server: NatsServer,
-    nodes: Vec<NodeProcess>,
-    cache: CacheClient,
+struct PersistentRing {
+    cluster: Cluster,
     folder: tempfile::TempDir,
     delay: &'static str,
 }
@@ -36,7 +35,7 @@ struct Bed {
 /// The in-sync set of each partition.
 type Sets = Vec<BTreeSet<String>>;
 
-impl Bed {
+impl PersistentRing {
     async fn start(delay: &'static str) -> Self {
         let server = NatsServer::start();
         let ring = RingName::new("cache-platform").unwrap();
@@ -46,22 +45,23 @@ impl Bed {
         first.wait_ready(LIMIT).await;
         let client = RingClient::connect(server.connect_options(), ring).await.unwrap();
         let cache = CacheClient::new(std::sync::Arc::new(client), Limits { max_value_bytes: 1 << 19 });
-        let mut bed = Self { server, nodes: vec![first], cache, folder, delay };
+        let cluster = Cluster::new(server, [first]).with_cache(cache).with_server_killed_first();
+        let mut fixture = Self { cluster, folder, delay };
 
         for number in 2..=4 {
-            let node = spawn(&bed.server, &bed.folder, delay, number);
+            let node = spawn(&fixture.cluster.server, &fixture.folder, delay, number);
             node.wait_ready(LIMIT).await;
-            bed.nodes.push(node);
+            fixture.cluster.nodes.push(node);
         }
 
-        bed.at_rest(4).await;
-        bed.write(ENTRIES, 0, Consistency::Quorum).await;
-        bed
+        fixture.at_rest(4).await;
+        fixture.write(ENTRIES, 0, Consistency::Quorum).await;
+        fixture
     }
 
     /// The first node's view of the ring.
     async fn ring(&self) -> Value {
-        Http::with_limit(Duration::from_secs(5)).get(&self.nodes[0].url("/ring").await).await.unwrap().json()
+        Http::with_limit(Duration::from_secs(5)).get(&self.cluster.nodes[0].url("/ring").await).await.unwrap().json()
     }
 
     /// Waits until every partition has three in-sync replicas, spread evenly over `nodes` nodes.
@@ -79,7 +79,7 @@ impl Bed {
     }
 
     async fn write(&self, count: usize, round: usize, level: Consistency) {
-        let cache = self.cache.clone().with_consistency(level);
+        let cache = self.cluster.cache().clone().with_consistency(level);
         let writes = (0..count).map(|number| {
             let cache = cache.clone();
             async move { cache.set(format!("key-{number}").into(), value(number, round).into(), None).await.map(|_| ()) }
@@ -90,7 +90,8 @@ impl Bed {
 
     async fn assert_holds(&self) {
         for number in 0..ENTRIES {
-            let found = self.cache.get(format!("key-{number}").into()).await.unwrap().found.map(|found| found.value);
+            let found =
+                self.cluster.cache().get(format!("key-{number}").into()).await.unwrap().found.map(|found| found.value);
             let expected = value(number, usize::from(number < AGAIN));
             assert!(found.as_deref() == Some(expected.as_bytes()), "key-{number}");
         }
@@ -111,8 +112,8 @@ impl Bed {
 
     /// Drains the last node and waits for it to exit.
     async fn stop_last(&mut self) {
-        self.nodes[3].sigterm();
-        assert_eq!(self.nodes[3].wait_exit(LIMIT).await, Some(0), "{}", self.nodes[3].log());
+        self.cluster.nodes[3].sigterm();
+        assert_eq!(self.cluster.nodes[3].wait_exit(LIMIT).await, Some(0), "{}", self.cluster.nodes[3].log());
     }
 }
 
@@ -144,12 +145,12 @@ fn sets(ring: &Value) -> Sets {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
-    let mut bed = Bed::start("5m").await;
-    let before = bed.at_rest(4).await;
-    let sent_before = bed.sent(&bed.nodes[..3]).await;
+    let mut fixture = PersistentRing::start("5m").await;
+    let before = fixture.at_rest(4).await;
+    let sent_before = fixture.sent(&fixture.cluster.nodes[..3]).await;
 
-    bed.stop_last().await;
-    let ring = bed.ring().await;
+    fixture.stop_last().await;
+    let ring = fixture.ring().await;
     let kept = &ring["places_kept"][0];
     assert_eq!((kept["node"].as_str(), kept["places"].as_u64()), (Some("node-4"), Some(9)), "{ring}");
     assert!(kept["remaining_seconds"].as_f64().unwrap() > 60.0, "{kept}");
@@ -157,12 +158,12 @@ async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
     let without = |set: &BTreeSet<String>| set.iter().filter(|name| *name != "node-4").cloned().collect();
     assert_eq!(sets(&ring), before.iter().map(without).collect::<Sets>(), "nobody is made a copy");
 
-    bed.write(AGAIN, 1, Consistency::Quorum).await;
-    bed.nodes[3] = spawn(&bed.server, &bed.folder, bed.delay, 4);
-    bed.nodes[3].wait_ready(LIMIT).await;
-    assert_eq!(bed.at_rest(4).await, before, "as before");
+    fixture.write(AGAIN, 1, Consistency::Quorum).await;
+    fixture.cluster.nodes[3] = spawn(&fixture.cluster.server, &fixture.folder, fixture.delay, 4);
+    fixture.cluster.nodes[3].wait_ready(LIMIT).await;
+    assert_eq!(fixture.at_rest(4).await, before, "as before");
 
-    let sent = bed.sent(&bed.nodes[..3]).await;
+    let sent = fixture.sent(&fixture.cluster.nodes[..3]).await;
     let copied = sent.0 - sent_before.0;
     let missed = sent.1 - sent_before.1;
 
@@ -174,27 +175,27 @@ async fn a_node_restarted_in_time_regains_its_replicas_without_a_full_sync() {
     let anew = (AGAIN * VALUE_BYTES) as u64;
     assert_eq!(copied, 0);
     assert!((anew / 3..anew * 3 / 2).contains(&missed), "{missed} of {anew}");
-    assert_eq!(bed.sent(&bed.nodes[3..]).await.0, 0, "nor by the one that is back");
+    assert_eq!(fixture.sent(&fixture.cluster.nodes[3..]).await.0, 0, "nor by the one that is back");
 
-    bed.assert_holds().await;
+    fixture.assert_holds().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_are_reassigned_after_the_return_delay() {
-    let mut bed = Bed::start("8s").await;
-    let before = bed.sent(&bed.nodes[..3]).await;
-    bed.stop_last().await;
-    assert_eq!(bed.ring().await["places_kept"][0]["node"], "node-4");
-    assert_eq!(bed.sent(&bed.nodes[..3]).await.0, before.0);
+    let mut fixture = PersistentRing::start("8s").await;
+    let before = fixture.sent(&fixture.cluster.nodes[..3]).await;
+    fixture.stop_last().await;
+    assert_eq!(fixture.ring().await["places_kept"][0]["node"], "node-4");
+    assert_eq!(fixture.sent(&fixture.cluster.nodes[..3]).await.0, before.0);
 
-    bed.nodes[0].wait_log("no longer reserved", LIMIT).await;
-    bed.at_rest(3).await;
+    fixture.cluster.nodes[0].wait_log("no longer reserved", LIMIT).await;
+    fixture.at_rest(3).await;
 
-    let copied = bed.sent(&bed.nodes[..3]).await.0 - before.0;
+    let copied = fixture.sent(&fixture.cluster.nodes[..3]).await.0 - before.0;
     println!("not back: {copied} bytes of copies, of {} in all", ENTRIES * VALUE_BYTES);
     assert!(copied > (ENTRIES * VALUE_BYTES / 2) as u64, "{copied}");
-    assert_eq!(bed.ring().await["places_kept"], serde_json::json!([]));
+    assert_eq!(fixture.ring().await["places_kept"], serde_json::json!([]));
 
-    bed.write(AGAIN, 1, Consistency::Strong).await;
-    bed.assert_holds().await;
+    fixture.write(AGAIN, 1, Consistency::Strong).await;
+    fixture.assert_holds().await;
 }

@@ -7,6 +7,7 @@ use crate::common;
 use std::time::Duration;
 
 use bytes::Bytes;
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::nats_server::NatsServer;
 use common::node::NodeProcess;
@@ -37,10 +38,8 @@ impl Answer {
 
 /// Two nodes on one NATS.
 struct Ring {
-    nodes: Vec<NodeProcess>,
+    cluster: Cluster,
     http: Client<HttpConnector, Full<Bytes>>,
-    nats: async_nats::Client,
-    _server: NatsServer,
 }
 
 impl Ring {
@@ -50,11 +49,10 @@ impl Ring {
             ["node-1", "node-2"].iter().map(|name| NodeProcess::spawn(name, &server.url(), &[])).collect();
         let nats = async_nats::connect(server.url()).await.unwrap();
         let http = Client::builder(TokioExecutor::new()).build_http();
-        let ring = Self { nodes, http, nats, _server: server };
+        let cluster = Cluster::new(server, nodes).with_nats(nats);
+        let ring = Self { cluster, http };
 
-        for node in &ring.nodes {
-            node.wait_ready(READY).await;
-        }
+        ring.cluster.wait_ready(READY).await;
 
         eventually(READY, "both own half of the ring", || async {
             let table = ring.ask(0, "GET /ring", &[], "").await.json();
@@ -70,7 +68,7 @@ impl Ring {
     /// Sends a request, given as `METHOD path`, to one of the nodes.
     async fn ask(&self, node: usize, line: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> Answer {
         let (method, path) = line.split_once(' ').unwrap();
-        let mut request = Request::builder().method(method).uri(self.nodes[node].url(path).await);
+        let mut request = Request::builder().method(method).uri(self.cluster.nodes[node].url(path).await);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -97,7 +95,7 @@ impl Ring {
 
     async fn over_nats(&self, operation: &str, body: Value) -> Value {
         let subject = format!("cache-platform.{operation}");
-        let answer = self.nats.request(subject, body.to_string().into()).await.unwrap();
+        let answer = self.cluster.nats().request(subject, body.to_string().into()).await.unwrap();
         let mut read: Value = serde_json::from_slice(&answer.payload).unwrap();
 
         if let Some(headers) = answer.headers {
@@ -241,7 +239,7 @@ async fn increments_at_both_nodes_over_http_and_nats_add_up_exactly() {
         assert!(answers.iter().all(|answer| answer.body == answers[0].body), "all get the one that was stored");
     }
 
-    let got = ring.nats.request("cache-platform.key.incr.counter", "5".into()).await.unwrap();
+    let got = ring.cluster.nats().request("cache-platform.key.incr.counter", "5".into()).await.unwrap();
     let got: Value = serde_json::from_slice(&got.payload).unwrap();
     assert_eq!(got["value"], 5, "{got}");
 
@@ -260,8 +258,8 @@ async fn an_entry_keeps_its_type_etag_age_and_expiry_across_a_handoff() {
 
     // Let the entry age, so that a reset of its age would be visible.
     tokio::time::sleep(Duration::from_millis(2100)).await;
-    ring.nodes[1].sigterm();
-    assert_eq!(ring.nodes[1].wait_exit(READY).await, Some(0));
+    ring.cluster.nodes[1].sigterm();
+    assert_eq!(ring.cluster.nodes[1].wait_exit(READY).await, Some(0));
 
     let got = ring.ask(0, &format!("GET {path}"), &[], "").await;
     assert_eq!((got.status, got.header("content-type"), got.header("etag")), (200, "text/css", &*tag));

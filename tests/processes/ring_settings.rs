@@ -6,6 +6,7 @@ use crate::common;
 
 use std::time::Duration;
 
+use common::cli::PROGRAM;
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
@@ -227,7 +228,7 @@ async fn the_default_ttl_applies_only_to_new_entries_without_a_ttl() {
     };
 
     let command = |ttl: &str| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = std::process::Command::new(PROGRAM);
         let output = command.args(["default-ttl", ttl, "--nats", &server.url()]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
 

@@ -8,8 +8,8 @@ use crate::common;
 
 use std::time::Duration;
 
+use common::cluster::Cluster;
 use common::eventually::eventually;
-use common::http::Http;
 use common::nats_server::{NatsServer, ServerOptions, old_server};
 use common::node::NodeProcess;
 use hyper::Method;
@@ -23,86 +23,78 @@ const LOSES_KEYS: &str = "2.12.8";
 const LIMIT: Duration = Duration::from_secs(60);
 const KEYS: usize = 48;
 
-struct World {
-    server: NatsServer,
-    nodes: Vec<NodeProcess>,
-    http: Http,
+async fn start_cluster(options: ServerOptions) -> Cluster {
+    let server = NatsServer::start_with(options);
+    let names = ["node-1", "node-2", "node-3"];
+    let nodes = names.map(|name| NodeProcess::spawn(name, &server.url(), &["--lease", "1s"]));
+    let cluster = Cluster::new(server, nodes).with_server_killed_first();
+
+    wait_settled(&cluster).await;
+    cluster
 }
 
-impl World {
-    async fn start(options: ServerOptions) -> Self {
-        let server = NatsServer::start_with(options);
-        let names = ["node-1", "node-2", "node-3"];
-        let nodes = names.map(|name| NodeProcess::spawn(name, &server.url(), &["--lease", "1s"])).into();
-        let world = Self { server, nodes, http: Http::new() };
+/// Waits until every node is ready and sees every partition served by one of these nodes.
+async fn wait_settled(cluster: &Cluster) {
+    let names: Vec<&str> = cluster.nodes.iter().map(|node| node.name.as_str()).collect();
+    for node in &cluster.nodes {
+        node.wait_ready(LIMIT).await;
+        let health = node.url("/health?scope=ring").await;
+        let ring = node.url("/ring").await;
 
-        world.whole().await;
-        world
+        eventually(LIMIT, &format!("{} sees a whole ring of {names:?}", node.name), || async {
+            let health = cluster.http.get(&health).await?;
+            let ring = cluster.http.get(&ring).await?.json();
+            let owners: Vec<&str> = owners(&ring);
+            let all = names.iter().all(|name| owners.contains(name));
+            let only = owners.iter().all(|owner| names.contains(owner));
+
+            if health.status == 200 && all && only { Ok(()) } else { Err(format!("{} {ring}", health.text())) }
+        })
+        .await;
+    }
+}
+
+async fn set(cluster: &Cluster, node: usize, body: Value) {
+    let url = cluster.nodes[node].url("/set").await;
+    let answer = cluster.http.post(&url, &body).await.unwrap();
+    assert_eq!(answer.status, 200, "{}", answer.text());
+}
+
+/// Reads `key` through `node`.
+async fn get(cluster: &Cluster, node: usize, key: &str) -> Option<Value> {
+    let url = cluster.nodes[node].url(&format!("/get?key={key}")).await;
+    let answer = cluster.http.get(&url).await.unwrap();
+    match answer.status {
+        200 => Some(answer.json()["value"].clone()),
+        404 => None,
+        _ => panic!("{} {}", answer.status, answer.text()),
+    }
+}
+
+async fn delete(cluster: &Cluster, node: usize, key: &str) -> Value {
+    let url = cluster.nodes[node].url(&format!("/delete?key={key}")).await;
+    cluster.http.request(Method::DELETE, &url, None).await.unwrap().json()["deleted"].clone()
+}
+
+/// Sets every key through the nodes in turn, then reads each through the next node.
+async fn set_and_get_all(cluster: &Cluster, round: &str) {
+    for number in 0..KEYS {
+        set(cluster, number % cluster.nodes.len(), json!({"key": format!("k{number}"), "value": round})).await;
     }
 
-    /// Waits until every node is ready and sees every partition served by one of these nodes.
-    async fn whole(&self) {
-        let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-        for node in &self.nodes {
-            node.wait_ready(LIMIT).await;
-            let health = node.url("/health?scope=ring").await;
-            let ring = node.url("/ring").await;
+    get_all(cluster, round).await;
+}
 
-            eventually(LIMIT, &format!("{} sees a whole ring of {names:?}", node.name), || async {
-                let health = self.http.get(&health).await?;
-                let ring = self.http.get(&ring).await?.json();
-                let owners: Vec<&str> = owners(&ring);
-                let all = names.iter().all(|name| owners.contains(name));
-                let only = owners.iter().all(|owner| names.contains(owner));
-
-                if health.status == 200 && all && only { Ok(()) } else { Err(format!("{} {ring}", health.text())) }
-            })
-            .await;
-        }
+async fn get_all(cluster: &Cluster, round: &str) {
+    for number in 0..KEYS {
+        let found = get(cluster, (number + 1) % cluster.nodes.len(), &format!("k{number}")).await;
+        assert_eq!(found, Some(json!(round)), "k{number}");
     }
+}
 
-    async fn set(&self, node: usize, body: Value) {
-        let url = self.nodes[node].url("/set").await;
-        let answer = self.http.post(&url, &body).await.unwrap();
-        assert_eq!(answer.status, 200, "{}", answer.text());
-    }
-
-    /// Reads `key` through `node`.
-    async fn get(&self, node: usize, key: &str) -> Option<Value> {
-        let url = self.nodes[node].url(&format!("/get?key={key}")).await;
-        let answer = self.http.get(&url).await.unwrap();
-        match answer.status {
-            200 => Some(answer.json()["value"].clone()),
-            404 => None,
-            _ => panic!("{} {}", answer.status, answer.text()),
-        }
-    }
-
-    async fn delete(&self, node: usize, key: &str) -> Value {
-        let url = self.nodes[node].url(&format!("/delete?key={key}")).await;
-        self.http.request(Method::DELETE, &url, None).await.unwrap().json()["deleted"].clone()
-    }
-
-    /// Sets every key through the nodes in turn, then reads each through the next node.
-    async fn set_and_get_all(&self, round: &str) {
-        for number in 0..KEYS {
-            self.set(number % self.nodes.len(), json!({"key": format!("k{number}"), "value": round})).await;
-        }
-
-        self.get_all(round).await;
-    }
-
-    async fn get_all(&self, round: &str) {
-        for number in 0..KEYS {
-            let found = self.get((number + 1) % self.nodes.len(), &format!("k{number}")).await;
-            assert_eq!(found, Some(json!(round)), "k{number}");
-        }
-    }
-
-    async fn epochs(&self) -> Vec<Value> {
-        let ring = self.http.get(&self.nodes[0].url("/ring").await).await.unwrap().json();
-        ring["partitions"].as_array().unwrap().iter().map(|partition| partition["epoch"].clone()).collect()
-    }
+async fn read_epochs(cluster: &Cluster) -> Vec<Value> {
+    let ring = cluster.http.get(&cluster.nodes[0].url("/ring").await).await.unwrap().json();
+    ring["partitions"].as_array().unwrap().iter().map(|partition| partition["epoch"].clone()).collect()
 }
 
 fn owners(ring: &Value) -> Vec<&str> {
@@ -111,38 +103,38 @@ fn owners(ring: &Value) -> Vec<&str> {
 }
 
 async fn scenario(options: ServerOptions) {
-    let mut world = World::start(options).await;
-    world.set_and_get_all("first").await;
+    let mut cluster = start_cluster(options).await;
+    set_and_get_all(&cluster, "first").await;
     for node in 0..3 {
         let key = format!("gone-{node}");
-        world.set(node, json!({"key": key, "value": 1})).await;
-        assert_eq!(world.delete((node + 1) % 3, &key).await, true);
-        assert_eq!(world.get((node + 2) % 3, &key).await, None);
-        assert_eq!(world.delete(node, &key).await, false);
+        set(&cluster, node, json!({"key": key, "value": 1})).await;
+        assert_eq!(delete(&cluster, (node + 1) % 3, &key).await, true);
+        assert_eq!(get(&cluster, (node + 2) % 3, &key).await, None);
+        assert_eq!(delete(&cluster, node, &key).await, false);
     }
-    world.set(0, json!({"key": "short", "value": 1, "ttl": 1.0})).await;
+    set(&cluster, 0, json!({"key": "short", "value": 1, "ttl": 1.0})).await;
     eventually(LIMIT, "an entry with a ttl of a second goes", || async {
-        world.get(1, "short").await.map_or(Ok(()), |_| Err("still there"))
+        get(&cluster, 1, "short").await.map_or(Ok(()), |_| Err("still there"))
     })
     .await;
 
-    let leaving = world.nodes.pop().unwrap();
+    let leaving = cluster.nodes.pop().unwrap();
     leaving.sigterm();
     assert_eq!(leaving.wait_exit(LIMIT).await, Some(0), "{}", leaving.log());
-    world.whole().await;
-    world.get_all("first").await;
+    wait_settled(&cluster).await;
+    get_all(&cluster, "first").await;
 
-    let killed = world.nodes.pop().unwrap();
+    let killed = cluster.nodes.pop().unwrap();
     killed.kill9();
-    world.whole().await;
-    world.set_and_get_all("second").await;
+    wait_settled(&cluster).await;
+    set_and_get_all(&cluster, "second").await;
 
-    let epochs = world.epochs().await;
-    world.server.restart();
-    world.whole().await;
-    assert_eq!(world.epochs().await, epochs, "nobody lost anything while NATS was away for a moment");
-    world.get_all("second").await;
-    world.set_and_get_all("third").await;
+    let epochs = read_epochs(&cluster).await;
+    cluster.server.restart();
+    wait_settled(&cluster).await;
+    assert_eq!(read_epochs(&cluster).await, epochs, "nobody lost anything while NATS was away for a moment");
+    get_all(&cluster, "second").await;
+    set_and_get_all(&cluster, "third").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

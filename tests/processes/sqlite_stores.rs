@@ -6,19 +6,18 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::{Value, json};
 
+use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
-use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 struct SqliteRing {
-    nodes: Vec<NodeProcess>,
-    server: NatsServer,
+    cluster: Cluster,
     database: rusqlite::Connection,
     folder: tempfile::TempDir,
-    http: Http,
 }
 
 impl SqliteRing {
@@ -36,36 +35,35 @@ impl SqliteRing {
         };
 
         std::fs::write(folder.path().join("ring.toml"), stores.iter().map(store).collect::<String>()).unwrap();
-        let mut ring = Self { nodes: Vec::new(), server: NatsServer::start(), database, folder, http: Http::new() };
+        let cluster = Cluster::new(NatsServer::start(), []);
+        let mut ring = Self { cluster, database, folder };
         for number in 1..=node_count {
             let name = format!("node-{number}");
             let command = ring.program(&["--node", &name, "--http", ":0", "--partitions", "4"]);
-            ring.nodes.push(NodeProcess::spawn_command(&name, command));
+            ring.cluster.nodes.push(NodeProcess::spawn_command(&name, command));
         }
 
-        for node in &ring.nodes {
-            node.wait_ready(LIMIT).await;
-        }
+        ring.cluster.wait_ready(LIMIT).await;
 
         ring
     }
 
     fn program(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = Command::new(PROGRAM);
         command.current_dir(self.folder.path()).args(arguments);
-        command.args(["--nats", &self.server.url(), "--config", "ring.toml"]);
+        command.args(["--nats", &self.cluster.server.url(), "--config", "ring.toml"]);
 
         command
     }
 
     /// Sends a text body, and expects success. A retry has the same request ID, so it is executed once.
     async fn send(&self, method: Method, path: &str, body: &'static str) {
-        let url = self.nodes[0].url(&format!("/v1/keys/{path}")).await;
+        let url = self.cluster.nodes[0].url(&format!("/v1/keys/{path}")).await;
         let id = path.replace([':', '/'], "-");
         let headers = [("content-type", "text/plain"), ("idempotency-key", id.as_str())];
 
         let answer = eventually(LIMIT, path, || async {
-            let answer = self.http.request_with(method.clone(), &url, &headers, Some(body.into())).await?;
+            let answer = self.cluster.http.request_with(method.clone(), &url, &headers, Some(body.into())).await?;
             if answer.status < 500 { Ok(answer) } else { Err(answer.text()) }
         })
         .await;
@@ -74,7 +72,7 @@ impl SqliteRing {
     }
 
     async fn get(&self, key: &str) -> String {
-        self.http.get(&self.nodes[0].url(&format!("/v1/keys/{key}")).await).await.unwrap().text()
+        self.cluster.http.get(&self.cluster.nodes[0].url(&format!("/v1/keys/{key}")).await).await.unwrap().text()
     }
 
     fn text(&self, query: &str) -> String {
@@ -141,10 +139,10 @@ async fn incr_and_append_treat_null_like_a_missing_row() {
 async fn nodes_that_stop_together_report_each_lost_write_once() {
     let schema = "create table n(id integer primary key, v integer)";
     let ring = SqliteRing::start(2, schema, &[("n", "mode = 'write-behind'")]).await;
-    let url = ring.nodes[0].url("/ring").await;
+    let url = ring.cluster.nodes[0].url("/ring").await;
 
     eventually(LIMIT, "both nodes have every partition", || async {
-        let status = ring.http.get(&url).await?.json();
+        let status = ring.cluster.http.get(&url).await?.json();
         let has_both = |partition: &Value| partition["in_sync"].as_array().is_some_and(|all| all.len() == 2);
         let is_settled = status["partitions"].as_array().is_some_and(|all| all.iter().all(has_both));
 
@@ -158,9 +156,9 @@ async fn nodes_that_stop_together_report_each_lost_write_once() {
         ring.send(Method::PUT, &format!("n:{id}"), "1").await;
     }
 
-    ring.nodes.iter().for_each(NodeProcess::sigterm);
+    ring.cluster.nodes.iter().for_each(NodeProcess::sigterm);
     let mut log = String::new();
-    for node in &ring.nodes {
+    for node in &ring.cluster.nodes {
         node.wait_exit(2 * LIMIT).await;
         log += &node.log();
     }
@@ -187,11 +185,11 @@ async fn the_last_node_waits_out_an_outage_to_deliver_its_acknowledged_writes() 
         ring.send(Method::PUT, &format!("n:{id}"), "1").await;
     }
 
-    ring.nodes[0].sigterm();
-    ring.nodes[0].wait_log("waiting for the backing database", LIMIT).await;
+    ring.cluster.nodes[0].sigterm();
+    ring.cluster.nodes[0].wait_log("waiting for the backing database", LIMIT).await;
     ring.database.execute_batch("alter table migrating rename to n").unwrap();
 
-    assert_eq!(ring.nodes[0].wait_exit(LIMIT).await, Some(0));
+    assert_eq!(ring.cluster.nodes[0].wait_exit(LIMIT).await, Some(0));
     assert_eq!(ring.text("select count(*) || '' from n"), "20");
 }
 
@@ -200,11 +198,11 @@ async fn a_node_without_the_store_rejects_what_needs_the_database_until_no_membe
     let schema = "create table n(id integer primary key, v integer); insert into n values (1, 1), (2, 2)";
     let ring = SqliteRing::start(1, schema, &[("n", WRITE_THROUGH)]).await;
     ring.send(Method::PUT, "n:1", "7").await;
-    let bare = NodeProcess::spawn("bare", &ring.server.url(), &["--partitions", "4"]);
+    let bare = NodeProcess::spawn("bare", &ring.cluster.server.url(), &["--partitions", "4"]);
     bare.wait_ready(LIMIT).await;
     let request = async |method: Method, key: &str| {
         let body = (method == Method::PUT).then(|| "9".into());
-        ring.http.request(method, &bare.url(&format!("/v1/keys/{key}")).await, body).await.unwrap()
+        ring.cluster.http.request(method, &bare.url(&format!("/v1/keys/{key}")).await, body).await.unwrap()
     };
     let wait_for_success = async |method: Method, key: &str| {
         eventually(LIMIT, key, || async {
@@ -214,7 +212,7 @@ async fn a_node_without_the_store_rejects_what_needs_the_database_until_no_membe
         .await;
     };
 
-    ring.nodes[0].kill9();
+    ring.cluster.nodes[0].kill9();
     for (method, key) in [(Method::PUT, "n:1"), (Method::DELETE, "n:1"), (Method::GET, "n:2")] {
         eventually(LIMIT, "a rejection", || async {
             let response = request(method.clone(), key).await;
@@ -229,8 +227,8 @@ async fn a_node_without_the_store_rejects_what_needs_the_database_until_no_membe
     wait_for_success(Method::PUT, "unrelated").await;
 
     eventually(LIMIT, "the dead node is evicted and forgotten", || async {
-        let mut forget = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
-        let output = forget.args(["forget", "node-1", "--nats", &ring.server.url()]).output().unwrap();
+        let mut forget = Command::new(PROGRAM);
+        let output = forget.args(["forget", "node-1", "--nats", &ring.cluster.server.url()]).output().unwrap();
         if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
     })
     .await;

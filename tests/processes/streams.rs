@@ -8,6 +8,7 @@ use async_nats::jetstream::{self, stream::Config};
 use serde_json::json;
 use tokio::process::Command;
 
+use crate::common::cli::PROGRAM;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -67,7 +68,7 @@ async fn acks_from_a_later_stream_are_not_mistaken_for_responses() {
         assert_eq!((got.status, &got.json()["value"]), (200, &json!(key)), "{}", got.text());
     }
 
-    let mut status = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut status = Command::new(PROGRAM);
     status.args(["status", "--check", "--nats", &server.url()]).args(RING);
 
     let told = status.output().await.unwrap();

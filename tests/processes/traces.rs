@@ -14,6 +14,7 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -102,10 +103,10 @@ async fn one_trace_spans_all_hops_with_request_and_user_ids_but_no_key() {
     let http = Http::new();
     let flags = ["--otlp", &collector.url, "--config", &notes_table(folder.path())];
     let nodes = ["node-1", "node-2", "node-3"].map(|name| NodeProcess::spawn(name, &server.url(), &flags));
-    let whole = nodes[0].url("/v1/count?consistency=strong").await;
+    let strong_count = nodes[0].url("/v1/count?consistency=strong").await;
     let url = nodes[0].url("/v1/keys/note:secret").await;
     eventually(LIMIT, "all have their copies", || async {
-        (http.get(&whole).await?.status == 200).then_some(()).ok_or(String::new())
+        (http.get(&strong_count).await?.status == 200).then_some(()).ok_or(String::new())
     })
     .await;
     for parent in [parent(1, "01"), parent(2, "00")] {
@@ -260,7 +261,7 @@ async fn a_sidecar_exports_its_spans_and_is_the_parent_of_the_workers() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let worker = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = std::process::Command::new(PROGRAM);
     command.args(["sidecar", "--platform", "echo", "--node", "w1", "--http", ":0", "--nats", &server.url()]);
     command.args(["--worker", &worker, "--otlp", &collector.url]);
     let node = NodeProcess::spawn_command("w1", command);

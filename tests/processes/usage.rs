@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
@@ -33,7 +35,7 @@ impl Run {
 
 /// The program for a line such as `NATS_RING_ZONE=a --node b`, without settings from the test's environment.
 fn program(line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.env_remove("RUST_LOG").env_remove("CLICOLOR_FORCE");
 
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NATS_RING_")) {
@@ -69,27 +71,20 @@ fn run_with_file(line: &str, toml: &str) -> Run {
 }
 
 /// A ring with one node.
-struct Ring {
-    node: NodeProcess,
-    server: NatsServer,
+async fn start_cluster(line: &str) -> Cluster {
+    let server = NatsServer::start();
+    let node = NodeProcess::spawn_command("node", program(&format!("-nats {} -http :0 {line}", server.url())));
+    node.wait_ready(LIMIT).await;
+
+    Cluster::new(server, [node])
 }
 
-impl Ring {
-    async fn start(line: &str) -> Self {
-        let server = NatsServer::start();
-        let node = NodeProcess::spawn_command("node", program(&format!("-nats {} -http :0 {line}", server.url())));
-        node.wait_ready(LIMIT).await;
+fn run_cli(cluster: &Cluster, line: &str) -> Run {
+    finish(program(line).env("NATS_RING_NATS", cluster.server.url()))
+}
 
-        Self { node, server }
-    }
-
-    fn run(&self, line: &str) -> Run {
-        finish(program(line).env("NATS_RING_NATS", self.server.url()))
-    }
-
-    fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.run(&format!("{line} --json")).success()).unwrap()
-    }
+fn cli_json(cluster: &Cluster, line: &str) -> Value {
+    serde_json::from_str(&run_cli(cluster, &format!("{line} --json")).success()).unwrap()
 }
 
 #[test]
@@ -198,17 +193,17 @@ async fn a_supervised_node_uses_the_new_flags_in_preference_to_the_old_variables
     let unused = folder.path().join("unused");
     let variables = format!("NATS_RING_WATCHED=false NATS_RING_KEEP={}", unused.display());
     let flags = format!("--data-dir {} --snapshot-interval 1m --supervise", used.display());
-    let ring = Ring::start(&format!("{variables} {flags}")).await;
+    let cluster = start_cluster(&format!("{variables} {flags}")).await;
 
     if cfg!(target_os = "linux") {
-        let children = format!("/proc/{0}/task/{0}/children", ring.node.pid());
+        let children = format!("/proc/{0}/task/{0}/children", cluster.nodes[0].pid());
         // Not every kernel provides this file.
         assert!(std::fs::read_to_string(children).ok().is_none_or(|pids| !pids.is_empty()), "no child process");
     }
 
-    ring.run("set k v").success();
-    ring.node.sigterm();
-    assert_eq!(ring.node.wait_exit(LIMIT).await, Some(0), "{}", ring.node.log());
+    run_cli(&cluster, "set k v").success();
+    cluster.nodes[0].sigterm();
+    assert_eq!(cluster.nodes[0].wait_exit(LIMIT).await, Some(0), "{}", cluster.nodes[0].log());
     assert!(std::fs::read_dir(used).unwrap().count() > 0 && !unused.exists());
 }
 
@@ -230,44 +225,44 @@ fn an_unknown_one_dash_flag_is_reported_as_typed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_dash_flags_work_for_nodes_and_commands_and_values_keep_their_dash() {
-    let ring = Ring::start("-node first -partitions=8 -platform cache-platform").await;
-    assert!(ring.run("set k -5 -ttl 1m").success().starts_with("stored 'k' at first"));
-    assert_eq!(ring.run("-timeout 9s incr k -5").success(), "-10");
-    assert!(ring.run("-json get k -consistency=eventual").success().contains(r#""value":-10"#));
+    let cluster = start_cluster("-node first -partitions=8 -platform cache-platform").await;
+    assert!(run_cli(&cluster, "set k -5 -ttl 1m").success().starts_with("stored 'k' at first"));
+    assert_eq!(run_cli(&cluster, "-timeout 9s incr k -5").success(), "-10");
+    assert!(run_cli(&cluster, "-json get k -consistency=eventual").success().contains(r#""value":-10"#));
 
-    ring.run("set k -tag=-tagged -- -json").success();
-    assert_eq!(ring.run("get k").success(), "-json");
-    assert_eq!(ring.run("keys --tag=-tagged").success(), "k");
+    run_cli(&cluster, "set k -tag=-tagged -- -json").success();
+    assert_eq!(run_cli(&cluster, "get k").success(), "-json");
+    assert_eq!(run_cli(&cluster, "keys --tag=-tagged").success(), "k");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expire_sets_the_ttl_that_ttl_prints_and_del_deletes() {
-    let ring = Ring::start("").await;
-    ring.run("set k v").success();
-    assert_eq!(ring.run("ttl k").success(), "none");
-    assert_eq!(ring.json("ttl k").get("ttl"), Some(&Value::Null));
+    let cluster = start_cluster("").await;
+    run_cli(&cluster, "set k v").success();
+    assert_eq!(run_cli(&cluster, "ttl k").success(), "none");
+    assert_eq!(cli_json(&cluster, "ttl k").get("ttl"), Some(&Value::Null));
 
     for (line, seconds) in [("expire k 600", 600), ("expire k 2h", 7200), ("expire k --ttl 5m", 300)] {
-        ring.run(line).success();
-        let remaining: u32 = ring.run("ttl k").success().parse().unwrap();
+        run_cli(&cluster, line).success();
+        let remaining: u32 = run_cli(&cluster, "ttl k").success().parse().unwrap();
         assert!((seconds - 60..=seconds).contains(&remaining), "{line}: {remaining}");
     }
 
     for line in ["expire k", "expire k 0", "expire k -1", "expire k soon", "expire k 5 --ttl 5"] {
-        ring.run(line).assert_failure(2, &["TTL"]);
+        run_cli(&cluster, line).assert_failure(2, &["TTL"]);
     }
 
-    assert!((200.0..=300.0).contains(&ring.json("ttl k")["ttl"].as_f64().unwrap()));
-    assert_eq!(ring.run("del k").success(), "deleted 'k' in ring 'cache-platform'");
+    assert!((200.0..=300.0).contains(&cli_json(&cluster, "ttl k")["ttl"].as_f64().unwrap()));
+    assert_eq!(run_cli(&cluster, "del k").success(), "deleted 'k' in ring 'cache-platform'");
 
     for line in ["ttl k", "ttl k --json", "expire k 60", "get k"] {
-        ring.run(line).assert_failure(10, &["key 'k' not found"]);
+        run_cli(&cluster, line).assert_failure(10, &["key 'k' not found"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn decr_subtracts_exactly_up_to_the_limits_of_64_bits() {
-    let ring = Ring::start("").await;
+    let cluster = start_cluster("").await;
     for (line, value) in [
         ("decr n", "-1"),
         ("decr n 4", "-5"),
@@ -278,16 +273,16 @@ async fn decr_subtracts_exactly_up_to_the_limits_of_64_bits() {
         ("decr lowest 9223372036854775808", "-9223372036854775808"),
         ("decr high -9223372036854775807", "9223372036854775807"),
     ] {
-        assert_eq!(ring.run(line).success(), value, "{line}");
+        assert_eq!(run_cli(&cluster, line).success(), value, "{line}");
     }
 
-    ring.run("set text abc").success();
-    ring.run("decr text").assert_failure(2, &["decrementing needs"]);
-    ring.run("decr low").assert_failure(2, &["bad_request"]);
-    ring.run("decr n -9223372036854775808").assert_failure(2, &["must be from -9223372036854775807"]);
-    assert_eq!(ring.run("mget low n").success(), "low\t-9223372036854775808\nn\t0.2");
-    assert_eq!(ring.json("decr quota 2 --new-ttl 1h")["value"], -2);
-    assert_ne!(ring.run("ttl quota").success(), "none");
+    run_cli(&cluster, "set text abc").success();
+    run_cli(&cluster, "decr text").assert_failure(2, &["decrementing needs"]);
+    run_cli(&cluster, "decr low").assert_failure(2, &["bad_request"]);
+    run_cli(&cluster, "decr n -9223372036854775808").assert_failure(2, &["must be from -9223372036854775807"]);
+    assert_eq!(run_cli(&cluster, "mget low n").success(), "low\t-9223372036854775808\nn\t0.2");
+    assert_eq!(cli_json(&cluster, "decr quota 2 --new-ttl 1h")["value"], -2);
+    assert_ne!(run_cli(&cluster, "ttl quota").success(), "none");
 }
 
 #[test]
@@ -354,7 +349,7 @@ fn bash_completes_the_flags_of_commands() {
 
     for command in ["", "ttl", "ring", "del", "safe-to-stop", "get-or-set", "store warm"] {
         let mut bash = Command::new("bash");
-        bash.args(["-c", script, env!("CARGO_BIN_EXE_nats-ring")]).args(command.split_whitespace());
+        bash.args(["-c", script, PROGRAM]).args(command.split_whitespace());
         assert_eq!(finish(&mut bash).out.trim(), "--platform", "{command}");
     }
 }

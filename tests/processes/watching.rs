@@ -8,6 +8,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
+use crate::common::cli::PROGRAM;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -109,7 +110,7 @@ async fn changes_arrive_in_order_and_are_replayed_after_a_reconnect() {
     };
     assert_eq!(next["key"], "w:2", "{next}");
 
-    let watching = Command::new(env!("CARGO_BIN_EXE_nats-ring"))
+    let watching = Command::new(PROGRAM)
         .args(["watch", "w:3", "--count", "1", "--for", "20s", "--json", "--nats", &server.url()])
         .kill_on_drop(true)
         .output();

@@ -19,7 +19,7 @@ fn run(file: &str) {
 
     let mut node = Command::new("node");
     node.args(["--test-reporter=spec", &format!("tests/ui/{file}.cjs")]).current_dir(cli::root());
-    node.env("NODE_PATH", libraries).env("CHROMIUM", chromium).env("PROGRAM", env!("CARGO_BIN_EXE_nats-ring"));
+    node.env("NODE_PATH", libraries).env("CHROMIUM", chromium).env("PROGRAM", cli::PROGRAM);
     node.env("NATS_SERVER", cli::nats_server()).env("NATS_CLI", cli::nats_cli());
     assert!(node.status().unwrap().success());
 }

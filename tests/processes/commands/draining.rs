@@ -3,22 +3,23 @@
 
 use super::common::eventually::eventually;
 use super::common::http::Http;
-use super::fixture::{Ground, READY};
+use super::fixture::{READY, cli_json, run_cli, start_cluster};
+use crate::common::cluster::Cluster;
 
 #[tokio::test]
 async fn nodes_drain_remotely_and_the_last_requires_force() {
-    let ring = Ground::start().await;
-    let set = ring.run(&["set", "kept", "1"]).await;
+    let cluster = start_cluster().await;
+    let set = run_cli(&cluster, &["set", "kept", "1"]).await;
     assert_eq!(set.code, Some(0), "{set:?}");
 
-    its_steps_are_told_as_json(&ring).await;
-    its_steps_are_told_as_text(&ring).await;
-    ring.run(&["get", "kept"]).await.assert_says(&["1\n"]);
-    the_last_one_is_not_safe_to_stop(&ring).await;
+    its_steps_are_told_as_json(&cluster).await;
+    its_steps_are_told_as_text(&cluster).await;
+    run_cli(&cluster, &["get", "kept"]).await.assert_says(&["1\n"]);
+    the_last_one_is_not_safe_to_stop(&cluster).await;
 }
 
-async fn its_steps_are_told_as_json(ring: &Ground) {
-    let drained = ring.run(&["drain", "b-1", "--json"]).await;
+async fn its_steps_are_told_as_json(cluster: &Cluster) {
+    let drained = run_cli(cluster, &["drain", "b-1", "--json"]).await;
     assert_eq!(drained.code, Some(0), "{drained:?}");
     let steps = drained.documents();
     let first = &steps[0];
@@ -30,92 +31,92 @@ async fn its_steps_are_told_as_json(ring: &Ground) {
     let times: Vec<f64> = steps.iter().map(|step| step["elapsed_seconds"].as_f64().unwrap()).collect();
     assert!(times.is_sorted(), "{times:?}");
 
-    assert_eq!(ring.nodes[2].wait_exit(READY).await, Some(0), "{}", ring.nodes[2].log());
-    let status = ring.json(&["status"]).await;
+    assert_eq!(cluster.nodes[2].wait_exit(READY).await, Some(0), "{}", cluster.nodes[2].log());
+    let status = cli_json(cluster, &["status"]).await;
     assert_eq!((&status["healthy"], &status["unowned"]), (&true.into(), &0.into()), "{status}");
-    ring.run(&["drain", "b-1"]).await.assert_failed(10, &["'b-1'", "not live"]);
-    ring.run(&["drain", "z-9"]).await.assert_failed(10, &["'z-9'"]);
-    let nodes = ring.run(&["nodes"]).await;
+    run_cli(cluster, &["drain", "b-1"]).await.assert_failed(10, &["'b-1'", "not live"]);
+    run_cli(cluster, &["drain", "z-9"]).await.assert_failed(10, &["'z-9'"]);
+    let nodes = run_cli(cluster, &["nodes"]).await;
     assert!(!nodes.out.contains("b-1"), "{nodes:?}");
-    ring.run(&["nodes", "--all"]).await.assert_says(&["b-1", "left"]);
+    run_cli(cluster, &["nodes", "--all"]).await.assert_says(&["b-1", "left"]);
 }
 
-async fn its_steps_are_told_as_text(ring: &Ground) {
-    let drained = ring.run(&["drain", "a-2"]).await;
+async fn its_steps_are_told_as_text(cluster: &Cluster) {
+    let drained = run_cli(cluster, &["drain", "a-2"]).await;
     drained.assert_says(&["draining a-2: 32 of 32 partitions left, ", "a-2 has left after "]);
-    assert_eq!(ring.nodes[1].wait_exit(READY).await, Some(0));
+    assert_eq!(cluster.nodes[1].wait_exit(READY).await, Some(0));
 }
 
-async fn the_last_one_is_not_safe_to_stop(ring: &Ground) {
-    let run = ring.run(&["safe-to-stop", "a-1", "--json"]).await;
+async fn the_last_one_is_not_safe_to_stop(cluster: &Cluster) {
+    let run = run_cli(cluster, &["safe-to-stop", "a-1", "--json"]).await;
     run.assert_failed(11, &["a-1 is not safe to stop"]);
 
     let safety = &run.documents()[0];
     assert_eq!((&safety["safe"], &safety["reasons"][0]["code"]), (&false.into(), &"nobody_else".into()), "{safety}");
 
-    ring.run(&["drain", "a-1"]).await.assert_failed(11, &["'a-1'", "force"]);
-    assert!(ring.nodes[0].is_running());
+    run_cli(cluster, &["drain", "a-1"]).await.assert_failed(11, &["'a-1'", "force"]);
+    assert!(cluster.nodes[0].is_running());
 
-    let forced = ring.run(&["drain", "a-1", "--force"]).await;
+    let forced = run_cli(cluster, &["drain", "a-1", "--force"]).await;
     assert_eq!(forced.code, Some(0), "{forced:?}");
-    assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0));
+    assert_eq!(cluster.nodes[0].wait_exit(READY).await, Some(0));
 
-    let status = ring.json(&["status"]).await;
+    let status = cli_json(cluster, &["status"]).await;
     assert_eq!((&status["healthy"], &status["unowned"]), (&false.into(), &64.into()), "{status}");
 
-    let text = ring.run(&["status"]).await;
+    let text = run_cli(cluster, &["status"]).await;
     text.assert_says(&[": unavailable: ", "0 of 64", "none alive"]);
     assert!(!text.out.contains("syncing"), "{text:?}");
 
-    ring.run(&["status", "--check"])
+    run_cli(cluster, &["status", "--check"])
         .await
         .assert_failed(11, &["is unavailable", "64 of 64 partitions have no serving owner"]);
 }
 
 #[tokio::test]
 async fn checks_and_drains_respect_the_consistency_level_unless_forced() {
-    let ring = Ground::start().await;
-    ring.json(&["consistency", "strong"]).await;
-    assert_is_needed(&ring, "b-1", "strong").await;
+    let cluster = start_cluster().await;
+    cli_json(&cluster, &["consistency", "strong"]).await;
+    assert_is_needed(&cluster, "b-1", "strong").await;
 
-    ring.json(&["consistency", "quorum"]).await;
-    until_exit_code(&ring, &["safe-to-stop", "b-1"], 0).await;
-    ring.run(&["drain", "b-1"]).await.assert_says(&["b-1 has left"]);
-    until_ring_health(&ring, 200, "ok").await;
-    until_exit_code(&ring, &["status", "--check"], 0).await;
-    assert_is_needed(&ring, "a-2", "quorum").await;
+    cli_json(&cluster, &["consistency", "quorum"]).await;
+    until_exit_code(&cluster, &["safe-to-stop", "b-1"], 0).await;
+    run_cli(&cluster, &["drain", "b-1"]).await.assert_says(&["b-1 has left"]);
+    until_ring_health(&cluster, 200, "ok").await;
+    until_exit_code(&cluster, &["status", "--check"], 0).await;
+    assert_is_needed(&cluster, "a-2", "quorum").await;
 
-    ring.run(&["drain", "a-2", "--force"]).await.assert_says(&["a-2 has left"]);
-    until_ring_health(&ring, 503, "64 of 64 partitions have fewer than the 2 in-sync replicas").await;
-    ring.run(&["status", "--check"]).await.assert_failed(11, &["64 of 64 partitions have fewer than the 2"]);
-    assert_eq!(ring.json(&["status"]).await["below_consistency"], 64);
+    run_cli(&cluster, &["drain", "a-2", "--force"]).await.assert_says(&["a-2 has left"]);
+    until_ring_health(&cluster, 503, "64 of 64 partitions have fewer than the 2 in-sync replicas").await;
+    run_cli(&cluster, &["status", "--check"]).await.assert_failed(11, &["64 of 64 partitions have fewer than the 2"]);
+    assert_eq!(cli_json(&cluster, &["status"]).await["below_consistency"], 64);
     // The node still serves requests that ask for a lower level.
-    ring.nodes[0].wait_ready(READY).await;
+    cluster.nodes[0].wait_ready(READY).await;
 
-    ring.json(&["consistency", "eventual"]).await;
-    until_ring_health(&ring, 200, "ok").await;
-    until_exit_code(&ring, &["status", "--check"], 0).await;
+    cli_json(&cluster, &["consistency", "eventual"]).await;
+    until_ring_health(&cluster, 200, "ok").await;
+    until_exit_code(&cluster, &["status", "--check"], 0).await;
 }
 
-async fn assert_is_needed(ring: &Ground, node: &str, level: &str) {
-    let check = ring.run(&["safe-to-stop", node, "--json"]).await;
+async fn assert_is_needed(cluster: &Cluster, node: &str, level: &str) {
+    let check = run_cli(cluster, &["safe-to-stop", node, "--json"]).await;
     check.assert_failed(11, &["too few replicas", &format!("consistency {level}")]);
     assert!(check.out.contains(r#""code":"not_enough_replicas""#), "{check:?}");
 
-    ring.run(&["drain", node]).await.assert_failed(11, &["consistency level", "--force"]);
+    run_cli(cluster, &["drain", node]).await.assert_failed(11, &["consistency level", "--force"]);
 }
 
-async fn until_exit_code(ring: &Ground, arguments: &[&str], code: i32) {
+async fn until_exit_code(cluster: &Cluster, arguments: &[&str], code: i32) {
     eventually(READY, &format!("{arguments:?} exits with {code}"), || async {
-        let run = ring.run(arguments).await;
+        let run = run_cli(cluster, arguments).await;
         if run.code == Some(code) { Ok(()) } else { Err(run) }
     })
     .await;
 }
 
-async fn until_ring_health(ring: &Ground, status: u16, text: &str) {
+async fn until_ring_health(cluster: &Cluster, status: u16, text: &str) {
     let http = Http::new();
-    let url = ring.nodes[0].url("/health?scope=ring").await;
+    let url = cluster.nodes[0].url("/health?scope=ring").await;
     eventually(READY, &format!("the ring's health is {status}: {text}"), || async {
         let response = http.get(&url).await?;
         if response.status == status && response.text().contains(text) { Ok(()) } else { Err(response.text()) }

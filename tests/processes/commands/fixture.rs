@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use super::common::cli::PROGRAM;
+use super::common::cluster::Cluster;
 use super::common::eventually::eventually;
 use super::common::http::Http;
 use super::common::nats_server::NatsServer;
@@ -15,78 +17,69 @@ use super::common::node::NodeProcess;
 pub(crate) const READY: Duration = Duration::from_secs(60);
 
 /// A ring of three nodes: `a-1` and `a-2` in zone `a`, `b-1` in zone `b`.
-pub(crate) struct Ground {
-    pub(crate) nodes: Vec<NodeProcess>,
-    pub(crate) server: NatsServer,
+/// Starts the ring and waits until it is balanced and fully replicated.
+pub(crate) async fn start_cluster() -> Cluster {
+    let server = NatsServer::start();
+    let nodes: Vec<NodeProcess> = [("a-1", "a"), ("a-2", "a"), ("b-1", "b")]
+        .into_iter()
+        .map(|(name, zone)| NodeProcess::spawn(name, &server.url(), &["--zone", zone, "--lease", "2s"]))
+        .collect();
+
+    let cluster = Cluster::new(server, nodes);
+    cluster.wait_ready(READY).await;
+
+    eventually(READY, "all nodes see the partitions shared out evenly, with their copies", || shared_out(&cluster))
+        .await;
+    cluster
 }
 
-impl Ground {
-    /// Starts the ring and waits until it is balanced and fully replicated.
-    pub(crate) async fn start() -> Self {
-        let server = NatsServer::start();
-        let nodes: Vec<NodeProcess> = [("a-1", "a"), ("a-2", "a"), ("b-1", "b")]
-            .into_iter()
-            .map(|(name, zone)| NodeProcess::spawn(name, &server.url(), &["--zone", zone, "--lease", "2s"]))
-            .collect();
+/// The owner of each partition, according to the node's `/ring` endpoint.
+pub(crate) async fn owners_seen_by(cluster: &Cluster, node: usize) -> Vec<Option<String>> {
+    let url = cluster.nodes[node].url("/ring").await;
+    let body = Http::new().get(&url).await.unwrap().json();
+    let partitions = body["partitions"].as_array().unwrap();
 
-        let ring = Self { nodes, server };
-        for node in &ring.nodes {
-            node.wait_ready(READY).await;
-        }
+    partitions.iter().map(|one| one["owner"].as_str().map(str::to_owned)).collect()
+}
 
-        eventually(READY, "all nodes see the partitions shared out evenly, with their copies", || ring.shared_out())
-            .await;
-        ring
+/// The number of in-sync replicas of each partition, according to the first node's `/ring` endpoint.
+pub(crate) async fn replica_counts(cluster: &Cluster) -> Vec<usize> {
+    let body = Http::new().get(&cluster.nodes[0].url("/ring").await).await.unwrap().json();
+    body["partitions"].as_array().unwrap().iter().map(|one| one["replicas"].as_array().unwrap().len()).collect()
+}
+
+async fn shared_out(cluster: &Cluster) -> Result<(), Vec<Option<String>>> {
+    let first = owners_seen_by(cluster, 0).await;
+    let mut even = first.iter().all(Option::is_some);
+    for (number, node) in cluster.nodes.iter().enumerate() {
+        let count = first.iter().flatten().filter(|owner| **owner == node.name).count();
+        even &= (21..=22).contains(&count) && owners_seen_by(cluster, number).await == first;
     }
 
-    /// The owner of each partition, according to the node's `/ring` endpoint.
-    pub(crate) async fn owners(&self, node: usize) -> Vec<Option<String>> {
-        let url = self.nodes[node].url("/ring").await;
-        let body = Http::new().get(&url).await.unwrap().json();
-        let partitions = body["partitions"].as_array().unwrap();
+    even &= replica_counts(cluster).await.iter().all(|copies| *copies == cluster.nodes.len());
 
-        partitions.iter().map(|one| one["owner"].as_str().map(str::to_owned)).collect()
-    }
+    if even { Ok(()) } else { Err(first) }
+}
 
-    /// The number of in-sync replicas of each partition, according to the first node's `/ring` endpoint.
-    pub(crate) async fn copies(&self) -> Vec<usize> {
-        let body = Http::new().get(&self.nodes[0].url("/ring").await).await.unwrap().json();
-        body["partitions"].as_array().unwrap().iter().map(|one| one["replicas"].as_array().unwrap().len()).collect()
-    }
+/// Builds a CLI command that targets this ring.
+pub(crate) fn cli_command(cluster: &Cluster, arguments: &[&str]) -> Command {
+    let mut command = program(arguments);
+    command.env("NATS_RING_NATS", cluster.server.url());
+    command
+}
 
-    async fn shared_out(&self) -> Result<(), Vec<Option<String>>> {
-        let first = self.owners(0).await;
-        let mut even = first.iter().all(Option::is_some);
-        for (number, node) in self.nodes.iter().enumerate() {
-            let count = first.iter().flatten().filter(|owner| **owner == node.name).count();
-            even &= (21..=22).contains(&count) && self.owners(number).await == first;
-        }
+/// Runs a command to completion.
+pub(crate) async fn run_cli(cluster: &Cluster, arguments: &[&str]) -> Run {
+    finish(cli_command(cluster, arguments), "").await
+}
 
-        even &= self.copies().await.iter().all(|copies| *copies == self.nodes.len());
+/// Runs a command with `--json` and asserts that it succeeds with exactly one document.
+pub(crate) async fn cli_json(cluster: &Cluster, arguments: &[&str]) -> Value {
+    let run = run_cli(cluster, &[arguments, &["--json"]].concat()).await;
+    assert_eq!(run.code, Some(0), "{arguments:?}: {run:?}");
+    assert_eq!(run.out.lines().count(), 1, "{arguments:?}: {run:?}");
 
-        if even { Ok(()) } else { Err(first) }
-    }
-
-    /// Builds a CLI command that targets this ring.
-    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = program(arguments);
-        command.env("NATS_RING_NATS", self.server.url());
-        command
-    }
-
-    /// Runs a command to completion.
-    pub(crate) async fn run(&self, arguments: &[&str]) -> Run {
-        finish(self.command(arguments), "").await
-    }
-
-    /// Runs a command with `--json` and asserts that it succeeds with exactly one document.
-    pub(crate) async fn json(&self, arguments: &[&str]) -> Value {
-        let run = self.run(&[arguments, &["--json"]].concat()).await;
-        assert_eq!(run.code, Some(0), "{arguments:?}: {run:?}");
-        assert_eq!(run.out.lines().count(), 1, "{arguments:?}: {run:?}");
-
-        run.documents().remove(0)
-    }
+    run.documents().remove(0)
 }
 
 /// Exit code and output of a command.
@@ -129,7 +122,7 @@ impl Run {
 
 /// Builds a CLI command that inherits no NATS, logging or colour environment variables.
 pub(crate) fn program(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(arguments).env_remove("RUST_LOG").env_remove("NO_COLOR");
 
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NATS_")) {

@@ -7,18 +7,19 @@ use serde_json::{Value, json};
 use super::common::eventually::eventually;
 use super::common::http::Http;
 use super::common::ports::free_ports;
-use super::fixture::{Ground, READY, finish, program};
+use super::fixture::{READY, cli_json, finish, program, run_cli, start_cluster};
+use crate::common::cluster::Cluster;
 
 /// Waits until all interfaces agree on a verdict with this status and first reason.
-async fn assert_verdict(ring: &Ground, status: &str, reason: &str) {
-    let get = async |path| Http::new().get(&ring.nodes[0].url(path).await).await.unwrap();
+async fn assert_verdict(cluster: &Cluster, status: &str, reason: &str) {
+    let get = async |path| Http::new().get(&cluster.nodes[0].url(path).await).await.unwrap();
 
     eventually(READY, reason, || async {
         let verdicts = [
             get("/v1/overview").await.json(),
             get("/health?scope=ring").await.json(),
-            ring.json(&["status"]).await,
-            ring.json(&["nodes"]).await,
+            cli_json(cluster, &["status"]).await,
+            cli_json(cluster, &["nodes"]).await,
         ]
         .map(|mut body| body["health"].take());
 
@@ -34,45 +35,45 @@ async fn assert_verdict(ring: &Ground, status: &str, reason: &str) {
     assert_eq!(Vec::from_iter(current), [format!("nats_ring_health{{status=\"{status}\"}} 1")]);
 
     for command in ["status", "nodes"] {
-        ring.run(&[command]).await.assert_says(&[&format!("cache-platform: {status}")]);
+        run_cli(cluster, &[command]).await.assert_says(&[&format!("cache-platform: {status}")]);
     }
 
     let serves = status != "unavailable";
     let code = |passes| Some(if passes { 0 } else { 11 });
     assert_eq!(get("/health?scope=ring").await.status, if serves { 200 } else { 503 });
-    assert_eq!(ring.json(&["status"]).await["healthy"], json!(serves));
-    assert_eq!(ring.run(&["status", "--check"]).await.code, code(serves));
-    assert_eq!(ring.run(&["status", "--check", "--strict"]).await.code, code(status == "healthy"));
+    assert_eq!(cli_json(cluster, &["status"]).await["healthy"], json!(serves));
+    assert_eq!(run_cli(cluster, &["status", "--check"]).await.code, code(serves));
+    assert_eq!(run_cli(cluster, &["status", "--check", "--strict"]).await.code, code(status == "healthy"));
 }
 
 #[tokio::test]
 async fn all_interfaces_show_one_verdict_that_names_the_dead_nodes() {
-    let ring = Ground::start().await;
-    assert_verdict(&ring, "healthy", "64 partitions served by 3 nodes").await;
+    let cluster = start_cluster().await;
+    assert_verdict(&cluster, "healthy", "64 partitions served by 3 nodes").await;
 
-    ring.nodes[2].kill9();
-    assert_verdict(&ring, "degraded", "b-1 is unreachable").await;
+    cluster.nodes[2].kill9();
+    assert_verdict(&cluster, "degraded", "b-1 is unreachable").await;
 
-    ring.nodes[1].kill9();
-    assert_verdict(&ring, "degraded", "a-2 and b-1 are unreachable").await;
-    ring.run(&["nodes"]).await.assert_says(&["a-2   evicted", "b-1   evicted"]);
+    cluster.nodes[1].kill9();
+    assert_verdict(&cluster, "degraded", "a-2 and b-1 are unreachable").await;
+    run_cli(&cluster, &["nodes"]).await.assert_says(&["a-2   evicted", "b-1   evicted"]);
 
-    ring.json(&["consistency", "quorum"]).await;
+    cli_json(&cluster, &["consistency", "quorum"]).await;
     let reason = "64 of 64 partitions have fewer than the 2 in-sync replicas that consistency quorum needs";
-    assert_verdict(&ring, "unavailable", reason).await;
+    assert_verdict(&cluster, "unavailable", reason).await;
 
     for command in [["consistency", "eventual"], ["forget", "a-2"], ["forget", "b-1"]] {
-        ring.json(&command).await;
+        cli_json(&cluster, &command).await;
     }
-    assert_verdict(&ring, "healthy", "64 partitions served by 1 node").await;
+    assert_verdict(&cluster, "healthy", "64 partitions served by 1 node").await;
 }
 
 #[tokio::test]
 async fn status_reports_a_failover_that_finishes_while_it_waits_for_the_frozen_node() {
-    let ring = Ground::start().await;
-    ring.nodes[2].sigstop();
+    let cluster = start_cluster().await;
+    cluster.nodes[2].sigstop();
 
-    let status = ring.json(&["status", "--timeout", "10s"]).await;
+    let status = cli_json(&cluster, &["status", "--timeout", "10s"]).await;
     assert!(status["health"]["reasons"].as_array().unwrap().contains(&json!("b-1 is unreachable")), "{status}");
 }
 

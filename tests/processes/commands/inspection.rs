@@ -5,11 +5,13 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::fixture::{Ground, finish};
+use super::fixture::{cli_json, finish, owners_seen_by, run_cli, start_cluster};
+use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 
 /// The owner of each partition, according to the first node's `/ring` endpoint.
-async fn owners(ring: &Ground) -> Vec<String> {
-    ring.owners(0).await.into_iter().flatten().collect()
+async fn owners(cluster: &Cluster) -> Vec<String> {
+    owners_seen_by(cluster, 0).await.into_iter().flatten().collect()
 }
 
 fn texts(list: &Value, field: &str) -> Vec<String> {
@@ -27,20 +29,20 @@ fn counts(owners: &[String]) -> BTreeMap<String, usize> {
 
 #[tokio::test]
 async fn inspection_commands_match_the_ring_state() {
-    let ring = Ground::start().await;
-    let owners = owners(&ring).await;
-    the_status_is_that_of_a_ring_at_rest(&ring).await;
-    the_nodes_are_those_that_were_started(&ring, &owners).await;
-    the_picture_has_each_owners_letter(&ring, &owners).await;
-    a_node_that_goes_moves_what_it_owns_and_no_more(&ring, &owners).await;
-    a_node_that_comes_gets_its_share(&ring).await;
-    each_node_can_be_stopped(&ring).await;
-    a_reader_that_goes_is_no_failure(&ring).await;
-    assert_eq!(self::owners(&ring).await, owners, "looking changed something");
+    let cluster = start_cluster().await;
+    let owners = owners(&cluster).await;
+    the_status_is_that_of_a_ring_at_rest(&cluster).await;
+    the_nodes_are_those_that_were_started(&cluster, &owners).await;
+    the_picture_has_each_owners_letter(&cluster, &owners).await;
+    a_node_that_goes_moves_what_it_owns_and_no_more(&cluster, &owners).await;
+    a_node_that_comes_gets_its_share(&cluster).await;
+    each_node_can_be_stopped(&cluster).await;
+    a_reader_that_goes_is_no_failure(&cluster).await;
+    assert_eq!(self::owners(&cluster).await, owners, "looking changed something");
 }
 
-async fn the_status_is_that_of_a_ring_at_rest(ring: &Ground) {
-    let status = ring.json(&["status", "--check", "--observe", "1s"]).await;
+async fn the_status_is_that_of_a_ring_at_rest(cluster: &Cluster) {
+    let status = cli_json(cluster, &["status", "--check", "--observe", "1s"]).await;
     for (field, value) in [
         ("ring", json!("cache-platform")),
         ("healthy", json!(true)),
@@ -65,7 +67,7 @@ async fn the_status_is_that_of_a_ring_at_rest(ring: &Ground) {
 
     assert_eq!(texts(&status["nodes"], "node"), ["a-1", "a-2", "b-1"]);
     let coordinator = status["coordinator"].as_str().unwrap();
-    let text = ring.run(&["status"]).await;
+    let text = run_cli(cluster, &["status"]).await;
 
     text.assert_says(&[
         "cache-platform: healthy\n",
@@ -75,12 +77,12 @@ async fn the_status_is_that_of_a_ring_at_rest(ring: &Ground) {
     ]);
 }
 
-async fn the_nodes_are_those_that_were_started(ring: &Ground, owners: &[String]) {
-    let nodes = ring.json(&["nodes"]).await;
+async fn the_nodes_are_those_that_were_started(cluster: &Cluster, owners: &[String]) {
+    let nodes = cli_json(cluster, &["nodes"]).await;
     let counts = counts(owners);
-    let text = ring.run(&["nodes"]).await;
+    let text = run_cli(cluster, &["nodes"]).await;
 
-    for (node, process) in nodes["nodes"].as_array().unwrap().iter().zip(&ring.nodes) {
+    for (node, process) in nodes["nodes"].as_array().unwrap().iter().zip(&cluster.nodes) {
         let address = process.address().await.to_string();
         assert_eq!(node["node"], process.name.as_str());
         assert_eq!(node["zone"], process.name[..1]);
@@ -97,13 +99,13 @@ async fn the_nodes_are_those_that_were_started(ring: &Ground, owners: &[String])
 }
 
 /// Letters stand for nodes in the order of the legend.
-async fn the_picture_has_each_owners_letter(ring: &Ground, owners: &[String]) {
-    let document = ring.json(&["ring"]).await;
+async fn the_picture_has_each_owners_letter(cluster: &Cluster, owners: &[String]) {
+    let document = cli_json(cluster, &["ring"]).await;
     assert_eq!(texts(&document["partitions"], "owner"), owners);
     let letters: BTreeMap<&str, &str> = BTreeMap::from([("a-1", "A"), ("a-2", "B"), ("b-1", "C")]);
     let expected: Vec<&str> = owners.iter().map(|owner| letters[owner.as_str()]).collect();
 
-    let plain = ring.run(&["ring"]).await;
+    let plain = run_cli(cluster, &["ring"]).await;
     plain.assert_says(&["A  a-1  zone a", "C  b-1  zone b"]);
     let cells: Vec<&str> = plain
         .out
@@ -114,53 +116,53 @@ async fn the_picture_has_each_owners_letter(ring: &Ground, owners: &[String]) {
     assert_eq!(cells, expected, "{}", plain.out);
     assert!(!plain.out.contains('\u{1b}'), "a pipe is no terminal: {}", plain.out);
 
-    let coloured = ring.run(&["ring", "--color", "always"]).await;
+    let coloured = run_cli(cluster, &["ring", "--color", "always"]).await;
     assert_eq!(coloured.out.matches("\u{1b}[30m").count(), 64 + 3, "{}", coloured.out);
-    assert!(!ring.run(&["ring", "--color", "always", "--json"]).await.out.contains('\u{1b}'));
+    assert!(!run_cli(cluster, &["ring", "--color", "always", "--json"]).await.out.contains('\u{1b}'));
 }
 
-async fn a_node_that_goes_moves_what_it_owns_and_no_more(ring: &Ground, owners: &[String]) {
-    let preview = ring.json(&["plan", "--without", "b-1"]).await;
+async fn a_node_that_goes_moves_what_it_owns_and_no_more(cluster: &Cluster, owners: &[String]) {
+    let preview = cli_json(cluster, &["plan", "--without", "b-1"]).await;
     let moves = preview["moves"].as_array().unwrap();
     let moved: Vec<u64> = moves.iter().map(|one| one["partition"].as_u64().unwrap()).collect();
     let owned: Vec<u64> = (0..64).filter(|p| owners[usize::try_from(*p).unwrap()] == "b-1").collect();
     assert_eq!(moved, owned);
     assert!(moves.iter().all(|one| one["from"] == "b-1" && one["to"].as_str().unwrap().starts_with("a-")), "{preview}");
 
-    let text = ring.run(&["plan", "--without", "b-1"]).await;
+    let text = run_cli(cluster, &["plan", "--without", "b-1"]).await;
     text.assert_says(&[&format!("{} partitions would move", owned.len())]);
 }
 
-async fn a_node_that_comes_gets_its_share(ring: &Ground) {
-    let preview = ring.json(&["plan", "--with", "c-1:c"]).await;
+async fn a_node_that_comes_gets_its_share(cluster: &Cluster) {
+    let preview = cli_json(cluster, &["plan", "--with", "c-1:c"]).await;
     assert_eq!(preview["moves"].as_array().unwrap().len(), 16, "{preview}");
     assert!(texts(&preview["moves"], "to").iter().all(|to| to == "c-1"), "{preview}");
 
-    let twice = ring.json(&["plan", "--with", "c-1", "--weight", "2"]).await;
+    let twice = cli_json(cluster, &["plan", "--with", "c-1", "--weight", "2"]).await;
 
     // Weight 2 out of a total of 5 gets 25 or 26 of the 64 partitions.
     assert!((25..=26).contains(&twice["moves"].as_array().unwrap().len()), "{twice}");
-    ring.run(&["plan", "--with", "a-1:a"]).await.assert_failed(2, &["'a-1'", "already"]);
-    ring.run(&["plan", "--without", "z-9"]).await.assert_failed(10, &["'z-9'", "a-1, a-2, b-1"]);
+    run_cli(cluster, &["plan", "--with", "a-1:a"]).await.assert_failed(2, &["'a-1'", "already"]);
+    run_cli(cluster, &["plan", "--without", "z-9"]).await.assert_failed(10, &["'z-9'", "a-1, a-2, b-1"]);
 }
 
-async fn each_node_can_be_stopped(ring: &Ground) {
+async fn each_node_can_be_stopped(cluster: &Cluster) {
     for node in ["a-1", "a-2", "b-1"] {
-        let safety = ring.json(&["safe-to-stop", node]).await;
+        let safety = cli_json(cluster, &["safe-to-stop", node]).await;
         assert_eq!(safety, json!({ "node": node, "safe": true, "reasons": [] }));
     }
 
-    ring.run(&["safe-to-stop", "a-1"]).await.assert_says(&["a-1 can be stopped"]);
-    ring.run(&["safe-to-stop", "z-9"]).await.assert_failed(10, &["'z-9'"]);
+    run_cli(cluster, &["safe-to-stop", "a-1"]).await.assert_says(&["a-1 can be stopped"]);
+    run_cli(cluster, &["safe-to-stop", "z-9"]).await.assert_failed(10, &["'z-9'"]);
 }
 
-async fn a_reader_that_goes_is_no_failure(ring: &Ground) {
+async fn a_reader_that_goes_is_no_failure(cluster: &Cluster) {
     for command in ["ring", "status --json", "nodes", "completion bash"] {
         // `true` closes the pipe long before the command writes its output.
         let line = format!("\"$PROGRAM\" {command} | true; echo \"${{PIPESTATUS[0]}}\"");
         let mut shell = Command::new("bash");
-        shell.args(["-c", &line]).env("PROGRAM", env!("CARGO_BIN_EXE_nats-ring"));
-        shell.env("NATS_RING_NATS", ring.server.url()).env_remove("RUST_LOG");
+        shell.args(["-c", &line]).env("PROGRAM", PROGRAM);
+        shell.env("NATS_RING_NATS", cluster.server.url()).env_remove("RUST_LOG");
 
         let run = finish(shell, "").await;
         assert_eq!((run.out.as_str(), run.err.as_str()), ("0\n", ""), "{command}");

@@ -6,19 +6,20 @@ use super::common::eventually::eventually;
 use super::common::http::Http;
 use super::common::nats_server::NatsServer;
 use super::common::node::NodeProcess;
-use super::fixture::{Ground, READY};
+use super::fixture::{READY, cli_json, run_cli, start_cluster};
+use crate::common::cluster::Cluster;
 
 const WAIT: &str = "40s";
 
 #[tokio::test]
 async fn replication_settings_can_be_changed_at_runtime() {
-    let ring = Ground::start().await;
-    a_command_without_an_argument_shows_its_setting(&ring).await;
-    fewer_copies_are_kept_and_more_again(&ring).await;
-    requests_that_name_no_consistency_get_the_rings(&ring).await;
-    a_choice_for_losses_is_kept(&ring).await;
-    what_cannot_be_asked_for_is_refused(&ring).await;
-    a_node_is_safe_to_stop_where_one_copy_is_asked_for_and_where_others_have_theirs(&ring).await;
+    let cluster = start_cluster().await;
+    a_command_without_an_argument_shows_its_setting(&cluster).await;
+    fewer_copies_are_kept_and_more_again(&cluster).await;
+    requests_that_name_no_consistency_get_the_rings(&cluster).await;
+    a_choice_for_losses_is_kept(&cluster).await;
+    what_cannot_be_asked_for_is_refused(&cluster).await;
+    a_node_is_safe_to_stop_where_one_copy_is_asked_for_and_where_others_have_theirs(&cluster).await;
 }
 
 /// Syncing 12 MB at 1 MB/s is slow enough to observe.
@@ -38,9 +39,9 @@ async fn status_shows_full_sync_progress() {
     }
 
     let second = NodeProcess::spawn("a-2", &server.url(), &flags);
-    let ring = Ground { nodes: vec![first, second], server };
+    let cluster = Cluster::new(server, [first, second]);
     let seen = eventually(READY, "a copy is under way", || async {
-        let status = ring.json(&["status"]).await;
+        let status = cli_json(&cluster, &["status"]).await;
         let copied = status["copies_under_way"]["copied_bytes"].as_u64();
         if copied.is_some_and(|bytes| bytes > 0) { Ok(status) } else { Err(status) }
     })
@@ -57,82 +58,89 @@ async fn status_shows_full_sync_progress() {
     );
     assert!(one["total_bytes"].as_u64().unwrap() > 400_000 && one["bytes_per_second"].is_u64(), "{seen}");
 
-    ring.run(&["status"]).await.assert_says(&["syncing  ", " in progress: ", "a-1 -> a-2  ", " of ", "B/s, ", " left"]);
+    run_cli(&cluster, &["status"]).await.assert_says(&[
+        "syncing  ",
+        " in progress: ",
+        "a-1 -> a-2  ",
+        " of ",
+        "B/s, ",
+        " left",
+    ]);
 }
 
-async fn a_command_without_an_argument_shows_its_setting(ring: &Ground) {
+async fn a_command_without_an_argument_shows_its_setting(cluster: &Cluster) {
     for (command, text, document) in [
         ("replicas", "3 replicas", json!({ "replicas": 3 })),
         ("consistency", "eventual", json!({ "consistency": "eventual" })),
         ("on-loss", "on-loss accept", json!({ "on_loss": "accept" })),
     ] {
-        ring.run(&[command]).await.assert_says(&[text]);
-        assert_eq!(ring.json(&[command]).await, document);
+        run_cli(cluster, &[command]).await.assert_says(&[text]);
+        assert_eq!(cli_json(cluster, &[command]).await, document);
     }
 }
 
-async fn fewer_copies_are_kept_and_more_again(ring: &Ground) {
-    let change = ring.json(&["replicas", "2", "--wait", WAIT]).await;
+async fn fewer_copies_are_kept_and_more_again(cluster: &Cluster) {
+    let change = cli_json(cluster, &["replicas", "2", "--wait", WAIT]).await;
     assert_eq!((&change["changed"], &change["config"]["replicas"]), (&json!(true), &json!(2)), "{change}");
     assert_eq!(change["notes"], json!([]), "{change}");
 
-    let seen = ring.json(&["ring"]).await;
+    let seen = cli_json(cluster, &["ring"]).await;
     for one in seen["partitions"].as_array().unwrap() {
         let replicas = one["replicas"].as_array().unwrap();
         assert_eq!((replicas.len(), &replicas[0]), (2, &one["owner"]), "{one}");
         assert_eq!((&one["learners"], &one["under_replicated"]), (&json!([]), &json!(false)), "{one}");
     }
 
-    ring.run(&["ring", "--partitions"]).await.assert_says(&["in sync", "learners", "63"]);
-    ring.run(&["replicas", "2"]).await.assert_says(&["nothing to change: 2 replicas"]);
+    run_cli(cluster, &["ring", "--partitions"]).await.assert_says(&["in sync", "learners", "63"]);
+    run_cli(cluster, &["replicas", "2"]).await.assert_says(&["nothing to change: 2 replicas"]);
 
-    let change = ring.json(&["replicas", "5", "--wait", WAIT]).await;
+    let change = cli_json(cluster, &["replicas", "5", "--wait", WAIT]).await;
     assert!(change["notes"][0].as_str().unwrap().contains("3 of 5"), "{change}");
 
-    ring.run(&["status"]).await.assert_says(&["3 per partition (5 configured, too few nodes)", "healthy\n"]);
-    assert_eq!(ring.json(&["replicas", "3", "--wait", WAIT]).await["changed"], true);
+    run_cli(cluster, &["status"]).await.assert_says(&["3 per partition (5 configured, too few nodes)", "healthy\n"]);
+    assert_eq!(cli_json(cluster, &["replicas", "3", "--wait", WAIT]).await["changed"], true);
 }
 
-async fn requests_that_name_no_consistency_get_the_rings(ring: &Ground) {
-    ring.run(&["set", "k", "0"]).await.assert_says(&["stored"]);
-    let change = ring.run(&["consistency", "strong"]).await;
+async fn requests_that_name_no_consistency_get_the_rings(cluster: &Cluster) {
+    run_cli(cluster, &["set", "k", "0"]).await.assert_says(&["stored"]);
+    let change = run_cli(cluster, &["consistency", "strong"]).await;
     change.assert_says(&["default consistency level: strong (ring 'cache-platform')"]);
 
     let told = eventually(READY, "its owner knows", || async {
-        let seen = ring.json(&["inspect", "k"]).await;
+        let seen = cli_json(cluster, &["inspect", "k"]).await;
         if seen["consistency"] == "strong" { Ok(()) } else { Err(seen) }
     });
 
     told.await;
-    let status = ring.json(&["status"]).await;
+    let status = cli_json(cluster, &["status"]).await;
     assert_eq!(status["config"]["consistency"], "strong");
 
-    ring.run(&["set", "k", "1"]).await.assert_says(&["stored"]);
-    assert_eq!(ring.json(&["consistency", "eventual"]).await["config"]["consistency"], "eventual");
+    run_cli(cluster, &["set", "k", "1"]).await.assert_says(&["stored"]);
+    assert_eq!(cli_json(cluster, &["consistency", "eventual"]).await["config"]["consistency"], "eventual");
 }
 
-async fn a_choice_for_losses_is_kept(ring: &Ground) {
-    assert_eq!(ring.json(&["on-loss", "wait"]).await["config"]["on_loss"], "wait");
-    ring.run(&["status"]).await.assert_says(&["on-loss wait"]);
-    ring.run(&["on-loss"]).await.assert_says(&["on-loss wait"]);
-    ring.run(&["on-loss", "accept"]).await.assert_says(&["restarts empty"]);
+async fn a_choice_for_losses_is_kept(cluster: &Cluster) {
+    assert_eq!(cli_json(cluster, &["on-loss", "wait"]).await["config"]["on_loss"], "wait");
+    run_cli(cluster, &["status"]).await.assert_says(&["on-loss wait"]);
+    run_cli(cluster, &["on-loss"]).await.assert_says(&["on-loss wait"]);
+    run_cli(cluster, &["on-loss", "accept"]).await.assert_says(&["restarts empty"]);
 }
 
-async fn what_cannot_be_asked_for_is_refused(ring: &Ground) {
+async fn what_cannot_be_asked_for_is_refused(cluster: &Cluster) {
     for count in ["0", "8", "-1", "many"] {
-        ring.run(&["replicas", count]).await.assert_failed(2, &[count, "1 to 7"]);
+        run_cli(cluster, &["replicas", count]).await.assert_failed(2, &[count, "1 to 7"]);
     }
 
-    ring.run(&["consistency", "all"]).await.assert_failed(2, &["'all'", "eventual, quorum or strong"]);
-    ring.run(&["on-loss", "panic"]).await.assert_failed(2, &["'panic'", "accept or wait"]);
-    assert_eq!(ring.json(&["status"]).await["config"]["replicas"], 3);
+    run_cli(cluster, &["consistency", "all"]).await.assert_failed(2, &["'all'", "eventual, quorum or strong"]);
+    run_cli(cluster, &["on-loss", "panic"]).await.assert_failed(2, &["'panic'", "accept or wait"]);
+    assert_eq!(cli_json(cluster, &["status"]).await["config"]["replicas"], 3);
 }
 
-async fn a_node_is_safe_to_stop_where_one_copy_is_asked_for_and_where_others_have_theirs(ring: &Ground) {
-    ring.json(&["replicas", "1", "--wait", WAIT]).await;
-    let safety = ring.json(&["safe-to-stop", "a-1"]).await;
+async fn a_node_is_safe_to_stop_where_one_copy_is_asked_for_and_where_others_have_theirs(cluster: &Cluster) {
+    cli_json(cluster, &["replicas", "1", "--wait", WAIT]).await;
+    let safety = cli_json(cluster, &["safe-to-stop", "a-1"]).await;
     assert_eq!(safety["safe"], true, "one copy is all that is asked for: {safety}");
 
-    ring.json(&["replicas", "3", "--wait", WAIT]).await;
-    assert_eq!(ring.json(&["safe-to-stop", "a-1"]).await["reasons"], json!([]));
+    cli_json(cluster, &["replicas", "3", "--wait", WAIT]).await;
+    assert_eq!(cli_json(cluster, &["safe-to-stop", "a-1"]).await["reasons"], json!([]));
 }

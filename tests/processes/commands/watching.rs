@@ -6,12 +6,13 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::common::node::NodeProcess;
-use super::fixture::{Ground, READY, program};
+use super::fixture::{READY, cli_json, program, run_cli, start_cluster};
+use crate::common::cluster::Cluster;
 
 /// Spawns a command in the background, so that a test can wait for its output.
-fn background(ring: &Ground, arguments: &[&str]) -> NodeProcess {
+fn background(cluster: &Cluster, arguments: &[&str]) -> NodeProcess {
     let mut command: Command = program(arguments);
-    command.env("NATS_RING_NATS", ring.server.url());
+    command.env("NATS_RING_NATS", cluster.server.url());
     NodeProcess::spawn_command("watch", command)
 }
 
@@ -22,20 +23,20 @@ async fn watching(watch: &NodeProcess) {
 
 #[tokio::test]
 async fn watch_reports_live_events_and_exits_on_request() {
-    let ring = Ground::start().await;
-    a_move_and_a_pause_are_told(&ring).await;
-    it_ends_after_the_time_given(&ring).await;
-    it_ends_quietly_on_ctrl_c(&ring).await;
+    let cluster = start_cluster().await;
+    a_move_and_a_pause_are_told(&cluster).await;
+    it_ends_after_the_time_given(&cluster).await;
+    it_ends_quietly_on_ctrl_c(&cluster).await;
 }
 
-async fn a_move_and_a_pause_are_told(ring: &Ground) {
-    let watch = background(ring, &["watch", "--json"]);
+async fn a_move_and_a_pause_are_told(cluster: &Cluster) {
+    let watch = background(cluster, &["watch", "--json"]);
     watching(&watch).await;
 
-    let owner = ring.json(&["ring"]).await["partitions"][9]["owner"].clone();
+    let owner = cli_json(cluster, &["ring"]).await["partitions"][9]["owner"].clone();
     let target = if owner == "a-1" { "b-1" } else { "a-1" };
-    ring.json(&["move", "9", target, "--wait", "40s"]).await;
-    ring.json(&["pause"]).await;
+    cli_json(cluster, &["move", "9", target, "--wait", "40s"]).await;
+    cli_json(cluster, &["pause"]).await;
     watch.wait_log("\"paused\":true", READY).await;
     watch.wait_log("\"partition\":9,", READY).await;
 
@@ -51,20 +52,20 @@ async fn a_move_and_a_pause_are_told(ring: &Ground) {
     assert!(!of("plan_written").is_empty(), "{events:?}");
 }
 
-async fn it_ends_after_the_time_given(ring: &Ground) {
-    let run = ring.run(&["watch", "--for", "300ms"]).await;
+async fn it_ends_after_the_time_given(cluster: &Cluster) {
+    let run = run_cli(cluster, &["watch", "--for", "300ms"]).await;
     run.assert_says(&["watching: plan", "a-1", "a-2", "b-1"]);
 
-    let counted = background(ring, &["watch", "--count", "1"]);
+    let counted = background(cluster, &["watch", "--count", "1"]);
     watching(&counted).await;
-    ring.json(&["resume"]).await;
+    cli_json(cluster, &["resume"]).await;
     assert_eq!(counted.wait_exit(READY).await, Some(0), "{}", counted.log());
     assert_eq!(counted.log().lines().count(), 2, "{}", counted.log());
     assert!(counted.log().contains("configuration: not paused"), "{}", counted.log());
 }
 
-async fn it_ends_quietly_on_ctrl_c(ring: &Ground) {
-    let watch = background(ring, &["watch"]);
+async fn it_ends_quietly_on_ctrl_c(cluster: &Cluster) {
+    let watch = background(cluster, &["watch"]);
     watching(&watch).await;
 
     let pid = rustix::process::Pid::from_raw(i32::try_from(watch.pid()).unwrap()).unwrap();

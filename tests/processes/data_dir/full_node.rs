@@ -6,7 +6,8 @@ use std::time::SystemTime;
 use hyper::Method;
 use nats_ring::types::{KeyHash, PartitionCount};
 
-use super::site::{LIMIT, Site, program, set_all, stop};
+use super::site::{DataDirs, LIMIT, set_all, stop};
+use crate::common::cli::selected_program;
 use crate::common::node::NodeProcess;
 use crate::eventually::eventually;
 use crate::http::Http;
@@ -82,7 +83,7 @@ async fn try_put(http: &Http, node: &NodeProcess, key: &str, len: usize) -> Resu
 
 #[tokio::test]
 async fn entries_in_use_survive_unread_writes_and_the_replay_of_those_writes() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let flags = [MEMORY, ["--snapshot-interval", "1h"]].concat();
     let node = site.start("a", &flags).await;
     let workload = Workload::start(&node).await;
@@ -101,7 +102,7 @@ async fn entries_in_use_survive_unread_writes_and_the_replay_of_those_writes() {
 
 #[tokio::test]
 async fn entries_in_use_survive_a_restart_with_less_memory() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = site.start("a", &[]).await;
     let workload = Workload::start(&node).await;
     workload.flood(&node, 0..3).await;
@@ -112,7 +113,7 @@ async fn entries_in_use_survive_a_restart_with_less_memory() {
 
 #[tokio::test]
 async fn entries_in_use_survive_a_full_sync_to_a_smaller_node_and_a_failover() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let large = site.start("a", &["--replicas", "2"]).await;
     let workload = Workload::start(&large).await;
     workload.flood(&large, 0..3).await;
@@ -126,8 +127,8 @@ async fn entries_in_use_survive_a_full_sync_to_a_smaller_node_and_a_failover() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_do_not_take_the_memory_that_was_freed_for_each_other() {
-    let site = Site::new();
-    let mut command = std::process::Command::new(program());
+    let site = DataDirs::new();
+    let mut command = std::process::Command::new(selected_program());
     // Each value is larger than an equal share of the 64 partitions.
     command.args(["--node", "a", "--nats", &site.server.url(), "--http", ":0", "--lease", "10s"]).args(MEMORY);
     let node = &NodeProcess::spawn_command("a", command);

@@ -8,19 +8,20 @@ use std::fs::{File, TryLockError};
 
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
-use site::{KEYS, LIMIT, LOG, Site, assert_all, set_all, stop, wait_for_alert};
+use site::{DataDirs, KEYS, LIMIT, LOG, assert_all, set_all, stop, wait_for_alert};
 
+use crate::common::cli::PROGRAM;
 use crate::common::node::NodeProcess;
 use crate::eventually::eventually;
 
 /// Starts three nodes, and writes entries that all of them have.
-async fn three_nodes(site: &Site, more: &[&str]) -> [NodeProcess; 3] {
+async fn three_nodes(site: &DataDirs, more: &[&str]) -> [NodeProcess; 3] {
     let nodes = [site.start("a", more).await, site.start("b", more).await, site.start("c", more).await];
     set_all(&nodes[0], KEYS, "first", "strong").await;
     nodes
 }
 
-async fn one_node(site: &Site, more: &[&str]) -> NodeProcess {
+async fn one_node(site: &DataDirs, more: &[&str]) -> NodeProcess {
     let node = site.start("a", more).await;
     set_all(&node, KEYS, "first", "eventual").await;
     node
@@ -28,7 +29,7 @@ async fn one_node(site: &Site, more: &[&str]) -> NodeProcess {
 
 #[tokio::test]
 async fn complete_files_are_used_without_waiting_for_the_node_that_stopped_last() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let flags = ["--return-delay", "10m", "--lease", "10s"];
     for node in &three_nodes(&site, &flags).await {
         stop(node).await;
@@ -40,7 +41,7 @@ async fn complete_files_are_used_without_waiting_for_the_node_that_stopped_last(
 
 #[tokio::test]
 async fn partitions_wait_for_a_crashed_node_whose_log_has_their_only_replica() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let only_replica = one_node(&site, LOG).await;
     only_replica.kill9();
 
@@ -54,7 +55,7 @@ async fn partitions_wait_for_a_crashed_node_whose_log_has_their_only_replica() {
 
 #[tokio::test]
 async fn files_of_a_late_node_are_moved_aside_reported_and_restored_on_command() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let flags = ["--return-delay", "1s", "--lease", "10s"];
     let [a, b, c] = three_nodes(&site, &flags).await;
     stop(&a).await;
@@ -86,7 +87,7 @@ async fn files_of_a_late_node_are_moved_aside_reported_and_restored_on_command()
 
 #[tokio::test]
 async fn restore_reports_the_partitions_that_it_skips_and_can_include_them() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let flags = ["--return-delay", "1s", "--lease", "10s"];
     stop(&one_node(&site, &flags).await).await;
     std::fs::write(site.files("a", ".0.copy").remove(0), "damaged").unwrap();
@@ -115,7 +116,7 @@ async fn restore_reports_the_partitions_that_it_skips_and_can_include_them() {
 
 #[tokio::test]
 async fn a_node_without_free_descriptors_keeps_its_files_and_goes_on_logging() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
     let pid = Pid::from_raw(node.pid().try_into().unwrap());
 
@@ -134,7 +135,7 @@ async fn a_node_without_free_descriptors_keeps_its_files_and_goes_on_logging() {
 #[tokio::test]
 async fn a_read_error_stops_the_start_and_leaves_the_files_for_the_next() {
     for flags in [&[], LOG] {
-        let site = Site::new();
+        let site = DataDirs::new();
         stop(&one_node(&site, flags).await).await;
         site.inject("read-error");
 
@@ -149,7 +150,7 @@ async fn a_read_error_stops_the_start_and_leaves_the_files_for_the_next() {
 
 #[tokio::test]
 async fn a_drain_that_saves_nothing_exits_with_8_and_the_earlier_files_can_be_restored() {
-    let site = Site::new();
+    let site = DataDirs::new();
     stop(&one_node(&site, &[]).await).await;
     let node = site.start("a", &[]).await;
     assert_all(&node, KEYS, Some("first")).await;
@@ -166,7 +167,7 @@ async fn a_drain_that_saves_nothing_exits_with_8_and_the_earlier_files_can_be_re
 
 #[tokio::test]
 async fn a_log_that_could_not_be_written_is_kept_but_restored_only_on_command() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
     site.inject("no-space");
     site.command(&["delete", "key-0"]).await;
@@ -181,7 +182,7 @@ async fn a_log_that_could_not_be_written_is_kept_but_restored_only_on_command() 
 
 #[tokio::test]
 async fn a_damaged_log_is_restored_only_by_force_and_beyond_the_damage() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let flags = ["--snapshot-interval", "1h"];
     let node = one_node(&site, &flags).await;
     site.command(&["set", "unlucky", "to be damaged"]).await;
@@ -196,7 +197,7 @@ async fn a_damaged_log_is_restored_only_by_force_and_beyond_the_damage() {
 
     let node = site.start("a", &flags).await;
     let unused = site.wait_for_file("a", ".unused-").await;
-    let mut restore = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut restore = tokio::process::Command::new(PROGRAM);
     let rejected = restore.arg("restore").arg(&unused).args(["--nats", &site.server.url()]).output().await.unwrap();
     assert_eq!(rejected.status.code(), Some(11), "{rejected:?}");
     assert_all(&node, KEYS, None).await;
@@ -207,7 +208,7 @@ async fn a_damaged_log_is_restored_only_by_force_and_beyond_the_damage() {
 
 #[tokio::test]
 async fn a_drain_rewrites_the_files_once_the_disk_has_space_again() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let flags = ["--snapshot-interval", "1h"];
     let node = one_node(&site, &flags).await;
 
@@ -221,7 +222,7 @@ async fn a_drain_rewrites_the_files_once_the_disk_has_space_again() {
 
 #[tokio::test]
 async fn a_kill_just_after_enabling_the_log_loses_nothing() {
-    let site = Site::new();
+    let site = DataDirs::new();
     stop(&one_node(&site, &[]).await).await;
 
     let node = site.spawn("a", LOG);
@@ -232,7 +233,7 @@ async fn a_kill_just_after_enabling_the_log_loses_nothing() {
 
 #[tokio::test]
 async fn stalled_syncs_delay_neither_writes_nor_the_lease() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
 
     // First the sync of the next log's name stalls, then the sync of the log before it.
@@ -252,7 +253,7 @@ async fn stalled_syncs_delay_neither_writes_nor_the_lease() {
 
 #[tokio::test]
 async fn a_stalled_write_pauses_the_log_and_the_node_serves_on() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
     site.inject("stalled-write");
     set_all(&node, 0..1, "second", "eventual").await;
@@ -267,7 +268,7 @@ async fn a_stalled_write_pauses_the_log_and_the_node_serves_on() {
 
 #[tokio::test]
 async fn a_write_that_bypasses_a_stalled_log_is_acknowledged_only_after_the_files_are_marked() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
     site.inject("slow-stamp");
     site.inject("stalled-write");
@@ -280,7 +281,7 @@ async fn a_write_that_bypasses_a_stalled_log_is_acknowledged_only_after_the_file
 
 #[tokio::test]
 async fn a_stalled_sync_does_not_keep_a_node_from_rejoining() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
     site.inject("stalled-file-sync");
 
@@ -297,7 +298,7 @@ async fn a_stalled_sync_does_not_keep_a_node_from_rejoining() {
 
 #[tokio::test]
 async fn a_data_directory_without_a_log_is_created_durably_and_locked() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let _node = site.start("a", &[]).await;
     assert!(site.was_synced("nodes"));
 
@@ -308,7 +309,7 @@ async fn a_data_directory_without_a_log_is_created_durably_and_locked() {
 
 #[tokio::test]
 async fn a_data_directory_that_is_a_file_stops_the_start() {
-    let site = Site::new();
+    let site = DataDirs::new();
     std::fs::create_dir_all(site.data_dir("")).unwrap();
     std::fs::write(site.data_dir("a"), "").unwrap();
 

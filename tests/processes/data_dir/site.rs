@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::common::cli::{PROGRAM, selected_program};
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::eventually::eventually;
@@ -19,11 +20,6 @@ pub const LIMIT: Duration = Duration::from_secs(90);
 pub const KEYS: Range<usize> = 0..20;
 /// Enables the write-ahead log.
 pub const LOG: &[&str] = &["--snapshot-interval", "10s"];
-
-/// `NATS_RING_PROGRAM` runs the nodes on another build.
-pub fn program() -> PathBuf {
-    std::env::var_os("NATS_RING_PROGRAM").map_or(env!("CARGO_BIN_EXE_nats-ring").into(), PathBuf::from)
-}
 
 /// Builds `disk_faults.c` with the compiler that also links Rust programs.
 fn fault_library() -> &'static Path {
@@ -45,13 +41,13 @@ fn fault_library() -> &'static Path {
     })
 }
 
-pub struct Site {
+pub struct DataDirs {
     pub server: NatsServer,
     data: TempDir,
     faults: TempDir,
 }
 
-impl Site {
+impl DataDirs {
     pub fn new() -> Self {
         Self { server: NatsServer::start(), data: tempfile::tempdir().unwrap(), faults: tempfile::tempdir().unwrap() }
     }
@@ -72,7 +68,7 @@ impl Site {
 
     /// Starts a node without waiting for it.
     pub fn spawn(&self, node: &str, more: &[&str]) -> NodeProcess {
-        let mut command = Command::new(program());
+        let mut command = Command::new(selected_program());
         command.args(["--node", node, "--nats", &self.server.url(), "--http", ":0", "--partitions", "4"]).args(more);
         command.arg("--data-dir").arg(self.data_dir(node)).env("LD_PRELOAD", fault_library());
         command.env("DISK_FAULTS", self.faults.path());
@@ -128,7 +124,7 @@ impl Site {
 
     /// Runs a client command, which must succeed, and returns its JSON output.
     pub async fn command(&self, arguments: &[&str]) -> Value {
-        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+        let mut command = tokio::process::Command::new(PROGRAM);
         command.args(arguments).args(["--json", "--timeout", "60s", "--nats", &self.server.url()]);
 
         let Output { status, stdout, stderr } = command.kill_on_drop(true).output().await.unwrap();

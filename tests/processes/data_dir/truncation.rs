@@ -3,20 +3,21 @@
 use std::path::Path;
 
 use super::one_node;
-use super::site::{KEYS, LIMIT, LOG, Site, assert_all, program, set_all, stop, truncate};
+use super::site::{DataDirs, KEYS, LIMIT, LOG, assert_all, set_all, stop, truncate};
+use crate::common::cli::selected_program;
 use crate::eventually::eventually;
 
 const LOG_ONLY: &[&str] = &["--snapshot-interval", "1h"];
 
-async fn restore_exit_code(site: &Site, folder: &Path) -> Option<i32> {
-    let mut restore = tokio::process::Command::new(program());
+async fn restore_exit_code(site: &DataDirs, folder: &Path) -> Option<i32> {
+    let mut restore = tokio::process::Command::new(selected_program());
     restore.arg("restore").arg(folder).args(["--nats", &site.server.url()]);
     restore.output().await.unwrap().status.code()
 }
 
 #[tokio::test]
 async fn a_power_failure_after_a_checkpoint_keeps_every_write_that_came_before_it() {
-    let site = Site::new();
+    let site = DataDirs::new();
     site.inject("stalled-snapshot");
     let node = one_node(&site, LOG).await;
     site.wait_for_snapshot().await;
@@ -37,7 +38,7 @@ async fn a_power_failure_after_a_checkpoint_keeps_every_write_that_came_before_i
 
 #[tokio::test]
 async fn a_log_that_was_cut_between_two_records_is_restored_only_by_force() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG_ONLY).await;
     let log = site.files("a", ".log").remove(0);
     let len_before_delete = log.metadata().unwrap().len();
@@ -56,7 +57,7 @@ async fn a_log_that_was_cut_between_two_records_is_restored_only_by_force() {
 
 #[tokio::test]
 async fn a_backup_that_lacks_any_part_of_its_logs_is_rejected() {
-    let site = Site::new();
+    let site = DataDirs::new();
     stop(&one_node(&site, LOG_ONLY).await).await;
     let node = site.start("a", LOG_ONLY).await;
     set_all(&node, KEYS, "second", "eventual").await;
@@ -88,7 +89,7 @@ async fn a_backup_that_lacks_any_part_of_its_logs_is_rejected() {
 
 #[tokio::test]
 async fn a_backup_with_a_checkpoint_that_is_older_than_all_its_logs_is_rejected() {
-    let site = Site::new();
+    let site = DataDirs::new();
     let node = one_node(&site, LOG).await;
     let checkpoint = site.wait_for_file("a", ".base").await;
     let old_content = std::fs::read(&checkpoint).unwrap();
@@ -101,7 +102,7 @@ async fn a_backup_with_a_checkpoint_that_is_older_than_all_its_logs_is_rejected(
     stop(&node).await;
 
     let backup = site.data_dir("a");
-    let target = Site::new();
+    let target = DataDirs::new();
     let _target_node = target.start("b", &[]).await;
     assert_eq!(restore_exit_code(&target, &backup).await, Some(0));
 

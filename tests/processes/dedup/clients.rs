@@ -20,14 +20,14 @@ const PLAIN_LIMIT: Duration = Duration::from_millis(1500);
 
 /// Makes one attempt to increment a counter at `quorum`. The error says why it was not acknowledged.
 #[async_trait]
-pub trait Door: Send + Sync {
+pub trait Interface: Send + Sync {
     async fn add(&self, key: &str, by: i64, name: &str) -> Result<(), String>;
 }
 
 pub struct Library(pub CacheClient);
 
 #[async_trait]
-impl Door for Library {
+impl Interface for Library {
     async fn add(&self, key: &str, by: i64, name: &str) -> Result<(), String> {
         let cache = self.0.clone().with_request_id(name.to_owned());
         cache.increment(key.to_owned().into(), by, None).await.map(|_| ()).map_err(|error| error.to_string())
@@ -60,7 +60,7 @@ impl Front {
 }
 
 #[async_trait]
-impl Door for Front {
+impl Interface for Front {
     async fn add(&self, key: &str, by: i64, name: &str) -> Result<(), String> {
         let url = format!("{}/v1/keys/{key}/incr?by={by}", self.base());
         let headers = [("idempotency-key", name), ("consistency", "quorum")];
@@ -87,7 +87,7 @@ impl Plain {
 }
 
 #[async_trait]
-impl Door for Plain {
+impl Interface for Plain {
     async fn add(&self, key: &str, by: i64, name: &str) -> Result<(), String> {
         let headers = [("Nats-Ring-Request-Id", name), ("Nats-Ring-Consistency", "quorum")];
         self.ask(&format!("cache-platform.key.incr.{key}"), &by.to_string(), &headers).await.map(|_| ())

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clients::{Bases, Door, Front, Library, Plain};
+use clients::{Bases, Front, Interface, Library, Plain};
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
@@ -30,28 +30,28 @@ const FROZEN: Duration = Duration::from_secs(4);
 /// How long the clients run between faults.
 const BETWEEN: Duration = Duration::from_millis(1500);
 /// How long one increment may be retried. Must be shorter than the deduplication window.
-const PATIENCE: Duration = Duration::from_secs(50);
+const RETRY_LIMIT: Duration = Duration::from_secs(50);
 const COUNTERS: usize = 32;
 
-struct Ground {
+struct RestartableRing {
     server: NatsServer,
     nodes: BTreeMap<String, NodeProcess>,
     bases: Bases,
 }
 
-impl Ground {
+impl RestartableRing {
     async fn start() -> Self {
-        let mut ground = Self { server: NatsServer::start(), nodes: BTreeMap::new(), bases: Bases::default() };
+        let mut fixture = Self { server: NatsServer::start(), nodes: BTreeMap::new(), bases: Bases::default() };
         for name in ["node-1", "node-2", "node-3"] {
-            ground.spawn(name).await;
+            fixture.spawn(name).await;
         }
 
-        for node in ground.nodes.values() {
+        for node in fixture.nodes.values() {
             node.wait_ready(READY).await;
         }
 
-        ground.whole().await;
-        ground
+        fixture.wait_settled().await;
+        fixture
     }
 
     async fn spawn(&mut self, name: &str) {
@@ -63,7 +63,7 @@ impl Ground {
 
     /// Waits until all three nodes see every partition served and fully replicated. An earlier fault could destroy a
     /// partition's last replica, along with its entries and deduplication records.
-    async fn whole(&self) {
+    async fn wait_settled(&self) {
         let http = Http::with_limit(Duration::from_secs(2));
         for node in self.nodes.values() {
             let url = node.url("/ring").await;
@@ -86,32 +86,37 @@ impl Ground {
         sleep(BETWEEN).await;
         self.spawn(name).await;
         self.nodes[name].wait_ready(READY).await;
-        self.whole().await;
+        self.wait_settled().await;
     }
 
-    async fn doors(&self) -> Vec<Arc<dyn Door>> {
-        let mut doors: Vec<Arc<dyn Door>> = Vec::new();
+    async fn interfaces(&self) -> Vec<Arc<dyn Interface>> {
+        let mut interfaces: Vec<Arc<dyn Interface>> = Vec::new();
         let options = self.server.connect_options();
         for _ in 0..3 {
             let ring = RingName::new("cache-platform").unwrap();
             let client = RingClient::connect(options.clone(), ring).await.unwrap();
             let cache = CacheClient::new(Arc::new(client), Limits::default());
 
-            doors.push(Arc::new(Library(cache.with_consistency(Consistency::Quorum))));
-            doors.push(Arc::new(Front::new(Arc::clone(&self.bases))));
+            interfaces.push(Arc::new(Library(cache.with_consistency(Consistency::Quorum))));
+            interfaces.push(Arc::new(Front::new(Arc::clone(&self.bases))));
         }
 
         for _ in 0..2 {
-            doors.push(Arc::new(Plain(async_nats::connect(self.server.url()).await.unwrap())));
+            interfaces.push(Arc::new(Plain(async_nats::connect(self.server.url()).await.unwrap())));
         }
 
-        doors
+        interfaces
     }
 }
 
 /// Increments counters sequentially, retrying each request under the same ID until it is acknowledged. Returns the
 /// total added to each counter.
-async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, repeats: Arc<Mutex<u64>>) -> Vec<i64> {
+async fn add_until(
+    stop: Arc<AtomicBool>,
+    client: usize,
+    interface: Arc<dyn Interface>,
+    repeats: Arc<Mutex<u64>>,
+) -> Vec<i64> {
     let mut added = vec![0; COUNTERS];
     for number in 0.. {
         if stop.load(Ordering::SeqCst) {
@@ -122,9 +127,9 @@ async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, re
         let key = format!("counter:{counter}");
         let name = format!("{client}-{number}");
         let by = 1 + (number % 5) as i64;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + RETRY_LIMIT;
 
-        while let Err(why) = door.add(&key, by, &name).await {
+        while let Err(why) = interface.add(&key, by, &name).await {
             assert!(Instant::now() < end, "client {client}: {name} is not acknowledged: {why}");
             *repeats.lock().unwrap() += 1;
             sleep(Duration::from_millis(50)).await;
@@ -138,27 +143,27 @@ async fn add_until(stop: Arc<AtomicBool>, client: usize, door: Arc<dyn Door>, re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
-    let mut ground = Ground::start().await;
+    let mut fixture = RestartableRing::start().await;
     let stop = Arc::<AtomicBool>::default();
     let repeats = Arc::<Mutex<u64>>::default();
     let mut clients = JoinSet::new();
 
-    for (client, door) in ground.doors().await.into_iter().enumerate() {
-        clients.spawn(add_until(Arc::clone(&stop), client, door, Arc::clone(&repeats)));
+    for (client, interface) in fixture.interfaces().await.into_iter().enumerate() {
+        clients.spawn(add_until(Arc::clone(&stop), client, interface, Arc::clone(&repeats)));
     }
 
     sleep(BETWEEN).await;
-    ground.kill_and_start_again("node-1").await;
-    ground.server.kill9();
-    ground.server.start_again();
+    fixture.kill_and_start_again("node-1").await;
+    fixture.server.kill9();
+    fixture.server.start_again();
     sleep(BETWEEN).await;
-    ground.whole().await;
-    ground.nodes["node-2"].sigstop();
+    fixture.wait_settled().await;
+    fixture.nodes["node-2"].sigstop();
     sleep(FROZEN).await;
-    ground.nodes["node-2"].sigcont();
-    ground.nodes["node-2"].wait_ready(READY).await;
-    ground.whole().await;
-    ground.kill_and_start_again("node-3").await;
+    fixture.nodes["node-2"].sigcont();
+    fixture.nodes["node-2"].wait_ready(READY).await;
+    fixture.wait_settled().await;
+    fixture.kill_and_start_again("node-3").await;
     stop.store(true, Ordering::SeqCst);
 
     let mut sums = vec![0; COUNTERS];
@@ -170,7 +175,7 @@ async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
     eprintln!("{total} added in all, {} additions repeated by their clients", repeats.lock().unwrap());
     assert!(total > 500, "{total} is too little to show anything");
 
-    let reader = Front::new(Arc::clone(&ground.bases));
+    let reader = Front::new(Arc::clone(&fixture.bases));
     for (counter, expected) in sums.iter().enumerate() {
         assert_eq!(reader.read(&format!("counter:{counter}")).await, *expected, "counter {counter}");
     }

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use common::cli::PROGRAM;
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
@@ -20,7 +21,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_nats-ring");
 /// Timeout for startup, a command or shutdown. The machine may be busy with other tests.
 const LIMIT: Duration = Duration::from_secs(60);
 const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
@@ -149,7 +149,8 @@ async fn nodes_are_spread_over_zones_and_term_ends_everything_it_started() {
     assert_eq!(zones, ["a", "b", "a", "b"]);
     assert!(nodes.values().all(|node| node["state"] == "ready" && node["partitions"] == 16), "{nodes:?}");
     wait_shared(text_of(&nodes["node-2"], "http"), &["node-1", "node-2", "node-3", "node-4"]).await;
-    let (http, url) = (Http::new(), format!("{}/stats", text_of(&nodes["node-2"], "http")));
+    let http = Http::new();
+    let url = format!("{}/stats", text_of(&nodes["node-2"], "http"));
     for (host, status) in [("localhost", 200), ("other.example", 403)] {
         assert_eq!(http.request_with(hyper::Method::GET, &url, &[("host", host)], None).await.unwrap().status, status);
     }

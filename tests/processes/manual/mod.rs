@@ -12,7 +12,7 @@ use page::{Example, Step, examples};
 use reader::{Reader, number_after};
 use sandbox::{STATUS_MARKER, STEP_LIMIT, Sandbox, TERMINAL};
 
-use crate::cli::root;
+use crate::cli::{PROGRAM, root};
 use crate::common::documents::documents;
 use crate::common::skip::skip;
 use crate::eventually::eventually;
@@ -137,7 +137,7 @@ async fn make_run_starts_three_nodes_prints_commands_that_work_and_stops_on_ctrl
     let mut sandbox = Sandbox::new();
     let nats = sandbox.ports().get(4222);
     let mut make = Command::new("make");
-    make.arg("run").current_dir(root()).env("BINARY", env!("CARGO_BIN_EXE_nats-ring"));
+    make.arg("run").current_dir(root()).env("BINARY", PROGRAM);
     make.env("DEV_FLAGS", format!("--nats-port {nats} --http-from 0")).env("RUN_DIR", sandbox.path().join("run"));
     // The installer links to the server on PATH, which here is a shim that is removed when the test ends.
     let installed = sandbox.path().join("installed");

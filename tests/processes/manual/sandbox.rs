@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::cli::{nats_cli, nats_server, root};
+use crate::cli::{PROGRAM, nats_cli, nats_server, root};
 use crate::server_conf::{ConfFolder, PortMap};
 
 /// The limit for any one step. Generous, because other tests share the machine.
@@ -49,7 +49,7 @@ impl Sandbox {
         let plain = format!("exec '{server}' -a 127.0.0.1 -p {port} -sd nats/.data/plain \"$@\"");
 
         sandbox.shim("nats-server", &format!("{configured}\n{plain}"));
-        sandbox.shim("nats-ring", &format!("exec '{}' \"$@\"", env!("CARGO_BIN_EXE_nats-ring")));
+        sandbox.shim("nats-ring", &format!("exec '{}' \"$@\"", PROGRAM));
 
         let examples = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples");
         let run_example = format!("'run --example counter') exec '{}/counter' ;;", examples.display());

@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::common::cli::selected_program;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::{NatsServer, ServerOptions};
@@ -23,7 +24,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const PARTITIONS: usize = 8;
 
 fn program() -> Command {
-    Command::new(std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into()))
+    Command::new(selected_program())
 }
 
 /// Starts a node with a lease that outlasts the pauses of a busy machine.

@@ -12,10 +12,10 @@ use nats_ring::{ServiceError, Timing, async_trait};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
+use super::site::{LIMIT, WorkerRing, until};
 use crate::common::eventually::eventually;
 use crate::common::nats_server::{NatsServer, ServerOptions, old_server};
 use crate::common::proxy::{Link, Proxy};
-use crate::site::{LIMIT, Site, until};
 
 /// Records the messages that succeed. Until it is repaired, a payload that names a failure causes that failure.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Handler for Recording {
 struct Group {
     recording: Arc<Recording>,
     partitions: u16,
-    site: Site,
+    site: WorkerRing,
     server: NatsServer,
 }
 
@@ -63,7 +63,7 @@ impl Group {
     }
 
     async fn on(server: NatsServer, partitions: u16, stream: Value) -> Self {
-        let site = Site::new(server.url()).await;
+        let site = WorkerRing::new(server.url()).await;
         site.add_orders(partitions, stream).await;
         Self { recording: Arc::default(), partitions, site, server }
     }

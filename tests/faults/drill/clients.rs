@@ -18,17 +18,17 @@ use nats_ring::rpc::CallError;
 use nats_ring::types::Consistency;
 use serde_json::{Value, json};
 
+use super::observations::Failure;
 use crate::common::http::query;
-use crate::observations::Failure;
 
 /// Deadline for one request, including retries.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const REQUEST_LIMIT: Duration = Duration::from_secs(5);
 /// Delay before retrying a rejected request.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
 /// A client interface that writes and reads numbers.
 #[async_trait]
-pub trait Door: Send + Sync {
+pub trait Interface: Send + Sync {
     async fn set(&self, key: &str, value: u64, level: Consistency) -> Result<(), Failure>;
     async fn get(&self, key: &str, level: Consistency) -> Result<Option<u64>, Failure>;
 }
@@ -47,7 +47,7 @@ impl Library {
 }
 
 #[async_trait]
-impl Door for Library {
+impl Interface for Library {
     async fn set(&self, key: &str, value: u64, level: Consistency) -> Result<(), Failure> {
         let client = self.0.clone().with_consistency(level);
         client.set(key.to_owned().into(), value.to_string().into(), None).await.map(|_| ()).map_err(Self::failure)
@@ -65,7 +65,7 @@ pub struct Plain(pub async_nats::Client);
 
 impl Plain {
     pub async fn ask(&self, operation: &str, body: Value) -> Result<Value, Failure> {
-        let request = async_nats::Request::new().payload(body.to_string().into()).timeout(Some(PATIENCE));
+        let request = async_nats::Request::new().payload(body.to_string().into()).timeout(Some(REQUEST_LIMIT));
         let answer = match self.0.send_request(format!("cache-platform.{operation}"), request).await {
             Ok(message) => serde_json::from_slice::<Value>(&message.payload).unwrap(),
             Err(error) if error.kind() == RequestErrorKind::NoResponders => {
@@ -83,7 +83,7 @@ impl Plain {
 }
 
 #[async_trait]
-impl Door for Plain {
+impl Interface for Plain {
     async fn set(&self, key: &str, value: u64, level: Consistency) -> Result<(), Failure> {
         self.ask("set", json!({"key": key, "value": value, "consistency": level})).await.map(|_| ())
     }
@@ -117,7 +117,7 @@ impl Front {
     }
 
     async fn ask(&self, path: &str, body: Option<Value>) -> Result<(u16, Value), Failure> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + REQUEST_LIMIT;
         loop {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed);
             let base = {
@@ -187,7 +187,7 @@ fn reset(error: &hyper::Error) -> bool {
 }
 
 #[async_trait]
-impl Door for Front {
+impl Interface for Front {
     async fn set(&self, key: &str, value: u64, level: Consistency) -> Result<(), Failure> {
         let body = json!({"key": key, "value": value, "consistency": level});
         match self.ask("/set", Some(body)).await? {

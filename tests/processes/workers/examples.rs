@@ -6,13 +6,13 @@ use std::process::Command;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
+use super::site::{LIMIT, WorkerRing, add, drain, settled, until};
 use crate::common::cli::root;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::ports::free_ports;
 use crate::common::skip::skip;
-use crate::site::{LIMIT, Site, add, drain, settled, until};
 
 fn free_url() -> String {
     format!("http://127.0.0.1:{}", free_ports(1)[0])
@@ -31,7 +31,7 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
     Command::new("node").arg("--version").output().unwrap_or_else(|_| skip("node"));
 
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let start =
         |name, command| site.sidecar(name, &free_url(), &format!("--lease 10s --worker-timeout 20s -- {command}"));
     let mut node = start("first", "python3 counter.py");
@@ -71,10 +71,10 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
 }
 
 /// Deleting the ring's JetStream consumers makes it deliver every message again.
-async fn assert_exactly_once(command: impl Fn(&Site) -> Command) {
+async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let path = folder.path().join("totals.db");
 
     site.add_orders(64, json!({})).await;

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
+use super::fake_worker::FakeWorker;
+use super::site::{WorkerRing, drain, settled, shows, until};
 use crate::common::nats_server::{NatsServer, ServerOptions};
-use crate::fake_worker::FakeWorker;
-use crate::site::{Site, drain, settled, shows, until};
 
 fn transform(source: &str, destination: &str) -> Value {
     json!({ "src": source, "dest": destination })
@@ -32,7 +32,7 @@ async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_
         (json!({ "retention": "workqueue" }), 2, "work-queue retention"),
     ] {
         let server = NatsServer::start();
-        let site = Site::new(server.url()).await;
+        let site = WorkerRing::new(server.url()).await;
         let worker = FakeWorker::start().await;
         site.add_stream("ORDERS", config.clone()).await;
         site.publish_numbers(1, 0..stored).await;
@@ -57,7 +57,7 @@ async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_
 #[tokio::test]
 async fn messages_from_before_the_transform_are_not_skipped_silently() {
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
 
     site.add_stream("ORDERS", json!({})).await;
@@ -78,7 +78,7 @@ async fn messages_from_before_the_transform_are_not_skipped_silently() {
 #[tokio::test]
 async fn a_ring_with_another_hash_cannot_consume() {
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
 
     site.add_orders(1, json!({})).await;
@@ -93,12 +93,12 @@ async fn a_ring_with_another_hash_cannot_consume() {
 #[tokio::test]
 async fn the_documented_permissions_suffice() {
     let block = |page: &'static str| page.split_once("```conf\n").unwrap().1.split_once("```").unwrap().0;
-    let of_stream = format!("publish: [\n{}", block(include_str!("../../docs/guides/streams.md")));
-    let users = include_str!("../../nats/permissions.conf").replace("cache-platform", "billing");
+    let of_stream = format!("publish: [\n{}", block(include_str!("../../../docs/guides/streams.md")));
+    let users = include_str!("../../../nats/permissions.conf").replace("cache-platform", "billing");
     let users = users.replacen("publish: [", &of_stream, 1).replacen("users: [", "users: [\n{user: test}", 1);
     let server =
         NatsServer::start_with(ServerOptions { extra: format!("{users}\nno_auth_user: test"), ..Default::default() });
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
 
     site.add_orders(1, json!({})).await;
@@ -117,7 +117,7 @@ async fn the_documented_permissions_suffice() {
 #[tokio::test]
 async fn a_mirror_drops_old_messages_only_if_its_origin_does() {
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     for (name, retention, discard, limit) in
         [("A", "limits", "old", 5), ("B", "limits", "new", -1), ("C", "workqueue", "old", -1)]
     {

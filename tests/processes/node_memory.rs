@@ -7,8 +7,6 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // The test prints its measurements.
 
-mod common;
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -17,8 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
+use crate::common::cli::selected_program;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
@@ -41,7 +40,7 @@ fn phase() -> (Duration, u64) {
 }
 
 fn spawn(name: &str, server: &NatsServer, more: &[&str]) -> NodeProcess {
-    let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
+    let program = selected_program();
     let mut command = Command::new(program);
     let memory = format!("{}MiB", memory_mib());
 
@@ -187,7 +186,7 @@ async fn alone() {
     fill("alone, full", &[&node], 1).await;
 
     let batch = (0..10_000).map(|key| serde_json::json!({"command": "exists", "key": key.to_string()})).collect();
-    let http = common::http::Http::with_limit(LIMIT);
+    let http = crate::common::http::Http::with_limit(LIMIT);
     let url = node.url("/v1/batch").await;
     let answers = futures::future::join_all((0..4).map(|_| http.post(&url, &batch))).await;
     assert!(answers.into_iter().all(|answer| answer.unwrap().status == 200));
@@ -239,9 +238,9 @@ async fn three() {
     let third = spawn_third();
 
     // The writes must overlap the node's sync, which `/ready` would wait for.
-    let http = common::http::Http::new();
+    let http = crate::common::http::Http::new();
     let url = third.url("/health").await;
-    common::eventually::eventually(LIMIT, "node-3 has joined", || async {
+    crate::common::eventually::eventually(LIMIT, "node-3 has joined", || async {
         let health = http.get(&url).await?.text();
         if health.contains(r#""phase":"active""#) { Ok(()) } else { Err(health) }
     })

@@ -5,8 +5,6 @@
 //! selects the points of the sweep. `LOGS` names an existing folder for the nodes' logs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, clippy::disallowed_methods, unreachable_pub)]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod ring;
 mod saturation;
 mod slow_node;

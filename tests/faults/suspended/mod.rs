@@ -5,28 +5,24 @@
 //! killed server are counted separately, because a lost response leaves their outcome unknown.
 #![allow(unreachable_pub, dead_code, clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
-#[path = "../drill/clients.rs"]
-mod clients;
-#[path = "../common/mod.rs"]
-mod common;
 mod load;
-#[path = "../drill/observations.rs"]
-mod observations;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use clients::{Door, Front, Library, Plain};
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::NatsCluster;
-use common::node::NodeProcess;
 use load::Load;
 use nats_ring::cache::{CacheClient, Limits};
 use nats_ring::client::RingClient;
 use nats_ring::types::RingName;
 use serde_json::Value;
+
+use crate::common::cli::PROGRAM;
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsCluster;
+use crate::common::node::NodeProcess;
+use crate::drill::clients::{Front, Interface, Library, Plain};
 
 const NAMES: [&str; 3] = ["node-1", "node-2", "node-3"];
 /// The default, which gives followers on a busy machine time to respond. An election takes 5 to 11 s, so every gate
@@ -52,7 +48,7 @@ async fn leader(url: &str) -> usize {
 }
 
 /// Waits until every node sees three replicas of every partition.
-async fn whole(nodes: &[NodeProcess]) {
+async fn wait_settled(nodes: &[NodeProcess]) {
     let http = Http::with_limit(Duration::from_secs(3));
     eventually(LIMIT, "every partition has three copies", || async {
         for node in nodes {
@@ -115,7 +111,7 @@ async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
 
         // By then the other nodes, any of which may respond, are suspended too.
         if heard.owner.is_none() && remaining < 26.5 {
-            let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+            let mut command = tokio::process::Command::new(PROGRAM);
             let printed = command.args(["owner", "k", "--nats", &url]).output().await.unwrap();
             heard.owner = Some(String::from_utf8([printed.stdout, printed.stderr].concat()).unwrap());
         }
@@ -124,7 +120,7 @@ async fn listen(base: String, url: String, stop: Arc<AtomicBool>) -> Heard {
     heard
 }
 
-async fn doors(cluster: &NatsCluster, nodes: &[NodeProcess]) -> Vec<(&'static str, Arc<dyn Door>)> {
+async fn interfaces(cluster: &NatsCluster, nodes: &[NodeProcess]) -> Vec<(&'static str, Arc<dyn Interface>)> {
     let ring = RingName::new("cache-platform").unwrap();
     let client = RingClient::connect(cluster.connect_options(), ring).await.unwrap();
     let library = Library(CacheClient::new(Arc::new(client), Limits::within_payload(1 << 20)));
@@ -153,8 +149,8 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
         nodes.push(node);
     }
 
-    whole(&nodes).await;
-    let load = Load::start(&doors(&cluster, &nodes).await);
+    wait_settled(&nodes).await;
+    let load = Load::start(&interfaces(&cluster, &nodes).await);
     tokio::time::sleep(Duration::from_secs(3)).await;
 
     let led = leader(&cluster.url()).await;
@@ -183,7 +179,7 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
     stop.store(true, Ordering::SeqCst);
 
     let heard = futures::future::try_join_all(listeners).await.unwrap();
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
 
     let outcome = load.stop().await;
@@ -196,7 +192,7 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
         "leader killed: another after {elected:.1?}, all resumed after {resumed:.1?}; confirmed requests {confirmed:?}"
     );
 
-    let told = outcome.judge(killed, killed + IN_FLIGHT);
+    let results = outcome.judge(killed, killed + IN_FLIGHT);
 
     for node in &nodes {
         for line in
@@ -234,7 +230,12 @@ async fn killing_the_jetstream_leader_fails_only_requests_in_flight_through_it()
         assert!(refused.is_empty(), "a load balancer would have sent nothing any more: {refused:?}");
     }
 
-    assert!(told.failed.is_empty(), "{} failed: {:#?}", told.failed.len(), &told.failed[..told.failed.len().min(8)]);
-    assert!(told.lost.is_empty(), "{:#?}", told.lost);
-    assert!(told.slowest <= SLOWEST, "{:?}", told.slowest);
+    assert!(
+        results.failed.is_empty(),
+        "{} failed: {:#?}",
+        results.failed.len(),
+        &results.failed[..results.failed.len().min(8)]
+    );
+    assert!(results.lost.is_empty(), "{:#?}", results.lost);
+    assert!(results.slowest <= SLOWEST, "{:?}", results.slowest);
 }

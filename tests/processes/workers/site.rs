@@ -8,7 +8,7 @@ use async_nats::jetstream;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::common::cli::root;
+use crate::common::cli::{PROGRAM, root};
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
 use crate::common::node::NodeProcess;
@@ -59,13 +59,13 @@ pub async fn settled(nodes: &[&NodeProcess]) {
     }
 }
 
-pub struct Site {
+pub struct WorkerRing {
     pub url: String,
     pub client: async_nats::Client,
     pub jetstream: jetstream::Context,
 }
 
-impl Site {
+impl WorkerRing {
     pub async fn new(url: String) -> Self {
         let client = async_nats::connect(Vec::from_iter(url.split(','))).await.unwrap();
         Self { url, jetstream: jetstream::new(client.clone()), client }
@@ -73,7 +73,7 @@ impl Site {
 
     /// The program with these space-separated arguments.
     pub fn command(&self, arguments: &str) -> Command {
-        self.command_of(Path::new(env!("CARGO_BIN_EXE_nats-ring")), arguments)
+        self.command_of(Path::new(PROGRAM), arguments)
     }
 
     /// Like `command`, for another release's program.

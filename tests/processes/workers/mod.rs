@@ -1,9 +1,6 @@
 //! Sidecars and stream consumers, with real NATS servers, processes and workers.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stderr)]
 
-#[path = "../common/mod.rs"]
-mod common;
-
 mod consumer;
 mod examples;
 mod exclusive;

@@ -2,15 +2,11 @@
 //! documents resolves.
 #![allow(clippy::unwrap_used)]
 
-#[allow(unreachable_pub)]
-#[path = "common/documents.rs"]
-mod documents;
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use documents::documents;
+use crate::common::documents::documents;
 
 /// Path abbreviations in the failure tables, with their expansions. Other files are under `tests/`.
 const SHORT: [(&str, &str); 3] = [("m/", "src/ring/machine/tests/"), ("c/", "src/replica/tests/"), ("n/", "src/node/")];

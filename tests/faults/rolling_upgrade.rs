@@ -4,24 +4,24 @@
 //! `scripts/previous.sh` builds the earlier binaries. Without them these tests are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
-mod common;
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use common::bulk::Bulk;
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
-use common::release::Release;
-use common::traffic::Traffic;
 use nats_ring::types::Version;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+
+use crate::common::bulk::Bulk;
+use crate::common::cli::PROGRAM;
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::common::release::Release;
+use crate::common::traffic::Traffic;
 
 const READY: Duration = Duration::from_secs(30);
 const SETTLED: Duration = Duration::from_secs(60);
@@ -77,7 +77,7 @@ const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable =
                      mode = 'write-through'";
 
 /// A ring of three whose nodes are replaced one by one.
-struct Cluster {
+struct MixedVersionRing {
     server: NatsServer,
     release: Release,
     previous: PathBuf,
@@ -88,7 +88,7 @@ struct Cluster {
     http: Http,
 }
 
-impl Cluster {
+impl MixedVersionRing {
     fn new(release: Release) -> Self {
         let previous = release.program();
         let folder = tempfile::tempdir().unwrap();
@@ -109,7 +109,7 @@ impl Cluster {
     async fn join(&mut self, program: Program, name: &str) {
         let mut command = match program {
             Program::Old => Command::new(&self.previous),
-            Program::New => Command::new(env!("CARGO_BIN_EXE_nats-ring")),
+            Program::New => Command::new(PROGRAM),
         };
 
         // A long lease, so that a busy machine does not cause suspensions, which are not under test here.
@@ -185,7 +185,7 @@ impl Cluster {
 
     /// Asserts that the CLI of either version lists every node.
     async fn operators_see_all(&self) {
-        for program in [self.previous.clone(), PathBuf::from(env!("CARGO_BIN_EXE_nats-ring"))] {
+        for program in [self.previous.clone(), PathBuf::from(PROGRAM)] {
             let list =
                 || Command::new(&program).args(["nodes", "--json", "--nats", &self.server.url()]).output().unwrap();
             let mut asked = list();
@@ -271,7 +271,7 @@ impl Front {
 
 /// Replaces each node in turn, verifying the ring after each step. Returns the versions that coordinated a mixed ring.
 async fn replace_each(
-    cluster: &mut Cluster,
+    cluster: &mut MixedVersionRing,
     order: [&str; 3],
     to: Program,
     bulk: &Arc<Bulk>,
@@ -310,7 +310,7 @@ async fn replace_each(
 
 /// Writes tagged entries and database rows through every node. Entries tagged `kept` and the rows accumulate over the
 /// calls, so their counts also show that nothing from an earlier call was lost or has reappeared.
-async fn tags_and_database_writes_work(cluster: &Cluster) {
+async fn tags_and_database_writes_work(cluster: &MixedVersionRing) {
     const PER_NODE: i64 = 8;
 
     let rows = || cluster.database().query_row("select count(*) from notes", [], |row| row.get::<_, i64>(0)).unwrap();
@@ -338,7 +338,7 @@ async fn tags_and_database_writes_work(cluster: &Cluster) {
 }
 
 /// A new owner rejects the writes that a 0.1 replica would lose, and names that replica's node.
-async fn tags_and_database_writes_are_rejected(cluster: &Cluster) {
+async fn tags_and_database_writes_are_rejected(cluster: &MixedVersionRing) {
     let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
     let http = &cluster.http;
     for (prefix, tags) in [("tagged-", json!(["tag"])), ("note:", json!([]))] {
@@ -362,7 +362,7 @@ async fn tags_and_database_writes_are_rejected(cluster: &Cluster) {
 
 /// Existing commands and batches work for every key. Newer commands are rejected if an old node would have to execute
 /// them.
-async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
+async fn commands_reach_owners_of_either_program(cluster: &MixedVersionRing) {
     let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
     let http = &cluster.http;
     let count = 60;
@@ -397,7 +397,7 @@ async fn commands_reach_owners_of_either_program(cluster: &Cluster) {
 
 /// Eviction and takeover across versions, in both directions.
 async fn evict_each_other(release: Release) {
-    let mut cluster = Cluster::new(release);
+    let mut cluster = MixedVersionRing::new(release);
     cluster.join(Program::Old, "node-1").await;
     cluster.join(Program::New, "node-2").await;
     cluster.settled().await;
@@ -450,7 +450,7 @@ async fn assert_has_round(node: &NodeProcess, round: usize) {
 
 /// Such a ring has epochs and records that no earlier release wrote.
 async fn take_over_new_ring(release: Release) {
-    let mut cluster = Cluster::new(release);
+    let mut cluster = MixedVersionRing::new(release);
     cluster.join(Program::New, "node-1").await;
     cluster.join(Program::Old, "node-2").await;
     cluster.settled().await;
@@ -470,8 +470,8 @@ async fn take_over_new_ring(release: Release) {
 }
 
 /// Drains a node with the current version's command.
-async fn drain(cluster: &Cluster, node: &NodeProcess) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+async fn drain(cluster: &MixedVersionRing, node: &NodeProcess) {
+    let mut command = Command::new(PROGRAM);
     command.args(["drain", &node.name, "--nats", &cluster.server.url()]);
     assert_eq!(NodeProcess::spawn_command("drain", command).wait_exit(LEFT).await, Some(0));
     assert_eq!(node.wait_exit(LEFT).await, Some(0));
@@ -483,7 +483,7 @@ async fn this_version_and_0_3_recover_from_each_others_write_ahead_log() {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
 
-    for (round, program) in [&old, Path::new(env!("CARGO_BIN_EXE_nats-ring")), &old].into_iter().enumerate() {
+    for (round, program) in [&old, Path::new(PROGRAM), &old].into_iter().enumerate() {
         let mut command = Command::new(program);
         command.args(["--node", "node-1", "--nats", &server.url(), "--http", ":0", "--partitions", "4"]);
         command.args(["--replicas", "1", "--snapshot-interval", "1h", "--data-dir"]).arg(folder.path());
@@ -499,7 +499,7 @@ async fn this_version_and_0_3_recover_from_each_others_write_ahead_log() {
 }
 
 async fn upgrade_and_roll_back(release: Release) {
-    let mut cluster = Cluster::new(release);
+    let mut cluster = MixedVersionRing::new(release);
     let front = Arc::clone(&cluster.front);
     for name in ["node-1", "node-2", "node-3"] {
         cluster.join(Program::Old, name).await;
@@ -592,7 +592,7 @@ async fn restore_persisted_data(release: Release) {
         node.wait_exit(LEFT).await;
     }
 
-    let new = start(Path::new(env!("CARGO_BIN_EXE_nats-ring")));
+    let new = start(Path::new(PROGRAM));
     for node in &new {
         node.wait_ready(SETTLED).await;
     }

@@ -9,8 +9,8 @@ use nats_ring::types::Consistency;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::clients::Door;
-use crate::observations::{Failure, KeyAccount};
+use crate::drill::clients::Interface;
+use crate::drill::observations::{Failure, KeyAccount};
 
 /// Number of clients per front end.
 const CLIENTS: usize = 6;
@@ -21,7 +21,7 @@ const KEYS: usize = 24;
 
 /// The record of one request.
 struct Asked {
-    door: &'static str,
+    interface: &'static str,
     begun: Instant,
     took: Duration,
     failed: Option<String>,
@@ -38,20 +38,25 @@ pub struct Load {
 pub struct Outcome(Vec<Asked>);
 
 /// The results to assert on.
-pub struct Told {
+pub struct LoadResults {
     pub failed: Vec<String>,
     pub lost: Vec<String>,
     pub slowest: Duration,
 }
 
 impl Load {
-    pub fn start(doors: &[(&'static str, Arc<dyn Door>)]) -> Self {
+    pub fn start(interfaces: &[(&'static str, Arc<dyn Interface>)]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut clients = JoinSet::new();
-        for (name, door) in doors {
+        for (name, interface) in interfaces {
             for number in 0..CLIENTS {
-                let client =
-                    Client { name, number, door: Arc::clone(door), stop: Arc::clone(&stop), asked: Vec::new() };
+                let client = Client {
+                    name,
+                    number,
+                    interface: Arc::clone(interface),
+                    stop: Arc::clone(&stop),
+                    asked: Vec::new(),
+                };
                 clients.spawn(client.work());
             }
         }
@@ -71,18 +76,18 @@ impl Load {
 }
 
 impl Outcome {
-    /// Summarises the requests. Plain requests in flight between `killed` and `told` are exempt from failure checks,
+    /// Summarises the requests. Plain requests in flight between `killed` and `until` are exempt from failure checks,
     /// because they may have been passing through the killed server. The library and HTTP nodes retry unanswered
     /// requests.
-    pub fn judge(self, killed: Instant, told: Instant) -> Told {
-        let under_way = |asked: &Asked| asked.begun < told && asked.begun + asked.took >= killed;
-        let in_flight = |asked: &Asked| asked.door == "plain" && under_way(asked);
+    pub fn judge(self, killed: Instant, until: Instant) -> LoadResults {
+        let under_way = |asked: &Asked| asked.begun < until && asked.begun + asked.took >= killed;
+        let in_flight = |asked: &Asked| asked.interface == "plain" && under_way(asked);
 
-        for door in ["library", "http", "plain"] {
-            let of = || self.0.iter().filter(|asked| asked.door == door);
-            line(&format!("{door}, before"), of().filter(|asked| asked.begun + asked.took < killed).collect());
-            line(&format!("{door}, in flight"), of().filter(|asked| under_way(asked)).collect());
-            line(&format!("{door}, after"), of().filter(|asked| asked.begun >= told).collect());
+        for interface in ["library", "http", "plain"] {
+            let of = || self.0.iter().filter(|asked| asked.interface == interface);
+            line(&format!("{interface}, before"), of().filter(|asked| asked.begun + asked.took < killed).collect());
+            line(&format!("{interface}, in flight"), of().filter(|asked| under_way(asked)).collect());
+            line(&format!("{interface}, after"), of().filter(|asked| asked.begun >= until).collect());
         }
 
         let judged = || self.0.iter().filter(|asked| !in_flight(asked));
@@ -96,7 +101,7 @@ impl Outcome {
         }
 
         let at = |asked: &Asked| asked.begun.saturating_duration_since(killed);
-        Told {
+        LoadResults {
             failed: judged().filter_map(|asked| Some(format!("{:?}: {}", at(asked), asked.failed.as_ref()?))).collect(),
             lost: self.0.iter().filter_map(|asked| asked.lost.clone()).collect(),
             slowest: judged().filter(|asked| asked.failed.is_none()).map(|asked| asked.took).max().unwrap_or_default(),
@@ -121,7 +126,7 @@ fn line(what: &str, mut of: Vec<&Asked>) {
 struct Client {
     name: &'static str,
     number: usize,
-    door: Arc<dyn Door>,
+    interface: Arc<dyn Interface>,
     stop: Arc<AtomicBool>,
     asked: Vec<Asked>,
 }
@@ -156,7 +161,7 @@ impl Client {
 
     async fn write(&mut self, account: &mut KeyAccount, value: u64) {
         let begun = Instant::now();
-        let written = self.door.set(&account.key, value, account.level).await;
+        let written = self.interface.set(&account.key, value, account.level).await;
         match &written {
             Ok(()) => account.acknowledged = Some(value),
             Err(Failure::Unknown(_)) => account.open = Some(value),
@@ -164,18 +169,18 @@ impl Client {
         }
 
         let failed = written.err().map(|failure| format!("write of {} at {}: {failure:?}", account.key, account.level));
-        self.asked.push(Asked { door: self.name, begun, took: begun.elapsed(), failed, lost: None });
+        self.asked.push(Asked { interface: self.name, begun, took: begun.elapsed(), failed, lost: None });
     }
 
     async fn read(&mut self, account: &KeyAccount) {
         let begun = Instant::now();
-        let read = self.door.get(&account.key, account.level).await;
+        let read = self.interface.get(&account.key, account.level).await;
         let lost = match &read {
             Ok(value) if !account.explains(*value) => Some(format!("read {value:?}: {account:?}")),
             _ => None,
         };
 
         let failed = read.err().map(|failure| format!("read of {} at {}: {failure:?}", account.key, account.level));
-        self.asked.push(Asked { door: self.name, begun, took: begun.elapsed(), failed, lost });
+        self.asked.push(Asked { interface: self.name, begun, took: begun.elapsed(), failed, lost });
     }
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::time::sleep;
 
+use super::ring::{LEASE, NODES, ProxiedRing, Write};
 use crate::common::proxy::Link;
-use crate::ring::{LEASE, NODES, ProxiedRing, Write};
 
 /// A node that keeps its lease, one that keeps it barely, one that is mostly suspended, and one that is evicted.
 const POINTS_MS: [u64; 4] = [440, 900, 2000, 6000];

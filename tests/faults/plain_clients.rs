@@ -1,20 +1,18 @@
 //! Plain NATS clients, which know only `<ring>.get` and `<ring>.set`, are served while nodes join, drain and freeze.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)] // a test measures real time
 
-#[path = "common/mod.rs"]
-mod common;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use common::http::Http;
-use common::nats_server::{NatsServer, ServerOptions};
-use common::node::NodeProcess;
 use nats_ring::types::{KeyHash, PartitionCount};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+
+use crate::common::http::Http;
+use crate::common::nats_server::{NatsServer, ServerOptions};
+use crate::common::node::NodeProcess;
 
 const READY: Duration = Duration::from_secs(15);
 const LEFT: Duration = Duration::from_secs(20);
@@ -146,7 +144,7 @@ async fn start_node(name: &str, server: &NatsServer, flags: &[&str]) -> NodeProc
 async fn wait_served(node: &NodeProcess) {
     let http = Http::new();
     let url = node.url("/health?scope=ring").await;
-    common::eventually::eventually(READY, "all partitions are served", || async {
+    crate::common::eventually::eventually(READY, "all partitions are served", || async {
         let answer = http.get(&url).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.text()) }
     })
@@ -171,7 +169,7 @@ async fn plain_clients_lose_nothing_while_nodes_join_and_drain_twenty_times() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_the_server_maps_to_the_owner_lose_nothing_while_nodes_join_and_drain_twenty_times() {
-    let extra = include_str!("../nats/mapping.conf").to_owned();
+    let extra = include_str!("../../nats/mapping.conf").to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     nothing_is_lost_over_twenty_changes(&server, &["--key-hash", "nats"], Way::Mapped).await;
 }
@@ -229,7 +227,7 @@ async fn after_a_node_freezes_the_failures_of_plain_clients_end_within_eight_sec
     ];
 
     let (seen, mut workers) = start_clients(&server, Way::AnyNode).await;
-    common::eventually::eventually(READY, "clients are answered", || async {
+    crate::common::eventually::eventually(READY, "clients are answered", || async {
         if seen.answered.load(Ordering::SeqCst) > 500 { Ok(()) } else { Err("too few answers") }
     })
     .await;

@@ -1,20 +1,20 @@
 //! The cache keeps its entries through every planned move. Nodes holding 100 MB each join and drain under traffic.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
-mod common;
-
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use common::bulk::Bulk;
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
-use common::traffic::{Account, Traffic};
 use serde_json::{Value, json};
+
+use crate::common::bulk::Bulk;
+use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
+use crate::common::eventually::eventually;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::common::traffic::{Account, Traffic};
 
 const READY: Duration = Duration::from_secs(20);
 /// Timeout for one planned change, which moves up to 100 MB per node.
@@ -28,112 +28,104 @@ const BYTES_PER_NODE: u64 = 100_000_000;
 const OVERTIME_MAX: Duration = Duration::from_millis(250);
 
 /// The node processes of one ring.
-struct Cluster {
-    server: NatsServer,
-    nodes: Vec<NodeProcess>,
-    http: Http,
+async fn start_cluster(count: usize) -> Cluster {
+    let mut cluster = Cluster::new(NatsServer::start(), []).with_server_killed_first();
+    for number in 1..=count {
+        join(&mut cluster, &format!("node-{number}")).await;
+    }
+
+    wait_settled(&cluster).await;
+    cluster
 }
 
-impl Cluster {
-    async fn start(count: usize) -> Self {
-        let mut cluster = Self { server: NatsServer::start(), nodes: Vec::new(), http: Http::new() };
-        for number in 1..=count {
-            cluster.join(&format!("node-{number}")).await;
-        }
+async fn join(cluster: &mut Cluster, name: &str) {
+    let mut command = Command::new(PROGRAM);
 
-        cluster.settled().await;
-        cluster
+    // A long lease, so that a machine busy with other tests does not suspend the node.
+    command.args([
+        "--node",
+        name,
+        "--nats",
+        &cluster.server.url(),
+        "--http",
+        ":0",
+        "--memory",
+        "1GiB",
+        "--lease",
+        "6s",
+    ]);
+
+    command.env("RUST_LOG", "info,nats_ring::node::events=debug");
+    let node = NodeProcess::spawn_command(name, command);
+    node.wait_ready(READY).await;
+    cluster.nodes.push(node);
+}
+
+/// Sends SIGTERM to these nodes at the same time. Each must drain and exit with code 0.
+async fn drain(cluster: &mut Cluster, names: &[&str]) {
+    let (leaving, staying) = std::mem::take(&mut cluster.nodes).into_iter().partition(|n| names.contains(&&*n.name));
+    cluster.nodes = staying;
+
+    let leaving: Vec<NodeProcess> = leaving;
+    assert_eq!(leaving.len(), names.len());
+
+    leaving.iter().for_each(NodeProcess::sigterm);
+
+    for node in leaving {
+        assert_eq!(node.wait_exit(LEFT).await, Some(0), "{}:\n{}", node.name, node.log());
+        report_moves(&node);
+    }
+}
+
+async fn node_addresses(cluster: &Cluster) -> Vec<String> {
+    let mut addresses = Vec::new();
+    for node in &cluster.nodes {
+        addresses.push(node.url("").await);
     }
 
-    async fn join(&mut self, name: &str) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    addresses
+}
 
-        // A long lease, so that a machine busy with other tests does not suspend the node.
-        command.args([
-            "--node",
-            name,
-            "--nats",
-            &self.server.url(),
-            "--http",
-            ":0",
-            "--memory",
-            "1GiB",
-            "--lease",
-            "6s",
-        ]);
+async fn ask(cluster: &Cluster, node: &NodeProcess, path: &str) -> Result<Value, String> {
+    let answer = cluster.http.get(&node.url(path).await).await?;
+    if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
+}
 
-        command.env("RUST_LOG", "info,nats_ring::node::events=debug");
-        let node = NodeProcess::spawn_command(name, command);
-        node.wait_ready(READY).await;
-        self.nodes.push(node);
+/// Waits until every node sees all partitions served and evenly distributed.
+async fn wait_settled(cluster: &Cluster) {
+    let share = 64 / cluster.nodes.len();
+    for node in &cluster.nodes {
+        eventually(SETTLED, &format!("{} sees a balanced ring", node.name), || async {
+            let ring = ask(cluster, node, "/ring").await?;
+            let partitions = ring["partitions"].as_array().unwrap();
+            let served = partitions.iter().filter(|p| p["state"] == "serving").count();
+            let owned = |n: &NodeProcess| partitions.iter().filter(|p| p["owner"] == json!(n.name)).count();
+            let shares: Vec<usize> = cluster.nodes.iter().map(owned).collect();
+
+            if served == 64 && shares.iter().all(|owned| *owned >= share) {
+                Ok(())
+            } else {
+                Err(format!("{served} {shares:?}"))
+            }
+        })
+        .await;
+    }
+}
+
+async fn find_coordinator(cluster: &Cluster) -> String {
+    let ring = ask(cluster, &cluster.nodes[0], "/ring").await.unwrap();
+    let found = ring["nodes"].as_array().unwrap().iter().find(|node| node["coordinator"] == true).cloned();
+    found.unwrap_or_else(|| panic!("nobody coordinates: {ring}"))["node"].as_str().unwrap().to_owned()
+}
+
+/// Returns one `cache` field of `/stats` from each node.
+async fn cache_figures(cluster: &Cluster, field: &str) -> Vec<u64> {
+    let mut figures = Vec::new();
+    for node in &cluster.nodes {
+        figures.push(ask(cluster, node, "/stats").await.unwrap()["cache"][field].as_u64().unwrap());
     }
 
-    /// Sends SIGTERM to these nodes at the same time. Each must drain and exit with code 0.
-    async fn drain(&mut self, names: &[&str]) {
-        let (leaving, staying) = std::mem::take(&mut self.nodes).into_iter().partition(|n| names.contains(&&*n.name));
-        self.nodes = staying;
-
-        let leaving: Vec<NodeProcess> = leaving;
-        assert_eq!(leaving.len(), names.len());
-
-        leaving.iter().for_each(NodeProcess::sigterm);
-
-        for node in leaving {
-            assert_eq!(node.wait_exit(LEFT).await, Some(0), "{}:\n{}", node.name, node.log());
-            report_moves(&node);
-        }
-    }
-
-    async fn addresses(&self) -> Vec<String> {
-        let mut addresses = Vec::new();
-        for node in &self.nodes {
-            addresses.push(node.url("").await);
-        }
-
-        addresses
-    }
-
-    async fn ask(&self, node: &NodeProcess, path: &str) -> Result<Value, String> {
-        let answer = self.http.get(&node.url(path).await).await?;
-        if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
-    }
-
-    /// Waits until every node sees all partitions served and evenly distributed.
-    async fn settled(&self) {
-        let share = 64 / self.nodes.len();
-        for node in &self.nodes {
-            eventually(SETTLED, &format!("{} sees a balanced ring", node.name), || async {
-                let ring = self.ask(node, "/ring").await?;
-                let partitions = ring["partitions"].as_array().unwrap();
-                let served = partitions.iter().filter(|p| p["state"] == "serving").count();
-                let owned = |n: &NodeProcess| partitions.iter().filter(|p| p["owner"] == json!(n.name)).count();
-                let shares: Vec<usize> = self.nodes.iter().map(owned).collect();
-
-                if served == 64 && shares.iter().all(|owned| *owned >= share) {
-                    Ok(())
-                } else {
-                    Err(format!("{served} {shares:?}"))
-                }
-            })
-            .await;
-        }
-    }
-
-    async fn coordinator(&self) -> String {
-        let ring = self.ask(&self.nodes[0], "/ring").await.unwrap();
-        let found = ring["nodes"].as_array().unwrap().iter().find(|node| node["coordinator"] == true).cloned();
-        found.unwrap_or_else(|| panic!("nobody coordinates: {ring}"))["node"].as_str().unwrap().to_owned()
-    }
-
-    /// Returns one `cache` field of `/stats` from each node.
-    async fn cache_figures(&self, field: &str) -> Vec<u64> {
-        let mut figures = Vec::new();
-        for node in &self.nodes {
-            figures.push(self.ask(node, "/stats").await.unwrap()["cache"][field].as_u64().unwrap());
-        }
-
-        figures
-    }
+    figures
 }
 
 /// Prints the pause times and data volume of the node's moves, parsed from its log.
@@ -180,11 +172,11 @@ impl std::str::FromStr for PauseText {
 
 /// Waits for a planned change to settle, asserts that no entry was lost, and prints the timings.
 async fn after(what: &str, began: Instant, cluster: &Cluster, bulk: &Arc<Bulk>, traffic: &Traffic) {
-    cluster.settled().await;
+    wait_settled(cluster).await;
     let changed = began.elapsed();
     let reading = Instant::now();
 
-    bulk.read_all(&traffic.client, &cluster.addresses().await).await;
+    bulk.read_all(&traffic.client, &node_addresses(cluster).await).await;
     let slowest = std::mem::take(&mut *traffic.account.slowest.lock().await);
     eprintln!(
         "{what}: {changed:.1?}; all read in {:.1?}; slowest request of a plain client {slowest:.0?}",
@@ -193,13 +185,13 @@ async fn after(what: &str, began: Instant, cluster: &Cluster, bulk: &Arc<Bulk>, 
 
     let problems = traffic.account.problems.lock().await;
     assert!(problems.is_empty(), "{what}: {} problems: {:#?}", problems.len(), &problems[..problems.len().min(10)]);
-    assert!(cluster.cache_figures("evicted").await.iter().all(|evicted| *evicted == 0));
+    assert!(cache_figures(cluster, "evicted").await.iter().all(|evicted| *evicted == 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_entry_survives_joins_drains_a_coordinator_drain_and_concurrent_drains() {
     let test_began = Instant::now();
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = start_cluster(3).await;
     let client = async_nats::connect(cluster.server.url()).await.unwrap();
     let bulk = Bulk::new(ENTRIES);
     let began = Instant::now();
@@ -207,30 +199,30 @@ async fn every_entry_survives_joins_drains_a_coordinator_drain_and_concurrent_dr
     let megabytes = bulk.bytes() as f64 / 1e6;
     let rate = megabytes / began.elapsed().as_secs_f64();
     eprintln!("{ENTRIES} entries, {megabytes:.0} MB, written in {:.1?}: {rate:.0} MB/s", began.elapsed());
-    let held = cluster.cache_figures("bytes").await;
+    let held = cache_figures(&cluster, "bytes").await;
     assert!(held.iter().all(|bytes| *bytes >= BYTES_PER_NODE), "{held:?}");
     let traffic = Traffic::start(&client);
 
     let began = Instant::now();
-    cluster.join("node-4").await;
+    join(&mut cluster, "node-4").await;
     after("a fourth joins", began, &cluster, &bulk, &traffic).await;
 
-    let coordinator = cluster.coordinator().await;
+    let coordinator = find_coordinator(&cluster).await;
     let began = Instant::now();
     let other = cluster.nodes.iter().map(|n| n.name.clone()).find(|name| *name != coordinator).unwrap();
-    cluster.drain(&[&other]).await;
+    drain(&mut cluster, &[&other]).await;
     after("one drains", began, &cluster, &bulk, &traffic).await;
 
     let began = Instant::now();
-    cluster.drain(&[&coordinator]).await;
-    assert_ne!(cluster.coordinator().await, coordinator);
+    drain(&mut cluster, &[&coordinator]).await;
+    assert_ne!(find_coordinator(&cluster).await, coordinator);
     after("the coordinator drains", began, &cluster, &bulk, &traffic).await;
 
-    cluster.join("node-5").await;
-    cluster.settled().await;
+    join(&mut cluster, "node-5").await;
+    wait_settled(&cluster).await;
     let names: Vec<String> = cluster.nodes.iter().map(|n| n.name.clone()).collect();
     let began = Instant::now();
-    cluster.drain(&[&names[0], &names[1]]).await;
+    drain(&mut cluster, &[&names[0], &names[1]]).await;
     after("two drain at once", began, &cluster, &bulk, &traffic).await;
 
     let account = traffic.stop().await;
@@ -251,7 +243,7 @@ async fn check_account(cluster: &Cluster, account: &Account) {
     assert!(problems.is_empty(), "{} problems: {:#?}", problems.len(), &problems[..problems.len().min(10)]);
 
     for (key, value) in account.last_written.lock().await.iter() {
-        let answer = cluster.ask(&cluster.nodes[0], &format!("/get?key={key}")).await.unwrap();
+        let answer = ask(cluster, &cluster.nodes[0], &format!("/get?key={key}")).await.unwrap();
         assert_eq!(answer["value"], json!(value), "{key}: the last acknowledged write is not what is read");
     }
 

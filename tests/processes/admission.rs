@@ -6,8 +6,6 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // The test prints its measurements.
 
-mod common;
-
 use std::iter::once;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -27,10 +25,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::{NatsServer, ServerOptions};
-use common::node::NodeProcess;
+use crate::common::cli::selected_program;
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::{NatsServer, ServerOptions};
+use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(90);
 const MIB: u64 = 1 << 20;
@@ -50,9 +49,9 @@ fn server() -> NatsServer {
 
 /// Starts a node after the shell command `setup`.
 async fn start(name: &str, server: &NatsServer, setup: &str, flags: &[&str]) -> NodeProcess {
-    let program = std::env::var("NATS_RING_PROGRAM").unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-ring").to_owned());
+    let program = selected_program();
     let mut command = Command::new("bash");
-    command.args(["-c", &format!("{setup} && exec \"$@\""), "-", &program]);
+    command.args(["-c", &format!("{setup} && exec \"$@\""), "-"]).arg(program);
     command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--lease", "30s"]);
     command.args(["--memory", &format!("{MEMORY_MIB}MiB"), "--degraded-above", "never"]).args(flags);
 

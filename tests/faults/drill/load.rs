@@ -9,8 +9,8 @@ use nats_ring::types::{Consistency, KeyHash, PartitionCount};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::clients::Door;
-use crate::observations::{Failure, KeyAccount, Tally};
+use super::clients::Interface;
+use super::observations::{Failure, KeyAccount, Tally};
 
 /// Number of clients per interface.
 const CLIENTS: usize = 12;
@@ -27,12 +27,12 @@ pub struct Load {
 
 impl Load {
     /// Starts the clients. Set `loses` if nodes will be killed, in which case `eventual` writes may be lost.
-    pub fn start(doors: &[(&str, Arc<dyn Door>)], loses: bool) -> Self {
+    pub fn start(interfaces: &[(&str, Arc<dyn Interface>)], loses: bool) -> Self {
         let tally = Arc::<Tally>::default();
         let stop = Arc::new(AtomicBool::new(false));
         let mut clients = JoinSet::new();
 
-        for (name, door) in doors {
+        for (name, interface) in interfaces {
             let mut keys = keys(name).into_values().collect::<Vec<_>>();
             for number in 0..CLIENTS {
                 let share = keys.len() / (CLIENTS - number);
@@ -40,7 +40,7 @@ impl Load {
                 let keys = keys.split_off(keys.len() - share);
 
                 let client = Client {
-                    door: Arc::clone(door),
+                    interface: Arc::clone(interface),
                     tally: Arc::clone(&tally),
                     stop: Arc::clone(&stop),
                     strict: !loses || level != Consistency::Eventual,
@@ -81,7 +81,7 @@ pub fn keys(of: &str) -> BTreeMap<u32, String> {
 }
 
 struct Client {
-    door: Arc<dyn Door>,
+    interface: Arc<dyn Interface>,
     tally: Arc<Tally>,
     stop: Arc<AtomicBool>,
     /// Whether reads must see every acknowledged write.
@@ -117,7 +117,7 @@ impl Client {
 
     async fn write(&self, account: &mut KeyAccount, value: u64) {
         let began = Instant::now();
-        match self.door.set(&account.key, value, account.level).await {
+        match self.interface.set(&account.key, value, account.level).await {
             Ok(()) => {
                 self.tally.answered(began.elapsed());
                 account.acknowledged = Some(value);
@@ -134,7 +134,7 @@ impl Client {
 
     async fn read(&self, account: &KeyAccount) {
         let began = Instant::now();
-        match self.door.get(&account.key, account.level).await {
+        match self.interface.get(&account.key, account.level).await {
             Ok(read) => {
                 self.tally.answered(began.elapsed());
 

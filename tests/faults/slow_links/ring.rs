@@ -12,6 +12,7 @@ use hyper::Method;
 use nats_ring::coord::{Key, Record};
 use serde_json::Value;
 
+use crate::common::cli::selected_program;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -57,7 +58,7 @@ pub struct ProxiedRing {
 }
 
 fn program() -> Command {
-    Command::new(std::env::var_os("NATS_RING_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_nats-ring").into()))
+    Command::new(selected_program())
 }
 
 impl ProxiedRing {

@@ -6,28 +6,27 @@
 //! must not lose an acknowledged `quorum` or `strong` write.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
-mod clients;
-#[path = "../common/mod.rs"]
-mod common;
+pub mod clients;
 mod harness;
 mod load;
-mod observations;
+pub mod observations;
 
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use clients::{Door, PATIENCE, Plain};
-use common::eventually::eventually;
-use common::node::NodeProcess;
+use clients::{Interface, Plain, REQUEST_LIMIT};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use harness::{Ground, lines};
+use harness::{ZonedRing, lines};
 use load::Load;
 use nats_ring::types::Consistency;
 use observations::{Failure, Figures, KeyAccount};
 use serde_json::json;
 use tokio::sync::Mutex;
+
+use crate::common::eventually::eventually;
+use crate::common::node::NodeProcess;
 
 /// Serialises the drills, which are timing-sensitive.
 static TURN: Mutex<()> = Mutex::const_new(());
@@ -42,10 +41,10 @@ const REQUESTS_A_SECOND: f64 = 500.0;
 
 /// Reads every key through every node. Reports each read that returned neither the last acknowledged value nor that of
 /// a write with an unknown outcome.
-async fn check_all(ground: &Ground, keys: &[KeyAccount]) -> Vec<String> {
+async fn check_all(fixture: &ZonedRing, keys: &[KeyAccount]) -> Vec<String> {
     let mut lost = Vec::new();
-    for node in &ground.nodes {
-        let front = ground.front_of(node).await;
+    for node in &fixture.nodes {
+        let front = fixture.front_of(node).await;
         let front = &front;
         let name = &node.name;
 
@@ -77,17 +76,17 @@ fn tell(node: &NodeProcess) {
     }
 }
 
-async fn restart_each(ground: &mut Ground) {
+async fn restart_each(fixture: &mut ZonedRing) {
     for (name, _) in FIVE {
         let began = Instant::now();
-        let node = ground.take(name);
+        let node = fixture.take(name);
         node.sigterm();
         assert_eq!(node.wait_exit(LEFT).await, Some(0), "{name}:\n{}", node.log());
 
         let left = began.elapsed();
         tell(&node);
-        ground.spawn(name);
-        ground.whole().await;
+        fixture.spawn(name);
+        fixture.wait_settled().await;
         eprintln!("  {name}: drained in {left:.1?}, whole again {:.1?} later", began.elapsed() - left);
     }
 }
@@ -95,8 +94,8 @@ async fn restart_each(ground: &mut Ground) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
     let _turn = TURN.lock().await;
-    let mut ground = Ground::start(&FIVE, "3s").await;
-    let load = Load::start(&ground.doors().await, false);
+    let mut fixture = ZonedRing::start(&FIVE, "3s").await;
+    let load = Load::start(&fixture.interfaces().await, false);
 
     // Exclude the first requests, which include connection setup.
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -105,14 +104,14 @@ async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
 
     let rest = load.tally.take();
     let began = Instant::now();
-    restart_each(&mut ground).await;
+    restart_each(&mut fixture).await;
 
     let lasted = began.elapsed();
     let drill = load.tally.take();
     let keys = load.stop().await;
-    let lost = check_all(&ground, &keys).await;
+    let lost = check_all(&fixture, &keys).await;
 
-    ground.nodes.iter().for_each(tell);
+    fixture.nodes.iter().for_each(tell);
     tell_always(&format!("{}\n{}", rest.line("at rest", AT_REST), drill.line("drill", lasted)));
 
     for Figures { failed, lost, .. } in [&rest, &drill] {
@@ -128,17 +127,17 @@ async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write() {
     let _turn = TURN.lock().await;
-    let mut ground = Ground::start(&FIVE, "2s").await;
-    let load = Load::start(&ground.doors().await, true);
+    let mut fixture = ZonedRing::start(&FIVE, "2s").await;
+    let load = Load::start(&fixture.interfaces().await, true);
 
     tokio::time::sleep(Duration::from_secs(2)).await;
     let before = load.tally.take();
-    let killed = [ground.take("node-1"), ground.take("node-2")];
+    let killed = [fixture.take("node-1"), fixture.take("node-2")];
     let began = Instant::now();
-    let burst = burst_and_kill(&Plain(ground.nats.clone()), &killed).await;
+    let burst = burst_and_kill(&Plain(fixture.nats.clone()), &killed).await;
 
-    ground.whole().await;
-    let whole_after = began.elapsed();
+    fixture.wait_settled().await;
+    let settled_after = began.elapsed();
 
     // Let the load run on the recovered ring.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -155,10 +154,10 @@ async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write(
     );
 
     keys.extend(burst);
-    let lost = check_all(&ground, &keys).await;
+    let lost = check_all(&fixture, &keys).await;
     let open = keys.iter().filter(|account| account.open.is_some()).count();
 
-    eprintln!("zone a killed, whole after {whole_after:.1?}; {open} writes with unknown outcome");
+    eprintln!("zone a killed, whole after {settled_after:.1?}; {open} writes with unknown outcome");
     eprintln!("{}\n{}", before.line("before", Duration::from_secs(2)), after.line("after", lasted));
     assert!(before.lost.is_empty(), "{} lost before: {:#?}", before.lost.len(), few(&before.lost));
     assert!(after.lost.is_empty(), "{} lost: {:#?}", after.lost.len(), few(&after.lost));
@@ -208,7 +207,8 @@ async fn killing_any_node_right_after_a_quorum_or_strong_ack_loses_nothing() {
 }
 
 async fn kill_on_acknowledgement(first_partition: usize) {
-    let mut ground = Ground::start(&[("node-1", "a"), ("node-2", "b"), ("node-3", "c"), ("node-4", "a")], "1s").await;
+    let mut fixture =
+        ZonedRing::start(&[("node-1", "a"), ("node-2", "b"), ("node-3", "c"), ("node-4", "a")], "1s").await;
     let keys: Vec<String> = load::keys("round").into_values().skip(first_partition).take(ROUNDS).collect();
     let mut written = Vec::new();
     let mut took = Vec::new();
@@ -216,11 +216,11 @@ async fn kill_on_acknowledgement(first_partition: usize) {
 
     for (round, key) in keys.iter().enumerate() {
         let level = if round % 2 == 0 { Consistency::Quorum } else { Consistency::Strong };
-        let killed = write_and_kill(&mut ground, key, round, level).await;
+        let killed = write_and_kill(&mut fixture, key, round, level).await;
         let began = Instant::now();
 
         written.push(KeyAccount { acknowledged: Some(round as u64), ..KeyAccount::new(key.clone(), level) });
-        let front = ground.front_of(&ground.nodes[round % ground.nodes.len()]).await;
+        let front = fixture.front_of(&fixture.nodes[round % fixture.nodes.len()]).await;
         let what = format!("{key} is read: {killed} was killed");
 
         // Retry, because a request routed to the killed node gets no response.
@@ -231,15 +231,15 @@ async fn kill_on_acknowledgement(first_partition: usize) {
 
         // A node that is killed twice in a row would be held back as a crash loop.
         if restarted.insert(killed.clone()) {
-            ground.spawn(&killed);
+            fixture.spawn(&killed);
         } else {
-            ground.spawn_instead(&killed, &format!("spare-{round}"));
+            fixture.spawn_instead(&killed, &format!("spare-{round}"));
         }
 
-        ground.whole().await;
+        fixture.wait_settled().await;
     }
 
-    let lost = check_all(&ground, &written).await;
+    let lost = check_all(&fixture, &written).await;
     assert!(lost.is_empty(), "{lost:#?}");
 
     took.sort_unstable();
@@ -254,19 +254,19 @@ async fn kill_on_acknowledgement(first_partition: usize) {
 ///
 /// The victim is usually the owner. In other rounds it rotates over the nodes, and so may be a replica, the forwarding
 /// node or the coordinator.
-async fn write_and_kill(ground: &mut Ground, key: &str, round: usize, level: Consistency) -> String {
-    let plain = Plain(ground.nats.clone());
-    let end = Instant::now() + PATIENCE;
+async fn write_and_kill(fixture: &mut ZonedRing, key: &str, round: usize, level: Consistency) -> String {
+    let plain = Plain(fixture.nats.clone());
+    let end = Instant::now() + REQUEST_LIMIT;
     loop {
         match plain.ask("set", json!({"key": key, "value": round, "consistency": level.as_str()})).await {
             Ok(answer) => {
                 let owner = answer["node"].as_str().unwrap();
                 let name = match round % 5 {
                     0..3 => owner.to_owned(),
-                    other => ground.nodes[(round + other) % ground.nodes.len()].name.clone(),
+                    other => fixture.nodes[(round + other) % fixture.nodes.len()].name.clone(),
                 };
 
-                ground.take(&name).kill9();
+                fixture.take(&name).kill9();
                 return name;
             }
             Err(Failure::Refused(_) | Failure::Unknown(_)) if Instant::now() < end => {}

@@ -6,12 +6,12 @@ use hyper::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
+use super::fake_worker::{FakeWorker, Fault};
+use super::site::{LIMIT, WorkerRing, add, drain, get, settled, shows, until};
 use crate::common::http::{Http, query};
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::ports::free_ports;
-use crate::fake_worker::{FakeWorker, Fault};
-use crate::site::{LIMIT, Site, add, drain, get, settled, shows, until};
 
 const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 /// With this lease, a takeover within the tests' deadlines cannot come from its expiry.
@@ -21,14 +21,14 @@ const ONE_PARTITION: &str = "--partitions 1 --lease 60s";
 struct Pair {
     nodes: [NodeProcess; 2],
     workers: [FakeWorker; 2],
-    site: Site,
+    site: WorkerRing,
     _server: NatsServer,
 }
 
 impl Pair {
     async fn start(flags: &str) -> Self {
         let server = NatsServer::start();
-        let site = Site::new(server.url()).await;
+        let site = WorkerRing::new(server.url()).await;
         let flags = format!("{ONE_PARTITION} {flags}");
         let workers = [FakeWorker::start().await, FakeWorker::start().await];
         let first = site.sidecar("w1", &workers[0].url, &flags);
@@ -207,7 +207,7 @@ async fn a_supervised_worker_is_restarted_and_does_not_outlive_a_killed_sidecar(
     let server = NatsServer::start();
     let port = free_ports(1)[0];
     let flags = format!("{ONE_PARTITION} -- python3 counter.py");
-    let node = Site::new(server.url()).await.sidecar("w1", &format!("http://127.0.0.1:{port}"), &flags);
+    let node = WorkerRing::new(server.url()).await.sidecar("w1", &format!("http://127.0.0.1:{port}"), &flags);
 
     for (epoch, signal) in [(1, Some(Signal::KILL)), (2, Some(Signal::STOP)), (3, None)] {
         shows(&node, "/owner?key=k", &format!(r#""epoch":{epoch}"#)).await;
@@ -224,7 +224,7 @@ async fn a_supervised_worker_is_restarted_and_does_not_outlive_a_killed_sidecar(
 #[tokio::test]
 async fn bad_settings_are_rejected_with_their_cause() {
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
     let anonymous = FakeWorker::start().await;
 
@@ -266,7 +266,7 @@ async fn bad_settings_are_rejected_with_their_cause() {
 #[tokio::test]
 async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
     site.add_orders(1, json!({})).await;
     worker.state().faults.insert("/message", Fault::Status(500));
@@ -314,7 +314,7 @@ async fn a_worker_that_fails_during_its_drain_fails_the_drain() {
 #[tokio::test]
 async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
     let server = NatsServer::start();
-    let site = Site::new(server.url()).await;
+    let site = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
 
     site.add_orders(1, json!({})).await;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::ring::ProxiedRing;
 use crate::common::proxy::Link;
-use crate::ring::ProxiedRing;
 
 const SLOW_NODE: usize = 1;
 const HEALTHY_NODE: usize = 2;

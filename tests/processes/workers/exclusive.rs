@@ -8,9 +8,9 @@ use std::collections::HashMap;
 
 use serde_json::json;
 
+use super::fake_worker::{FakeWorker, RequestLog};
+use super::site::{WorkerRing, drain, settled, until};
 use crate::common::nats_server::NatsCluster;
-use crate::fake_worker::{FakeWorker, RequestLog};
-use crate::site::{Site, drain, settled, until};
 
 const KEYS: usize = 1000;
 
@@ -55,7 +55,7 @@ fn the_check_finds_gaps_reordering_and_duplicates() {
 }
 
 struct Load<'a> {
-    site: &'a Site,
+    site: &'a WorkerRing,
     log: RequestLog,
     check: RefCell<OrderCheck>,
     published: u64,
@@ -97,7 +97,7 @@ impl Load<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any() {
     let mut cluster = NatsCluster::start();
-    let site = Site::new(cluster.url()).await;
+    let site = WorkerRing::new(cluster.url()).await;
     let log = RequestLog::default();
     site.add_orders(64, json!({ "num_replicas": 3 })).await;
     let workers = futures::future::join_all((0..5).map(|_| FakeWorker::logging_to(log.clone()))).await;

@@ -12,7 +12,8 @@ use nats_ring::client::RingClient;
 use nats_ring::coord::{Claim, ClaimState, Key, PlanRecord, Record};
 use nats_ring::types::{NodeId, PartitionCount, PartitionId, RingName};
 
-use crate::clients::{Door, Front, Library, Plain};
+use super::clients::{Front, Interface, Library, Plain};
+use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -22,12 +23,12 @@ const BUCKET: &str = "ring-cache-platform";
 const FACTOR: usize = 3;
 const READY: Duration = Duration::from_secs(30);
 /// Time limit for the ring to converge after a disruption.
-pub const WHOLE: Duration = Duration::from_secs(60);
+pub const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 /// Interval between polls of the bucket.
 const LOOK: Duration = Duration::from_millis(80);
 
 /// A ring whose nodes can be started and stopped.
-pub struct Ground {
+pub struct ZonedRing {
     pub server: NatsServer,
     pub nats: async_nats::Client,
     store: async_nats::jetstream::kv::Store,
@@ -40,7 +41,7 @@ pub struct Ground {
     fronts: Arc<Mutex<Vec<String>>>,
 }
 
-impl Ground {
+impl ZonedRing {
     /// Starts the `(name, zone)` nodes and waits for the ring to converge. The first node is the oldest.
     pub async fn start(nodes: &[(&str, &str)], lease: &str) -> Self {
         let server = NatsServer::start();
@@ -53,14 +54,14 @@ impl Ground {
         let bases = Arc::default();
         let fronts = Arc::default();
         let lease = lease.to_owned();
-        let mut ground = Self { server, nats, store, zones, nodes: vec![first], lease, bases, fronts };
+        let mut fixture = Self { server, nats, store, zones, nodes: vec![first], lease, bases, fronts };
 
         for (name, _) in &nodes[1..] {
-            ground.spawn(name);
+            fixture.spawn(name);
         }
 
-        ground.whole().await;
-        ground
+        fixture.wait_settled().await;
+        fixture
     }
 
     /// Starts the named node without waiting for it to be ready.
@@ -82,7 +83,7 @@ impl Ground {
     }
 
     /// Creates a client for each of the three interfaces.
-    pub async fn doors(&self) -> [(&'static str, Arc<dyn Door>); 3] {
+    pub async fn interfaces(&self) -> [(&'static str, Arc<dyn Interface>); 3] {
         let ring = RingName::new("cache-platform").unwrap();
         let client = RingClient::connect(self.server.connect_options(), ring).await.unwrap();
         let limits = Limits::within_payload(self.nats.server_info().max_payload);
@@ -104,7 +105,7 @@ impl Ground {
 
     /// Waits for the ring to converge: the running nodes are ready and are exactly the ring's members, and every
     /// partition is owned and replicated as planned, with as many replicas as possible.
-    pub async fn whole(&self) {
+    pub async fn wait_settled(&self) {
         for node in &self.nodes {
             node.wait_ready(READY).await;
             let base = node.url("").await;
@@ -112,7 +113,7 @@ impl Ground {
         }
 
         *self.fronts.lock().unwrap() = self.bases.lock().unwrap().values().cloned().collect();
-        eventually(WHOLE, &format!("{} nodes are a whole ring", self.nodes.len()), || async {
+        eventually(SETTLE_LIMIT, &format!("{} nodes are a whole ring", self.nodes.len()), || async {
             let looked = self.look().await;
             if looked.is_err() {
                 tokio::time::sleep(LOOK).await;
@@ -179,7 +180,7 @@ pub fn lines(node: &NodeProcess, what: &str) -> Vec<String> {
 }
 
 fn spawn(server: &NatsServer, name: &str, zone: &str, lease: &str) -> NodeProcess {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nats-ring"));
+    let mut command = Command::new(PROGRAM);
     command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--zone", zone, "--lease", lease]);
     command.env("RUST_LOG", "info,nats_ring::node::events=debug");
 

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 
+use super::ring::{NODES, ProxiedRing, Write};
 use crate::common::proxy::{Link, MBIT};
-use crate::ring::{NODES, ProxiedRing, Write};
 
 /// The age of the oldest `eventual` write that a crash may lose: about a second.
 const LOSS_BOUND: Duration = Duration::from_millis(1500);

@@ -1,17 +1,16 @@
 //! The ring keeps running, with all its entries, when an operator edits its bucket between two NATS restarts.
 #![allow(clippy::unwrap_used)]
 
-mod common;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_nats::jetstream::stream::Config;
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::{NatsServer, ServerOptions, other_creation_server};
-use common::node::NodeProcess;
 use serde_json::json;
+
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::{NatsServer, ServerOptions, other_creation_server};
+use crate::common::node::NodeProcess;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const KEYS: usize = 30;
@@ -30,7 +29,7 @@ async fn edit(server: &NatsServer, description: &str) -> String {
     jetstream.update_stream(edited).await.unwrap().created.to_string()
 }
 
-async fn whole(nodes: &[NodeProcess]) {
+async fn wait_settled(nodes: &[NodeProcess]) {
     for node in nodes {
         node.wait_ready(LIMIT).await;
         let url = node.url("/health?scope=ring").await;
@@ -49,7 +48,7 @@ async fn entries_survive_a_bucket_edit_between_two_nats_restarts() {
     let spawn = |name| NodeProcess::spawn(name, &server.url(), &["--lease", "3s"]);
     let nodes = ["node-1", "node-2", "node-3"].map(spawn);
 
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
     let http = Http::new();
     for key in 0..KEYS {
         let url = nodes[key % 3].url("/set").await;
@@ -72,7 +71,7 @@ async fn entries_survive_a_bucket_edit_between_two_nats_restarts() {
         }
     }
 
-    whole(&nodes).await;
+    wait_settled(&nodes).await;
     assert_eq!(created.len(), 2, "this server keeps the time of creation: the test shows nothing");
 
     for key in 0..KEYS {

@@ -33,7 +33,11 @@ impl BucketView {
     /// does not recognise the key.
     pub(super) fn apply(&mut self, entry: &Entry) -> bool {
         let known_revision = self.revisions.get(&entry.key).copied().unwrap_or(Revision::NONE);
-        let Some(key) = Key::parse(&entry.key).filter(|_| entry.revision > known_revision) else { return false };
+        if entry.revision <= known_revision {
+            return false;
+        }
+
+        let Some(key) = Key::parse(&entry.key) else { return false };
 
         self.revisions.insert(entry.key.clone(), entry.revision);
         let Some(value) = &entry.value else {
@@ -62,7 +66,8 @@ impl BucketView {
                     self.unreadable.insert(key.text(), reason.clone());
                 }
 
-                (self.config, self.config_revision) = (Some(config), revision);
+                self.config = Some(config);
+                self.config_revision = revision;
             }
             (Key::Lease(node), Record::Lease(lease)) => _ = self.leases.insert(node, lease),
             (Key::Member(node), Record::Member(member)) => _ = self.members.insert(node, member),
@@ -76,7 +81,8 @@ impl BucketView {
     /// configuration change creates it again.
     fn apply_deletion(&mut self, key: &Key) {
         if *key == Key::Config {
-            (self.config, self.config_revision) = (None, Revision::NONE);
+            self.config = None;
+            self.config_revision = Revision::NONE;
             self.unreadable.remove(&key.text());
         }
     }

@@ -79,7 +79,7 @@ fn render(command: &Command, is_root: bool, detail: Detail) -> String {
     sections.extend(command_sections(command, is_root, detail));
     sections.extend(argument_sections(command, detail));
 
-    let long = command.get_after_long_help().filter(|_| detail == Detail::Long);
+    let long = if detail == Detail::Long { command.get_after_long_help() } else { None };
     sections.extend(long.or(command.get_after_help()).map(|text| reflow(&text.to_string())));
 
     if detail == Detail::Short && command.get_arguments().any(|arg| !arg.is_hide_set() && !is_common(arg)) {
@@ -140,7 +140,7 @@ fn description(arg: &Arg, detail: Detail) -> String {
         return "Print a summary (-h) or the full help (--help)".to_owned();
     }
 
-    let long = arg.get_long_help().filter(|_| detail == Detail::Long);
+    let long = if detail == Detail::Long { arg.get_long_help() } else { None };
     let mut parts = Vec::from_iter(long.or(arg.get_help()).map(ToString::to_string));
 
     if arg.get_action().takes_values() {
@@ -150,12 +150,20 @@ fn description(arg: &Arg, detail: Detail) -> String {
             parts.push(format!("[values: {}]", values.join(", ")));
         }
 
-        let default = arg.get_default_values().first().filter(|_| !arg.is_hide_default_value_set());
-        parts.extend(default.map(|value| format!("[default: {}]", value.display())));
+        if let Some(default) = arg.get_default_values().first()
+            && !arg.is_hide_default_value_set()
+        {
+            parts.push(format!("[default: {}]", default.display()));
+        }
     }
 
     // Only the name: the value may be a secret.
-    parts.extend(arg.get_env().filter(|_| detail == Detail::Long).map(|name| format!("[env: {}]", name.display())));
+    if let Some(name) = arg.get_env()
+        && detail == Detail::Long
+    {
+        parts.push(format!("[env: {}]", name.display()));
+    }
+
     parts.join(" ")
 }
 

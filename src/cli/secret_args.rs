@@ -32,7 +32,11 @@ pub(super) fn redacted(error: &Error) -> String {
 pub(super) fn misread_secret_message(error: &Error, arguments: &[OsString]) -> Option<String> {
     let is_unexpected =
         matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand | ErrorKind::ArgumentConflict);
-    let rejected = rejected_text(error).filter(|_| is_unexpected)?;
+    if !is_unexpected {
+        return None;
+    }
+
+    let rejected = rejected_text(error)?;
     let words: Vec<_> = arguments.iter().map(|word| word.to_string_lossy()).collect();
 
     words.iter().enumerate().find_map(|(index, word)| {

@@ -65,7 +65,11 @@ fn empty_secret_warnings(command: &Command, matches: &ArgMatches) -> Vec<String>
 }
 
 fn typo_warning(name: &str, known: &[&str]) -> Option<String> {
-    let suffix = name.strip_prefix(VARIABLE_PREFIX).filter(|_| !known.contains(&name))?;
+    if known.contains(&name) {
+        return None;
+    }
+
+    let suffix = name.strip_prefix(VARIABLE_PREFIX)?;
 
     // Other programs accept `NAME_FILE` for any variable.
     if let Some(base) = name.strip_suffix("_FILE").filter(|base| known.contains(base)) {

@@ -43,13 +43,38 @@ pub enum ConfigError {
     },
 }
 
+/// A missing setting on which another, valid setting depends. [`ConfigError`] is released and exhaustive, so this kind
+/// is stored as the `limit` of [`ConfigError::Invalid`].
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Prerequisite {
+    DataDir,
+    NearCache,
+}
+
+impl Prerequisite {
+    /// The error for setting `field` without this prerequisite.
+    pub(super) fn missing_for(self, field: &'static str, given: String) -> ConfigError {
+        ConfigError::Invalid { field, given, limit: self.limit().to_owned() }
+    }
+
+    fn limit(self) -> &'static str {
+        match self {
+            Self::DataDir => "requires --data-dir",
+            Self::NearCache => "requires --near-cache, such as 64MiB",
+        }
+    }
+
+    fn from_limit(limit: &str) -> Option<Self> {
+        [Self::DataDir, Self::NearCache].into_iter().find(|prerequisite| prerequisite.limit() == limit)
+    }
+}
+
 /// The message of [`ConfigError::Invalid`]. For a renamed setting, it gives both the new and the old name.
 fn invalid_message(field: &str, given: &str, expected: &str) -> String {
     let renamed = find_setting(field).and_then(|setting| Some((setting.name, setting.old_name?)));
     let name = renamed.map_or_else(|| field.to_owned(), |(new, old)| format!("{new} (or {old})"));
 
-    // "requires …" means that the value is valid but depends on another setting that is missing.
-    if expected.starts_with("requires ") {
+    if Prerequisite::from_limit(expected).is_some() {
         format!("{name} {expected}")
     } else {
         format!("invalid {name} '{given}': {expected}")

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, Prerequisite};
 use super::layers::ResolvedSettings;
 use super::node::Config;
 use super::parse;
@@ -80,8 +80,7 @@ impl ExtendedConfig {
         // `watched` is `--supervise`. Likewise, `config.keep` is `--data-dir`.
         let snapshot_interval = settings.optional("keep-every", parse::snapshot_interval)?;
         if snapshot_interval.is_some() && config.keep.is_none() {
-            let limit = "requires --data-dir".to_owned();
-            return Err(ConfigError::Invalid { field: "keep-every", given, limit });
+            return Err(Prerequisite::DataDir.missing_for("keep-every", given));
         }
 
         let invalid_redacted = |field, limit: &str| {
@@ -119,8 +118,7 @@ impl ExtendedConfig {
         if settings.text("near-cache")?.is_none()
             && let Some(given) = settings.text("max-staleness")?
         {
-            let limit = "requires --near-cache, such as 64MiB".to_owned();
-            return Err(ConfigError::Invalid { field: "max-staleness", given, limit });
+            return Err(Prerequisite::NearCache.missing_for("max-staleness", given));
         }
 
         let max_staleness = settings.value("max-staleness", parse::max_staleness)?;

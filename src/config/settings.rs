@@ -143,11 +143,14 @@ impl Settings {
     /// method. The user and password may still come from different layers.
     fn clear_overridden_logins(&mut self, upper: &Self) {
         if upper.has_token_or_file() {
-            (self.nats_user, self.nats_password) = (None, None);
+            self.nats_user = None;
+            self.nats_password = None;
         }
 
         if upper.has_token_or_file() || upper.nats_user.is_some() || upper.nats_password.is_some() {
-            (self.nats_token, self.nats_creds, self.nats_nkey) = (None, None, None);
+            self.nats_token = None;
+            self.nats_creds = None;
+            self.nats_nkey = None;
         }
     }
 }

@@ -186,7 +186,9 @@ impl StoreSettings {
             return Err(invalid("store", prefix, limit));
         }
 
-        if let Some(channel) = self.get("notify").filter(|_| url.trim_start().starts_with("sqlite:")) {
+        if let Some(channel) = self.get("notify")
+            && url.trim_start().starts_with("sqlite:")
+        {
             return Err(invalid("store.notify", channel, "change notifications require PostgreSQL"));
         }
 

@@ -49,7 +49,13 @@ pub(super) async fn deliver(partition: &PartitionContext, lane: LaneId, mut mess
 /// Waits until the node may run another handler and the grant is current. Returns `None` once a handoff has begun.
 async fn acquire_turn(partition: &PartitionContext) -> Option<SemaphorePermit<'_>> {
     let permits = &partition.consumer.handler_permits;
-    let permit = match permits.try_acquire().ok().filter(|_| partition.grant.is_current()) {
+    let mut free_permit = permits.try_acquire().ok();
+    if free_permit.is_some() && !partition.grant.is_current() {
+        // Return the permit before waiting for the grant.
+        free_permit = None;
+    }
+
+    let permit = match free_permit {
         Some(permit) => permit,
         None => {
             let wait = async {
@@ -109,7 +115,9 @@ async fn handle_failure(
     let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
 
-    if let Some(subject) = settings.dead_letter.as_ref().filter(|_| is_exhausted) {
+    if let Some(subject) = settings.dead_letter.as_ref()
+        && is_exhausted
+    {
         let Err(error) = dead_letter(partition, subject, message, &reason).await else {
             consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
             partition.warn("message moved to the dead-letter subject", &describe(&reason));

@@ -37,6 +37,28 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of failed queries in a row after which the consumer is replaced.
 const FAILED_CHECKS_MAX: u32 = 3;
 
+/// Why the server ended a pull request.
+#[derive(PartialEq, Eq)]
+enum PullEnd {
+    /// The next message does not fit in the request's remaining bytes.
+    ByteLimit,
+    Expired,
+    Failed,
+}
+
+impl PullEnd {
+    /// Parses the server's status line. Code 409 has several causes, which only its description tells apart.
+    fn parse(status: &str) -> Self {
+        if status.contains("Exceeds MaxBytes") {
+            Self::ByteLimit
+        } else if status.starts_with("408") {
+            Self::Expired
+        } else {
+            Self::Failed
+        }
+    }
+}
+
 /// The remaining message and byte limits of the current pull request.
 struct PendingPull<'a> {
     reply: String,
@@ -146,7 +168,8 @@ impl<'a> ConsumerReader<'a> {
 
         request["batch"] = pull.messages.into();
         consumer.client.pull(&self.address, pull.reply.clone(), request).await;
-        (self.pull, self.check_at) = (Some(pull), Instant::now() + PULL_TIMEOUT);
+        self.pull = Some(pull);
+        self.check_at = Instant::now() + PULL_TIMEOUT;
     }
 
     fn receive_buffered(&mut self) -> Result<(), String> {
@@ -179,10 +202,12 @@ impl<'a> ConsumerReader<'a> {
             ack.prefix.clone_into(&mut self.ack_prefix);
         }
 
-        (self.received, self.last_sequence) = (ack.consumer_sequence, sequence);
+        self.received = ack.consumer_sequence;
+        self.last_sequence = sequence;
         self.unacked.push_back(sequence);
         self.pull.take_if(|pull| {
-            (pull.messages, pull.bytes) = (pull.messages - 1, pull.bytes.saturating_sub(bytes));
+            pull.messages -= 1;
+            pull.bytes = pull.bytes.saturating_sub(bytes);
             pull.messages == 0 || pull.bytes == 0
         });
 
@@ -202,7 +227,8 @@ impl<'a> ConsumerReader<'a> {
 
         let mut progress = self.partition.progress();
         progress.scheduler.push(lane_of(&message.key), sequence, bytes, message);
-        (progress.unread, progress.read_error) = (ack.pending, None);
+        progress.unread = ack.pending;
+        progress.read_error = None;
         self.partition.received.notify_one();
 
         Ok(())
@@ -215,9 +241,10 @@ impl<'a> ConsumerReader<'a> {
         let has_all = unsent.is_some_and(|(_, count)| count.parse() == Ok(pull.messages));
         let mut progress = self.partition.progress();
 
-        if status.contains("Exceeds MaxBytes") {
+        let end = PullEnd::parse(status);
+        if end == PullEnd::ByteLimit {
             self.is_next_large = pull.bytes == PULL_BYTES;
-        } else if !status.starts_with("408") {
+        } else if end == PullEnd::Failed {
             progress.read_error = Some(format!("a pull request to {} ended with {status}", self.address));
             self.check_at = Instant::now() + PULL_RETRY_DELAY;
             return;
@@ -225,7 +252,8 @@ impl<'a> ConsumerReader<'a> {
             self.check_at = Instant::now();
         }
 
-        (self.pull, progress.read_error) = (None, None);
+        self.pull = None;
+        progress.read_error = None;
     }
 
     /// Acknowledges all messages up to the scheduler's floor. Returns false if there are no new ones.
@@ -296,7 +324,8 @@ impl<'a> ConsumerReader<'a> {
             }
         }
 
-        (self.pull, self.check_at) = (None, Instant::now() + PULL_TIMEOUT);
+        self.pull = None;
+        self.check_at = Instant::now() + PULL_TIMEOUT;
         Ok(())
     }
 }

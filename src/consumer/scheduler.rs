@@ -106,7 +106,8 @@ impl<T> Scheduler<T> {
             self.lanes.retain(|_, lane| !lane.is_idle());
         }
 
-        (self.cursor, self.through) = (sequence, self.through.max(sequence));
+        self.cursor = sequence;
+        self.through = self.through.max(sequence);
     }
 
     /// Takes a message that may run now. Its lane waits until `finish`.
@@ -173,7 +174,8 @@ impl<T> Scheduler<T> {
     pub(super) fn rewind(&mut self) -> Checkpoint {
         let checkpoint = self.checkpoint();
         self.lanes.values_mut().for_each(|lane| lane.shed = 0);
-        (self.cursor, self.needs_rewind) = (checkpoint.floor(), false);
+        self.cursor = checkpoint.floor();
+        self.needs_rewind = false;
 
         checkpoint
     }
@@ -215,7 +217,9 @@ mod tests {
             match below(100) {
                 0 => {
                     let checkpoint = scheduler.checkpoint().union(&Checkpoint::at(scheduler.floor()));
-                    (scheduler, read, running) = (Scheduler::new(&checkpoint), checkpoint.floor(), Vec::new());
+                    scheduler = Scheduler::new(&checkpoint);
+                    read = checkpoint.floor();
+                    running = Vec::new();
                 }
                 step if step == 1 || (step < 20 && scheduler.needs_rewind()) => read = scheduler.rewind().floor(),
                 2..10 if !running.is_empty() => scheduler.block(running[below(running.len())].0, String::new()),

@@ -120,7 +120,9 @@ impl StreamSetup {
         }
 
         let is_obvious = matches!(origin.subjects()[..], [subject] if subject.matches('*').count() == 1);
-        origin.guess_pattern(self.mirror.is_some()).filter(|_| is_obvious).ok_or_else(|| {
+        let guessed = if is_obvious { origin.guess_pattern(self.mirror.is_some()) } else { None };
+
+        guessed.ok_or_else(|| {
             let problem = format!("--subject must say which token in the subjects of {} is the key", origin.name);
             ConsumerError::unsuitable(problem, origin.remedy(partitions, None))
         })
@@ -144,7 +146,12 @@ impl StreamPlan {
         }
 
         let drops_old = origin.config()["retention"] == "limits" && origin.config()["discard"] == "old";
-        for setting in MIRRORED_SETTINGS.into_iter().chain(SIZE_LIMITS.into_iter().filter(|_| drops_old)) {
+        let mut settings = MIRRORED_SETTINGS.to_vec();
+        if drops_old {
+            settings.extend(SIZE_LIMITS);
+        }
+
+        for setting in settings {
             if let Some(value) = origin.config().get(setting) {
                 self.config[setting] = value.clone();
             }
@@ -170,8 +177,8 @@ impl StreamPlan {
 
     fn set_transform(&mut self, stream: &StreamInfo, pattern: &KeyPattern) -> Result<(), ConsumerError> {
         if let Some(obstacle) = stream.obstacle_to_update() {
-            let remedy =
-                stream.remedy(self.partitions, Some(pattern).filter(|_| stream.transformed_pattern().is_none()));
+            let new_pattern = if stream.transformed_pattern().is_none() { Some(pattern) } else { None };
+            let remedy = stream.remedy(self.partitions, new_pattern);
             return Err(ConsumerError::unsuitable(format!("stream {} {obstacle}", stream.name), remedy));
         }
 

@@ -154,9 +154,11 @@ impl StreamInfo {
 
     /// The most likely position of the key, in the published subjects or in the stored ones.
     pub(super) fn guess_pattern(&self, in_stored_subjects: bool) -> Option<KeyPattern> {
-        self.transformed_pattern()
-            .filter(|_| in_stored_subjects)
-            .or_else(|| KeyPattern::guess(self.subjects().first()?))
+        if in_stored_subjects && let Some(pattern) = self.transformed_pattern() {
+            return Some(pattern);
+        }
+
+        KeyPattern::guess(self.subjects().first()?)
     }
 
     /// The stored subjects, if a transform changes them.

@@ -251,7 +251,8 @@ impl AlertTracker {
         let since = *self.condition_since.entry(kind).or_insert(now);
         match self.raised.get_mut(&kind) {
             Some(alert) if alert.is_active => {
-                (alert.last_seen_at, alert.detail) = (now, detail);
+                alert.last_seen_at = now;
+                alert.detail = detail;
                 None
             }
             _ if now.since(since) < kind.raise_delay() => None,

@@ -56,7 +56,9 @@ impl Degradation {
             self.last_unhealthy_at = now;
         }
 
-        if let Some(error) = error.filter(|_| self.error_times.len() >= ERROR_SECONDS_THRESHOLD) {
+        if let Some(error) = error
+            && self.error_times.len() >= ERROR_SECONDS_THRESHOLD
+        {
             self.reason = Some(format!("{} errors in the last minute, most recently: {error}", self.error_times.len()));
         } else if utilisation > threshold {
             self.reason = Some(format!(

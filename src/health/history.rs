@@ -90,7 +90,8 @@ mod tests {
         let reading = |uptime| {
             let mut reading =
                 ActivityReading { at: at(uptime), resident_bytes: Some(10), ..ActivityReading::default() };
-            (reading.vitals.hits, reading.vitals.misses) = (hits * uptime, misses * uptime);
+            reading.vitals.hits = hits * uptime;
+            reading.vitals.misses = misses * uptime;
             reading.requests.by_latency[bucket] = (hits + misses) * uptime;
             reading.requests.seconds = concurrency * uptime as f64;
 

@@ -82,7 +82,8 @@ impl Meter {
         }
 
         if self.refresh.is_none() && now.since(self.refreshed_at) >= LIMITS_REFRESH_INTERVAL {
-            (self.refresh, self.refreshed_at) = (Some(spawn_blocking(ResourceLimits::read)), now);
+            self.refresh = Some(spawn_blocking(ResourceLimits::read));
+            self.refreshed_at = now;
         }
     }
 
@@ -92,7 +93,8 @@ impl Meter {
         let elapsed = now.since(self.last_read_at);
         let cpu_used = cpu_time.saturating_sub(self.last_cpu_time);
 
-        (self.last_read_at, self.last_cpu_time) = (now, cpu_time);
+        self.last_read_at = now;
+        self.last_cpu_time = cpu_time;
         let memory = container::resident_bytes().zip(self.limits.memory_bytes);
         Usage {
             cpu: fraction(cpu_used.as_secs_f64(), elapsed.as_secs_f64() * self.limits.cores),

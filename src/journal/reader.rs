@@ -118,7 +118,8 @@ impl Journal {
                 break;
             }
 
-            (page.scanned_until, scanned) = (Some(at), scanned + 1);
+            page.scanned_until = Some(at);
+            scanned += 1;
 
             // Skip invalid entries, since any client that may publish to the ring's subjects can write them.
             if let Some(parsed) = serde_json::from_slice(&entry).ok().filter(|parsed| query.matches(parsed)) {

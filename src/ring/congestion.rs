@@ -50,7 +50,8 @@ impl CongestionWindow {
         self.successes += 1;
 
         if self.successes >= self.limit {
-            (self.limit, self.successes) = (self.limit + 1, 0);
+            self.limit += 1;
+            self.successes = 0;
         }
     }
 

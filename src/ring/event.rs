@@ -7,10 +7,6 @@ use crate::health::AlertKind;
 use crate::service::Release;
 use crate::types::{Epoch, Incarnation, NodeName, PartitionId};
 
-/// Prefixes of a failure reason when restoring or snapshotting handoff state failed, rather than `on_own` itself.
-pub(crate) const RESTORE_FAILED: &str = "restore failed: ";
-pub(crate) const SNAPSHOT_FAILED: &str = "snapshot failed: ";
-
 /// How this node came to own a partition.
 ///
 /// # Examples

@@ -66,25 +66,52 @@ impl MetadataBackup {
     /// Records the incarnation that saved this node's files. One that ended before its generation had a plan has served
     /// nothing, so the files are still as old as they were before it.
     pub(super) fn set_saved_by(&mut self, saved_by: Option<Incarnation>) {
-        let next_generation_start = self.plan.as_ref().map(|plan| Epoch::first_of(plan.generation.next()).get());
-        self.files_start = saved_by.map(|Incarnation { start, .. }| {
-            self.files_start.filter(|_| next_generation_start.is_some_and(|next| start >= next)).unwrap_or(start)
-        });
+        let Some(Incarnation { start, .. }) = saved_by else {
+            self.files_start = None;
+            return;
+        };
+
+        if self.files_start.is_none() || !self.is_after_planned_generation(start) {
+            self.files_start = Some(start);
+        }
+    }
+
+    /// Whether an incarnation's start number belongs to a later generation than the newest known plan.
+    fn is_after_planned_generation(&self, start: u64) -> bool {
+        let Some(plan) = &self.plan else { return false };
+
+        let next_generation_start = Epoch::first_of(plan.generation.next()).get();
+        start >= next_generation_start
     }
 
     /// Merges in the records of `view`, keeping the newer of each.
     pub(super) fn merge_view(mut self, view: &View) -> Self {
+        self.merge_claims(view);
+        self.merge_expected_nodes(view);
+        self.merge_plan(view);
+        self.longest_lease = self.find_longest_lease(view);
+
+        if let Some(config) = &view.config {
+            self.config = Some(config.record.clone());
+        }
+
+        self
+    }
+
+    fn merge_claims(&mut self, view: &View) {
         for (partition, seen) in &view.claims {
             let claim = &seen.record;
             if self.claims.get(partition).is_some_and(|known| claim_order(&known.claim) > claim_order(claim)) {
                 continue;
             }
 
-            let has_live_owner =
-                |claim: &Claim| claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
-            self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_was_live: has_live_owner(claim) });
+            let owner_was_live = claim.holder().is_some_and(|id| view.plan_member(&id.node) == Some(id));
+            self.claims.insert(*partition, KnownClaim { claim: claim.clone(), owner_was_live });
         }
+    }
 
+    /// Must run before `merge_plan`, because it compares the two plans.
+    fn merge_expected_nodes(&mut self, view: &View) {
         // Until there is a newer plan, the store may merely have lost the member records.
         if view.plan.as_ref().map(|seen| plan_order(&seen.record)) > self.plan.as_ref().map(plan_order) {
             self.expected_nodes.clear();
@@ -97,26 +124,25 @@ impl MetadataBackup {
                 self.expected_nodes.insert(node.clone());
             }
         }
+    }
 
+    fn merge_plan(&mut self, view: &View) {
         if let Some(plan) = view.plan.as_ref().map(|seen| &seen.record)
             && self.plan.as_ref().is_none_or(|known| plan_order(known) <= plan_order(plan))
         {
             self.plan = Some(plan.clone());
         }
+    }
 
+    /// The longest lease among the nodes that the plan names, as `view` declares it or else as remembered.
+    fn find_longest_lease(&self, view: &View) -> Option<(Duration, NodeId)> {
         let named = self.plan.iter().flat_map(|plan| plan.members.iter().map(|member| &member.id).chain(&plan.gone));
         let lease_of = |id: &NodeId| {
             let remembered = self.longest_lease.as_ref().filter(|(_, holder)| holder == id).map(|(lease, _)| *lease);
             Some((view.declared_lease(id).or(remembered)?, id.clone()))
         };
 
-        self.longest_lease = named.filter_map(lease_of).max();
-
-        if let Some(config) = &view.config {
-            self.config = Some(config.record.clone());
-        }
-
-        self
+        named.filter_map(lease_of).max()
     }
 
     /// The longest lease among the nodes of the remembered plan, or zero.
@@ -147,7 +173,10 @@ impl MetadataBackup {
     /// there. If so, the store has lost data.
     pub(crate) fn is_ahead_of(&self, records: Vec<Update>, generation: Generation) -> bool {
         let mut view = View::default();
-        records.into_iter().for_each(|Update { key, revision, record }| _ = view.apply(key, revision, record));
+        for Update { key, revision, record } in records {
+            _ = view.apply(key, revision, record);
+        }
+
         self.claims.iter().any(|(partition, KnownClaim { claim, .. })| {
             let is_up_to_date = |stored: &Claim| {
                 stored.epoch > claim.epoch || (stored.epoch, &stored.owner) == (claim.epoch, &claim.owner)

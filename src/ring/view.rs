@@ -81,7 +81,7 @@ impl View {
 
                     let is_same_generation =
                         self.plan.as_ref().is_some_and(|known| known.record.generation == record.generation);
-                    let earlier = self.youngest_planned.filter(|_| is_same_generation);
+                    let earlier = if is_same_generation { self.youngest_planned } else { None };
                     self.youngest_planned = record.members.iter().map(|member| member.since).chain(earlier).max();
                     self.plan = Some(Revisioned { revision, record });
                 }

@@ -56,8 +56,11 @@ impl FromStr for WorkerUrl {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
             let url: Uri = text.parse().ok()?;
-            let authority =
-                url.authority().filter(|_| url.scheme_str() == Some("http") && !text.contains(['?', '#', '@']))?;
+            if url.scheme_str() != Some("http") || text.contains(['?', '#', '@']) {
+                return None;
+            }
+
+            let authority = url.authority()?;
             let port = if authority.as_str() == authority.host() { 80 } else { authority.port_u16()? };
             let host = authority.host().trim_matches(['[', ']']).to_owned();
             let base = text.trim_end_matches('/').to_owned();

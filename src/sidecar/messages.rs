@@ -110,7 +110,9 @@ impl Handler for WorkerHandler {
             }
             // This attempt was not executed, which clears no earlier one.
             Err(error) if error.is_retryable() => {
-                _ = self.suspects().get_mut(&id).filter(|_| is_first_attempt).and_then(Vec::pop)
+                if is_first_attempt && let Some(attempts) = self.suspects().get_mut(&id) {
+                    attempts.pop();
+                }
             }
             _ => _ = self.suspects().remove(&id),
         }

@@ -31,7 +31,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct ExchangeError {
     pub(super) reason: String,
-    pub(super) may_have_arrived: bool,
+    pub(super) kind: ExchangeErrorKind,
+}
+
+/// How far a failed request got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExchangeErrorKind {
+    /// The request did not reach the worker.
+    NotSent,
+    /// The request may have arrived, but the connection broke or the response was unusable.
+    BadResponse,
+    /// The request may have arrived, and the worker may merely be busy.
+    TimedOut,
 }
 
 /// The innermost cause, because hyper's own messages name only the phase.
@@ -71,7 +82,11 @@ impl WorkerConnection {
                 .await
                 .map_err(|error| ExchangeError {
                     reason: format!("no valid response from the worker: {}", root_cause(error.error())),
-                    may_have_arrived: error.message().is_none(),
+                    kind: if error.message().is_some() {
+                        ExchangeErrorKind::NotSent
+                    } else {
+                        ExchangeErrorKind::BadResponse
+                    },
                 })?
                 .into_parts();
             let reason = match Limited::new(body, max_bytes).collect().await {
@@ -81,7 +96,7 @@ impl WorkerConnection {
                 }
                 Err(error) => format!("the worker's response is incomplete: {}", root_cause(&*error)),
             };
-            Err(ExchangeError { reason, may_have_arrived: true })
+            Err(ExchangeError { reason, kind: ExchangeErrorKind::BadResponse })
         });
 
         let response = poll_fn(|context| {
@@ -137,7 +152,7 @@ impl ConnectionPool {
             Some(connection) => connection,
             None => Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
                 reason: format!("cannot connect to the worker: {}", root_cause(&*error)),
-                may_have_arrived: false,
+                kind: ExchangeErrorKind::NotSent,
             })?,
         };
 
@@ -203,7 +218,8 @@ mod tests {
         let (pool, listener) = listen().await;
         for response in ["", &OK[..OK.len() - 1], "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\no\r\n"] {
             let responses = [response];
-            assert!(tokio::join!(get(&pool), respond(&listener, &responses).map(drop)).0.unwrap_err().may_have_arrived);
+            let (result, ()) = tokio::join!(get(&pool), respond(&listener, &responses).map(drop));
+            assert_eq!(result.unwrap_err().kind, ExchangeErrorKind::BadResponse);
         }
     }
 

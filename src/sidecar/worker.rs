@@ -16,7 +16,7 @@ use hyper::{Method, Response};
 use tokio_util::sync::CancellationToken;
 
 use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
-use super::pool::{ConnectionPool, ExchangeError};
+use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::types::{BootClock, Clock, ErrorCode};
@@ -25,7 +25,6 @@ pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
 const NO_INSTANCE_HEADER: &str = "the response has no Ring-Instance header";
 const RESTARTED: &str = "the worker restarted: its Ring-Instance changed";
-const NO_RESPONSE: &str = "no response";
 
 /// Why a worker cannot be adopted.
 #[derive(Debug, thiserror::Error)]
@@ -145,7 +144,9 @@ impl Worker {
                 Ok(response) if instance_id(response.headers()) == Some(&instance.id) => unhealthy_for = Duration::ZERO,
                 Ok(_) => return RESTARTED.to_owned(),
                 // In a server with few threads, the check waits behind the other requests.
-                Err(error) if has_responded && error.reason == NO_RESPONSE => unhealthy_for = Duration::ZERO,
+                Err(error) if has_responded && error.kind == ExchangeErrorKind::TimedOut => {
+                    unhealthy_for = Duration::ZERO;
+                }
                 Err(error) => {
                     unhealthy_for += PROBE_INTERVAL + BootClock.now().since(started).min(self.timeout / 2);
 
@@ -159,7 +160,7 @@ impl Worker {
 
     async fn get_health(&self) -> Result<Response<Bytes>, ExchangeError> {
         let exchange = self.exchange(self.url.request(Method::GET, "/health"), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
-        let timed_out = |_| ExchangeError { reason: NO_RESPONSE.to_owned(), may_have_arrived: true };
+        let timed_out = |_| ExchangeError { reason: "no response".to_owned(), kind: ExchangeErrorKind::TimedOut };
         tokio::time::timeout(self.timeout / 2, exchange).await.map_err(timed_out)?
     }
 
@@ -168,9 +169,10 @@ impl Worker {
         let response = self.get_health().await?;
         match response.status() {
             status if status.is_success() => Ok(response),
-            status => {
-                Err(ExchangeError { reason: response_error(status, response.body()).message, may_have_arrived: true })
-            }
+            status => Err(ExchangeError {
+                reason: response_error(status, response.body()).message,
+                kind: ExchangeErrorKind::BadResponse,
+            }),
         }
     }
 
@@ -193,9 +195,9 @@ impl Worker {
             reason = instance.wait_for_failure() => return Err(outcome_unknown(reason)),
         };
 
-        let response = response.map_err(|ExchangeError { reason, may_have_arrived }| match may_have_arrived {
-            true => outcome_unknown(&reason),
-            false => not_executed(&reason),
+        let response = response.map_err(|ExchangeError { reason, kind }| match kind {
+            ExchangeErrorKind::BadResponse | ExchangeErrorKind::TimedOut => outcome_unknown(&reason),
+            ExchangeErrorKind::NotSent => not_executed(&reason),
         })?;
 
         instance.has_responded.store(true, Ordering::Relaxed);
@@ -224,7 +226,7 @@ impl Worker {
     async fn has_died(&self, instance: &WorkerInstance) -> bool {
         match self.get_health().await {
             Ok(response) => instance_id(response.headers()) != Some(&instance.id),
-            Err(error) => error.reason != NO_RESPONSE,
+            Err(error) => error.kind != ExchangeErrorKind::TimedOut,
         }
     }
 
@@ -235,7 +237,8 @@ impl Worker {
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
         let request = request.body(Full::new(body));
-        let request = request.map_err(|error| ExchangeError { reason: error.to_string(), may_have_arrived: false })?;
+        let request =
+            request.map_err(|error| ExchangeError { reason: error.to_string(), kind: ExchangeErrorKind::NotSent })?;
         self.pool.exchange(request, max_bytes).await
     }
 }

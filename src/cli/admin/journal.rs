@@ -60,7 +60,8 @@ impl JournalArgs {
         if self.key.is_some() {
             // Read the settings from the bucket, which works even if no node is running.
             let overview = self.client.admin().await?.overview(Duration::ZERO).await?;
-            (key_hash, partitions) = (overview.key_hash.parse().unwrap_or_default(), overview.partition_count);
+            key_hash = overview.key_hash.parse().unwrap_or_default();
+            partitions = overview.partition_count;
         }
 
         let Self { since, until, kind, node, partition, key, .. } = self;

@@ -194,7 +194,8 @@ struct DrainProgressLine<'a> {
 
 impl DrainProgressLine<'_> {
     fn update(&mut self, remaining: usize, total: usize) {
-        (self.remaining, self.total) = (remaining, total);
+        self.remaining = remaining;
+        self.total = total;
     }
 
     fn text(&self, elapsed: Duration) -> String {

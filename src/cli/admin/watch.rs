@@ -73,9 +73,8 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
 
         let key = args.key;
         let prefix = args.prefix.filter(|prefix| !prefix.is_empty());
-        let tag = args.tag;
-        let mut filter = WatchFilter::default();
-        (filter.key, filter.prefix, filter.tag) = (key, prefix, tag);
+        let filter = WatchFilter { key, prefix, tag: args.tag };
+
         let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
         let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
         return tokio::select! {

@@ -259,7 +259,7 @@ async fn send_with_retries(
                     }
                     // While another attempt is in flight, only a definitive response ends the wait.
                     let is_definitive = best.as_ref().is_some_and(|best| rank(best) == AttemptRank::Definitive);
-                    if let Some(best) = best.take_if(|_| attempts.is_empty() || is_definitive) {
+                    if (attempts.is_empty() || is_definitive) && let Some(best) = best.take() {
                         return best;
                     }
                 }
@@ -313,6 +313,43 @@ struct ErrorText {
     message: String,
 }
 
+/// The extent to which a node's error message says whether the request was executed.
+#[derive(PartialEq, Eq)]
+enum StatedVerdict {
+    Absent,
+    /// The verdict may be that of a single partition.
+    Unscoped,
+    AllPartitions,
+}
+
+/// The parts that a node's error message already has. Responses have no field for them, so they are parsed from the
+/// text. They only select the hints to print, and never the exit code or a retry.
+struct MessageContents {
+    verdict: StatedVerdict,
+    has_advice: bool,
+}
+
+impl MessageContents {
+    fn parse(message: &str) -> Self {
+        let has_verdict =
+            |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
+
+        let verdict = if message.starts_with("not executed: ") || message.contains("been applied") {
+            StatedVerdict::AllPartitions
+        } else if has_verdict(message) {
+            StatedVerdict::Unscoped
+        } else {
+            StatedVerdict::Absent
+        };
+
+        // Any clause after the first "; " that is not a verdict counts as advice.
+        let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
+            || message.split("; ").skip(1).any(|clause| !has_verdict(clause));
+
+        Self { verdict, has_advice }
+    }
+}
+
 /// Returns the JSON of a response, or the error that it reports.
 fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, CliError> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&response.payload) {
@@ -339,21 +376,22 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
         }
     };
 
-    let has_verdict =
-        |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
-
-    // In a message, any clause after the first "; " that is not a verdict counts as advice.
-    let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
-        || message.split("; ").skip(1).any(|clause| !has_verdict(clause));
-    let verdict_covers_all_partitions = message.starts_with("not executed: ") || message.contains("been applied");
-    if operation == "invalidate" && exit_code == Code::TryAgain && !verdict_covers_all_partitions {
+    let contents = MessageContents::parse(message);
+    if operation == "invalidate" && exit_code == Code::TryAgain && contents.verdict != StatedVerdict::AllPartitions {
         // Earlier releases report the verdict of one partition as that of the whole invalidation.
         let hint = "the invalidation may have been applied to some partitions and should be repeated";
         return CliError::new(exit_code, format!("{} ({code}): {hint}", error_cause(message)));
     }
 
-    let hints = [verdict.filter(|_| !has_verdict(message)), Some(advice).filter(|_| !has_advice)];
-    let hint = hints.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let mut hints = Vec::new();
+    if contents.verdict == StatedVerdict::Absent {
+        hints.extend(verdict);
+    }
+    if !contents.has_advice {
+        hints.push(advice);
+    }
+
+    let hint = hints.join(", ");
     let separator = if hint.is_empty() { "" } else { ": " };
 
     CliError::new(exit_code, format!("{message} ({code}){separator}{hint}"))

@@ -184,7 +184,9 @@ fn show(args: &EntryCommand, response: &RawValue, output: &mut Output) -> Comman
     if output.json {
         output.line(response.get())?;
     }
-    if let Some(seconds) = field(response, "stale")?.filter(|_| !output.json) {
+    if let Some(seconds) = field(response, "stale")?
+        && !output.json
+    {
         eprintln!("nats-ring: read from a replica: the value may be up to {} s stale", display_text(seconds));
     }
     if let Some(permit) = field(response, "permit")? {

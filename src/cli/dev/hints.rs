@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn only_commands_that_can_run_are_suggested() {
-        let (nats, program) = ("nats://127.0.0.1:4222", "my build/nats-ring");
+        let nats = "nats://127.0.0.1:4222";
+        let program = "my build/nats-ring";
         let lines = lines(&HintContext { ring: "cache-platform", nats, program, nats_cli: None, nodes: &nodes() });
         assert_eq!(lines.len(), 6, "{lines:#?}");
 

@@ -107,10 +107,16 @@ impl DevNode {
     pub(super) fn on_started(&mut self, process: DevNodeProcess, now: Time) -> String {
         let line = format!("{} started in zone {} (pid {})", self.name, self.zone, process.pid);
         self.process = Some(process);
-        (self.state, self.address, self.polled) = (DevNodeState::Starting, None, None);
-        (self.requests_per_second, self.consecutive_poll_failures) = (0.0, 0);
-        (self.restart_pending, self.stop_requested, self.failed) = (false, false, false);
-        (self.started, self.last_poll) = (now, now);
+        self.state = DevNodeState::Starting;
+        self.address = None;
+        self.polled = None;
+        self.requests_per_second = 0.0;
+        self.consecutive_poll_failures = 0;
+        self.restart_pending = false;
+        self.stop_requested = false;
+        self.failed = false;
+        self.started = now;
+        self.last_poll = now;
 
         line
     }
@@ -146,9 +152,9 @@ impl DevNode {
     /// Label and detail to display.
     pub(super) fn display_state(&self) -> (&'static str, Option<String>) {
         let suspended = self.polled.as_ref().and_then(|polled| polled.suspended);
-        match suspended.filter(|_| self.state == DevNodeState::Ready) {
-            Some(suspended) => ("suspended", Some(while_suspended(suspended))),
-            None => (self.state.label(), self.state.detail().map(str::to_owned)),
+        match suspended {
+            Some(suspended) if self.state == DevNodeState::Ready => ("suspended", Some(while_suspended(suspended))),
+            _ => (self.state.label(), self.state.detail().map(str::to_owned)),
         }
     }
 
@@ -235,7 +241,10 @@ impl DevNode {
 
         let cause = if expected { cause } else { format!("{cause}: {}", last_log_line()) };
         let line = format!("{} ended ({cause})", self.name);
-        (self.process, self.address, self.polled, self.requests_per_second) = (None, None, None, 0.0);
+        self.process = None;
+        self.address = None;
+        self.polled = None;
+        self.requests_per_second = 0.0;
         self.state = DevNodeState::Exited(cause);
 
         line

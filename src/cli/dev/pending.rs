@@ -77,7 +77,8 @@ mod tests {
 
     fn member(incarnation: u64, state: DevNodeState) -> [DevNode; 1] {
         let mut member = DevNode::new("node-1".to_owned(), "a".to_owned(), 0, "node-1.log".into());
-        (member.incarnation, member.state) = (incarnation, state);
+        member.incarnation = incarnation;
+        member.state = state;
         [member]
     }
 

@@ -69,7 +69,9 @@ pub(super) fn run_node<R: NodeRole>(
     variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
 
-    if let Some(threads) = R::THREADS.filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
+    if let Some(threads) = R::THREADS
+        && std::env::var_os("TOKIO_WORKER_THREADS").is_none()
+    {
         runtime.worker_threads(threads);
     }
 

@@ -146,7 +146,12 @@ pub(super) struct Parent {
 impl Parent {
     /// Returns `None` if the node is not supervised.
     pub(super) fn find() -> Option<Self> {
-        let stream = StdStream::from(io::stdin().as_fd().try_clone_to_owned().ok().filter(|_| is_supervised())?);
+        if !is_supervised() {
+            return None;
+        }
+
+        let stdin = io::stdin().as_fd().try_clone_to_owned().ok()?;
+        let stream = StdStream::from(stdin);
 
         // If the variable is set but stdin is not a socket, there is no parent.
         stream.peer_addr().and_then(|_| stream.set_nonblocking(true)).ok()?;

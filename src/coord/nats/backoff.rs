@@ -40,7 +40,8 @@ impl WatchBackoff {
     }
 
     pub(super) fn record_open(&mut self, now: Instant) {
-        (self.failures, self.opened_at) = (0, Some(now));
+        self.failures = 0;
+        self.opened_at = Some(now);
     }
 
     /// Records a lost feed and returns the delay before reopening, which is zero for the first loss.

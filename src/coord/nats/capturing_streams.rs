@@ -50,7 +50,9 @@ pub(super) async fn find_capturing(
 
         let config = &stream.cached_info().config;
         let overlaps_ring = |captured: &&String| subjects.iter().any(|subject| overlap(captured, subject));
-        if let Some(subject) = config.subjects.iter().find(overlaps_ring).filter(|_| !config.no_ack) {
+        if let Some(subject) = config.subjects.iter().find(overlaps_ring)
+            && !config.no_ack
+        {
             return Ok(Some(AnsweringStream { name, subject: subject.clone() }));
         }
     }

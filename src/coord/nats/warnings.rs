@@ -38,8 +38,8 @@ impl Default for BucketWarnings {
 
 impl BucketWarnings {
     pub(super) fn check(&self, server_version: &str, stream: &Info) {
-        if let Some(warning) =
-            key_loss_warning(server_version).filter(|_| self.key_loss.pass(BootClock.now()).is_some())
+        if let Some(warning) = key_loss_warning(server_version)
+            && self.key_loss.pass(BootClock.now()).is_some()
         {
             tracing::warn!("{warning}");
         }

@@ -145,7 +145,9 @@ impl KvWatch {
         let mut relist_at = self.next_relist();
 
         loop {
-            if let Some(feed) = feed.as_mut().filter(|_| self.is_large_ring_watch()) {
+            if let Some(feed) = feed.as_mut()
+                && self.is_large_ring_watch()
+            {
                 feed.tolerate_silence(self.backoff.silence_max() * LARGE_RING_SLOWDOWN);
             }
 
@@ -337,7 +339,8 @@ impl KvWatch {
 
     /// Yields the feed's state as one snapshot, merged with any newer writes already seen.
     async fn adopt(&mut self, opened: OpenedFeed) -> Result<KvFeed, WatchEnded> {
-        (self.lag, self.created) = (LagTracker::default(), opened.created);
+        self.lag = LagTracker::default();
+        self.created = opened.created;
         self.idle_heartbeat = opened.idle_heartbeat;
         self.position.saw(opened.head);
 

@@ -250,10 +250,10 @@ impl Status {
     pub fn is_served(&self, partition: &PartitionStatus) -> bool {
         let served = matches!(partition.state, PartitionState::Serving | PartitionState::Moving);
         let is_owned_here = partition.owner.as_ref() == Some(&self.node);
-        match self.suspended.filter(|_| is_owned_here) {
+        match self.suspended {
             // A suspended node needs confirmations, so it cannot serve a partition without followers.
-            Some(suspended) => served && suspended.serves_with_copies && partition.replicas.len() > 1,
-            None => served,
+            Some(suspended) if is_owned_here => served && suspended.serves_with_copies && partition.replicas.len() > 1,
+            _ => served,
         }
     }
 

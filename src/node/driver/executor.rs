@@ -171,7 +171,8 @@ impl Executor {
         self.spawn_input(async move {
             let store = if is_heartbeat { &parts.heartbeat_store } else { &parts.store };
 
-            if let Some(partition) = subscribe_to.filter(|_| guard::holds(Guard::SubscribeFirst))
+            if let Some(partition) = subscribe_to
+                && guard::holds(Guard::SubscribeFirst)
                 && let Err(error) = subscriptions.open_partition(&parts.ring, partition).await
             {
                 // Nothing was written. The machine retries, as for any write with an unknown outcome.
@@ -197,7 +198,9 @@ impl Executor {
             }
 
             // Only in tests that disable the guard.
-            if let Some(partition) = subscribe_to.filter(|_| !guard::holds(Guard::SubscribeFirst)) {
+            if let Some(partition) = subscribe_to
+                && !guard::holds(Guard::SubscribeFirst)
+            {
                 let _ = subscriptions.open_partition(&parts.ring, partition).await;
             }
 
@@ -561,9 +564,9 @@ impl Executor {
 
         self.spawn_input(async move {
             subscriptions.unsubscribe_all().await;
-            let peers = peers.iter().filter(|_| guard::holds(Guard::Farewell));
+            let peers = if guard::holds(Guard::Farewell) { peers } else { Vec::new() };
             let notifications =
-                peers.map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
+                peers.iter().map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
 
             futures::future::join_all(notifications).await;
             ingress.finish_queries().await;

@@ -94,7 +94,7 @@ impl NodePersistence {
         checkpoint_interval: Option<Duration>,
         alert: PersistenceAlert,
     ) -> Result<(Self, Option<RingFile>), DataDirError> {
-        let folder = parts.returning.keep.clone().filter(|_| parts.service.replicates());
+        let folder = if parts.service.replicates() { parts.returning.keep.clone() } else { None };
         let mut persistence = Self {
             parts,
             checkpoint_interval,
@@ -204,7 +204,8 @@ impl NodePersistence {
         };
 
         let Loaded { replicas, wal, files } = self.blocking(load).await?;
-        (self.wal, self.loaded_files) = (wal.map(Arc::new), files.map(Arc::new));
+        self.wal = wal.map(Arc::new);
+        self.loaded_files = files.map(Arc::new);
 
         let saved_by = known_incarnations.into_iter().flatten().find(|known| Some(known.id) == replicas.incarnation());
         if let Some(incarnation) = saved_by {
@@ -270,7 +271,7 @@ impl NodePersistence {
             let Some((version, previous_membership, backup)) = poller.next(changed).await else { return };
 
             let is_written = poller.finish(self.write_ring_file(agreed, previous_membership, backup)).await;
-            saved_version = version.filter(|_| is_written == Some(true));
+            saved_version = if is_written == Some(true) { version } else { None };
         }
     }
 
@@ -281,7 +282,8 @@ impl NodePersistence {
         previous_membership: Option<PreviousMembership>,
         backup: MetadataBackup,
     ) -> bool {
-        let (Some(dir), alert) = (self.dir.clone(), self.alert.clone()) else { return false };
+        let Some(dir) = self.dir.clone() else { return false };
+        let alert = self.alert.clone();
 
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let meta = Meta { nonce, generation, partitions, key_hash };

@@ -348,12 +348,10 @@ impl NodeRunner {
 
         let machine = machine.lock();
         let has_replicas = self.parts.service.replicates() && RetainedReplicas::belongs_to(&self.retained, shape);
+        let latest_id = machine.id().map(|id| id.incarnation.id).or(carried.incarnation_id);
+
         CarriedState {
-            incarnation_id: machine
-                .id()
-                .map(|id| id.incarnation.id)
-                .or(carried.incarnation_id)
-                .filter(|_| has_replicas),
+            incarnation_id: if has_replicas { latest_id } else { None },
             previous_membership: machine.previous_membership(),
             backup: machine.backup(),
             last_renewal: machine.lease_acked_at().unwrap_or(carried.last_renewal),

@@ -335,7 +335,9 @@ impl SessionLoop {
     /// Stops dropping unassigned replicas if the node has a data directory (`returning.keep`), where it will save them
     /// for its next process.
     fn stop_dropping_replicas(&self) {
-        if let Some(executor) = self.executor.as_ref().filter(|_| self.session.parts.returning.keep.is_some()) {
+        if let Some(executor) = self.executor.as_ref()
+            && self.session.parts.returning.keep.is_some()
+        {
             executor.replicas.retain_replicas();
         }
     }

@@ -291,7 +291,9 @@ impl NodeBuilder {
     pub async fn start(self, service: Arc<dyn Service>) -> Result<Ring, StartError> {
         self.check()?;
 
-        if let Some(folder) = self.rejoin_settings.keep.clone().filter(|_| service.replicates()) {
+        if let Some(folder) = self.rejoin_settings.keep.clone()
+            && service.replicates()
+        {
             check_data_dir(folder).await?;
         }
 

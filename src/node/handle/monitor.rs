@@ -191,7 +191,8 @@ impl Monitor {
             let reading =
                 ActivityReading { at: now, requests, vitals, resident_bytes, lease_margin: signals.lease_margin };
 
-            (self.activity, self.reading) = (reading.since(&self.reading), reading);
+            self.activity = reading.since(&self.reading);
+            self.reading = reading;
         }
         let report_interval = REPORT_INTERVAL_PER_NODE * u32::try_from(signals.serving.len()).unwrap_or(1);
         let valid_for_ms = u32::try_from(((report_interval + CHECK_INTERVAL) * (MAX_LOST_REPORTS + 1)).as_millis())

@@ -151,7 +151,8 @@ impl Ring {
 /// because no node is left to replace it.
 fn mark_all_failed(report: &mut MachineReport) {
     for member in report.members.iter_mut().filter(|member| matches!(member.state, "active" | "draining")) {
-        (member.state, member.coordinator) = ("unreachable", false);
+        member.state = "unreachable";
+        member.coordinator = false;
     }
 
     for (_, _, ownership) in report.partitions.iter_mut().filter(|(owner, ..)| owner.is_some()) {

@@ -125,7 +125,7 @@ impl SelfProbe {
                 (machine.id(), machine.brief_report())
             });
 
-            let me = me.filter(|_| !report.over);
+            let me = if report.over { None } else { me };
             if self.results().me != me {
                 *self.results() = ProbeResults { me: me.clone(), ..ProbeResults::default() };
             }

@@ -100,7 +100,8 @@ async fn is_rolled_back(store: &dyn Store, key: &str, expected: Revision, timeou
 /// Interprets a missing lease as an eviction or a store reset. Returns `None` if the record exists after all, or if the
 /// check fails.
 async fn check_missing_lease(store: &dyn Store, key: &Key, renewal: &Record, position: &Position) -> Option<Input> {
-    let (Key::Lease(node), Record::Lease(lease)) = (key, renewal) else { return None };
+    let Key::Lease(node) = key else { return None };
+    let Record::Lease(lease) = renewal else { return None };
 
     let scope = WatchScope::Leases(vec![node.clone()]);
     match store.watch_from(scope, position.clone()).await.ok()?.next().await? {

@@ -12,15 +12,18 @@ const SURVIVES_ONE_LOSS: usize = 2;
 
 /// The partitions that still need a sync before the next node can be stopped, or `None` if this node has not joined.
 pub(super) fn awaited_partitions(state: &MachineState) -> Option<impl Iterator<Item = PartitionId>> {
-    let me = state.id().filter(|_| state.has_joined())?;
+    if !state.has_joined() {
+        return None;
+    }
+
+    let me = state.id()?;
     let plan = state.current_plan()?;
     let draining: Vec<&NodeId> =
         plan.members.iter().filter(|member| member.draining).map(|member| &member.id).collect();
 
     let is_awaited = move |partition: &PartitionId| {
-        let (Some(row), Some(claim)) = (plan.rows.get(partition.index()), state.view.claims.get(partition)) else {
-            return false;
-        };
+        let Some(row) = plan.rows.get(partition.index()) else { return false };
+        let Some(claim) = state.view.claims.get(partition) else { return false };
 
         let live = || claim.record.replicas.iter().filter(|id| state.view.is_live_target(id));
 

@@ -165,7 +165,11 @@ impl Machine {
 
     /// How often held claims name this node, as owner or as replica, or `None` if it is not draining.
     pub(crate) fn claims_to_drain(&self) -> Option<usize> {
-        let me = self.id().filter(|_| self.state.is_draining())?;
+        if !self.state.is_draining() {
+            return None;
+        }
+
+        let me = self.id()?;
         let held = self.state.view.claims.values().map(|seen| &seen.record).filter(|claim| claim.holder().is_some());
         Some(held.flat_map(|claim| claim.replicas.iter().chain([&claim.owner])).filter(|id| **id == me).count())
     }
@@ -324,7 +328,7 @@ fn member_state(state: &MachineState, node: &NodeName, member: &Member) -> &'sta
         _ if evicted => "unreachable",
         MemberState::Draining if planned => "draining",
         MemberState::Active if planned => "active",
-        _ if was_planned && crash_loops::held_back_until(state, node).is_none() => "unreachable",
+        _ if was_planned && crash_loops::kept_out_of_plan_until(state, node).is_none() => "unreachable",
         _ => "joining",
     }
 }

@@ -118,10 +118,13 @@ impl Graph<'_> {
             let edge = from * self.rules.nodes() + to;
             if self.via[edge] == partition {
                 self.advance_edge(from, to);
-            } else if let Some(cost) = self.exchange_cost(partition, from, to).filter(|_| holds) {
+            } else if let Some(cost) = self.exchange_cost(partition, from, to)
+                && holds
+            {
                 let order = self.sort_key_for(to);
                 if self.cost[edge] == INFINITE || order(cost, partition) < order(self.cost[edge], self.via[edge]) {
-                    (self.cost[edge], self.via[edge]) = (cost, partition);
+                    self.cost[edge] = cost;
+                    self.via[edge] = partition;
                 }
             }
         }
@@ -210,7 +213,8 @@ impl Graph<'_> {
 
     /// Whether the chain is still a cheapest one between its ends and improves the placement.
     fn improves(&self, paths: &ShortestPaths, path: &[usize]) -> bool {
-        let (Some(&first), Some(&last)) = (path.first(), path.last()) else { return false };
+        let Some(&first) = path.first() else { return false };
+        let Some(&last) = path.last() else { return false };
 
         let is_tight = |ends: &[usize]| {
             self.edge_length(ends[0], ends[1]) == Some(paths.distance[ends[1]] - paths.distance[ends[0]])

@@ -76,17 +76,23 @@ impl<'a> Problem<'a> {
         });
 
         let rows = rows.collect();
+
         let zones_of_absent = absent.iter().map(|absent| absent.zone.as_deref());
         let names: BTreeSet<Option<&str>> =
             nodes.iter().map(|candidate| candidate.zone.as_deref()).chain(zones_of_absent).collect();
         let zone_indexes: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect();
         let zones = nodes.iter().map(|candidate| zone_indexes[&candidate.zone.as_deref()]).collect();
+
         let indexed = |node: &'a Absent| AbsentNode { node, zone: zone_indexes[&node.zone.as_deref()] };
         let absent = absent.into_iter().map(indexed).collect();
+
         let mut problem = Self { nodes, zones, rows, replicas: input.replicas, paused: input.paused, absent };
         let owners: Vec<AllowedOwners> = problem.rows.iter().map(|row| problem.allowed_owners(row)).collect();
 
-        problem.rows.iter_mut().zip(owners).for_each(|(row, owners)| row.owners = owners);
+        for (row, owners) in problem.rows.iter_mut().zip(owners) {
+            row.owners = owners;
+        }
+
         Ok(problem)
     }
 
@@ -186,8 +192,8 @@ impl PartitionRow {
     /// Counts the returned `nodes` as in sync, provided that the partition has fewer than `replicas` in-sync replicas.
     fn with_returned(mut self, nodes: impl Iterator<Item = usize>, replicas: usize) -> Self {
         let vacant = replicas.saturating_sub(self.in_sync.len());
-        for node in nodes.filter(|_| vacant > 0) {
-            if !self.in_sync.contains(&node) {
+        for node in nodes {
+            if vacant > 0 && !self.in_sync.contains(&node) {
                 self.in_sync.push(node);
                 self.returned.push(node);
             }

@@ -146,7 +146,7 @@ mod tests {
             draining: false,
             frozen: *name == "c",
             cordoned: *name == "d",
-            excluded: BTreeSet::from([PartitionId::new(0)]).into_iter().filter(|_| *name == "b").collect(),
+            excluded: if *name == "b" { BTreeSet::from([PartitionId::new(0)]) } else { BTreeSet::new() },
         };
 
         let candidates: Vec<Candidate> = names.iter().map(node).collect();

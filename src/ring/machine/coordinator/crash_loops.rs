@@ -58,16 +58,21 @@ pub(super) fn track(state: &mut MachineState) {
             && view.plan_member(node).is_some_and(|id| id.incarnation == incarnation)
             && now.since(*history.planned_at.get_or_insert(now)) >= stable_after(timing)
         {
-            (history.is_stable, history.failures) = (true, 0);
+            history.is_stable = true;
+            history.failures = 0;
         }
     }
 }
 
 /// The end of the delay of the node's latest incarnation, if that delay is still running.
-pub(crate) fn held_back_until(state: &MachineState, node: &NodeName) -> Option<Time> {
+pub(crate) fn kept_out_of_plan_until(state: &MachineState, node: &NodeName) -> Option<Time> {
     let history = state.crash_histories.get(node)?;
     let is_waiting = history.failures >= FAILURES_TO_HOLD_BACK && history.planned_at.is_none() && !history.is_stable;
-    let until = is_waiting.then(|| history.announced_at + hold_back_for(&state.timing, history.failures))?;
+    if !is_waiting {
+        return None;
+    }
+
+    let until = history.announced_at + hold_back_for(&state.timing, history.failures);
 
     (state.now < until).then_some(until)
 }
@@ -78,24 +83,24 @@ pub(super) fn select<'a>(
     state: &MachineState,
     live: impl Iterator<Item = (&'a NodeName, &'a Member)>,
 ) -> BTreeSet<NodeName> {
-    let mut held_back = BTreeSet::new();
+    let mut kept_out_of_plan = BTreeSet::new();
     let mut others = 0;
     for (node, member) in live.filter(|(_, member)| member.state == MemberState::Active) {
-        if held_back_until(state, node).is_some() && !may_hold_orphaned_data(state, node, member) {
-            held_back.insert(node.clone());
+        if kept_out_of_plan_until(state, node).is_some() && !may_hold_orphaned_data(state, node, member) {
+            kept_out_of_plan.insert(node.clone());
         } else {
             others += 1;
         }
     }
 
-    if !held_back.is_empty() {
+    if !kept_out_of_plan.is_empty() {
         let config = state.view.config_in_force();
         if others < config.consistency.replicas_needed(config.factor().get()) {
-            held_back.clear();
+            kept_out_of_plan.clear();
         }
     }
 
-    held_back
+    kept_out_of_plan
 }
 
 /// Whether the member has inherited a replica that the claim of a partition without a live owner names.
@@ -116,7 +121,7 @@ pub(crate) fn describe(state: &MachineState) -> Option<String> {
     let describe_one = |(node, history): (&NodeName, &CrashHistory)| {
         let failed = format!("{node} failed {} times in a row soon after it started", history.failures);
 
-        if state.coordination.held_back.contains(node) {
+        if state.coordination.kept_out_of_plan.contains(node) {
             format!("{failed}, and gets no partitions for {:?}", hold_back_for(&state.timing, history.failures))
         } else {
             failed

@@ -98,7 +98,7 @@ pub(super) fn set_watch_scope(state: &mut MachineState, scope: WatchScope) {
 
     state.coordination.all_leases_seen = false;
     let previous = state.coordination.scope.replace(scope.clone());
-    state.coordination.previous_scope = previous.filter(|_| scope == WatchScope::AllLeases);
+    state.coordination.previous_scope = if scope == WatchScope::AllLeases { previous } else { None };
     state.actions.push(Action::WatchLeases(scope));
 }
 

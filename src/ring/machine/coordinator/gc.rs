@@ -93,9 +93,11 @@ fn missed_nodes(view: &View) -> Vec<NodeName> {
 }
 
 fn find_stale(state: &MachineState, retention: Duration) -> Vec<StaleRecords> {
-    let Some(plan) =
-        state.view.plan.as_ref().filter(|_| failure_detector::monitors_all_leases(state) && state.plan_is_current())
-    else {
+    if !failure_detector::monitors_all_leases(state) || !state.plan_is_current() {
+        return Vec::new();
+    }
+
+    let Some(plan) = &state.view.plan else {
         return Vec::new();
     };
 

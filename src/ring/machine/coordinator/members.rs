@@ -41,7 +41,7 @@ pub(super) fn matches_plan_member(planned: &PlanMember, LiveMember { node, membe
 /// Updates the timers for joining nodes and for leases not yet seen, and decides which nodes are held back.
 pub(super) fn update_timers(state: &mut MachineState) {
     state.coordination.awaited = awaited_members(state);
-    state.coordination.held_back =
+    state.coordination.kept_out_of_plan =
         crash_loops::select(state, announced_members(state).map(|live| (live.node, live.member)));
     state.coordination.joining = joining_nodes(state);
 }
@@ -63,7 +63,7 @@ fn announced_members(state: &MachineState) -> impl Iterator<Item = LiveMember<'_
 }
 
 fn eligible_members(state: &MachineState) -> impl Iterator<Item = LiveMember<'_>> {
-    announced_members(state).filter(|live| !state.coordination.held_back.contains(live.node))
+    announced_members(state).filter(|live| !state.coordination.kept_out_of_plan.contains(live.node))
 }
 
 fn plan_members(view: &View) -> impl Iterator<Item = &NodeId> {
@@ -138,7 +138,8 @@ pub(super) fn wakes(state: &MachineState) -> impl Iterator<Item = Time> + '_ {
     let joining = state.coordination.joining.values();
     let awaited =
         state.coordination.awaited.values().map(|since| awaited_until(&state.timing, &state.observer, *since));
-    let held_back = state.coordination.held_back.iter().filter_map(|node| crash_loops::held_back_until(state, node));
+    let kept_out_of_plan =
+        state.coordination.kept_out_of_plan.iter().filter_map(|node| crash_loops::kept_out_of_plan_until(state, node));
 
-    joining.flat_map(move |seen| [*seen + debounce, *seen + limit]).chain(awaited).chain(held_back)
+    joining.flat_map(move |seen| [*seen + debounce, *seen + limit]).chain(awaited).chain(kept_out_of_plan)
 }

@@ -36,11 +36,8 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
 
     let reservations = reservations::for_next_plan(state, &live);
 
-    if state
-        .coordination
-        .verified_inputs
-        .as_ref()
-        .is_some_and(|cached| plan_inputs_unchanged(state, cached, &live, &reservations))
+    if let Some(cached) = &state.coordination.verified_inputs
+        && plan_inputs_unchanged(state, cached, &live, &reservations)
     {
         return;
     }
@@ -55,7 +52,7 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
 
     // The stored rows can be reused if their inputs are the same. Rows that may have avoided a frozen member are
     // recomputed once no member is frozen.
-    let still_valid = current.filter(|plan| {
+    let can_reuse_rows = current.is_some_and(|plan| {
         let same_settings = plan.record.members == members && plan.record.config == config;
         same_settings
             && plan.record.kept == reservations
@@ -63,18 +60,17 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
             && !is_outdated_by_claim(&state.view, &plan.record, plan.revision)
     });
 
-    let unconstrained = if still_valid.is_some() { was_unconstrained } else { !any_frozen };
+    let unconstrained = if can_reuse_rows { was_unconstrained } else { !any_frozen };
 
     // `None` means that the rows are unchanged. This runs on every claim change, so avoid cloning or comparing
     // them.
-    let planned = match still_valid.is_some() {
-        true => Ok(None),
-        false => plan_rows(state, &members, PlanConstraints { config: &config, kept: &reservations }).map(Some),
-    };
-
-    let planned = match planned {
-        Ok(planned) => planned,
-        Err(reason) => return plan_failed(state, reason),
+    let planned = if can_reuse_rows {
+        None
+    } else {
+        match plan_rows(state, &members, PlanConstraints { config: &config, kept: &reservations }) {
+            Ok(planned) => Some(planned),
+            Err(reason) => return plan_failed(state, reason),
+        }
     };
 
     state.coordination.plan_failed = false;
@@ -88,30 +84,27 @@ pub(super) fn plan_if_needed(state: &mut MachineState) {
         same_input && plan.gone == gone && planned.as_ref().is_none_or(has_same_rows)
     });
 
-    match unchanged.map(|plan| plan.revision) {
-        Some(revision) => {
-            if unconstrained {
-                state.coordination.unconstrained_plan_revision = Some(revision);
-            }
-
-            state.coordination.verified_inputs = Some(inputs);
+    if let Some(plan) = unchanged {
+        if unconstrained {
+            state.coordination.unconstrained_plan_revision = Some(plan.revision);
         }
-        None => {
-            let Some(author) = state.id() else { return };
 
-            let current_rows = |plan: &PlanRecord| Planned { rows: plan.rows.clone(), kept: plan.kept.clone() };
-            let planned = planned.or_else(|| state.view.plan.as_ref().map(|plan| current_rows(&plan.record)));
-            let Some(Planned { rows, kept }) = planned else { return };
-
-            let version = state.view.plan.as_ref().map_or(0, |plan| plan.record.version) + 1;
-            let generation = state.identity.generation;
-            write_plan(
-                state,
-                PlanRecord { version, author, generation, members, gone, rows, config, kept },
-                unconstrained,
-            );
-        }
+        state.coordination.verified_inputs = Some(inputs);
+        return;
     }
+
+    let Some(author) = state.id() else { return };
+    let stored = state.view.plan.as_ref().map(|plan| &plan.record);
+    let Planned { rows, kept } = match (planned, stored) {
+        (Some(planned), _) => planned,
+        (None, Some(stored)) => Planned { rows: stored.rows.clone(), kept: stored.kept.clone() },
+        (None, None) => return,
+    };
+
+    let version = stored.map_or(0, |plan| plan.version) + 1;
+    let generation = state.identity.generation;
+    let plan = PlanRecord { version, author, generation, members, gone, rows, config, kept };
+    write_plan(state, plan, unconstrained);
 }
 
 /// Whether [`plan_inputs`] would still equal `cached`. Called on every step, so it does not allocate.
@@ -226,13 +219,18 @@ fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision)
 
     let keeps_partitions = |node: &NodeName| plan.config.paused || plan.config.cordoned.contains(node);
     let is_staying = |id: &NodeId| plan.members.iter().any(|member| member.id == *id && !member.draining);
-    view.claims.iter().filter(|(_, seen)| seen.revision > plan_revision).any(|(partition, seen)| {
-        let planned = plan.rows.get(partition.index()).and_then(|row| row.first());
-        let pinned = planned.is_some() && plan.config.pins.get(partition) == planned;
-        let held_against_plan =
-            |id: &&NodeId| planned != Some(&id.node) && keeps_partitions(&id.node) && is_staying(id);
 
-        !pinned && seen.record.holder().filter(held_against_plan).is_some()
+    let mut newer_claims = view.claims.iter().filter(|(_, seen)| seen.revision > plan_revision);
+    newer_claims.any(|(partition, seen)| {
+        let Some(holder) = seen.record.holder() else { return false };
+
+        let planned = plan.rows.get(partition.index()).and_then(|row| row.first());
+        let is_pinned = planned.is_some() && plan.config.pins.get(partition) == planned;
+        if is_pinned || planned == Some(&holder.node) {
+            return false;
+        }
+
+        keeps_partitions(&holder.node) && is_staying(holder)
     })
 }
 

@@ -133,9 +133,8 @@ fn has_left_for_good(view: &View, reservation: &PlanReservation) -> bool {
 }
 
 fn has_caught_up(state: &MachineState, reservation: &PlanReservation) -> bool {
-    let (Some(plan), Some(id)) = (state.current_plan(), state.view.plan_member(&reservation.id.node)) else {
-        return true;
-    };
+    let Some(plan) = state.current_plan() else { return true };
+    let Some(id) = state.view.plan_member(&reservation.id.node) else { return true };
 
     let planned = |partition: &PartitionId| plan.rows.get(partition.index()).is_some_and(|row| row.contains(&id.node));
     let in_sync = |partition: &PartitionId| {

@@ -27,9 +27,8 @@ use crate::types::{NodeId, NodeName, Time};
 /// The state that the next incarnation needs from this one and its predecessors.
 pub(crate) fn previous_membership(state: &MachineState) -> Option<PreviousMembership> {
     let inherited = state.identity.former.clone();
-    let (Some(lease), Some(plan)) = (&state.lease, state.view.plan.as_ref().map(|plan| &plan.record)) else {
-        return inherited;
-    };
+    let Some(lease) = &state.lease else { return inherited };
+    let Some(plan) = state.view.plan.as_ref().map(|plan| &plan.record) else { return inherited };
 
     let plan_order = (plan.generation, plan.version);
     if inherited.as_ref().is_some_and(|inherited| (inherited.generation, inherited.version) > plan_order) {

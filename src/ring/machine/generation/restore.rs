@@ -191,9 +191,8 @@ pub(crate) fn is_second_hand(identity: &Identity, claim: &Claim) -> bool {
 /// Whether a restored claim names a later incarnation of this node than the one that saved its files. They are then an
 /// old copy, which the node's last lease would have shown if the store still had it.
 pub(crate) fn has_outlived_files(state: &MachineState) -> bool {
-    let (Some(saved_by), Some(files_start)) = (state.restoring.saved_by, state.restoring.backup.files_start) else {
-        return false;
-    };
+    let Some(saved_by) = state.restoring.saved_by else { return false };
+    let Some(files_start) = state.restoring.backup.files_start else { return false };
 
     // The start numbers of this generation begin at its first epoch.
     let later_starts = files_start.saturating_add(1)..Epoch::first_of(state.identity.generation).get();

@@ -175,7 +175,8 @@ fn acquisition_done(state: &mut MachineState, result: &Result<Revision, CasError
         }
         // Wait for the watch to deliver the current lease; an immediate retry would conflict again.
         Err(CasError::Conflict) if !acquisition.unsettled => {
-            (acquisition.rejected, acquisition.retry_at) = (true, retry_at);
+            acquisition.rejected = true;
+            acquisition.retry_at = retry_at;
         }
         // An earlier attempt may have landed, which the watch will show. Or it was lost, and a store leader change
         // rejected this one; repeating the write settles that.
@@ -231,7 +232,8 @@ pub(super) fn advance_acquisition(state: &mut MachineState) {
     if state.now >= acquisition.retry_at {
         state.last_op += 1;
         let op = OpId(state.last_op);
-        (acquisition.op, acquisition.last_sent) = (Some(op), state.now);
+        acquisition.op = Some(op);
+        acquisition.last_sent = state.now;
 
         let expected = acquisition.expected;
         let incarnation = acquisition.incarnation;

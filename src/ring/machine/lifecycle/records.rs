@@ -54,7 +54,8 @@ pub(crate) fn announce(state: &mut MachineState) {
 
 /// Marks the member record as left, or retries that when due. Returns whether the record still has to be marked.
 pub(super) fn announce_left(state: &mut MachineState) -> bool {
-    let (Some(lease), Some(seen)) = (&state.lease, state.view.members.get(&state.identity.node)) else { return false };
+    let Some(lease) = &state.lease else { return false };
+    let Some(seen) = state.view.members.get(&state.identity.node) else { return false };
 
     if seen.record.incarnation != lease.incarnation || seen.record.state == MemberState::Left {
         return false;

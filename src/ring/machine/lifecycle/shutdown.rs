@@ -30,7 +30,11 @@ pub(crate) fn request_drain(state: &mut MachineState) {
 /// trying for a while, because its new lease proves that it has stopped serving. Without that proof, the new generation
 /// would delay its first plan by twelve leases (see `generation::fencing`).
 pub(super) fn leaves_without_lease_at(state: &MachineState) -> Option<Time> {
-    let requested_at = state.drain_requested_at.filter(|_| state.lease.is_none() && state.stage != Stage::Over)?;
+    if state.lease.is_some() || state.stage == Stage::Over {
+        return None;
+    }
+
+    let requested_at = state.drain_requested_at?;
     let was_member =
         state.identity.former.as_ref().is_some_and(|previous| previous.generation < state.identity.generation);
     let is_awaited = was_member && state.identity.replicates && !state.plan_is_current();
@@ -141,7 +145,8 @@ pub(crate) fn give_up(state: &mut MachineState, outcome: IncarnationOutcome) {
     state.stage = Stage::GivingUp { op: None, tried: Revision::NONE, outcome, until };
 
     // Earlier writes of the member record no longer matter. If one still lands, the next conflicts and is retried.
-    (state.member_op, state.member_retry_at) = (None, Time::ZERO);
+    state.member_op = None;
+    state.member_retry_at = Time::ZERO;
     advance_giving_up(state);
 }
 
@@ -178,7 +183,8 @@ pub(super) fn advance_giving_up(state: &mut MachineState) {
     let new_op = state.next_op();
 
     if let Stage::GivingUp { op, tried, .. } = &mut state.stage {
-        (*op, *tried) = (Some(new_op), revision);
+        *op = Some(new_op);
+        *tried = revision;
     }
 
     records::write_lease(state, new_op, revision, incarnation, renewals, LeaseState::Left);

@@ -8,7 +8,8 @@
 use super::claim::{self, ClaimRequest};
 use super::{probation, release, replica_set};
 use crate::coord::{ClaimState, MemberState, Revision};
-use crate::ring::event::{Event, Origin, SNAPSHOT_FAILED};
+use crate::ring::event::{Event, Origin};
+use crate::ring::failure::{Failure, FailureKind};
 use crate::ring::io::{Action, Offer, OpId};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
@@ -142,7 +143,9 @@ pub(super) fn release_hook_done(state: &mut MachineState, partition: PartitionId
         handoff.deadline = handoff.deadline + now.since(hook.since);
     }
 
-    if let Some(member) = silent_member.filter(|_| handoff.in_sync) {
+    if let Some(member) = silent_member
+        && handoff.in_sync
+    {
         return abandon_if_stalled(state, partition, &member);
     }
 
@@ -169,7 +172,7 @@ pub(crate) fn transfer_done(
     state: &mut MachineState,
     partition: PartitionId,
     epoch: Epoch,
-    result: Result<u64, String>,
+    result: Result<u64, Failure>,
 ) {
     let from = state.id();
     let replicates = state.identity.replicates;
@@ -211,8 +214,8 @@ pub(crate) fn transfer_done(
 
             state.actions.push(Action::SendOffer { to, offer });
         }
-        Err(reason) => {
-            if reason.starts_with(SNAPSHOT_FAILED) {
+        Err(Failure { kind, reason }) => {
+            if kind == FailureKind::Snapshot {
                 let partitions = vec![partition];
                 let reason = reason.clone();
                 state.emit(Event::HookFailed { hook: "snapshot", partitions, reason });
@@ -224,14 +227,17 @@ pub(crate) fn transfer_done(
 }
 
 /// Abandons the handoff whose offer the target rejected.
-pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, reason: String) {
+pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, failure: Failure) {
     if let Some(handoff) = handoff_mut(&mut state.slots, partition)
         && handoff.epoch == epoch
         && matches!(handoff.step, HandoffStep::Offering)
         && let Some(target) = handoff.to.clone()
     {
-        probation::offer_rejected(state, &target, &reason);
-        abandon(state, partition, reason);
+        if failure.kind == FailureKind::OnProbation {
+            probation::offer_rejected(state, &target);
+        }
+
+        abandon(state, partition, failure.reason);
     }
 }
 
@@ -327,8 +333,9 @@ pub(crate) fn handle_offer(state: &mut MachineState, op: OpId, offer: &Offer) {
     if accepted {
         // An offer may arrive before the plan that caused it. Under the older plan, the partition would be handed
         // straight back.
-        let planned = state.view.planned_owner_id(offer.partition).filter(|_| state.plan_is_current());
-        if !planned.is_some_and(|planned| state.is_me(&planned)) {
+        let planned = state.view.planned_owner_id(offer.partition);
+        let is_planned_owner = state.plan_is_current() && planned.is_some_and(|planned| state.is_me(&planned));
+        if !is_planned_owner {
             state.slots[offer.partition.index()].move_retry_at = state.now + state.timing.backoff;
         }
 

@@ -18,8 +18,11 @@ use crate::types::{NodeId, PartitionId};
 /// The node other than the holder that this generation's claim lists.
 fn listed(state: &MachineState, partition: PartitionId) -> Option<&NodeId> {
     let claim = &state.view.claims.get(&partition)?.record;
-    let listed = claim.replicas.iter().find(|id| claim.holder() != Some(*id));
-    listed.filter(|_| claim.generation == state.identity.generation)
+    if claim.generation != state.identity.generation {
+        return None;
+    }
+
+    claim.replicas.iter().find(|id| claim.holder() != Some(*id))
 }
 
 /// Whether this node is the keeper.
@@ -30,7 +33,11 @@ pub(super) fn is_me(state: &MachineState, partition: PartitionId) -> bool {
 /// Whether another node is the keeper, and may still resume. A listed node that replicates is an in-sync replica
 /// instead.
 pub(super) fn is_awaited(state: &MachineState, partition: PartitionId) -> bool {
-    listed(state, partition).filter(|_| !state.is_replicating()).is_some_and(|id| {
+    if state.is_replicating() {
+        return false;
+    }
+
+    listed(state, partition).is_some_and(|id| {
         let is_unreplicated = state.view.members.get(&id.node).is_some_and(|seen| !seen.record.replicates);
         is_unreplicated && !state.is_me(id) && !state.view.plan_says_gone(id)
     })
@@ -38,6 +45,9 @@ pub(super) fn is_awaited(state: &MachineState, partition: PartitionId) -> bool {
 
 /// The keeper that this node's own claim lists.
 pub(super) fn of_own_claim(state: &MachineState, partition: PartitionId) -> Option<NodeId> {
-    let others = replica_set::own_set(state, partition).iter().find(|id| !state.is_me(id));
-    others.filter(|_| !state.identity.replicates).cloned()
+    if state.identity.replicates {
+        return None;
+    }
+
+    replica_set::own_set(state, partition).iter().find(|id| !state.is_me(id)).cloned()
 }

@@ -104,7 +104,9 @@ fn reconcile_owned(state: &mut MachineState, partition: PartitionId, epoch: Epoc
         let serving = matches!(state.slot(partition).phase, PartitionPhase::Serving { .. });
         // Start only with enough lease time left to learn the outcome, because until then every write must reach
         // both sets.
-        if let Some(next) = next.filter(|_| serving && state.may_claim())
+        if let Some(next) = next
+            && serving
+            && state.may_claim()
             && (must_remove_member || !pacing::defer_set_change(state, partition))
         {
             replica_set::begin_change(state, partition, revision, next);

@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
+use crate::ring::failure::ON_PROBATION;
 use crate::ring::machine::state::MachineState;
 use crate::types::{NodeId, PartitionId};
 
-/// The reason with which a node on probation rejects an offer. Owners match it, so it is part of the wire format.
-const ON_PROBATION: &str = "the target's hooks are failing";
 /// The number of different partitions that must fail. One failure may be the fault of that partition's state.
 const MIN_FAILED_PARTITIONS: usize = 2;
 /// The time between the turns of consecutive partitions, once a target's backoff has ended.
@@ -50,12 +49,8 @@ pub(super) fn check_offer(state: &MachineState, from: &NodeId) -> Result<(), Str
     if is_due && !state.slots.is_any_starting() { Ok(()) } else { Err(ON_PROBATION.to_owned()) }
 }
 
-/// Backs off from `target` if it rejected an offer because it is on probation.
-pub(super) fn offer_rejected(state: &mut MachineState, target: &NodeId, reason: &str) {
-    if reason != ON_PROBATION {
-        return;
-    }
-
+/// Backs off from `target`, which rejected an offer because it is on probation.
+pub(super) fn offer_rejected(state: &mut MachineState, target: &NodeId) {
     let targets = &mut state.slots.probation.targets;
     targets.retain(|id, _| state.view.is_live_target(id));
 

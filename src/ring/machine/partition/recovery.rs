@@ -130,7 +130,8 @@ pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result:
         return;
     };
 
-    (held_claim.op, held_claim.retry_at) = (None, retry_at);
+    held_claim.op = None;
+    held_claim.retry_at = retry_at;
 
     if let Ok(revision) = result {
         let claim = held_claim.claim.clone();

@@ -225,7 +225,8 @@ pub(super) fn change_done(state: &mut MachineState, partition: PartitionId, resu
     let replication = &mut state.slots[partition.index()].replication;
     let Some(change) = &mut replication.change else { return };
 
-    (change.op, change.retry_at) = (None, retry_at);
+    change.op = None;
+    change.retry_at = retry_at;
 
     match result {
         Ok(revision) => {
@@ -239,7 +240,11 @@ pub(super) fn change_done(state: &mut MachineState, partition: PartitionId, resu
 
 /// Emits the replica membership of an owned partition if it has changed.
 pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
-    let Some(epoch) = owned_epoch(state, partition).filter(|_| state.identity.replicates) else { return };
+    if !state.identity.replicates {
+        return;
+    }
+
+    let Some(epoch) = owned_epoch(state, partition) else { return };
 
     let in_sync = own_set(state, partition).to_vec();
     if in_sync.is_empty() {
@@ -247,8 +252,11 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
     }
 
     let replication = &state.slot(partition).replication;
-    let pending = replication.change.as_ref().filter(|_| guard::holds(Guard::PendingBeforeChange));
-    let pending = pending.map(|change| change.claim.replicas.clone());
+    let pending = match &replication.change {
+        Some(change) if guard::holds(Guard::PendingBeforeChange) => Some(change.claim.replicas.clone()),
+        _ => None,
+    };
+
     let added = |id: &&NodeId| pending.as_ref().is_some_and(|pending| pending.contains(id));
     let learners = replication.learners.keys().filter(|id| !added(id) && !in_sync.contains(id)).cloned().collect();
     let config = state.view.plan.as_ref().map(|plan| &plan.record.config);
@@ -276,7 +284,8 @@ pub(super) fn publish(state: &mut MachineState, partition: PartitionId) {
 /// Emits events for the members added and removed since the set was last published.
 fn emit_replica_events(state: &mut MachineState, partition: PartitionId, current: Option<&CopySet>) {
     let replication = &state.slot(partition).replication;
-    let (Some(current), Some((_, previous))) = (current, &replication.last_sent) else { return };
+    let Some(current) = current else { return };
+    let Some((_, previous)) = &replication.last_sent else { return };
 
     let removal_reason = |id: &NodeId| match () {
         () if !state.view.is_live_target(id) => RemovalReason::Gone,
@@ -306,7 +315,11 @@ pub(super) fn owned_epoch(state: &MachineState, partition: PartitionId) -> Optio
 
 /// On a non-owner, reports whether a replica is wanted here, if that or the claim's epoch has changed.
 pub(super) fn publish_replica_wanted(state: &mut MachineState, partition: PartitionId) {
-    let Some(me) = state.id().filter(|_| state.identity.replicates) else { return };
+    if !state.identity.replicates {
+        return;
+    }
+
+    let Some(me) = state.id() else { return };
 
     let claim = state.view.claims.get(&partition).map(|seen| &seen.record);
     let epoch = claim.map_or(Epoch::ZERO, |claim| claim.epoch);
@@ -357,7 +370,11 @@ pub(super) fn owner_intends_to_return(view: &View, partition: PartitionId) -> bo
 /// That includes a claim that another node released because it could not start the partition: this node may have to
 /// take it back.
 pub(crate) fn is_listed_anywhere(state: &MachineState) -> bool {
-    let Some(me) = state.id().filter(|_| state.identity.replicates) else { return false };
+    if !state.identity.replicates {
+        return false;
+    }
+
+    let Some(me) = state.id() else { return false };
 
     let awaits_successor = |partition: PartitionId, claim: &Claim| {
         claim.owner != me && claim.replicas.contains(&me) && !owner_intends_to_return(&state.view, partition)

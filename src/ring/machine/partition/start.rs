@@ -22,8 +22,9 @@ pub(super) fn finish(
     probation::start_succeeded(state);
 
     let has_keeper = keeper::of_own_claim(state, partition).is_some() && guard::holds(Guard::NeverServed);
-    let Some(seen) = state.view.claims.get(&partition).filter(|_| has_keeper) else {
-        return serve(state, partition, epoch, revision, origin);
+    let seen = match state.view.claims.get(&partition) {
+        Some(seen) if has_keeper => seen,
+        _ => return serve(state, partition, epoch, revision, origin),
     };
 
     let claim = Claim { replicas: vec![seen.record.owner.clone()], ..seen.record.clone() };
@@ -68,7 +69,8 @@ pub(super) fn cas_done(state: &mut MachineState, partition: PartitionId, result:
     let retry_at = state.now + state.timing.beat();
     let PartitionPhase::Confirming { change, .. } = &mut state.slots[partition.index()].phase else { return };
 
-    (change.op, change.retry_at) = (None, retry_at);
+    change.op = None;
+    change.retry_at = retry_at;
 
     if let Ok(revision) = result {
         let claim = change.claim.clone();

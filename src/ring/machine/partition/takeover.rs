@@ -1,8 +1,29 @@
 //! Decides which node may claim a partition that has no live owner, and what data it inherits. Start at
 //! [`consider_claiming`].
 //!
-//! With replication, a surviving member of the in-sync set takes over. If there is none, the partition restarts empty
-//! only once its old set can no longer be serving, or when an operator accepts the loss.
+//! The *planned owner* is the node to which the current plan assigns the partition. A *survivor* is a member of the
+//! claim's in-sync set that the plan considers alive, or a later incarnation that inherited that member's replicas.
+//!
+//! The rules, in order:
+//!
+//! 1. The partition must be vacant: never claimed, released, or held by an incarnation that the plan lists as gone.
+//!    Silence is not sufficient. A node also reclaims a partition whose claim it wrote but gave up ([`find_vacancy`]).
+//! 2. Without replication, a live [`keeper`] resumes the partition, and all other nodes wait for it.
+//! 3. A released partition without a survivor waits, for a limited time, for the nodes that left with its data and
+//!    intend to return ([`return_deadline`]).
+//! 4. If there is no in-sync set, the planned owner starts empty. With active replication and `on-loss wait`, it does
+//!    so only if the partition was never claimed ([`decide_without_set`]).
+//! 5. If there are survivors, one of them takes over, even if it is not the planned owner ([`decide_with_set`]). Its
+//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks.
+//! 6. If the whole set is gone, the data is lost. With `on-loss wait`, no node claims. With `on-loss accept`, the
+//!    planned owner starts empty once the old set can no longer be serving ([`decide_after_loss`]).
+//! 7. The chosen node needs enough lease time, and must be neither excluded nor backing off ([`claim_if_able`]).
+//!
+//! There are two exceptions. A node that the others mistake for a survivor acts like the planned owner in rules 3, 4
+//! and 6 ([`Role`]). While replication is inactive, rules 5 and 6 yield to the plan: the planned owner recovers if it
+//! is a survivor, and otherwise starts empty once the old set has ended.
+//!
+//! Nodes with different views may both decide to claim. The write is a compare-and-swap, so at most one succeeds.
 
 use std::time::Duration;
 
@@ -16,7 +37,7 @@ use crate::ring::machine::state::MachineState;
 use crate::ring::report::{Wait, WaitReport};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, NodeId, PartitionId};
+use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// The data that a new owner inherits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,70 +50,84 @@ enum TakeoverSource {
     Survivors(Vec<NodeId>),
 }
 
-/// Claims an unowned partition that this node should own. A partition is unowned only if it was never claimed, was
-/// released, or the plan lists its owner's incarnation as gone. No other evidence is sufficient.
+/// The terms on which a partition without a live owner can be claimed.
+#[derive(Debug, Clone, Copy)]
+struct Vacancy {
+    /// The revision of the claim to replace.
+    expected: Revision,
+    /// The epoch of the new claim.
+    epoch: Epoch,
+    origin: Origin,
+}
+
+/// This node's relation to a vacant partition.
+#[derive(Debug, Clone, Copy)]
+struct Role {
+    is_planned_owner: bool,
+    /// The other nodes take this one for a survivor and wait for it, but it has no usable replica.
+    is_mistaken_for_survivor: bool,
+    /// The stored claim already names this node, because a write that it had given up landed late.
+    is_holder: bool,
+}
+
+impl Role {
+    /// Whether this node must deal with the partition if there is no survivor.
+    fn is_responsible(self) -> bool {
+        self.is_planned_owner || self.is_mistaken_for_survivor
+    }
+}
+
+/// This node's decision about a vacant partition.
+#[derive(Debug)]
+enum Decision {
+    Claim(TakeoverSource),
+    /// The next step is up to another node, or to a later plan.
+    LeaveToOthers,
+    /// The old in-sync set may still be serving in isolation, or restarting.
+    WaitForOldSet,
+    /// The data of the claim with this revision is lost, and an operator must accept that.
+    WaitForOperator(Revision),
+}
+
+/// Applies the module's rules to a partition that this node does not own.
 pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId) {
     let Some(me) = state.id() else { return };
-
-    let seen = state.view.claims.get(&partition);
-    let first = state.generation_start.first_epoch(state.identity.generation);
-    let (expected, epoch, origin) = match seen {
-        None => (Revision::NONE, first, Origin::Initial),
-        Some(seen) => {
-            // An epoch must not repeat, even if its claim was overwritten.
-            let used = state.view.overwritten.get(&partition).filter(|(of, _)| *of == state.identity.generation);
-            let next = seen.record.epoch.next().max(used.map_or(first, |(_, epoch)| epoch.next()));
-            match seen.record.holder() {
-                None => (seen.revision, next, Origin::Initial),
-                // An earlier write by this node landed late. Reclaim the partition at a new epoch.
-                Some(id) if *id == me => (seen.revision, next, Origin::Abandoned),
-                Some(id) if may_take_over(state, id) => (seen.revision, next, Origin::Takeover),
-                Some(_) => return,
-            }
-        }
-    };
-
-    let already_holder = origin == Origin::Abandoned;
+    let Some(vacancy) = find_vacancy(state, partition, &me) else { return };
 
     // The state that came with the offer was dropped when this claim seemed to have lost, but the keeper still has it.
-    if let Some((keeper, held_epoch)) = keeper::of_own_claim(state, partition).zip(seen.map(|seen| seen.record.epoch)) {
-        return release::release_claim(state, partition, held_epoch, expected, vec![keeper]);
+    if let Some(keeper) = keeper::of_own_claim(state, partition)
+        && let Some(seen) = state.view.claims.get(&partition)
+    {
+        let held_epoch = seen.record.epoch;
+        return release::release_claim(state, partition, held_epoch, vacancy.expected, vec![keeper]);
     }
 
     if keeper::is_awaited(state, partition) {
         return;
     }
 
-    let Some(source) = takeover_source(state, partition, &me, already_holder) else { return };
+    let role = Role {
+        is_planned_owner: state.plan_is_current() && state.view.planned_owner_id(partition).as_ref() == Some(&me),
+        is_mistaken_for_survivor: is_mistaken_for_survivor(state, partition),
+        is_holder: vacancy.origin == Origin::Abandoned,
+    };
 
-    if !state.may_claim() {
-        return state.slots.wait_for_lease(partition);
+    if let Some(deadline) = return_deadline(state, partition, role) {
+        return report_wait(state, partition, deadline);
     }
 
-    if state.slot(partition).is_excluded(state.now) {
-        return;
-    }
+    track_old_set(state, partition);
 
-    // A draining node claims only a partition whose data would otherwise be lost.
-    let would_be_lost =
-        matches!(source, TakeoverSource::Survivors(_)) && !replica_set::owner_intends_to_return(&state.view, partition);
-    if state.is_draining() && !already_holder && !would_be_lost {
-        return;
+    match decide(state, partition, &me, role) {
+        Decision::Claim(source) => claim_if_able(state, partition, role, vacancy, source),
+        Decision::LeaveToOthers => {}
+        Decision::WaitForOldSet => {
+            if let Some((_, ends_at)) = state.slot(partition).replication.orphaned {
+                report_wait(state, partition, ends_at);
+            }
+        }
+        Decision::WaitForOperator(revision) => report_loss(state, partition, revision),
     }
-
-    if let Some((revision, until)) = state.slot(partition).rejected_at
-        && revision == expected
-        && state.now < until
-    {
-        return;
-    }
-
-    if !pacing::admit_claim(state, partition) {
-        return;
-    }
-
-    let request = takeover_request(state, partition, source, expected, epoch, origin);
-    claim::begin(state, partition, request);
 }
 
 /// Claims a partition whose keeper is this node, once the claim is released or its owner is gone. The plan has no say,
@@ -105,189 +140,297 @@ pub(super) fn consider_resuming(state: &mut MachineState, partition: PartitionId
         return;
     }
 
-    let expected = seen.revision;
-    let epoch = seen.record.epoch.next();
+    let vacancy = Vacancy { expected: seen.revision, epoch: seen.record.epoch.next(), origin: Origin::Abandoned };
 
     // The plan may still name the node that failed.
     state.slots[partition.index()].move_retry_at = state.now + state.timing.backoff;
-    let request = takeover_request(state, partition, TakeoverSource::Nothing, expected, epoch, Origin::Abandoned);
-    claim::begin(state, partition, request);
+    begin_claim(state, partition, vacancy, TakeoverSource::Nothing);
+}
+
+/// Returns `None` if another node holds the partition and is not gone.
+fn find_vacancy(state: &MachineState, partition: PartitionId, me: &NodeId) -> Option<Vacancy> {
+    let first_epoch = state.generation_start.first_epoch(state.identity.generation);
+    let Some(seen) = state.view.claims.get(&partition) else {
+        return Some(Vacancy { expected: Revision::NONE, epoch: first_epoch, origin: Origin::Initial });
+    };
+
+    let origin = match seen.record.holder() {
+        None => Origin::Initial,
+        // An earlier write by this node landed late. Reclaim the partition at a new epoch.
+        Some(holder) if holder == me => Origin::Abandoned,
+        Some(holder) if may_take_over(state, holder) => Origin::Takeover,
+        Some(_) => return None,
+    };
+
+    // An epoch must not repeat, even if its claim was overwritten.
+    let lowest_unused = match state.view.overwritten.get(&partition) {
+        Some((generation, epoch)) if *generation == state.identity.generation => epoch.next(),
+        _ => first_epoch,
+    };
+    let epoch = seen.record.epoch.next().max(lowest_unused);
+
+    Some(Vacancy { expected: seen.revision, epoch, origin })
 }
 
 fn may_take_over(state: &MachineState, owner: &NodeId) -> bool {
-    let seems_gone =
-        || state.is_silent(&owner.node, owner.incarnation) || !state.view.members.contains_key(&owner.node);
-    state.view.plan_says_gone(owner) || (!guard::holds(Guard::TakeoverByPlan) && seems_gone())
-}
-
-/// The data that this node would inherit, or `None` if it may not claim the partition now.
-fn takeover_source(
-    state: &mut MachineState,
-    partition: PartitionId,
-    me: &NodeId,
-    already_holder: bool,
-) -> Option<TakeoverSource> {
-    let planned = state.plan_is_current() && state.view.planned_owner_id(partition).as_ref() == Some(me);
-
-    // The other nodes do not know that this one has no usable replica, and wait for it to take over.
-    let is_awaited = state.view.claims.get(&partition).is_some_and(|seen| {
-        is_sole_member_without_replica(state, partition, &seen.record)
-            || (restore::may_files_be_stale(state, &seen.record) && !returned_members(state, &seen.record).is_empty())
-    });
-
-    if (planned || is_awaited) && !already_holder && state.identity.replicates && awaits_return(state, partition) {
-        return None;
-    }
-
-    let seen = state.view.claims.get(&partition).filter(|_| state.identity.replicates);
-
-    // The last owner left with no successor and recorded no in-sync set, so there is no replica to recover from.
-    let left_without_set =
-        seen.filter(|seen| was_left_without_set(state, partition, &seen.record)).map(|seen| seen.revision);
-    if let Some(revision) = left_without_set.filter(|_| (planned || is_awaited) && waits_for_operators(state)) {
-        report_loss(state, partition, revision);
-        return None;
-    }
-
-    let Some(seen) = seen.filter(|_| left_without_set.is_none()) else {
-        return (planned || is_awaited || already_holder).then_some(TakeoverSource::Nothing);
-    };
-
-    let claim = seen.record.clone();
-    let revision = seen.revision;
-    let set_ended = has_set_ended(state, partition, &claim, revision);
-    let survivors = surviving_members(state, partition, &claim);
-    let is_survivor = survivors.contains(me);
-    let rejects_files = restore::may_files_be_stale(state, &claim);
-
-    match rejects_files {
-        true => state.restoring.rejected_files.insert(partition),
-        false => state.restoring.rejected_files.remove(&partition),
-    };
-
-    if already_holder {
-        return Some(TakeoverSource::Survivors(survivors));
-    }
-
-    if !state.is_replicating() {
-        let source = if is_survivor { TakeoverSource::Survivors(survivors) } else { TakeoverSource::Nothing };
-        return (planned && (is_survivor || set_ended || report_wait(state, partition))).then_some(source);
-    }
-
-    if !guard::holds(Guard::TakeoverByMember) {
-        return planned.then_some(TakeoverSource::Survivors(survivors));
-    }
-
-    if !survivors.is_empty() {
-        let may_claim = takeover_candidate(&state.view, partition, &survivors) == Some(me)
-            && (set_ended || !would_drop_absent_members(state, partition, &claim) || report_wait(state, partition));
-        return may_claim.then_some(TakeoverSource::Survivors(survivors));
-    }
-
-    if !claim.replicas.iter().all(|id| state.view.plan_says_gone(id)) || !(planned || is_awaited) {
-        return None;
-    }
-
-    match state.view.plan.as_ref().map(|plan| plan.record.config.on_loss) {
-        Some(OnLoss::Accept) => (set_ended || report_wait(state, partition)).then_some(TakeoverSource::Lost),
-        _ => {
-            report_loss(state, partition, revision);
-            None
-        }
-    }
-}
-
-/// Builds the claim to write for a takeover.
-fn takeover_request(
-    state: &mut MachineState,
-    partition: PartitionId,
-    source: TakeoverSource,
-    expected: Revision,
-    epoch: Epoch,
-    origin: Origin,
-) -> ClaimRequest {
-    let (replicas, claim_state) = match source {
-        TakeoverSource::Survivors(survivors) => (survivors, ClaimState::Recovering),
-        TakeoverSource::Nothing => (Vec::new(), ClaimState::Held),
-        TakeoverSource::Lost => {
-            state.emit(Event::Lost { partition, accepted: true });
-            (Vec::new(), ClaimState::Held)
-        }
-    };
-
-    ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned: None }
-}
-
-/// Whether to wait for a released partition's data: no replica holder is present, but a node that may have the data
-/// left with the intention to return. Timed by this node's clock, from its own start.
-fn awaits_return(state: &mut MachineState, partition: PartitionId) -> bool {
-    let Some(seen) = state.view.claims.get(&partition).filter(|seen| seen.record.holder().is_none()) else {
-        return false;
-    };
-
-    let has_survivor = !surviving_members(state, partition, &seen.record).is_empty();
-    if has_survivor && !would_drop_absent_members(state, partition, &seen.record) {
-        return false;
-    }
-
-    let return_deadline = |id: &NodeId| {
-        let member =
-            state.view.members.get(&id.node).map(|seen| &seen.record).filter(|member| !member.is_forgotten())?;
-        let delay = Duration::from_millis(member.return_ms);
-
-        // A later incarnation may have left again before any plan included it.
-        let has_left_again = member.return_ms > 0 && member.incarnation.continues(&id.incarnation);
-        let has_left = (member.incarnation == id.incarnation || has_left_again) && member.state == MemberState::Left;
-
-        // The node is back, and about to be added to the plan.
-        let is_rejoining = member.state != MemberState::Left && member.incarnation.continues(&id.incarnation);
-        (has_left || is_rejoining).then_some(state.started_at + delay.max(state.timing.returns_after_leaving))
-    };
-
-    // A node that left before the last owner adds itself to the set when it returns, if its files have every write.
-    let earlier_leavers =
-        state.view.members.values().map(|seen| &seen.record).filter(|member| {
-            !seen.record.replicas.is_empty() && member.state == MemberState::Left && member.return_ms > 0
-        });
-
-    let earlier_deadlines = earlier_leavers.map(|member| state.started_at + Duration::from_millis(member.return_ms));
-    let may_have_replica =
-        |id: &&NodeId| id.node != state.identity.node || !state.restoring.missing_replicas.contains(&partition);
-    let holders = replica_holders(&state.view, &seen.record).iter().filter(may_have_replica);
-    let until = holders.filter_map(return_deadline).chain(earlier_deadlines).max();
-    let Some(until) = until.filter(|until| state.now < *until) else { return false };
-
-    if state.slot(partition).replication.empty_restart_at != Some(until) {
-        state.slots[partition.index()].replication.empty_restart_at = Some(until);
-        state.emit(Event::StartsEmptyLater { partition, after: until.since(state.now) });
-    }
-
-    true
-}
-
-/// Whether the in-sync set of a departed owner can no longer be serving, and has had time to restart.
-///
-/// A set that is isolated from the store can keep serving while all its members confirm; an owner alone cannot. A
-/// recovering owner may have claimed without obtaining any promise from the previous set, so that set may still be
-/// serving too.
-fn has_set_ended(state: &mut MachineState, partition: PartitionId, claim: &Claim, revision: Revision) -> bool {
-    if ends_with_owner(state, claim) || !guard::holds(Guard::WaitBeforeEmptyStart) {
+    if state.view.plan_says_gone(owner) {
         return true;
     }
 
-    if !state.view.plan_says_gone(&claim.owner) {
+    if guard::holds(Guard::TakeoverByPlan) {
         return false;
     }
 
-    let known =
-        state.slot(partition).replication.orphaned.filter(|(orphaned_revision, _)| *orphaned_revision == revision);
-    let (_, ends_at) = known.unwrap_or_else(|| (revision, fencing::set_ends_at(state, claim)));
+    // Only in tests that disable the guard.
+    state.is_silent(&owner.node, owner.incarnation) || !state.view.members.contains_key(&owner.node)
+}
 
-    if known.is_none() {
+/// Rules 4 to 6.
+fn decide(state: &MachineState, partition: PartitionId, me: &NodeId, role: Role) -> Decision {
+    match claim_with_set(state, partition) {
+        Some((claim, revision)) => decide_with_set(state, partition, me, role, claim, revision),
+        None => decide_without_set(state, partition, role),
+    }
+}
+
+/// The partition's claim and its revision, if this node's service replicates and the claim leads to any replicas, live
+/// or gone.
+fn claim_with_set(state: &MachineState, partition: PartitionId) -> Option<(&Claim, Revision)> {
+    let seen = state.view.claims.get(&partition)?;
+    if !state.identity.replicates || was_left_without_set(state, partition, &seen.record) {
+        return None;
+    }
+
+    Some((&seen.record, seen.revision))
+}
+
+/// There is no replica to recover from: the partition is new or unreplicated, or its last owner recorded no set.
+fn decide_without_set(state: &MachineState, partition: PartitionId, role: Role) -> Decision {
+    if let Some(seen) = state.view.claims.get(&partition)
+        && role.is_responsible()
+        && waits_for_operators(state)
+    {
+        return Decision::WaitForOperator(seen.revision);
+    }
+
+    if role.is_responsible() || role.is_holder {
+        return Decision::Claim(TakeoverSource::Nothing);
+    }
+
+    Decision::LeaveToOthers
+}
+
+/// The partition had replicas, so a survivor takes over if there is one.
+fn decide_with_set(
+    state: &MachineState,
+    partition: PartitionId,
+    me: &NodeId,
+    role: Role,
+    claim: &Claim,
+    revision: Revision,
+) -> Decision {
+    let survivors = surviving_members(state, partition, claim);
+    let set_ended = has_set_ended(state, partition, claim);
+
+    if role.is_holder {
+        return Decision::Claim(TakeoverSource::Survivors(survivors));
+    }
+
+    // While replication is inactive, as when a member does not support it, the plan alone chooses the owner.
+    if !state.is_replicating() {
+        return if !role.is_planned_owner {
+            Decision::LeaveToOthers
+        } else if survivors.contains(me) {
+            Decision::Claim(TakeoverSource::Survivors(survivors))
+        } else if set_ended {
+            Decision::Claim(TakeoverSource::Nothing)
+        } else {
+            Decision::WaitForOldSet
+        };
+    }
+
+    // Only in tests that disable the guard.
+    if !guard::holds(Guard::TakeoverByMember) {
+        return if role.is_planned_owner {
+            Decision::Claim(TakeoverSource::Survivors(survivors))
+        } else {
+            Decision::LeaveToOthers
+        };
+    }
+
+    if survivors.is_empty() {
+        return decide_after_loss(state, role, claim, revision, set_ended);
+    }
+
+    if takeover_candidate(&state.view, partition, &survivors) != Some(me) {
+        return Decision::LeaveToOthers;
+    }
+
+    if !set_ended && would_drop_absent_members(state, partition, claim) {
+        return Decision::WaitForOldSet;
+    }
+
+    Decision::Claim(TakeoverSource::Survivors(survivors))
+}
+
+/// The set has no survivor. Its data counts as lost only once the plan lists every member as gone.
+fn decide_after_loss(state: &MachineState, role: Role, claim: &Claim, revision: Revision, set_ended: bool) -> Decision {
+    let are_all_gone = claim.replicas.iter().all(|id| state.view.plan_says_gone(id));
+    if !are_all_gone || !role.is_responsible() {
+        return Decision::LeaveToOthers;
+    }
+
+    match state.view.plan.as_ref().map(|plan| plan.record.config.on_loss) {
+        Some(OnLoss::Accept) if set_ended => Decision::Claim(TakeoverSource::Lost),
+        Some(OnLoss::Accept) => Decision::WaitForOldSet,
+        _ => Decision::WaitForOperator(revision),
+    }
+}
+
+/// Claims a partition for which the rules have chosen this node, unless the node's own condition forbids that for now.
+fn claim_if_able(
+    state: &mut MachineState,
+    partition: PartitionId,
+    role: Role,
+    vacancy: Vacancy,
+    source: TakeoverSource,
+) {
+    if !state.may_claim() {
+        return state.slots.wait_for_lease(partition);
+    }
+
+    if state.slot(partition).is_excluded(state.now) {
+        return;
+    }
+
+    // A draining node claims only a partition whose data would otherwise be lost.
+    let would_be_lost =
+        matches!(source, TakeoverSource::Survivors(_)) && !replica_set::owner_intends_to_return(&state.view, partition);
+    if state.is_draining() && !role.is_holder && !would_be_lost {
+        return;
+    }
+
+    // The store has just rejected a claim against the same revision.
+    if let Some((revision, until)) = state.slot(partition).rejected_at
+        && revision == vacancy.expected
+        && state.now < until
+    {
+        return;
+    }
+
+    if pacing::admit_claim(state, partition) {
+        begin_claim(state, partition, vacancy, source);
+    }
+}
+
+/// Starts writing the claim, and reports any loss that it accepts.
+fn begin_claim(state: &mut MachineState, partition: PartitionId, vacancy: Vacancy, source: TakeoverSource) {
+    if source == TakeoverSource::Lost {
+        state.emit(Event::Lost { partition, accepted: true });
+    }
+
+    let (replicas, claim_state) = match source {
+        TakeoverSource::Survivors(survivors) => (survivors, ClaimState::Recovering),
+        TakeoverSource::Nothing | TakeoverSource::Lost => (Vec::new(), ClaimState::Held),
+    };
+
+    let Vacancy { expected, epoch, origin } = vacancy;
+    let request = ClaimRequest { expected, epoch, origin, replicas, state: claim_state, abandoned: None };
+    claim::begin(state, partition, request);
+}
+
+/// The end of the wait for a released partition's data, or `None` if this node need not wait. It waits if no replica
+/// holder is present, but a node that may have the data left with the intention to return. Timed by this node's clock,
+/// from its own start.
+fn return_deadline(state: &MachineState, partition: PartitionId, role: Role) -> Option<Time> {
+    if !role.is_responsible() || role.is_holder || !state.identity.replicates {
+        return None;
+    }
+
+    let claim = &state.view.claims.get(&partition)?.record;
+    if claim.holder().is_some() {
+        return None;
+    }
+
+    let has_survivor = !surviving_members(state, partition, claim).is_empty();
+    if has_survivor && !would_drop_absent_members(state, partition, claim) {
+        return None;
+    }
+
+    let may_have_replica =
+        |id: &&NodeId| id.node != state.identity.node || !state.restoring.missing_replicas.contains(&partition);
+    let holders = replica_holders(&state.view, claim).iter().filter(may_have_replica);
+    let mut latest = holders.filter_map(|id| expected_back_by(state, id)).max();
+
+    // A node that left before the last owner adds itself to the set when it returns, if its files have every write.
+    if !claim.replicas.is_empty() {
+        for member in state.view.members.values().map(|seen| &seen.record) {
+            if member.state == MemberState::Left && member.return_ms > 0 {
+                let deadline = state.started_at + Duration::from_millis(member.return_ms);
+                latest = latest.max(Some(deadline));
+            }
+        }
+    }
+
+    latest.filter(|deadline| state.now < *deadline)
+}
+
+/// The time by which a replica holder should be in the plan again, or `None` if it is not expected back.
+fn expected_back_by(state: &MachineState, id: &NodeId) -> Option<Time> {
+    let member = &state.view.members.get(&id.node)?.record;
+    if member.is_forgotten() {
+        return None;
+    }
+
+    let has_inherited = member.incarnation.continues(&id.incarnation);
+    let is_expected = if member.state == MemberState::Left {
+        // A later incarnation may have left again before any plan included it.
+        member.incarnation == id.incarnation || (has_inherited && member.return_ms > 0)
+    } else {
+        // The node is back, and about to be added to the plan.
+        has_inherited
+    };
+
+    let delay = Duration::from_millis(member.return_ms).max(state.timing.returns_after_leaving);
+    is_expected.then_some(state.started_at + delay)
+}
+
+/// Starts the timer that [`has_set_ended`] reads, once per revision of the claim. Also records whether this node's
+/// files are too stale for the partition.
+fn track_old_set(state: &mut MachineState, partition: PartitionId) {
+    let Some((claim, revision)) = claim_with_set(state, partition) else { return };
+
+    let rejects_files = restore::may_files_be_stale(state, claim);
+    let has_timer = state.slot(partition).replication.orphaned.is_some_and(|(timed, _)| timed == revision);
+
+    if must_outwait_set(state, claim) && state.view.plan_says_gone(&claim.owner) && !has_timer {
+        let ends_at = fencing::set_ends_at(state, claim);
         state.slots[partition.index()].replication.orphaned = Some((revision, ends_at));
     }
 
-    state.now >= ends_at
+    if rejects_files {
+        state.restoring.rejected_files.insert(partition);
+    } else {
+        state.restoring.rejected_files.remove(&partition);
+    }
+}
+
+/// Whether the in-sync set of a departed owner can no longer be serving, and has had time to restart. Requires that
+/// [`track_old_set`] has seen the claim.
+fn has_set_ended(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+    if !must_outwait_set(state, claim) {
+        return true;
+    }
+
+    let has_expired = state.slot(partition).replication.orphaned.is_some_and(|(_, ends_at)| state.now >= ends_at);
+    state.view.plan_says_gone(&claim.owner) && has_expired
+}
+
+/// A set that is isolated from the store can keep serving while all its members confirm; an owner alone cannot. A
+/// recovering owner may have claimed without obtaining any promise from the previous set, so that set may still be
+/// serving too.
+fn must_outwait_set(state: &MachineState, claim: &Claim) -> bool {
+    !ends_with_owner(state, claim) && guard::holds(Guard::WaitBeforeEmptyStart)
 }
 
 /// Reports the wait of each partition whose replicas are all lost.
@@ -339,21 +482,15 @@ pub(crate) fn wait_report(state: &MachineState, partition: PartitionId) -> Optio
 
 /// Whether replication is active and an operator must accept any data loss.
 fn waits_for_operators(state: &MachineState) -> bool {
-    let plan = state.view.plan.as_ref().filter(|_| state.is_replicating());
-    plan.is_some_and(|plan| plan.record.config.on_loss == OnLoss::Wait)
+    state.is_replicating() && state.view.plan.as_ref().is_some_and(|plan| plan.record.config.on_loss == OnLoss::Wait)
 }
 
-/// Reports, once, the deadline of the wait for a set with no remaining member. Always returns `false` ("may not claim
-/// yet"), so that callers can chain it with `||`.
-fn report_wait(state: &mut MachineState, partition: PartitionId) -> bool {
-    let replication = &state.slot(partition).replication;
-    let at = replication.orphaned.map(|(_, ends_at)| ends_at);
-    if let Some(at) = at.filter(|at| replication.empty_restart_at != Some(*at)) {
-        state.slots[partition.index()].replication.empty_restart_at = Some(at);
-        state.emit(Event::StartsEmptyLater { partition, after: at.since(state.now) });
+/// Records when the partition will start empty, and reports each such deadline once.
+fn report_wait(state: &mut MachineState, partition: PartitionId, deadline: Time) {
+    if state.slot(partition).replication.empty_restart_at != Some(deadline) {
+        state.slots[partition.index()].replication.empty_restart_at = Some(deadline);
+        state.emit(Event::StartsEmptyLater { partition, after: deadline.since(state.now) });
     }
-
-    false
 }
 
 /// The nodes that had a complete replica. A claim that its last owner released on leaving may record no set, as in an
@@ -385,6 +522,15 @@ fn surviving_members(state: &MachineState, partition: PartitionId, claim: &Claim
     }
 
     returned_members(state, claim)
+}
+
+/// See [`Role::is_mistaken_for_survivor`]. Only this node knows that its files lack the replica, or may be stale.
+fn is_mistaken_for_survivor(state: &MachineState, partition: PartitionId) -> bool {
+    let Some(seen) = state.view.claims.get(&partition) else { return false };
+    let claim = &seen.record;
+
+    is_sole_member_without_replica(state, partition, claim)
+        || (restore::may_files_be_stale(state, claim) && !returned_members(state, claim).is_empty())
 }
 
 /// Whether the claim lists this node's previous process, whose files lacked the replica.
@@ -465,8 +611,8 @@ fn ends_with_owner(state: &MachineState, claim: &Claim) -> bool {
     cannot_serve_isolated(claim) && !may_restart_from_log(state, claim)
 }
 
-/// Whether the owner has crashed with a write-ahead log, and has not returned yet. If its set had shrunk to itself, that
-/// log has the only replica. A ring that is configured for one replica prefers a quick failover.
+/// Whether the owner has crashed with a write-ahead log, and has not returned yet. If its set had shrunk to itself,
+/// that log has the only replica. A ring that is configured for one replica prefers a quick failover.
 fn may_restart_from_log(state: &MachineState, claim: &Claim) -> bool {
     let Some(owner) = claim.holder() else { return false };
     let member = state.view.members.get(&owner.node).map(|seen| &seen.record);

@@ -28,7 +28,7 @@ pub(crate) struct Coordination {
     /// Members of the plan whose leases have not been seen yet, and since when.
     pub(crate) awaited: BTreeMap<NodeId, Time>,
     /// Live nodes that are kept out of the plan for now, because they keep failing.
-    pub(crate) held_back: BTreeSet<NodeName>,
+    pub(crate) kept_out_of_plan: BTreeSet<NodeName>,
     /// The plan's members as last reported in events, and whether each is draining.
     pub(crate) known_members: BTreeMap<NodeName, bool>,
     /// The planner's last run failed, and that has been reported.
@@ -47,7 +47,8 @@ pub(crate) struct Coordination {
 impl Coordination {
     /// Forces the plan to be recomputed, including one that is being written.
     pub(crate) fn invalidate_plan(&mut self) {
-        (self.unconstrained_plan_revision, self.verified_inputs) = (None, None);
+        self.unconstrained_plan_revision = None;
+        self.verified_inputs = None;
         self.plan_op.iter_mut().for_each(|write| write.unconstrained = false);
     }
 }

@@ -223,8 +223,7 @@ impl MachineState {
 
     /// Whether replication is active, which requires all members of the plan to support it.
     pub(super) fn is_replicating(&self) -> bool {
-        let plan = self.view.plan.as_ref().filter(|_| self.identity.replicates && self.plan_is_current());
-        plan.is_some() && self.view.all_replicate
+        self.identity.replicates && self.plan_is_current() && self.view.all_replicate
     }
 
     pub(super) fn slot(&self, partition: PartitionId) -> &PartitionSlot {

@@ -89,7 +89,7 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
-    /// Not called by the ring. Kept for implementations that were written for release 0.3.
+    /// Whether responses may have to wait for `logged`.
     #[doc(hidden)]
     fn has_write_ahead_log(&self) -> bool {
         false

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::poll_immediate;
+use futures::future::{join, poll_immediate};
 use tokio::time::Instant;
 
 use super::batch_request::{BatchItem, BatchRequest, parse_items};
@@ -22,7 +22,8 @@ use super::batch_results::{BatchResults, overflow, render_error};
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::decode_response;
 use super::key_order::{StoppedKeys, WavePlanner, WavePosition};
-use super::local_batch;
+use super::local_batch::{Corrections, LocalBatch};
+use super::local_node::{LocalNode, router_and_server};
 use crate::cache::model::consistency;
 use crate::cache::protocol::command::Command;
 use crate::cache::protocol::compat::is_unknown_command;
@@ -272,26 +273,56 @@ impl<'a> BatchExecution<'a> {
         Self { client, items, unsent: VecDeque::new(), stopped_keys: StoppedKeys::default(), deadline, results }
     }
 
-    /// Executes the commands that need no routing, places the others in waves, and runs the rest of the first round.
+    /// Executes the commands that need no routing, and runs the first round of the others.
     async fn start(&mut self, max_bytes: usize) {
-        let client = self.client;
         let items = self.items;
+        let mut unplaced = Vec::from_iter(0..items.len());
 
-        if now() < self.deadline {
-            // These results share a buffer, which is freed only after the response has been built.
-            let outcomes = local_batch::run(client, items, round_bytes(items.len()), &mut self.results).await;
-            for (index, outcome) in outcomes.unwrap_or_default() {
-                self.complete(index, outcome);
+        // A local batch need not yield, and a caller's loop must not starve the node's other tasks.
+        tokio::task::coop::consume_budget().await;
+
+        // The local results share a buffer, which is freed only after the response has been built.
+        if now() < self.deadline
+            && let Some((router, server)) = router_and_server(self.client)
+            && let Some(node) = LocalNode::new(router, &server)
+            && let Some(local) =
+                LocalBatch::start(node, self.client, items, round_bytes(items.len()), &mut self.results)
+        {
+            // Other owners' commands do not wait for this node's replicas or disk.
+            let mut remote = Vec::new();
+            if local.is_waiting() {
+                let is_remote = |index: usize| items[index].as_ref().is_ok_and(|item| !local.covers(&item.key));
+                remote.extend(unplaced.extract_if(.., |index| self.results.is_missing(*index) && is_remote(*index)));
             }
+
+            let (corrections, ()) = join(local.finish(), self.route(&remote, max_bytes)).await;
+            self.correct(corrections);
         }
 
-        let local_bytes = self.results.fetched_bytes();
+        self.route(&unplaced, max_bytes).await;
+    }
+
+    fn correct(&mut self, corrections: Corrections) {
+        for index in corrections.discarded {
+            self.results.discard_local(index);
+        }
+
+        for (index, outcome) in corrections.outcomes {
+            self.complete(index, outcome);
+        }
+    }
+
+    /// Places those of the commands that lack a result in waves, and makes calls until all results exceed `max_bytes`.
+    async fn route(&mut self, indices: &[usize], max_bytes: usize) {
+        let items = self.items;
+        let fetched_bytes = self.results.fetched_bytes();
+
         let mut planner = WavePlanner::new();
-        for (index, item) in items.iter().enumerate() {
-            match item {
+        for &index in indices {
+            match &items[index] {
                 Err(error) => self.results.set(index, render_error(&error.code, &error.message)),
                 Ok(item) if self.results.is_missing(index) => {
-                    let read = item.command.is_read_only().then(|| (&item.command, item.consistency(client)));
+                    let read = item.command.is_read_only().then(|| (&item.command, item.consistency(self.client)));
                     let placement = planner.place(index, &item.key, read);
                     self.unsent.push_back(UnsentCommand { placement, index, item });
                 }
@@ -302,7 +333,7 @@ impl<'a> BatchExecution<'a> {
         drop(planner);
         self.unsent.make_contiguous().sort_by_key(|command| command.placement);
 
-        if let Some(free_bytes) = max_bytes.checked_sub(local_bytes) {
+        if let Some(free_bytes) = max_bytes.checked_sub(fetched_bytes) {
             self.run_round(free_bytes).await;
         }
     }

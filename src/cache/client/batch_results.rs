@@ -133,9 +133,8 @@ impl<'a> BatchResults<'a> {
         self.local.shrink_to(self.local.len() + RESPONSE_END.len());
     }
 
-    /// Forgets a local result, and returns whether there was one.
-    pub(super) fn discard_local(&mut self, index: usize) -> bool {
-        matches!(std::mem::replace(&mut self.results[index], ResultText::Missing), ResultText::Local(_))
+    pub(super) fn discard_local(&mut self, index: usize) {
+        self.results[index] = ResultText::Missing;
     }
 
     /// Stores a result that is not local. One that cannot fit is replaced at once, which bounds the memory.

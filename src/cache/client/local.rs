@@ -21,6 +21,20 @@ use crate::rpc::{CallError, CallOptions, Reply, WriteLimit};
 use crate::service::{ExecutedNow, ServiceError};
 use crate::types::{Consistency, Epoch, NodeName, PartitionId, Time};
 
+#[derive(Clone, Copy)]
+struct RunOptions {
+    timeout: Duration,
+    wants_ttl: bool,
+    /// A larger value is not held during a wait. Only for reads, which can be routed after they have executed.
+    held_bytes_max: usize,
+}
+
+impl RunOptions {
+    fn new(timeout: Duration) -> Self {
+        Self { timeout, wants_ttl: false, held_bytes_max: usize::MAX }
+    }
+}
+
 /// The owner that has executed a command.
 struct Responder<'a> {
     node: &'a NodeName,
@@ -31,6 +45,7 @@ struct Responder<'a> {
 /// The first attempt of a command, whose result may be shown once its conclusion succeeds.
 struct Attempt<T> {
     result: Result<T, ServiceError>,
+    value_bytes: usize,
     conclusion: Option<Conclusion>,
     ended_at: Time,
     span: OwnerSpan,
@@ -55,12 +70,17 @@ pub(super) async fn run(
         Ok(Reply { partition: owner.partition, node: owner.node.clone(), epoch: owner.epoch, payload })
     };
 
-    run_as(client, key, command, wants_ttl, timeout, reply).await
+    run_as(client, key, command, RunOptions { wants_ttl, ..RunOptions::new(timeout) }, reply).await
 }
 
-/// Like `run` for a `get`. Leaves the read to the caller if there is a near cache, which must learn of it.
+/// Like `run` for a `get`. Leaves the read to the caller if there is a near cache, which must learn of it, or if a
+/// value of more than `held_bytes_max` would have to wait.
 #[cfg(feature = "http")]
-pub(crate) async fn get_local(client: &CacheClient, key: &[u8]) -> Option<Result<GetReply, CallError>> {
+pub(crate) async fn get_local(
+    client: &CacheClient,
+    key: &[u8],
+    held_bytes_max: usize,
+) -> Option<Result<GetReply, CallError>> {
     if client.near.is_some() || check_key(key).is_err() {
         return None;
     }
@@ -73,7 +93,8 @@ pub(crate) async fn get_local(client: &CacheClient, key: &[u8]) -> Option<Result
         Ok(GetReply { node: owner.node.clone(), found: found.as_ref().map(copy_entry).transpose()? })
     };
 
-    run_as(client, key, &Command::Get, false, client.read_timeout, reply).await
+    run_as(client, key, &Command::Get, RunOptions { held_bytes_max, ..RunOptions::new(client.read_timeout) }, reply)
+        .await
 }
 
 /// Like `get_local` for a `put`. Also leaves an invalid entry to the caller, whose `put` reports the error.
@@ -99,7 +120,7 @@ pub(crate) async fn put_local(
         _ => Err(ServiceError::internal("not a write's response")),
     };
 
-    run_as(client, key, &command, false, client.write_timeout, reply).await
+    run_as(client, key, &command, RunOptions::new(client.write_timeout), reply).await
 }
 
 /// The client for a command that `get_local` or `put_local` has declined. It does not hash the key and ask this node a
@@ -118,8 +139,7 @@ async fn run_as<T>(
     client: &CacheClient,
     key: &[u8],
     command: &Command<'_>,
-    wants_ttl: bool,
-    timeout: Duration,
+    RunOptions { timeout, wants_ttl, held_bytes_max }: RunOptions,
     convert: impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
 ) -> Option<Result<T, CallError>> {
     let (router, server) = router_and_server(client)?;
@@ -143,12 +163,16 @@ async fn run_as<T>(
     let resend = node.resend(command, level, given_id, started_at);
     let call = LocalCall { key, command, level, resend, timeout };
 
-    let Attempt { result, conclusion, mut ended_at, span } =
+    let Attempt { result, value_bytes, conclusion, mut ended_at, span } =
         attempt(&mut node, partition, &call, started_at, &convert)?;
     let mut result = result.map_err(Refusal::Service);
 
     let has_waited = conclusion.is_some();
     if let Some(conclusion) = conclusion {
+        if value_bytes > held_bytes_max {
+            return None;
+        }
+
         result = conclusion.await.and(result);
         ended_at = server.now();
     }
@@ -159,7 +183,11 @@ async fn run_as<T>(
             return Some(Ok(converted));
         }
         // The routed path can turn to a replica.
-        Err(Refusal::Unknown(_)) if command.is_read_only() && level == Consistency::Eventual => return None,
+        Err(Refusal::Unknown(_))
+            if command.is_read_only() && level == Consistency::Eventual && ended_at < started_at + timeout =>
+        {
+            return None;
+        }
         Err(Refusal::Unknown(reason)) if command.is_read_only() => Refusal::NotExecuted(reason),
         Err(failure) => {
             span.record_error(failure.code());
@@ -193,9 +221,11 @@ fn attempt<T>(
     let span = node.span(&partition, call.command);
 
     let converted = Cell::new(None);
+    let value_bytes = Cell::new(0);
     let encode = |response: &CacheResponse<'_>| {
         let owner = Responder { node: server.node_name(), partition: grant.partition, epoch: grant.epoch() };
         converted.set(Some(convert(owner, response)?));
+        value_bytes.set(response.value_len());
         Ok(Bytes::new())
     };
     let applied = node.attempt(&partition, call, &span, &encode)?;
@@ -210,7 +240,7 @@ fn attempt<T>(
     let ended_at = server.now();
     let conclusion = partition.execution.conclude_local(wait, ended_at, started_at + call.timeout);
 
-    Some(Attempt { result, conclusion, ended_at, span })
+    Some(Attempt { result, value_bytes: value_bytes.get(), conclusion, ended_at, span })
 }
 
 /// Leaves it to the router whether the failure is final or the command is retried.

@@ -2,7 +2,7 @@
 //!
 //! Each partition is admitted once, and waits for its replicas and is confirmed once, after all its commands. Once a
 //! command of a partition has to be routed, so have all the later ones, which keeps the order on each key. Start at
-//! `run`.
+//! `LocalBatch::start`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashSet};
@@ -17,7 +17,7 @@ use super::batch_request::BatchItem;
 use super::batch_results::BatchResults;
 use super::cache_client::CacheClient;
 use super::key_order::stops_key;
-use super::local_node::{LocalCall, LocalNode, LocalPartition, router_and_server};
+use super::local_node::{LocalCall, LocalNode, LocalPartition};
 use super::near::NearRequestGuard;
 use crate::cache::model::consistency::ReplicaWait;
 use crate::cache::protocol::command::{CacheResponse, Command};
@@ -37,6 +37,7 @@ struct AdmittedPartition<'a> {
     local: LocalPartition<'a>,
     /// Whether its next command may be executed here.
     is_open: bool,
+    has_log: bool,
     /// The level of its commands so far, which share their wait.
     level: Option<Consistency>,
     wait: Option<ReplicaWait>,
@@ -45,78 +46,120 @@ struct AdmittedPartition<'a> {
 /// The executed commands of one key, with their positions in the batch.
 type KeyCommands<'a> = Vec<(usize, &'a BatchItem<'a>)>;
 
-struct LocalBatch<'a> {
+/// The commands of a batch that have been executed here.
+pub(super) struct LocalBatch<'a> {
     node: LocalNode<'a>,
     client: &'a CacheClient,
     items: &'a [Result<BatchItem<'a>, ServiceError>],
     started_at: Time,
     timeout: Duration,
-    /// The keys with a command that waits for replicas. A later command on such a key is routed, because it must not
-    /// execute if that wait fails. `None` if the batch only reads.
+    /// The keys with a command that may wait or be retried. A later one on such a key is routed, because it must not
+    /// execute if the first fails. `None` if the batch only reads.
     waiting_keys: Option<HashSet<&'a [u8], foldhash::fast::RandomState>>,
-    executed_count: u32,
+    executed: Vec<(usize, &'a BatchItem<'a>)>,
     /// Sorted by position.
     request_ids: Vec<(usize, RequestId)>,
     rejections: BTreeMap<usize, ServiceError>,
     near_guards: Vec<NearRequestGuard<'a>>,
+    /// By partition.
+    admitted: Vec<bool>,
+    conclusions: Vec<(PartitionId, Conclusion)>,
 }
 
-/// Executes commands until their results exceed `max_bytes`. The commands that get neither a result nor an outcome have
-/// had no effect, and must be routed. Returns `None` if that is true of all.
-pub(super) async fn run(
-    client: &CacheClient,
-    items: &[Result<BatchItem<'_>, ServiceError>],
-    max_bytes: usize,
-    results: &mut BatchResults<'_>,
-) -> Option<Outcomes> {
-    // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
-    tokio::task::coop::consume_budget().await;
-
-    let (router, server) = router_and_server(client)?;
-    let started_at = server.now();
-    let timeout = WriteLimit::remaining(started_at, client.write_timeout);
-
-    // The routed path rejects the writes, and serves the reads.
-    if timeout.is_zero() {
-        return None;
-    }
-
-    let has_writes = items.iter().flatten().any(|item| !item.command.is_read_only());
-    let mut batch = LocalBatch {
-        node: LocalNode::new(router, &server)?,
-        client,
-        items,
-        started_at,
-        timeout,
-        waiting_keys: has_writes.then(HashSet::default),
-        executed_count: 0,
-        request_ids: Vec::new(),
-        rejections: BTreeMap::new(),
-        near_guards: Vec::new(),
-    };
-    let partitions = batch.execute_all(max_bytes, results)?;
-
-    let failures = conclude_all(partitions, server.now(), started_at + timeout).await;
-    let unconfirmed = batch.take_unconfirmed(&failures, results);
-    batch.observe(results);
-
-    let retries =
-        unconfirmed.iter().map(|(key, commands)| batch.retry_key(commands, &failures[&router.partition(key)]));
-    let retried = join_all(Vec::from_iter(retries)).await;
-
-    let rejected = batch.rejections.into_iter().map(|(index, error)| (index, Err(CallError::Service(error))));
-    Some(rejected.chain(retried.into_iter().flatten()).collect())
+/// The commands whose results in the buffer do not stand.
+pub(super) struct Corrections {
+    /// The positions of the unconfirmed commands. Those without an outcome only read, and must be routed.
+    pub(super) discarded: Vec<usize>,
+    pub(super) outcomes: Outcomes,
 }
 
 impl<'a> LocalBatch<'a> {
-    /// Returns an entry for each partition that has a command, which is `None` if it was not admitted.
-    fn execute_all(
-        &mut self,
+    /// Executes commands until their results exceed `max_bytes`. The results must not be shown before `finish` has
+    /// returned. Returns `None` if all commands must be routed.
+    pub(super) fn start(
+        node: LocalNode<'a>,
+        client: &'a CacheClient,
+        items: &'a [Result<BatchItem<'a>, ServiceError>],
         max_bytes: usize,
         results: &mut BatchResults<'_>,
-    ) -> Option<Vec<Option<AdmittedPartition<'a>>>> {
+    ) -> Option<Self> {
+        let started_at = node.server.now();
+        let timeout = WriteLimit::remaining(started_at, client.write_timeout);
+
+        // The routed path rejects the writes, and serves the reads.
+        if timeout.is_zero() {
+            return None;
+        }
+
+        let has_writes = items.iter().flatten().any(|item| !item.command.is_read_only());
+        let mut batch = Self {
+            node,
+            client,
+            items,
+            started_at,
+            timeout,
+            waiting_keys: has_writes.then(HashSet::default),
+            executed: Vec::with_capacity(items.len()),
+            request_ids: Vec::new(),
+            rejections: BTreeMap::new(),
+            near_guards: Vec::new(),
+            admitted: vec![false; usize::from(client.partition_count()?.get())],
+            conclusions: Vec::new(),
+        };
+        let partitions = batch.execute_all(max_bytes, results);
+
+        let now = batch.node.server.now();
+        for partition in partitions.into_iter().flatten() {
+            let id = partition.local.execution.grant().partition;
+            batch.admitted[id.index()] = true;
+
+            if let Some(conclusion) = partition.conclude(now, started_at + timeout) {
+                batch.conclusions.push((id, conclusion));
+            }
+        }
+
+        Some(batch)
+    }
+
+    /// Whether `finish` has anything to wait for.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.conclusions.is_empty()
+    }
+
+    /// Whether commands on the key may have been executed here, so that no other may be routed before `finish`.
+    pub(super) fn covers(&self, key: &[u8]) -> bool {
+        self.admitted.get(self.node.router.partition(key).index()) == Some(&true)
+    }
+
+    /// Waits until the partitions are confirmed, and retries the writes of those that are not.
+    pub(super) async fn finish(mut self) -> Corrections {
+        // The server drives the waits, so awaiting them in turn takes as long as the slowest.
+        let mut failures = BTreeMap::new();
+        for (id, conclusion) in std::mem::take(&mut self.conclusions) {
+            if let Err(failure) = conclusion.await {
+                failures.insert(id, error_cause(failure.message()).to_owned());
+            }
+        }
+
+        let mut unconfirmed = self.take_unconfirmed(&failures);
+        let discarded = unconfirmed.values().flatten().map(|(index, _)| *index).collect();
+        self.observe();
+
+        unconfirmed.retain(|_, commands| commands.iter().any(|(_, item)| !item.command.is_read_only()));
+        let mut retries = Vec::new();
+        for (key, commands) in &unconfirmed {
+            retries.push(self.retry_key(commands, &failures[&self.node.router.partition(key)]));
+        }
+        let retried = join_all(retries).await;
+
+        let rejected = self.rejections.into_iter().map(|(index, error)| (index, Err(CallError::Service(error))));
+        Corrections { discarded, outcomes: rejected.chain(retried.into_iter().flatten()).collect() }
+    }
+
+    /// Returns an entry for each partition that has a command, which is `None` if it was not admitted.
+    fn execute_all(&mut self, max_bytes: usize, results: &mut BatchResults<'_>) -> Vec<Option<AdmittedPartition<'a>>> {
         // For each partition, its position in `partitions` plus one.
-        let mut positions = vec![0_u32; usize::from(self.client.partition_count()?.get())];
+        let mut positions = vec![0_u32; self.admitted.len()];
         let mut partitions = Vec::with_capacity(positions.len().min(self.items.len()));
 
         for (index, item) in self.items.iter().enumerate() {
@@ -128,12 +171,7 @@ impl<'a> LocalBatch<'a> {
             let id = self.node.router.partition(&item.key);
             let Some(position) = positions.get_mut(id.index()) else { break };
             if *position == 0 {
-                partitions.push(self.node.admit(id).map(|local| AdmittedPartition {
-                    local,
-                    is_open: true,
-                    level: None,
-                    wait: None,
-                }));
+                partitions.push(self.node.admit(id).map(AdmittedPartition::new));
                 *position = partitions.len() as u32;
             }
 
@@ -146,7 +184,7 @@ impl<'a> LocalBatch<'a> {
         }
 
         results.end_local();
-        Some(partitions)
+        partitions
     }
 
     /// Returns `None` if the command must be routed.
@@ -164,13 +202,16 @@ impl<'a> LocalBatch<'a> {
         }
 
         let level = item.consistency(self.client).unwrap_or(partition.local.replicas.consistency);
-        if *partition.level.get_or_insert(level) != level
-            || level != Consistency::Eventual && !self.claim_key(&item.key)
-        {
+        if *partition.level.get_or_insert(level) != level {
             return None;
         }
 
         let given_id = item.request_id(self.client, index).ok()?;
+        let may_wait = level != Consistency::Eventual || partition.has_log || given_id.is_some();
+        if may_wait && !self.claim_key(&item.key) {
+            return None;
+        }
+
         let resend = self.node.resend(command, level, given_id, self.started_at);
         let call = LocalCall { key: &item.key, command, level, resend, timeout: self.timeout };
 
@@ -215,11 +256,11 @@ impl<'a> LocalBatch<'a> {
             self.request_ids.push((index, id));
         }
 
-        self.executed_count += 1;
+        self.executed.push((index, item));
         Some(())
     }
 
-    /// Returns false if an earlier command on the key waits for replicas.
+    /// Returns false if an earlier command has claimed the key.
     fn claim_key(&mut self, key: &'a [u8]) -> bool {
         let Some(keys) = &mut self.waiting_keys else { return true };
         if keys.is_empty() {
@@ -229,32 +270,20 @@ impl<'a> LocalBatch<'a> {
         keys.insert(key)
     }
 
-    /// Discards the results of the failed partitions, and returns their executed commands by key. Keys that were only
-    /// read are left to be routed.
-    fn take_unconfirmed(
-        &mut self,
-        failures: &BTreeMap<PartitionId, String>,
-        results: &mut BatchResults<'_>,
-    ) -> BTreeMap<&'a [u8], KeyCommands<'a>> {
+    /// Takes the executed commands of the failed partitions, by key.
+    fn take_unconfirmed(&mut self, failures: &BTreeMap<PartitionId, String>) -> BTreeMap<&'a [u8], KeyCommands<'a>> {
         let mut by_key = BTreeMap::<_, KeyCommands<'a>>::new();
         if failures.is_empty() {
             return by_key;
         }
 
-        for (index, item) in self.items.iter().enumerate() {
-            let Ok(item) = item else { continue };
-            if !failures.contains_key(&self.node.router.partition(&item.key)) {
-                continue;
-            }
-
-            let had_result = results.discard_local(index);
-            let was_rejected = self.rejections.remove(&index).is_some();
-            if had_result || was_rejected {
-                by_key.entry(&*item.key).or_default().push((index, item));
-            }
+        let router = self.node.router;
+        let unconfirmed = self.executed.extract_if(.., |(_, item)| failures.contains_key(&router.partition(&item.key)));
+        for (index, item) in unconfirmed {
+            self.rejections.remove(&index);
+            by_key.entry(&*item.key).or_default().push((index, item));
         }
 
-        by_key.retain(|_, commands| commands.iter().any(|(_, item)| !item.command.is_read_only()));
         by_key
     }
 
@@ -292,24 +321,23 @@ impl<'a> LocalBatch<'a> {
     }
 
     /// Reports the confirmed commands to the node's observer.
-    fn observe(&self, results: &BatchResults<'_>) {
+    fn observe(&self) {
         let LocalNode { router, server, .. } = self.node;
-        let elapsed = server.now().since(self.started_at) / self.executed_count.max(1);
+        let elapsed = server.now().since(self.started_at) / self.executed.len().max(1) as u32;
 
         // Names are slow to compare.
         let mut successes = Vec::<(Discriminant<Command<'_>>, &str, u64)>::new();
 
-        for (index, item) in self.items.iter().enumerate() {
-            let Ok(BatchItem { key, command, .. }) = item else { continue };
-
-            if !results.is_missing(index) {
-                match successes.iter_mut().find(|(kind, ..)| *kind == discriminant(command)) {
-                    Some((.., count)) => *count += 1,
-                    None => successes.push((discriminant(command), command.name(), 1)),
-                }
-            } else if let Some(error) = self.rejections.get(&index) {
+        for (index, BatchItem { key, command, .. }) in &self.executed {
+            if let Some(error) = self.rejections.get(index) {
                 let rejection = Refusal::Service(error.clone());
                 server.observe_rejection(command.name(), router.partition(key), &rejection, elapsed);
+                continue;
+            }
+
+            match successes.iter_mut().find(|(kind, ..)| *kind == discriminant(command)) {
+                Some((.., count)) => *count += 1,
+                None => successes.push((discriminant(command), command.name(), 1)),
             }
         }
 
@@ -319,7 +347,13 @@ impl<'a> LocalBatch<'a> {
     }
 }
 
-impl AdmittedPartition<'_> {
+impl<'a> AdmittedPartition<'a> {
+    fn new(local: LocalPartition<'a>) -> Self {
+        let has_log = local.execution.grant().log().is_some_and(|log| log.has_write_ahead_log());
+
+        Self { local, is_open: true, has_log, level: None, wait: None }
+    }
+
     #[inline]
     fn conclude(self, now: Time, deadline: Time) -> Option<Conclusion> {
         let grant = self.local.execution.grant();
@@ -331,29 +365,6 @@ impl AdmittedPartition<'_> {
 
         self.local.execution.conclude_local(wait, now, deadline)
     }
-}
-
-/// Concludes all partitions at the same time. Returns those whose results must not be shown, with the reason.
-async fn conclude_all(
-    partitions: Vec<Option<AdmittedPartition<'_>>>,
-    now: Time,
-    deadline: Time,
-) -> BTreeMap<PartitionId, String> {
-    let mut conclusions = Vec::new();
-    for partition in partitions.into_iter().flatten() {
-        let id = partition.local.execution.grant().partition;
-        conclusions.extend(partition.conclude(now, deadline).map(|conclusion| (id, conclusion)));
-    }
-
-    // The lanes and the log make progress on their own, so awaiting them in turn takes as long as the slowest.
-    let mut failures = BTreeMap::new();
-    for (id, conclusion) in conclusions {
-        if let Err(failure) = conclusion.await {
-            failures.insert(id, error_cause(failure.message()).to_owned());
-        }
-    }
-
-    failures
 }
 
 /// Whether the command's cost is bounded by its own size and that of its result. The others replicate the whole entry,

@@ -12,7 +12,7 @@ use super::replication::FakeChangeLog;
 use super::*;
 use crate::cache::client::batch;
 use crate::cache::storage::change::Effect;
-use crate::cache::{CacheClient, after_local_attempt};
+use crate::cache::{CacheClient, after_local_attempt, get_local};
 use crate::replica::ReplicatedChange;
 use crate::rpc::mem::MemSwitch;
 use crate::rpc::server::{BorrowedExecution, Notice, Notices, Server, ServerLimits, ServerParts, Unobserved};
@@ -330,6 +330,7 @@ const LOG_TIME: Duration = Duration::from_millis(10);
 struct SlowLog {
     commit_waits: AtomicUsize,
     fails_next_commit: AtomicBool,
+    is_disk_stalled: AtomicBool,
 }
 
 impl ChangeLog for SlowLog {
@@ -348,7 +349,12 @@ impl ChangeLog for SlowLog {
     }
 
     fn logged(&self) -> Option<BoxFuture<'static, ()>> {
-        Some(tokio::time::sleep(LOG_TIME).boxed())
+        let time = if self.is_disk_stalled.load(Ordering::SeqCst) { Duration::from_secs(15) } else { LOG_TIME };
+        Some(tokio::time::sleep(time).boxed())
+    }
+
+    fn has_write_ahead_log(&self) -> bool {
+        true
     }
 }
 
@@ -430,4 +436,55 @@ async fn a_request_id_is_recognised_whether_its_attempts_are_local_or_routed() {
         assert_eq!(owner.client.increment("k".into(), 1, None).await.unwrap().value, 1);
         assert_eq!(owner.batch(json!([command("incr"), command("incr")])).await, [2, 3]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_whose_lease_ends_while_it_waits_for_the_log_is_unknown_and_stops_its_key() {
+    let (mut owner, _) = owner_with_slow_log(1).await;
+    owner.client = owner.client.with_consistency(Consistency::Eventual);
+    let lose_lease = tokio::time::sleep(LOG_TIME / 2).map(|()| owner.clock.gate.close());
+
+    let (values, ()) = tokio::join!(owner.batch(json!([command("incr"), command("incr")])), lose_lease);
+    assert_eq!(values[0], "unknown");
+
+    owner.renew_lease();
+    assert_eq!(owner.batch(json!([command("get")])).await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_log_does_not_hold_a_local_command_past_its_deadline() {
+    let (owner, log) = owner_with_slow_log(1).await;
+    let timeout = Duration::from_secs(1);
+    let client = owner.client.with_consistency(Consistency::Eventual).with_timeouts(timeout, timeout);
+    log.is_disk_stalled.store(true, Ordering::SeqCst);
+
+    let started_at = Instant::now();
+    assert_eq!(client.set("k".into(), "1".into(), None).await.unwrap_err().code(), "unknown");
+    assert_eq!(client.get("k".into()).await.unwrap_err().code(), "unavailable");
+    assert!(started_at.elapsed() < 3 * timeout, "{:?}", started_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_read_holds_no_large_value_while_it_waits() {
+    let (owner, _) = owner_with_slow_log(1).await;
+    owner.client.set("k".into(), "12345".into(), None).await.unwrap();
+
+    assert!(get_local(&owner.client, b"k", 5).await.unwrap().unwrap().found.is_some());
+    assert!(get_local(&owner.client, b"k", 4).await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_routed_commands_of_a_batch_do_not_wait_for_the_replicas_of_its_local_ones() {
+    let (owner, _) = owner_with_slow_log(2).await;
+    let grant = BorrowedExecution::admit_local(&owner.server, PARTITION).unwrap().grant().clone();
+    let writes = (0..20).map(|number| json!({ "command": "incr", "key": format!("key:{number}") }));
+
+    owner.server.park_partition(PARTITION, Epoch::new(1));
+    let serve = tokio::time::sleep(Duration::from_millis(1)).map(|()| owner.server.serve_partition(grant));
+
+    let started_at = Instant::now();
+    let (values, ()) = tokio::join!(owner.batch(writes.collect()), serve);
+
+    assert_eq!(values, vec![1; 20]);
+    assert!(started_at.elapsed() < 2 * COMMIT_TIME, "{:?}", started_at.elapsed());
 }

@@ -106,8 +106,8 @@ impl AppState {
     pub(super) async fn read(&self, reader: Option<&CacheClient>, key: &[u8]) -> Result<AdmittedRead, ApiError> {
         let client = reader.unwrap_or(&self.cache);
 
-        // A local value is copied and counted without a wait in between, so it needs no slot in the window.
-        let cache = if let Some(reply) = get_local(client, key).await.transpose()? {
+        // A large local value is copied and counted without a wait in between, so it needs no slot in the window.
+        let cache = if let Some(reply) = get_local(client, key, UNCOUNTED_BYTES).await.transpose()? {
             let bytes = value_bytes(&reply);
             if bytes <= UNCOUNTED_BYTES {
                 return Ok(AdmittedRead { reply, staleness: None, permit: None });

@@ -114,10 +114,12 @@ fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Op
 /// Parses the client's filter. Unknown parameters are rejected, because ignoring them would watch everything.
 fn parse_filter(query: &str) -> Result<WatchFilter, ApiError> {
     reject_unknown(query, &["key", "prefix", "tag"])?;
-    let mut filter = WatchFilter::default();
-    filter.key = parameter(query, "key")?;
-    filter.prefix = parameter(query, "prefix")?;
-    filter.tag = parameter(query, "tag")?;
+
+    let filter = WatchFilter {
+        key: parameter(query, "key")?,
+        prefix: parameter(query, "prefix")?,
+        tag: parameter(query, "tag")?,
+    };
 
     if filter.key.is_some() && (filter.prefix.is_some() || filter.tag.is_some()) {
         return Err(ApiError::bad_request("parameter \"key\" cannot be combined with \"prefix\" or \"tag\""));

@@ -404,6 +404,11 @@ impl Wal {
         state.ticket
     }
 
+    /// Pauses the log, because a flush that has panicked may have lost records.
+    pub(super) fn pause_after_panic(&self) {
+        self.pause(&mut self.state(), &io::Error::other("the writer has panicked"));
+    }
+
     pub(super) fn release(&self, ticket: u64) {
         self.released.fetch_max(ticket, Ordering::SeqCst);
         self.on_release.notify_waiters();

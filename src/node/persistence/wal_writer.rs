@@ -4,6 +4,7 @@
 //! acknowledgement waits for one of them, or `LINGER` has passed. A batch therefore shares a write to the file, and no
 //! acknowledgement waits for a timer.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{io, thread};
@@ -64,7 +65,10 @@ fn run_writer(weak_wal: &Weak<Wal>) {
             drop(wal);
             thread::park();
         } else {
-            wal.flush();
+            if catch_unwind(AssertUnwindSafe(|| wal.flush())).is_err() {
+                wal.pause_after_panic();
+            }
+
             drop(wal);
             thread::park_timeout(LINGER);
         }

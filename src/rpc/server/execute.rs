@@ -137,7 +137,7 @@ impl Server {
 
         let now = self.parts.clock.now();
         let is_small = scratch.response.len() < LARGE_ROUTED_RESPONSE_BYTES;
-        if matches!(step, FirstStep::Finished(Ok(()))) && is_small && execution.is_owner_at(now) {
+        if matches!(step, FirstStep::Finished(Ok(()))) && is_small && execution.is_confirmed_at(now) {
             self.respond_in_bundle(execution, routed, reply, started, now, scratch);
             return true;
         }
@@ -168,7 +168,7 @@ impl Server {
         job.deadline = job.deadline - waited;
     }
 
-    /// Sends the confirmed response in `scratch` once it is logged, and ends the execution.
+    /// Sends the confirmed response in `scratch`, and ends the execution.
     #[inline]
     fn respond_in_bundle(
         self: &Arc<Self>,
@@ -179,49 +179,27 @@ impl Server {
         now: Time,
         scratch: &mut CallScratch,
     ) {
-        scratch.now = Some(now);
+        self.parts.observer.answered(request.operation, "ok", now.since(started));
 
-        let logged = execution.logged();
-        let is_logged = logged.is_none();
-        if is_logged {
-            self.parts.observer.answered(request.operation, "ok", now.since(started));
-
-            if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
-                return;
-            }
+        if self.parts.bus.queue_bundled_response(reply.inbox, reply.token, &scratch.response) {
+            scratch.now = Some(now);
+            return;
         }
 
         let partition = execution.grant().partition;
         let execution = execution.into_owned();
-        let operation = request.operation.to_owned();
-        let inbox = reply.inbox.to_owned();
-        let token = reply.token;
-        let payload = scratch.take_response(0);
+        let bus = Arc::clone(&self.parts.bus);
+        let message = Message { subject: reply.subject(), payload: scratch.take_response(0), ..Message::default() };
 
         let send = async move {
-            let server = execution.server();
-
-            if let Some(logged) = logged {
-                logged.await;
-                server.parts.observer.answered(&operation, "ok", server.now().since(started));
-
-                if server.parts.bus.queue_bundled_response(&inbox, token, &payload) {
-                    return;
-                }
-            }
-
-            let subject = BundledReply { inbox: &inbox, token }.subject();
-            if let Err(error) = server.parts.bus.reply(Message { subject, payload, ..Message::default() }).await {
+            if let Err(error) = bus.reply(message).await {
                 tracing::debug!(%partition, %error, "failed to send a response");
             }
+
+            drop(execution);
         };
 
-        // Polling the log's wait requests a flush, which the rest of the bundle should share.
-        if is_logged {
-            self.poll_or_queue(partition, send.boxed(), request.waiting_bytes);
-        } else {
-            self.queue_waiting(partition, send.boxed(), request.waiting_bytes);
-        }
+        self.poll_or_queue(partition, send.boxed(), request.waiting_bytes);
     }
 
     /// Offers the request to the service as a synchronous call. `None` if the service declines.
@@ -262,7 +240,9 @@ impl Server {
     ) {
         let server = Arc::clone(self);
         let partition = pending.execution.grant().partition;
-        let is_waiting = matches!(step, FirstStep::Waiting(_));
+
+        // Polling the log's wait requests a flush, which the requests that arrived with this one should share.
+        let is_waiting = matches!(step, FirstStep::Waiting(_)) || pending.execution.logged().is_some();
 
         let rest = async move {
             let result = match step {
@@ -283,18 +263,18 @@ impl Server {
         }
     }
 
-    pub(super) fn poll_or_queue(
-        &self,
-        partition: PartitionId,
-        mut rest: BoxFuture<'static, ()>,
-        waiting_bytes: Option<usize>,
-    ) {
+    fn poll_or_queue(&self, partition: PartitionId, mut rest: BoxFuture<'static, ()>, waiting_bytes: Option<usize>) {
         if (&mut rest).now_or_never().is_none() {
             self.queue_waiting(partition, rest, waiting_bytes);
         }
     }
 
-    fn queue_waiting(&self, partition: PartitionId, rest: BoxFuture<'static, ()>, waiting_bytes: Option<usize>) {
+    pub(super) fn queue_waiting(
+        &self,
+        partition: PartitionId,
+        rest: BoxFuture<'static, ()>,
+        waiting_bytes: Option<usize>,
+    ) {
         let lane = &self.waiting[partition.index() % self.waiting.len()];
         if let Some(queue) = lane.push((rest, charge_waiting(waiting_bytes))) {
             self.spawn(drive_responses(queue));

@@ -3,13 +3,14 @@
 //! 1. `admit` checks the *gate*, which is open while the node's lease is valid, and counts the request as running.
 //! 2. The caller executes the request. The service may return something to wait for, such as its replicas.
 //! 3. `wait` awaits that.
-//! 4. `confirm` checks the gate again. If it has closed, only the followers can vouch for the owner.
-//! 5. The response is released once the write-ahead log has the write.
+//! 4. `confirm` waits for the write-ahead log, and then checks the gate again. If it has closed, only the followers can
+//!    vouch for the owner.
 //!
 //! A handoff waits until no request of its partition is running.
 
 use std::borrow::Borrow;
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -64,8 +65,8 @@ pub(crate) struct Execution<S: Borrow<Arc<Server>> = Arc<Server>> {
 /// An execution that has not had to wait, and so needs no reference count.
 pub(crate) type BorrowedExecution<'a> = Execution<&'a Arc<Server>>;
 
-/// Steps 3 to 5 of a local execution. After an error, its results must not be shown.
-pub(crate) type Conclusion = BoxFuture<'static, Result<(), Refusal>>;
+/// Steps 3 and 4 of a local execution. After an error, its results must not be shown.
+pub(crate) type Conclusion = Pin<Box<dyn Future<Output = Result<(), Refusal>> + Send + Sync>>;
 
 impl<'a> Execution<&'a Arc<Server>> {
     /// `routed` is `None` for the commands of a local caller, which the router takes over if they are denied.
@@ -125,8 +126,8 @@ impl<'a> Execution<&'a Arc<Server>> {
     /// at once.
     #[inline]
     pub(crate) fn conclude_local(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Option<Conclusion> {
-        if wait.is_none() && self.is_owner_at(now) {
-            return self.logged().map(|logged| logged.map(Ok).boxed());
+        if wait.is_none() && self.is_confirmed_at(now) {
+            return None;
         }
 
         Some(self.conclude_in_lane(wait, now, deadline))
@@ -149,7 +150,7 @@ impl<'a> Execution<&'a Arc<Server>> {
         };
 
         let (sender, receiver) = oneshot::channel();
-        server.poll_or_queue(partition, steps.map(|result| drop(sender.send(result))).boxed(), None);
+        server.queue_waiting(partition, steps.map(|result| drop(sender.send(result))).boxed(), None);
 
         let clock = Arc::clone(&server.parts.clock);
         Box::pin(async move {
@@ -177,7 +178,7 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
         &self.grant
     }
 
-    pub(super) fn server(&self) -> &Server {
+    fn server(&self) -> &Server {
         self.running.server.borrow()
     }
 
@@ -196,7 +197,7 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
 
     /// The check of the gate after the execution. If it fails, another node may have taken over.
     #[inline]
-    pub(super) fn is_owner_at(&self, now: Time) -> bool {
+    fn is_owner_at(&self, now: Time) -> bool {
         self.grant.is_current_at(now) || !guard::holds(Guard::GateAfter)
     }
 
@@ -206,7 +207,13 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
         self.grant.log()?.logged()
     }
 
-    /// Waits until this node is known to have been the owner after the execution, and then for the log.
+    /// Whether `confirm` would succeed at once. `now` must be read after the execution.
+    #[inline]
+    pub(super) fn is_confirmed_at(&self, now: Time) -> bool {
+        self.logged().is_none() && self.is_owner_at(now)
+    }
+
+    /// Waits for the log, and then until this node is known to be still the owner.
     ///
     /// # Errors
     /// Another node may have taken over. A read then counts as not executed, and a write has an unknown outcome.
@@ -215,13 +222,13 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
         test_only_confirmation: Option<Confirmation>,
         deadline: Time,
     ) -> Result<(), String> {
+        if let Some(logged) = self.logged() {
+            logged.await;
+        }
+
         let server = self.server();
         if !self.is_owner_at(server.now()) {
             Box::pin(await_confirmation(&server.parts, &self.grant, test_only_confirmation, deadline)).await?;
-        }
-
-        if let Some(logged) = self.logged() {
-            logged.await;
         }
 
         Ok(())

@@ -88,6 +88,10 @@ impl ChangeLog for LeaderChangeLog {
         self.0.wal.get()?.written(self.0.wal_ticket.load(Ordering::SeqCst))
     }
 
+    fn has_write_ahead_log(&self) -> bool {
+        self.0.wal.get().is_some()
+    }
+
     fn synced(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         let wal = Arc::clone(self.0.wal.get()?);
         let handle = Arc::clone(&self.0);

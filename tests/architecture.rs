@@ -198,7 +198,7 @@ fn word_violations(file: &Path, text: &str) -> Vec<String> {
     }
 
     let may_name_nats = NAMES_NATS.iter().any(|start| name.starts_with(start));
-    if let (false, Some(line)) = (may_name_nats, source.line_of("async_nats")) {
+    if !may_name_nats && let Some(line) = source.line_of("async_nats") {
         wrong.push(format!("{name}:{line}: async_nats is named outside {NAMES_NATS:?}"));
     }
 
@@ -213,7 +213,8 @@ fn sub_layer_of(file: &Path) -> (String, usize) {
 
     let index_of = |name: &str| order.iter().position(|listed| *listed == name);
     let is_in_root = file.iter().count() == 3;
-    let index = modules.next().and_then(|name| index_of(&name)).or(index_of(".").filter(|_| is_in_root));
+    let root_index = if is_in_root { index_of(".") } else { None };
+    let index = modules.next().and_then(|name| index_of(&name)).or(root_index);
 
     (layer, index.unwrap_or_else(|| panic!("{}: its folder is not in SUB_LAYERS", file.display())))
 }

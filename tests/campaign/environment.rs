@@ -15,6 +15,7 @@ use tokio::net::TcpStream;
 use crate::checker::ownership::Eviction;
 use crate::clients::{CACHE_RING, Endpoints, WRITERS_RING};
 use crate::common::cli::PROGRAM;
+use crate::common::cluster::{Cluster, ServerSet};
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
@@ -41,12 +42,6 @@ const SLOWER: Duration = Duration::from_millis(60);
 /// Expected exit codes of a draining node: the drain completed, or it timed out.
 const LEFT: [i32; 2] = [0, 8];
 
-/// A node with a proxy to each server.
-struct Member {
-    process: NodeProcess,
-    links: Vec<Proxy>,
-}
-
 /// An interval in which a fault may cause the given nodes to lose their leases.
 struct Reason {
     nodes: Vec<String>,
@@ -59,16 +54,18 @@ struct Reason {
 
 /// The servers, nodes and links of a round.
 pub struct Environment {
-    pub servers: Servers,
-    members: BTreeMap<String, Member>,
+    pub cluster: Cluster<Servers>,
+    /// The nodes that should be running, each with a proxy to every server.
+    members: BTreeMap<String, Vec<Proxy>>,
+    /// The draining nodes, which have been taken out of the cluster.
     leaving: Vec<NodeProcess>,
     /// Every node that was ever drained. These names are not reused.
     asked_to_leave: Vec<String>,
     clients: Vec<Vec<Proxy>>,
     /// The HTTP connections that the current stress holds open.
     held_connections: Vec<TcpStream>,
-    /// The node with misbehaving hooks that the current stress has started.
-    faulty_node: Option<Member>,
+    /// The proxies of the node with misbehaving hooks that the current stress has started.
+    faulty_links: Option<Vec<Proxy>>,
     data_dirs: tempfile::TempDir,
     pub endpoints: Endpoints,
     sink: String,
@@ -102,13 +99,13 @@ impl Environment {
         let endpoints = Endpoints::default();
 
         let mut environment = Self {
-            servers,
+            cluster: Cluster::new(servers, []).with_server_killed_first(),
             members,
             leaving,
             asked_to_leave: Vec::new(),
             clients,
             held_connections: Vec::new(),
-            faulty_node: None,
+            faulty_links: None,
             data_dirs: tempfile::tempdir().unwrap(),
             endpoints,
             sink,
@@ -139,7 +136,7 @@ impl Environment {
 
     /// Starts a node with this name, behind its own proxies.
     async fn join(&mut self, name: &str) {
-        let links = self.servers.proxies().await;
+        let links = self.cluster.server.proxies().await;
         let lease = format!("{}ms", LEASE.as_millis());
         let common = ["--node", name, "--lease", &lease];
 
@@ -158,15 +155,16 @@ impl Environment {
         };
 
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
-        self.members.insert(name.to_owned(), Member { process, links });
+        self.cluster.add(process);
+        self.members.insert(name.to_owned(), links);
     }
 
     /// Publishes the nodes' current HTTP addresses to the clients. A node that is not listening yet is added by a later
     /// call.
     pub fn open_doors(&self) {
-        let nodes = self.members.iter().filter(|(name, _)| !is_writer(name));
+        let nodes = self.members.keys().filter(|name| !is_writer(name));
         let endpoints: Vec<_> = nodes
-            .filter_map(|(name, member)| Some((name.clone(), format!("http://{}", member.process.known_address()?))))
+            .filter_map(|name| Some((name.clone(), format!("http://{}", self.cluster.node(name).known_address()?))))
             .collect();
 
         if !endpoints.is_empty() {
@@ -189,9 +187,9 @@ impl Environment {
 
         match fault.kind {
             Kind::KillNode | Kind::KillNodeForGood | Kind::KillTwoNodes => {
-                fault.nodes.iter().for_each(|name| self.members[name].process.kill9());
+                fault.nodes.iter().for_each(|name| self.cluster.node(name).kill9());
             }
-            Kind::Freeze => fault.nodes.iter().for_each(|name| self.members[name].process.sigstop()),
+            Kind::Freeze => fault.nodes.iter().for_each(|name| self.cluster.node(name).sigstop()),
             Kind::LinkCut => self.set_links(fault, Link::Cut),
             Kind::LinkStalled | Kind::LongStall => self.set_links(fault, Link::Stalled),
             Kind::LinkSwallows | Kind::CutOffFromTwo => self.set_links(fault, Link::Swallowing),
@@ -203,26 +201,23 @@ impl Environment {
             Kind::LinkThrottled => {
                 let to_server = (fault.direction != Direction::FromServer).then_some(20 * MBIT);
                 let to_client = (fault.direction != Direction::ToServer).then_some(20 * MBIT);
-                self.members[&fault.nodes[0]]
-                    .links
-                    .iter()
-                    .for_each(|link| link.set_bandwidth_each(to_server, to_client));
+                self.members[&fault.nodes[0]].iter().for_each(|link| link.set_bandwidth_each(to_server, to_client));
             }
             Kind::Saturation => self.node_links().for_each(|link| link.set_bandwidth(Some(100 * MBIT))),
             Kind::ClientLink => self.set_client_links(fault.direction, Link::Stalled),
-            Kind::KillServer => self.servers.kill9(fault.server.unwrap_or(0)),
+            Kind::KillServer => self.cluster.server.kill9(fault.server.unwrap_or(0)),
             Kind::KillLeader => {
-                let leader = self.servers.leader(&format!("KV_ring-{CACHE_RING}")).await;
-                self.servers.kill9(leader.unwrap_or(0));
+                let leader = self.cluster.server.leader(&format!("KV_ring-{CACHE_RING}")).await;
+                self.cluster.server.kill9(leader.unwrap_or(0));
             }
-            Kind::KillAllServers => (0..self.servers.count()).for_each(|number| self.servers.kill9(number)),
-            Kind::RoutesCut => self.servers.set_routes(fault.server.unwrap_or(0), Link::Cut),
-            Kind::RoutesStalled => self.servers.set_routes(fault.server.unwrap_or(0), Link::Swallowing),
+            Kind::KillAllServers => self.cluster.server.kill_all(),
+            Kind::RoutesCut => self.cluster.server.set_routes(fault.server.unwrap_or(0), Link::Cut),
+            Kind::RoutesStalled => self.cluster.server.set_routes(fault.server.unwrap_or(0), Link::Swallowing),
         }
     }
 
     fn node_links(&self) -> impl Iterator<Item = &Proxy> {
-        self.members.values().flat_map(|member| &member.links)
+        self.members.values().flatten()
     }
 
     /// Total number of bytes that the running nodes have sent to NATS.
@@ -232,9 +227,8 @@ impl Environment {
 
     /// Kills a node and deletes its files, and starts it again once it should have been replaced.
     async fn replace_machine(&mut self, name: &str) {
-        let Member { process, links } = &self.members[name];
-        links.iter().for_each(|link| link.set(Link::Stalled));
-        process.kill9();
+        self.members[name].iter().for_each(|link| link.set(Link::Stalled));
+        self.cluster.node(name).kill9();
         std::fs::remove_dir_all(self.data_dirs.path().join(name)).unwrap();
 
         tokio::time::sleep(LEASE * 2).await;
@@ -243,8 +237,8 @@ impl Environment {
 
     fn set_links(&self, fault: &Fault, link: Link) {
         let (to_server, to_client) = directed(fault.direction, link);
-        for member in fault.nodes.iter().filter_map(|name| self.members.get(name)) {
-            for (_, proxy) in member.links.iter().enumerate().filter(|(number, _)| fault.server != Some(*number)) {
+        for links in fault.nodes.iter().filter_map(|name| self.members.get(name)) {
+            for (_, proxy) in links.iter().enumerate().filter(|(number, _)| fault.server != Some(*number)) {
                 proxy.set_each(to_server, to_client);
             }
         }
@@ -264,18 +258,24 @@ impl Environment {
                 }
             }
             Kind::KillNodeForGood => {
-                fault.nodes.iter().for_each(|name| drop(self.members.remove(name)));
+                for name in &fault.nodes {
+                    if self.members.remove(name).is_some() {
+                        drop(self.cluster.take(name));
+                    }
+                }
 
                 if let Some(instead) = &fault.instead {
                     self.join(instead).await;
                 }
             }
-            Kind::Freeze => fault.nodes.iter().for_each(|name| self.members[name].process.sigcont()),
+            Kind::Freeze => fault.nodes.iter().for_each(|name| self.cluster.node(name).sigcont()),
             Kind::SlowThenLost => self.replace_machine(&fault.nodes[0]).await,
             Kind::LinkThrottled | Kind::Saturation => self.node_links().for_each(|link| link.set_bandwidth(None)),
             Kind::ClientLink => self.set_client_links(Direction::Both, Link::Open),
-            Kind::KillServer | Kind::KillLeader | Kind::KillAllServers => self.servers.start_killed(),
-            Kind::RoutesCut | Kind::RoutesStalled => self.servers.set_routes(fault.server.unwrap_or(0), Link::Open),
+            Kind::KillServer | Kind::KillLeader | Kind::KillAllServers => self.cluster.server.start_killed(),
+            Kind::RoutesCut | Kind::RoutesStalled => {
+                self.cluster.server.set_routes(fault.server.unwrap_or(0), Link::Open)
+            }
             _ => self.set_links(&Fault { direction: Direction::Both, ..fault.clone() }, Link::Open),
         }
     }
@@ -284,38 +284,39 @@ impl Environment {
     pub async fn apply_stress(&mut self, Stress { kind, node }: &Stress, lasts: Duration) {
         match kind {
             StressKind::IdleConnections => {
-                self.held_connections = exhaustion::idle_connections(self.members[node].process.address().await).await;
+                self.held_connections = exhaustion::idle_connections(self.cluster.node(node).address().await).await;
             }
             StressKind::StalledClients => {
-                self.held_connections = exhaustion::stalled_clients(self.members[node].process.address().await).await;
+                self.held_connections = exhaustion::stalled_clients(self.cluster.node(node).address().await).await;
             }
-            StressKind::DiskFull => exhaustion::set_disk_full(&self.members[node].process, true),
-            StressKind::PermissionRevoked => self.servers.set_may_subscribe(node, false),
-            StressKind::MaxPayloadLowered => self.servers.set_max_payload_lowered(true),
+            StressKind::DiskFull => exhaustion::set_disk_full(self.cluster.node(node), true),
+            StressKind::PermissionRevoked => self.cluster.server.set_may_subscribe(node, false),
+            StressKind::MaxPayloadLowered => self.cluster.server.set_max_payload_lowered(true),
             StressKind::FailingHooks => self.start_faulty_node(node, Hooks::Fail, lasts).await,
             StressKind::SlowHooks => self.start_faulty_node(node, Hooks::Slow, lasts).await,
         }
     }
 
     async fn start_faulty_node(&mut self, name: &str, hooks: Hooks, lasts: Duration) {
-        let links = self.servers.proxies().await;
+        let links = self.cluster.server.proxies().await;
         let command = faulty_node::command(name, &urls(&links), hooks, lasts + LEASE);
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
 
         // Its hooks run only once it has joined, which the fault could otherwise prevent.
         tokio::time::sleep(LEASE / 2).await;
-        self.faulty_node = Some(Member { process, links });
+        self.cluster.add(process);
+        self.faulty_links = Some(links);
     }
 
     /// Ends a stress. A node with misbehaving hooks drains.
     pub fn end_stress(&mut self, Stress { kind, node }: &Stress) {
         match kind {
             StressKind::IdleConnections | StressKind::StalledClients => self.held_connections.clear(),
-            StressKind::DiskFull => exhaustion::set_disk_full(&self.members[node].process, false),
-            StressKind::PermissionRevoked => self.servers.set_may_subscribe(node, true),
-            StressKind::MaxPayloadLowered => self.servers.set_max_payload_lowered(false),
+            StressKind::DiskFull => exhaustion::set_disk_full(self.cluster.node(node), false),
+            StressKind::PermissionRevoked => self.cluster.server.set_may_subscribe(node, true),
+            StressKind::MaxPayloadLowered => self.cluster.server.set_max_payload_lowered(false),
             StressKind::FailingHooks | StressKind::SlowHooks => {
-                self.faulty_node.take().into_iter().for_each(|member| self.drain(member));
+                self.faulty_links.take().into_iter().for_each(|links| self.drain(node, links));
             }
         }
     }
@@ -324,11 +325,12 @@ impl Environment {
     pub async fn begin(&mut self, planned: &Planned) {
         match planned {
             Planned::Join(name) => self.join(name).await,
-            Planned::Drain(name) => self.members.remove(name).into_iter().for_each(|member| self.drain(member)),
+            Planned::Drain(name) => self.members.remove(name).into_iter().for_each(|links| self.drain(name, links)),
         }
     }
 
-    fn drain(&mut self, Member { process, links }: Member) {
+    fn drain(&mut self, name: &str, links: Vec<Proxy>) {
+        let process = self.cluster.take(name);
         if let Some(status) = process.exit_status() {
             return self.wrong.push(format!("{} ended by itself: {status}", process.name));
         }
@@ -343,8 +345,8 @@ impl Environment {
 
     /// Records each unexpected process exit as a violation, and restarts the process.
     pub async fn look_after(&mut self) {
-        let exit = |member: &Member| member.process.exit_status();
-        let ended: Vec<_> = self.members.iter().filter_map(|(name, m)| Some((name.clone(), exit(m)?))).collect();
+        let exit = |name: &str| self.cluster.node(name).exit_status();
+        let ended: Vec<_> = self.members.keys().filter_map(|name| Some((name.clone(), exit(name)?))).collect();
         for (name, status) in ended {
             self.wrong.push(format!("{name} ended by itself: {status}"));
             self.join(&name).await;
@@ -362,7 +364,8 @@ impl Environment {
             self.open_doors();
 
             if let Some(missing) = self.missing().await {
-                (last, ready_since) = (missing, None);
+                last = missing;
+                ready_since = None;
             } else {
                 let ready_since = *ready_since.get_or_insert_with(Instant::now);
                 let Some(failure) = self.failed_write().await else { return began.elapsed() };

@@ -129,7 +129,8 @@ impl Plant {
             Self::SecondExecutor => second_executor(&mut planted, partitions)?,
             Self::SecondWriter => {
                 let mut second = recorded.writes.iter().find(|write| write.accepted)?.clone();
-                (second.token.incarnation, second.accepted) = (stranger(), false);
+                second.token.incarnation = stranger();
+                second.accepted = false;
                 planted.writes.push(second);
             }
             Self::TokenBack => {

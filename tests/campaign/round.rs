@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use crate::checker::ownership::Ownership;
 use crate::checker::{Evidence, judge};
 use crate::clients::{CACHE_RING, Clients, WRITERS_RING, read_all};
+use crate::common::cluster::ServerSet;
 use crate::common::sink::{HoldUp, Sink};
 use crate::environment::{Environment, SETTLE_LIMIT};
 use crate::history::{Clock, History, Moment};
@@ -51,7 +52,7 @@ impl Round {
         let began = Instant::now();
         let (sink, address) = Sink::listen(hold_up(self.seed)).await;
         let mut environment = Environment::start(self.topology, &address, self.kept.path(), clock).await;
-        let urls = environment.servers.urls();
+        let urls = environment.cluster.server.urls();
         let observers = (Observer::start(&urls, CACHE_RING).await, Observer::start(&urls, WRITERS_RING).await);
         let clients =
             Clients::start(self.seed, &environment.client_urls(), &environment.endpoints, clock, &history).await;
@@ -210,7 +211,7 @@ impl Round {
             wrong.extend(unexplained.iter().map(|e| format!("{} was evicted at {} for nothing", e.node, e.at)));
         }
 
-        if self.topology == Topology::Cluster && environment.servers.routed() == 0 {
+        if self.topology == Topology::Cluster && environment.cluster.server.routed() == 0 {
             wrong.push("no connection between servers went through a proxy: routes were never broken".to_owned());
         }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::clients::CACHE_RING;
+use crate::common::cluster::ServerSet;
 use crate::common::nats_server::{NatsCluster, NatsServer, ServerOptions};
 use crate::common::proxy::{Link, Proxy};
 use crate::common::routes::Routes;
@@ -67,14 +68,6 @@ impl Servers {
         match &mut self.running {
             Running::One(server) => server,
             Running::Three(cluster, _) => cluster.server(number),
-        }
-    }
-
-    /// The direct server URLs, bypassing the proxies, comma-separated.
-    pub fn urls(&self) -> String {
-        match &self.running {
-            Running::One(server) => server.url(),
-            Running::Three(cluster, _) => cluster.url(),
         }
     }
 
@@ -143,5 +136,19 @@ impl Servers {
         };
 
         tokio::time::timeout(ASKED, asking).await.ok().flatten()
+    }
+}
+
+impl ServerSet for Servers {
+    /// The direct server URLs, bypassing the proxies, comma-separated.
+    fn urls(&self) -> String {
+        match &self.running {
+            Running::One(server) => server.url(),
+            Running::Three(cluster, _) => cluster.url(),
+        }
+    }
+
+    fn kill_all(&mut self) {
+        (0..self.count()).for_each(|number| self.kill9(number));
     }
 }

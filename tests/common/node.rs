@@ -5,6 +5,7 @@
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::print_stderr)] // shared by tests: none uses all of it
 
 use std::collections::VecDeque;
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use tokio::sync::watch;
 
 use super::cli::PROGRAM;
 use super::eventually::eventually;
-use super::http::Http;
+use super::http::{Answer, Http};
 
 /// Number of log lines retained for a failing test.
 const LOG_LINES: usize = 400;
@@ -63,9 +64,16 @@ pub struct NodeProcess {
 impl NodeProcess {
     /// Starts a node without waiting for it. `nats` is the value of `--nats`: comma-separated server URLs.
     pub fn spawn(name: &str, nats: &str, more: &[&str]) -> Self {
-        let mut command = Command::new(PROGRAM);
-        command.args(["--node", name, "--nats", nats, "--http", ":0"]).args(more);
+        let mut command = Self::command(PROGRAM, name, nats);
+        command.args(more);
         Self::spawn_command(name, command)
+    }
+
+    /// The command that runs `program` as a node on a free HTTP port.
+    pub fn command(program: impl AsRef<OsStr>, name: &str, nats: &str) -> Command {
+        let mut command = Command::new(program);
+        command.args(["--node", name, "--nats", nats, "--http", ":0"]);
+        command
     }
 
     /// Starts an arbitrary command under this harness.
@@ -127,6 +135,24 @@ impl NodeProcess {
             if answer.status == 200 { Ok(()) } else { Err(format!("{} {}", answer.status, answer.text())) }
         })
         .await;
+    }
+
+    /// Posts `body` until the response has status 200, and returns that response.
+    pub async fn post_until_ok(&self, http: &Http, path: &str, body: &serde_json::Value, limit: Duration) -> Answer {
+        let url = self.url(path).await;
+        let what = format!("{} accepts {path} {:.200}", self.name, body.to_string());
+
+        eventually(limit, &what, || async {
+            let answer = http.post(&url, body).await?;
+            if answer.status == 200 { Ok(answer) } else { Err(answer.text()) }
+        })
+        .await
+    }
+
+    /// Sends SIGTERM, and asserts that the node exits with code 0.
+    pub async fn drain(&self, limit: Duration) {
+        self.sigterm();
+        assert_eq!(self.wait_exit(limit).await, Some(0), "{}:\n{}", self.name, self.log());
     }
 
     /// Waits until the process has exited and all its output is in the log. Returns the exit code, or `None` if a

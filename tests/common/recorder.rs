@@ -57,7 +57,8 @@ impl Recorder {
                 match *call {
                     Call::Own(p, epoch) if p == partition => {
                         assert!(owned.is_none() && epoch > last, "{}: {call:?} after {owned:?}, {last}", self.name);
-                        (owned, last) = (Some(epoch), epoch);
+                        owned = Some(epoch);
+                        last = epoch;
                     }
                     Call::Release(p, epoch, _) if p == partition => {
                         assert_eq!(owned, Some(epoch), "{}: {call:?}", self.name);

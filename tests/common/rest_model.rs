@@ -252,12 +252,14 @@ impl Model {
             Step::Touch { key, max_age, .. } => {
                 let tag = self.new_tag(*key, answer);
                 let entry = self.entries.get_mut(key).unwrap();
-                (entry.tag, entry.deadline_ms) = (tag, Some(now_ms + max_age * 1000));
+                entry.tag = tag;
+                entry.deadline_ms = Some(now_ms + max_age * 1000);
             }
             Step::Persist { key, .. } if self.entries[key].deadline_ms.is_some() => {
                 let tag = self.new_tag(*key, answer);
                 let entry = self.entries.get_mut(key).unwrap();
-                (entry.tag, entry.deadline_ms) = (tag, None);
+                entry.tag = tag;
+                entry.deadline_ms = None;
             }
             // There is no TTL to remove, so the ETag is unchanged.
             Step::Persist { key, .. } => assert_eq!(answer.header("etag"), Some(&*self.entries[key].tag)),

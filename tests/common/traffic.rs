@@ -170,7 +170,9 @@ async fn watch_mortal(number: u64, client: async_nats::Client, account: Arc<Acco
     let found = account.ask(&client, "get", json!({"key": key})).await;
 
     // A response received after the TTL may have passed proves nothing.
-    if let Some(found) = found.filter(|_| Instant::now() < sent + ttl) {
+    if let Some(found) = found
+        && Instant::now() < sent + ttl
+    {
         account.alive.fetch_add(1, Ordering::Relaxed);
 
         if found["value"] != json!(number) {

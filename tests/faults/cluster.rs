@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use nats_ring::coord::{Key, Lease, LeaseState, Record};
 use nats_ring::types::NodeName;
 
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsCluster;
 use crate::common::node::NodeProcess;
@@ -114,37 +115,38 @@ async fn was_left() -> bool {
 
 /// Two nodes. The second is on a follower of the stream, and has failed to connect to the other servers earlier.
 struct NodeOnFollower {
-    nodes: [NodeProcess; 2],
+    cluster: Cluster<NatsCluster>,
     follower: usize,
     routes: Routes,
     _proxies: Vec<Proxy>,
-    _cluster: NatsCluster,
 }
 
 impl NodeOnFollower {
     async fn start(logs: &Path) -> Self {
-        let (mut cluster, routes) = Routes::start(logs).await;
-        let first = start(&cluster.url(), &["node-1"], &[]).await.remove(0);
-        let follower = (leader(&cluster.url(), None).await + 1) % 3;
+        let (mut servers, routes) = Routes::start(logs).await;
+        let first = start(&servers.url(), &["node-1"], &[]).await;
+        let follower = (leader(&servers.url(), None).await + 1) % 3;
 
         let mut proxies = Vec::new();
         for server in 0..3 {
-            proxies.push(Proxy::to(cluster.server(server).port()).await);
+            proxies.push(Proxy::to(servers.server(server).port()).await);
         }
         let urls: Vec<_> = proxies.iter().map(Proxy::url).collect();
-        let nodes = [first, NodeProcess::spawn("node-2", &urls.join(","), &[])];
-        settled(&nodes.each_ref(), ELECTION_LIMIT).await;
+
+        let mut cluster = Cluster::new(servers, first);
+        cluster.spawn_via("node-2", &urls.join(","), &[]);
+        settled(&cluster.all_nodes(), ELECTION_LIMIT).await;
 
         proxies.iter().for_each(|proxy| proxy.set(Link::Cut));
-        nodes[1].wait_log("suspended", SETTLE_LIMIT).await;
-        nodes[0].wait_log("evicted an unresponsive node", SETTLE_LIMIT).await;
+        cluster.nodes[1].wait_log("suspended", SETTLE_LIMIT).await;
+        cluster.nodes[0].wait_log("evicted an unresponsive node", SETTLE_LIMIT).await;
         proxies[follower].set(Link::Open);
-        nodes[1].wait_log("lease lost", SETTLE_LIMIT).await;
-        settled(&nodes.each_ref(), ELECTION_LIMIT).await;
+        cluster.nodes[1].wait_log("lease lost", SETTLE_LIMIT).await;
+        settled(&cluster.all_nodes(), ELECTION_LIMIT).await;
         proxies.iter().for_each(|proxy| proxy.set(Link::Open));
 
-        set(&nodes[0], &all(), "before").await.unwrap();
-        Self { nodes, follower, routes, _proxies: proxies, _cluster: cluster }
+        set(&cluster.nodes[0], &all(), "before").await.unwrap();
+        Self { cluster, follower, routes, _proxies: proxies }
     }
 }
 
@@ -156,8 +158,8 @@ async fn a_node_leaves_an_isolated_server_for_one_that_was_down_earlier() {
     ring.routes.set(ring.follower, Link::Swallowing);
     tokio::time::sleep(DEFAULT_LEASE * 2).await;
 
-    all_read(&ring.nodes.each_ref(), &all(), "before", DEFAULT_LEASE).await;
-    assert_eq!(ring.nodes[1].log().matches("lease lost").count(), 1, "the lease was lost again");
+    all_read(&ring.cluster.all_nodes(), &all(), "before", DEFAULT_LEASE).await;
+    assert_eq!(ring.cluster.nodes[1].log().matches("lease lost").count(), 1, "the lease was lost again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,12 +167,12 @@ async fn a_node_that_was_evicted_on_an_isolated_server_rejoins_through_another()
     let logs = tempfile::tempdir().unwrap();
     let ring = NodeOnFollower::start(logs.path()).await;
 
-    ring.nodes[1].sigstop();
-    settled(&[&ring.nodes[0]], ELECTION_LIMIT).await;
+    ring.cluster.nodes[1].sigstop();
+    settled(&[&ring.cluster.nodes[0]], ELECTION_LIMIT).await;
     ring.routes.set(ring.follower, Link::Swallowing);
-    ring.nodes[1].sigcont();
+    ring.cluster.nodes[1].sigcont();
 
-    settled(&ring.nodes.each_ref(), 2 * ELECTION_LIMIT).await;
+    settled(&ring.cluster.all_nodes(), 2 * ELECTION_LIMIT).await;
 }
 
 /// Starts three servers that do not advertise each other's addresses, so a client knows only the servers it is given.
@@ -283,15 +285,15 @@ async fn a_node_with_an_unacknowledged_heartbeat_keeps_its_lease_while_no_watch_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_one_shot_client_gets_a_response_despite_a_slow_route_to_the_owners_server() {
     let logs = tempfile::tempdir().unwrap();
-    let (mut cluster, routes) = Routes::start(logs.path()).await;
-    let urls = [0, 1, 2].map(|n| cluster.server(n).url());
-    let nodes = [0, 1].map(|n| NodeProcess::spawn(&format!("node-{n}"), &urls[n], &[]));
+    let (mut servers, routes) = Routes::start(logs.path()).await;
+    let urls = [0, 1, 2].map(|n| servers.server(n).url());
+    let mut cluster = Cluster::new(servers, []);
 
-    for node in &nodes {
-        node.wait_ready(ELECTION_LIMIT).await;
-    }
+    cluster.spawn_via("node-0", &urls[0], &[]);
+    cluster.spawn_via("node-1", &urls[1], &[]);
+    cluster.wait_ready(ELECTION_LIMIT).await;
 
-    settled(&nodes.iter().collect::<Vec<_>>(), ELECTION_LIMIT).await;
+    settled(&cluster.all_nodes(), ELECTION_LIMIT).await;
     routes.set_between(1, 2, Link::Slow(Duration::from_millis(100)));
 
     let mut unanswered = Vec::new();

@@ -18,10 +18,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
-use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, MBIT, Proxy};
 use crate::world::{Row, SETTLE_LIMIT, all, all_read, keys, owned_by, served_table, set, settled, three};
 
@@ -60,12 +60,10 @@ const HTTP_AT_FAULTY_NODE: [FrontEnd; 3] = [HttpPut(FAULTY), HttpIncrement(FAULT
 
 /// Two nodes, one of them behind a proxy. Their lease outlasts the faults, so only a deadline can stop a late write.
 struct Pair {
-    nodes: [NodeProcess; 2],
+    cluster: Cluster,
     clients: [CacheClient; 2],
-    nats: async_nats::Client,
     table: Vec<Row>,
     proxy: Proxy,
-    _server: NatsServer,
 }
 
 async fn library_client(url: &str) -> CacheClient {
@@ -76,19 +74,21 @@ async fn library_client(url: &str) -> CacheClient {
 
 impl Pair {
     async fn start() -> Self {
-        let server = NatsServer::start();
-        let proxy = Proxy::to(server.port()).await;
-        let nodes = [("healthy", server.url()), ("faulty", proxy.url())]
-            .map(|(name, url)| NodeProcess::spawn(name, &url, &["--lease", "15s", "--replicas", "1"]));
-        let table = settled(&nodes.each_ref(), 2 * SETTLE_LIMIT).await;
+        let mut cluster = Cluster::start();
+        let proxy = Proxy::to(cluster.server.port()).await;
+        let flags = ["--lease", "15s", "--replicas", "1"];
 
-        let clients = [library_client(&server.url()).await, library_client(&proxy.url()).await];
-        let nats = async_nats::connect(server.url()).await.unwrap();
-        Self { nodes, clients, nats, table, proxy, _server: server }
+        cluster.spawn("healthy", &flags);
+        cluster.spawn_via("faulty", &proxy.url(), &flags);
+        let table = settled(&cluster.all_nodes(), 2 * SETTLE_LIMIT).await;
+
+        let clients = [library_client(&cluster.server.url()).await, library_client(&proxy.url()).await];
+        let nats = async_nats::connect(cluster.server.url()).await.unwrap();
+        Self { cluster: cluster.with_nats(nats), clients, table, proxy }
     }
 
     fn keys(&self, label: &str, front_end: FrontEnd, owner: usize) -> Vec<String> {
-        let owned = owned_by(&self.table, &self.nodes[owner].name);
+        let owned = owned_by(&self.table, &self.cluster.nodes[owner].name);
         let is_owned =
             |key: &String| owned.contains(&KeyHash::Xxh3.partition(key.as_bytes(), PartitionCount::DEFAULT).index());
 
@@ -96,14 +96,14 @@ impl Pair {
     }
 
     async fn http(&self, node: usize, method: Method, path: &str, body: String) {
-        let url = self.nodes[node].url(path).await;
+        let url = self.cluster.nodes[node].url(path).await;
         let headers: &[_] = if path.ends_with("incr") { &[("idempotency-key", "once")] } else { &[] };
 
         let _ = Http::new().request_with(method, &url, headers, Some(body.into())).await;
     }
 
     async fn plain(&self, subject: &str, body: String) {
-        let _ = self.nats.request(format!("{RING}.{subject}"), body.into()).await;
+        let _ = self.cluster.nats().request(format!("{RING}.{subject}"), body.into()).await;
     }
 
     /// Writes two keys. The responses do not matter, because a late write may fail in several ways.
@@ -186,7 +186,8 @@ async fn no_write_is_executed_after_it_has_waited_for_a_frozen_node() {
         paths.extend(HTTP_AT_FAULTY_NODE.map(|front_end| (front_end, owner)));
     }
 
-    pair.assert_no_late_write(&paths, || pair.nodes[FAULTY].sigstop(), || pair.nodes[FAULTY].sigcont()).await;
+    pair.assert_no_late_write(&paths, || pair.cluster.nodes[FAULTY].sigstop(), || pair.cluster.nodes[FAULTY].sigcont())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -303,11 +304,11 @@ async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_after_the_
     pair.write(HttpIncrement(FAULTY), keys).await;
 
     // The frozen node cannot give up the connection on which its attempts wait.
-    pair.nodes[FAULTY].sigstop();
+    pair.cluster.nodes[FAULTY].sigstop();
     pair.write(HttpIncrement(HEALTHY), keys).await;
     sleep(Duration::from_secs(70)).await;
     pair.proxy.set(Link::Open);
-    pair.nodes[FAULTY].sigcont();
+    pair.cluster.nodes[FAULTY].sigcont();
 
     pair.wait_until_writable("after", &path).await;
     assert_eq!(pair.clients[HEALTHY].get(key.into()).await.unwrap().found.unwrap().value, "1");
@@ -336,7 +337,7 @@ async fn a_pipelined_write_expires_behind_slow_requests_and_a_later_one_does_not
     let slow = put(&pair.keys("slow", HttpPut(HEALTHY), FAULTY)[0]);
     let slow_read = slow.replace("PUT", "GET").replace("content-length: 1\r\n\r\n1", "\r\n");
     let local = put(&pair.keys("late", HttpPut(HEALTHY), HEALTHY)[0]);
-    let mut connection = TcpStream::connect(pair.nodes[HEALTHY].address().await).await.unwrap();
+    let mut connection = TcpStream::connect(pair.cluster.nodes[HEALTHY].address().await).await.unwrap();
 
     // One write waits in the server's buffer, and one in the socket.
     pair.proxy.set(Link::Stalled);
@@ -354,7 +355,7 @@ async fn pipelined_writes_expire_by_their_own_age() {
     let pair = Pair::start().await;
     let key = pair.keys("distant", HttpPut(HEALTHY), FAULTY).remove(0);
     let put = format!("PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n\r\n1");
-    let address = pair.nodes[HEALTHY].address().await;
+    let address = pair.cluster.nodes[HEALTHY].address().await;
     pair.proxy.set(Link::Slow(Duration::from_millis(50)));
 
     let deep = async {

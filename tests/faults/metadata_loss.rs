@@ -148,8 +148,10 @@ async fn writes_and_deletes_survive_killing_all_nodes() {
         nodes = start(&server.url(), &["node-3", "node-1", "node-2"], &flags).await;
 
         // In the shorter rounds, a node may be killed while it is still persisting the data it received.
-        for node in nodes.iter().filter(|_| round == 1) {
-            assert!(!node.log().contains("some replicas or recent writes are missing"), "{round}: {}", node.log());
+        if round == 1 {
+            for node in &nodes {
+                assert!(!node.log().contains("some replicas or recent writes are missing"), "{round}: {}", node.log());
+            }
         }
 
         let read = read_all(&nodes[0], stay).await;

@@ -4,6 +4,7 @@
 //! `scripts/previous.sh` builds the earlier binaries. Without them these tests are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr, clippy::disallowed_methods)]
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,9 +17,9 @@ use tokio::task::JoinSet;
 
 use crate::common::bulk::Bulk;
 use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
-use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::release::Release;
 use crate::common::traffic::Traffic;
@@ -78,14 +79,14 @@ const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable =
 
 /// A ring of three whose nodes are replaced one by one.
 struct MixedVersionRing {
-    server: NatsServer,
+    cluster: Cluster,
     release: Release,
     previous: PathBuf,
     /// The nodes' working directory, with their database and its settings.
     folder: tempfile::TempDir,
-    nodes: Vec<(Program, NodeProcess)>,
+    /// The program that was last started under each name.
+    programs: BTreeMap<String, Program>,
     front: Arc<Front>,
-    http: Http,
 }
 
 impl MixedVersionRing {
@@ -94,12 +95,12 @@ impl MixedVersionRing {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("store.toml"), STORE).unwrap();
 
-        let server = NatsServer::start();
+        let cluster = Cluster::start().with_server_killed_first();
         let front = Arc::default();
-        let cluster = Self { server, release, previous, folder, nodes: Vec::new(), front, http: Http::new() };
+        let ring = Self { cluster, release, previous, folder, programs: BTreeMap::new(), front };
 
-        cluster.database().execute_batch("create table notes(id integer primary key, body text)").unwrap();
-        cluster
+        ring.database().execute_batch("create table notes(id integer primary key, body text)").unwrap();
+        ring
     }
 
     fn database(&self) -> rusqlite::Connection {
@@ -108,31 +109,33 @@ impl MixedVersionRing {
 
     async fn join(&mut self, program: Program, name: &str) {
         let mut command = match program {
-            Program::Old => Command::new(&self.previous),
-            Program::New => Command::new(PROGRAM),
+            Program::Old => self.cluster.node_command(&self.previous, name),
+            Program::New => self.cluster.node_command(PROGRAM, name),
         };
 
         // A long lease, so that a busy machine does not cause suspensions, which are not under test here.
-        command.args(["--node", name, "--nats", &self.server.url(), "--http", ":0", "--lease", "6s"]);
+        command.args(["--lease", "6s"]);
 
         if (program, self.release) != (Program::Old, Release::V0_1) {
             command.current_dir(self.folder.path()).args(["--config", "store.toml"]);
         }
 
-        let node = NodeProcess::spawn_command(name, command);
-        node.wait_ready(READY).await;
-        self.nodes.push((program, node));
+        self.cluster.spawn_command(name, command).wait_ready(READY).await;
+        self.programs.insert(name.to_owned(), program);
+    }
+
+    /// The oldest node that runs the current version.
+    fn new_node(&self) -> &NodeProcess {
+        self.cluster.nodes.iter().find(|node| self.programs[&node.name] == Program::New).unwrap()
     }
 
     /// Drains a node and starts the other version under the same name.
     async fn replace(&mut self, name: &str, program: Program) {
-        let at = self.nodes.iter().position(|(_, node)| node.name == name).unwrap();
-        let (before, node) = self.nodes.remove(at);
-        assert_ne!(before, program, "{name}");
+        let node = self.cluster.take(name);
+        assert_ne!(self.programs[name], program, "{name}");
 
         self.open_front().await;
-        node.sigterm();
-        assert_eq!(node.wait_exit(LEFT).await, Some(0), "{name}:\n{}", node.log());
+        node.drain(LEFT).await;
 
         self.settled().await;
         self.join(program, name).await;
@@ -148,7 +151,7 @@ impl MixedVersionRing {
 
     async fn addresses(&self) -> Vec<String> {
         let mut addresses = Vec::new();
-        for (_, node) in &self.nodes {
+        for node in &self.cluster.nodes {
             addresses.push(node.url("").await);
         }
 
@@ -156,16 +159,16 @@ impl MixedVersionRing {
     }
 
     async fn ring(&self, node: &NodeProcess) -> Result<Value, String> {
-        let answer = self.http.get(&node.url("/ring").await).await?;
+        let answer = self.cluster.http.get(&node.url("/ring").await).await?;
         if answer.status == 200 { Ok(answer.json()) } else { Err(answer.text()) }
     }
 
     /// Waits until all nodes agree that every partition is served and the ring is balanced.
     async fn settled(&self) {
-        let share = 64 / self.nodes.len();
+        let share = 64 / self.cluster.nodes.len();
         eventually(SETTLED, "all nodes see the same balanced ring", || async {
             let mut tables = Vec::new();
-            for (_, node) in &self.nodes {
+            for node in &self.cluster.nodes {
                 let ring = self.ring(node).await.map_err(|error| format!("{}: {error}", node.name))?;
                 let rows = ring["partitions"].as_array().unwrap();
                 let row =
@@ -175,7 +178,7 @@ impl MixedVersionRing {
             }
 
             let owned = |name: &str| tables[0].iter().filter(|(owner, _)| *owner == json!(name)).count();
-            let shares: Vec<usize> = self.nodes.iter().map(|(_, node)| owned(&node.name)).collect();
+            let shares: Vec<usize> = self.cluster.nodes.iter().map(|node| owned(&node.name)).collect();
             let even = tables[0].len() == 64 && shares.iter().all(|owned| *owned >= share);
 
             if even && tables.iter().all(|table| *table == tables[0]) { Ok(()) } else { Err(format!("{shares:?}")) }
@@ -186,8 +189,9 @@ impl MixedVersionRing {
     /// Asserts that the CLI of either version lists every node.
     async fn operators_see_all(&self) {
         for program in [self.previous.clone(), PathBuf::from(PROGRAM)] {
-            let list =
-                || Command::new(&program).args(["nodes", "--json", "--nats", &self.server.url()]).output().unwrap();
+            let list = || {
+                Command::new(&program).args(["nodes", "--json", "--nats", &self.cluster.server.url()]).output().unwrap()
+            };
             let mut asked = list();
 
             // Release 0.1 ends a listing by the consumer's pending count, which can miss a lease that is being renewed.
@@ -195,28 +199,29 @@ impl MixedVersionRing {
 
             if self.release == Release::V0_1
                 && program == self.previous
-                && self.nodes.iter().any(|(_, node)| is_missing(&node.name))
+                && self.cluster.nodes.iter().any(|node| is_missing(&node.name))
             {
                 asked = list();
             }
 
             let said = String::from_utf8_lossy(&asked.stdout);
             assert!(asked.status.success(), "{program:?}: {said} {}", String::from_utf8_lossy(&asked.stderr));
-            assert!(self.nodes.iter().all(|(_, node)| said.contains(&node.name)), "{program:?}: {said}");
+            assert!(self.cluster.nodes.iter().all(|node| said.contains(&node.name)), "{program:?}: {said}");
         }
     }
 
     /// Returns the coordinator's version, after checking that all nodes agree on the coordinator.
     async fn coordinator(&self) -> Program {
         let mut found = Vec::new();
-        for (_, node) in &self.nodes {
+        for node in &self.cluster.nodes {
             let ring = self.ring(node).await.unwrap();
             let writes = ring["nodes"].as_array().unwrap().iter().find(|member| member["coordinator"] == json!(true));
             found.push(writes.unwrap_or_else(|| panic!("nobody coordinates: {ring}"))["node"].clone());
         }
 
         assert!(found.iter().all(|name| *name == found[0]), "{found:?}");
-        self.nodes.iter().find(|(_, node)| found[0] == json!(node.name)).unwrap().0
+        let coordinator = self.cluster.node(found[0].as_str().unwrap());
+        self.programs[&coordinator.name]
     }
 }
 
@@ -271,7 +276,7 @@ impl Front {
 
 /// Replaces each node in turn, verifying the ring after each step. Returns the versions that coordinated a mixed ring.
 async fn replace_each(
-    cluster: &mut MixedVersionRing,
+    ring: &mut MixedVersionRing,
     order: [&str; 3],
     to: Program,
     bulk: &Arc<Bulk>,
@@ -280,28 +285,28 @@ async fn replace_each(
     let mut mixed = Vec::new();
     for name in order {
         let began = Instant::now();
-        cluster.replace(name, to).await;
+        ring.replace(name, to).await;
 
         let changed = began.elapsed();
-        let coordinator = cluster.coordinator().await;
+        let coordinator = ring.coordinator().await;
 
-        if cluster.nodes.iter().any(|(program, _)| *program != to) {
+        if ring.cluster.nodes.iter().any(|node| ring.programs[&node.name] != to) {
             mixed.push(coordinator);
         }
 
-        cluster.operators_see_all().await;
+        ring.operators_see_all().await;
 
-        if cluster.release != Release::V0_1 {
-            tags_and_database_writes_work(cluster).await;
+        if ring.release != Release::V0_1 {
+            tags_and_database_writes_work(ring).await;
         }
 
-        bulk.read_all(&traffic.client, &cluster.addresses().await).await;
+        bulk.read_all(&traffic.client, &ring.addresses().await).await;
         eprintln!("{name} replaced by {to:?} in {changed:.1?}; the coordinator is {coordinator:?}");
 
         let plain = traffic.account.problems.lock().await;
         assert!(plain.is_empty(), "{name}: {} problems: {:#?}", plain.len(), &plain[..plain.len().min(10)]);
 
-        let front = cluster.front.problems.lock().unwrap_or_else(PoisonError::into_inner);
+        let front = ring.front.problems.lock().unwrap_or_else(PoisonError::into_inner);
         assert!(front.is_empty(), "{name}: {front:#?}");
     }
 
@@ -310,12 +315,12 @@ async fn replace_each(
 
 /// Writes tagged entries and database rows through every node. Entries tagged `kept` and the rows accumulate over the
 /// calls, so their counts also show that nothing from an earlier call was lost or has reappeared.
-async fn tags_and_database_writes_work(cluster: &MixedVersionRing) {
+async fn tags_and_database_writes_work(ring: &MixedVersionRing) {
     const PER_NODE: i64 = 8;
 
-    let rows = || cluster.database().query_row("select count(*) from notes", [], |row| row.get::<_, i64>(0)).unwrap();
-    let http = &cluster.http;
-    for address in cluster.addresses().await {
+    let rows = || ring.database().query_row("select count(*) from notes", [], |row| row.get::<_, i64>(0)).unwrap();
+    let http = &ring.cluster.http;
+    for address in ring.addresses().await {
         let first = rows();
         for n in first..first + PER_NODE {
             for body in [
@@ -338,9 +343,9 @@ async fn tags_and_database_writes_work(cluster: &MixedVersionRing) {
 }
 
 /// A new owner rejects the writes that a 0.1 replica would lose, and names that replica's node.
-async fn tags_and_database_writes_are_rejected(cluster: &MixedVersionRing) {
-    let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
-    let http = &cluster.http;
+async fn tags_and_database_writes_are_rejected(ring: &MixedVersionRing) {
+    let node = ring.new_node();
+    let http = &ring.cluster.http;
     for (prefix, tags) in [("tagged-", json!(["tag"])), ("note:", json!([]))] {
         let mut rejected = 0;
         for key in (0..20).map(|n| format!("{prefix}{n}")) {
@@ -362,9 +367,9 @@ async fn tags_and_database_writes_are_rejected(cluster: &MixedVersionRing) {
 
 /// Existing commands and batches work for every key. Newer commands are rejected if an old node would have to execute
 /// them.
-async fn commands_reach_owners_of_either_program(cluster: &MixedVersionRing) {
-    let (_, node) = cluster.nodes.iter().find(|(program, _)| *program == Program::New).unwrap();
-    let http = &cluster.http;
+async fn commands_reach_owners_of_either_program(ring: &MixedVersionRing) {
+    let node = ring.new_node();
+    let http = &ring.cluster.http;
     let count = 60;
     let set = |n: usize| json!({"command": "set", "key": format!("mixed-{n}"), "value": n});
     let incr = |n: usize| json!({"command": "incr", "key": format!("mixed-{n}"), "by": 2});
@@ -397,44 +402,40 @@ async fn commands_reach_owners_of_either_program(cluster: &MixedVersionRing) {
 
 /// Eviction and takeover across versions, in both directions.
 async fn evict_each_other(release: Release) {
-    let mut cluster = MixedVersionRing::new(release);
-    cluster.join(Program::Old, "node-1").await;
-    cluster.join(Program::New, "node-2").await;
-    cluster.settled().await;
+    let mut ring = MixedVersionRing::new(release);
+    ring.join(Program::Old, "node-1").await;
+    ring.join(Program::New, "node-2").await;
+    ring.settled().await;
 
     if release == Release::V0_1 {
-        commands_reach_owners_of_either_program(&cluster).await;
-        tags_and_database_writes_are_rejected(&cluster).await;
+        commands_reach_owners_of_either_program(&ring).await;
+        tags_and_database_writes_are_rejected(&ring).await;
     }
 
     for (killed, joins, name) in [(Program::Old, Program::Old, "node-3"), (Program::New, Program::New, "node-4")] {
-        assert_eq!(cluster.coordinator().await, killed);
-        let (program, oldest) = cluster.nodes.remove(0);
-        assert_eq!(program, killed);
+        assert_eq!(ring.coordinator().await, killed);
+        let oldest = ring.cluster.nodes.remove(0);
+        assert_eq!(ring.programs[&oldest.name], killed);
 
         oldest.kill9();
-        cluster.settled().await;
-        assert_ne!(cluster.coordinator().await, killed);
+        ring.settled().await;
+        assert_ne!(ring.coordinator().await, killed);
 
-        cluster.join(joins, name).await;
-        cluster.settled().await;
+        ring.join(joins, name).await;
+        ring.settled().await;
     }
 }
 
 /// Writes `key-0`, `key-1`, … with the value `round`, and returns their versions.
 async fn write_round(node: &NodeProcess, round: usize, consistency: &str) -> Vec<Version> {
     let http = Http::new();
-    let url = node.url("/set").await;
     let mut versions = Vec::new();
 
     for key in 0..ROUND_KEYS {
         let body = json!({"key": format!("key-{key}"), "value": round, "consistency": consistency});
-        let stored = eventually(SETTLED, "a write", || async {
-            let set = http.post(&url, &body).await?;
-            if set.status == 200 { Ok(set.json()) } else { Err(set.text()) }
-        });
+        let stored = node.post_until_ok(&http, "/set", &body, SETTLED).await;
 
-        versions.push(stored.await["version"].as_str().unwrap().parse().unwrap());
+        versions.push(stored.json()["version"].as_str().unwrap().parse().unwrap());
     }
 
     versions
@@ -450,29 +451,29 @@ async fn assert_has_round(node: &NodeProcess, round: usize) {
 
 /// Such a ring has epochs and records that no earlier release wrote.
 async fn take_over_new_ring(release: Release) {
-    let mut cluster = MixedVersionRing::new(release);
-    cluster.join(Program::New, "node-1").await;
-    cluster.join(Program::Old, "node-2").await;
-    cluster.settled().await;
-    let before = write_round(&cluster.nodes[0].1, 1, "quorum").await;
+    let mut ring = MixedVersionRing::new(release);
+    ring.join(Program::New, "node-1").await;
+    ring.join(Program::Old, "node-2").await;
+    ring.settled().await;
+    let before = write_round(&ring.cluster.nodes[0], 1, "quorum").await;
 
-    let (_, creator) = cluster.nodes.remove(0);
-    drain(&cluster, &creator).await;
-    cluster.settled().await;
+    let creator = ring.cluster.nodes.remove(0);
+    drain(&ring, &creator).await;
+    ring.settled().await;
 
-    assert_has_round(&cluster.nodes[0].1, 1).await;
-    let after = write_round(&cluster.nodes[0].1, 2, "eventual").await;
+    assert_has_round(&ring.cluster.nodes[0], 1).await;
+    let after = write_round(&ring.cluster.nodes[0], 2, "eventual").await;
     assert!(before.iter().zip(&after).all(|(before, after)| before < after), "{before:?} {after:?}");
 
-    cluster.join(Program::New, "node-3").await;
-    drain(&cluster, &cluster.nodes[0].1).await;
-    assert_has_round(&cluster.nodes[1].1, 2).await;
+    ring.join(Program::New, "node-3").await;
+    drain(&ring, &ring.cluster.nodes[0]).await;
+    assert_has_round(&ring.cluster.nodes[1], 2).await;
 }
 
 /// Drains a node with the current version's command.
-async fn drain(cluster: &MixedVersionRing, node: &NodeProcess) {
+async fn drain(ring: &MixedVersionRing, node: &NodeProcess) {
     let mut command = Command::new(PROGRAM);
-    command.args(["drain", &node.name, "--nats", &cluster.server.url()]);
+    command.args(["drain", &node.name, "--nats", &ring.cluster.server.url()]);
     assert_eq!(NodeProcess::spawn_command("drain", command).wait_exit(LEFT).await, Some(0));
     assert_eq!(node.wait_exit(LEFT).await, Some(0));
 }
@@ -480,33 +481,33 @@ async fn drain(cluster: &MixedVersionRing, node: &NodeProcess) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn this_version_and_0_3_recover_from_each_others_write_ahead_log() {
     let old = Release::V0_3.program();
-    let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start();
 
     for (round, program) in [&old, Path::new(PROGRAM), &old].into_iter().enumerate() {
-        let mut command = Command::new(program);
-        command.args(["--node", "node-1", "--nats", &server.url(), "--http", ":0", "--partitions", "4"]);
+        let mut command = cluster.node_command(program, "node-1");
+        command.args(["--partitions", "4"]);
         command.args(["--replicas", "1", "--snapshot-interval", "1h", "--data-dir"]).arg(folder.path());
-        let node = NodeProcess::spawn_command("node-1", command);
+        let node = cluster.spawn_command("node-1", command);
         node.wait_ready(SETTLED).await;
 
         if round > 0 {
-            assert_has_round(&node, round - 1).await;
+            assert_has_round(node, round - 1).await;
         }
-        write_round(&node, round, "strong").await;
+        write_round(node, round, "strong").await;
         node.kill9();
     }
 }
 
 async fn upgrade_and_roll_back(release: Release) {
-    let mut cluster = MixedVersionRing::new(release);
-    let front = Arc::clone(&cluster.front);
+    let mut ring = MixedVersionRing::new(release);
+    let front = Arc::clone(&ring.front);
     for name in ["node-1", "node-2", "node-3"] {
-        cluster.join(Program::Old, name).await;
+        ring.join(Program::Old, name).await;
     }
-    cluster.settled().await;
-    cluster.open_front().await;
-    let client = async_nats::connect(cluster.server.url()).await.unwrap();
+    ring.settled().await;
+    ring.open_front().await;
+    let client = async_nats::connect(ring.cluster.server.url()).await.unwrap();
     let bulk = Bulk::new(ENTRIES);
     bulk.write_all(&client).await;
     let traffic = Traffic::start(&client);
@@ -516,10 +517,10 @@ async fn upgrade_and_roll_back(release: Release) {
     }
 
     // The oldest node is the coordinator. Replacing it last keeps the old version writing the plan until then.
-    let up = replace_each(&mut cluster, ["node-2", "node-3", "node-1"], Program::New, &bulk, &traffic).await;
+    let up = replace_each(&mut ring, ["node-2", "node-3", "node-1"], Program::New, &bulk, &traffic).await;
     assert_eq!(up, [Program::Old, Program::Old]);
     // Now node-2 is the oldest.
-    let down = replace_each(&mut cluster, ["node-3", "node-1", "node-2"], Program::Old, &bulk, &traffic).await;
+    let down = replace_each(&mut ring, ["node-3", "node-1", "node-2"], Program::Old, &bulk, &traffic).await;
     assert_eq!(down, [Program::New, Program::New]);
 
     front.stop.store(true, Ordering::SeqCst);
@@ -532,7 +533,7 @@ async fn upgrade_and_roll_back(release: Release) {
     let front_problems = front.problems.lock().unwrap_or_else(PoisonError::into_inner).clone();
     assert!(front_problems.is_empty(), "{front_problems:#?}");
     for (key, value) in account.last_written.lock().await.iter() {
-        let answer = cluster.http.get(&format!("{}/get?key={key}", front.address(0))).await.unwrap();
+        let answer = ring.cluster.http.get(&format!("{}/get?key={key}", front.address(0))).await.unwrap();
         assert_eq!(answer.json()["value"], json!(value), "{key}: the last acknowledged write is not what is read");
     }
     let plain = account.answered.load(Ordering::SeqCst);
@@ -548,34 +549,25 @@ async fn restore_persisted_data(release: Release) {
     const KEPT: usize = 200;
 
     let previous = release.program();
-    let server = NatsServer::start();
     let folders = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start();
     let http = Http::new();
 
-    let start = |program: &Path| {
-        ["node-1", "node-2", "node-3"].map(|name| {
-            let mut command = Command::new(program);
-            command
-                .args(["--node", name, "--nats", &server.url(), "--http", ":0", "--keep"])
-                .arg(folders.path().join(name));
-
-            NodeProcess::spawn_command(name, command)
-        })
+    let start = |cluster: &mut Cluster, program: &Path| {
+        for name in ["node-1", "node-2", "node-3"] {
+            let mut command = cluster.node_command(program, name);
+            command.arg("--keep").arg(folders.path().join(name));
+            cluster.spawn_command(name, command);
+        }
     };
 
-    let old = start(&previous);
-    for node in &old {
-        node.wait_ready(READY).await;
-    }
+    start(&mut cluster, &previous);
+    cluster.wait_ready(READY).await;
+    let old = &cluster.nodes;
 
     for key in 0..KEPT {
-        let url = old[key % 3].url("/set").await;
-        eventually(SETTLED, "a write that three copies have", || async {
-            let body = json!({"key": format!("key-{key}"), "value": key, "consistency": "strong"});
-            let set = http.post(&url, &body).await?;
-            if set.status == 200 { Ok(()) } else { Err(set.text()) }
-        })
-        .await;
+        let body = json!({"key": format!("key-{key}"), "value": key, "consistency": "strong"});
+        old[key % 3].post_until_ok(&http, "/set", &body, SETTLED).await;
     }
 
     old[0].sigterm();
@@ -592,13 +584,11 @@ async fn restore_persisted_data(release: Release) {
         node.wait_exit(LEFT).await;
     }
 
-    let new = start(Path::new(PROGRAM));
-    for node in &new {
-        node.wait_ready(SETTLED).await;
-    }
+    start(&mut cluster, Path::new(PROGRAM));
+    cluster.wait_ready(SETTLED).await;
 
     for key in 0..KEPT {
-        let url = new[key % 3].url(&format!("/get?key=key-{key}")).await;
+        let url = cluster.nodes[key % 3].url(&format!("/get?key=key-{key}")).await;
         eventually(SETTLED, &format!("key-{key} is as it was left"), || async {
             let got = http.get(&url).await?;
             let expected = if key % 2 == 0 { (404, Value::Null) } else { (200, json!(key)) };

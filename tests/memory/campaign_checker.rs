@@ -176,7 +176,7 @@ proptest! {
         let (mut operations, losses) = seen_of(&execution);
         let first = operations.iter().filter(|o| o.outcome == OK && matches!(o.action, Action::Set(_))).map(|o| o.answered).min();
         let read = operations.iter().position(|o| o.action == Action::Get && first.is_some_and(|first| first < o.asked));
-        if let (Some(read), true) = (read, losses.is_empty()) {
+        if let Some(read) = read && losses.is_empty() {
             operations[read].outcome = Outcome::Ok { found: None };
             prop_assert!(linearizable(&operations, &losses).is_err());
         }

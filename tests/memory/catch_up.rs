@@ -51,11 +51,11 @@ impl Fixture {
 
         ring.settled().await;
         let cache = CacheClient::new(ring.caller(), Limits { max_value_bytes: 1 << 20 });
-        let bed = Self { ring, cache };
+        let fixture = Self { ring, cache };
 
-        bed.all_in_sync().await;
-        bed.write(0..ENTRIES, 0).await;
-        bed
+        fixture.all_in_sync().await;
+        fixture.write(0..ENTRIES, 0).await;
+        fixture
     }
 
     async fn write(&self, numbers: std::ops::Range<usize>, round: usize) {
@@ -115,128 +115,128 @@ fn started(events: &mut Receiver<Arc<Event>>) -> Vec<Event> {
     all.filter(|event| matches!(**event, Event::CopyStarted { .. })).map(|event| (*event).clone()).collect()
 }
 
-fn listeners(bed: &Fixture) -> Vec<Receiver<Arc<Event>>> {
-    NODES[..2].iter().map(|node| bed.ring.node(node)).map(|ring: Ring| ring.events()).collect()
+fn listeners(fixture: &Fixture) -> Vec<Receiver<Arc<Event>>> {
+    NODES[..2].iter().map(|node| fixture.ring.node(node)).map(|ring: Ring| ring.events()).collect()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_evicted_while_frozen_receives_only_the_writes_it_missed() {
-    let bed = Fixture::start(TestRing::builder()).await;
-    let mut events = listeners(&bed);
-    let before = bed.sent(&NODES[..2]);
+    let fixture = Fixture::start(TestRing::builder()).await;
+    let mut events = listeners(&fixture);
+    let before = fixture.sent(&NODES[..2]);
 
-    bed.ring.pause("node-3");
-    bed.ring.advance(6 * SECOND).await;
+    fixture.ring.pause("node-3");
+    fixture.ring.advance(6 * SECOND).await;
 
     // 1.2 MB in total, more per partition than the log retains when no node is absent.
-    bed.write(0..ENTRIES / 5, 1).await;
-    bed.ring.resume("node-3");
-    bed.all_in_sync().await;
-    assert!(bed.status_of("node-3").start >= 2, "it was evicted");
+    fixture.write(0..ENTRIES / 5, 1).await;
+    fixture.ring.resume("node-3");
+    fixture.all_in_sync().await;
+    assert!(fixture.status_of("node-3").start >= 2, "it was evicted");
 
-    let after = bed.sent(&NODES[..2]);
+    let after = fixture.sent(&NODES[..2]);
     let copied = after.0 - before.0;
     let missed = after.1 - before.1;
     let copies: Vec<Event> = events.iter_mut().flat_map(started).collect();
     assert_eq!((copied, copies), (0, Vec::new()));
     assert!((ALL_BYTES / 5..ALL_BYTES / 5 * 2).contains(&missed), "{missed}");
 
-    bed.leave_all_to_the_third().await;
-    bed.assert_holds(0..ENTRIES / 5, 1).await;
-    bed.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
+    fixture.leave_all_to_the_third().await;
+    fixture.assert_holds(0..ENTRIES / 5, 1).await;
+    fixture.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_isolated_node_catches_up_without_a_full_sync() {
-    let bed = Fixture::start(TestRing::builder()).await;
-    let before = bed.sent(&NODES[..2]);
-    bed.ring.cut("node-3");
-    bed.ring.advance(10 * SECOND).await;
-    bed.write(0..100, 1).await;
-    bed.ring.heal("node-3");
-    bed.all_in_sync().await;
+    let fixture = Fixture::start(TestRing::builder()).await;
+    let before = fixture.sent(&NODES[..2]);
+    fixture.ring.cut("node-3");
+    fixture.ring.advance(10 * SECOND).await;
+    fixture.write(0..100, 1).await;
+    fixture.ring.heal("node-3");
+    fixture.all_in_sync().await;
 
-    let after = bed.sent(&NODES[..2]);
+    let after = fixture.sent(&NODES[..2]);
     assert_eq!(after.0, before.0, "copied");
 
-    bed.leave_all_to_the_third().await;
-    bed.assert_holds(0..100, 1).await;
-    bed.assert_holds(100..ENTRIES, 0).await;
+    fixture.leave_all_to_the_third().await;
+    fixture.assert_holds(0..100, 1).await;
+    fixture.assert_holds(100..ENTRIES, 0).await;
 }
 
 /// By the time the node returns, the owners have discarded the writes it missed.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_returns_late_gets_a_full_sync_with_the_same_entries() {
     let returning = RejoinSettings { delay: 20 * SECOND, ..RejoinSettings::default() };
-    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
-    let before = bed.sent(&NODES[..2]);
+    let fixture = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
+    let before = fixture.sent(&NODES[..2]);
 
-    bed.ring.pause("node-3");
-    bed.ring.advance(6 * SECOND).await;
-    bed.write(0..ENTRIES / 2, 1).await;
-    bed.ring.advance(30 * SECOND).await;
-    bed.write(0..ENTRIES / 2, 2).await;
-    bed.ring.resume("node-3");
-    bed.all_in_sync().await;
+    fixture.ring.pause("node-3");
+    fixture.ring.advance(6 * SECOND).await;
+    fixture.write(0..ENTRIES / 2, 1).await;
+    fixture.ring.advance(30 * SECOND).await;
+    fixture.write(0..ENTRIES / 2, 2).await;
+    fixture.ring.resume("node-3");
+    fixture.all_in_sync().await;
 
-    let copied = bed.sent(&NODES[..2]).0 - before.0;
+    let copied = fixture.sent(&NODES[..2]).0 - before.0;
     assert!(copied > ALL_BYTES / 10 * 9, "{copied}");
 
-    bed.leave_all_to_the_third().await;
-    bed.assert_holds(0..ENTRIES / 2, 2).await;
-    bed.assert_holds(ENTRIES / 2..ENTRIES, 0).await;
+    fixture.leave_all_to_the_third().await;
+    fixture.assert_holds(0..ENTRIES / 2, 2).await;
+    fixture.assert_holds(ENTRIES / 2..ENTRIES, 0).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn retention_for_absent_nodes_is_bounded_across_all_partitions() {
     let returning = RejoinSettings { delay: 20 * SECOND, max_bytes: 500_000, ..RejoinSettings::default() };
-    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
-    let before = bed.sent(&NODES[..2]);
+    let fixture = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
+    let before = fixture.sent(&NODES[..2]);
 
-    bed.ring.pause("node-3");
-    bed.ring.advance(6 * SECOND).await;
+    fixture.ring.pause("node-3");
+    fixture.ring.advance(6 * SECOND).await;
 
     // 750 KB for each of four partitions, on two owners, exceeds the retention limit.
-    bed.write(0..ENTRIES / 2, 1).await;
-    bed.ring.resume("node-3");
-    bed.all_in_sync().await;
+    fixture.write(0..ENTRIES / 2, 1).await;
+    fixture.ring.resume("node-3");
+    fixture.all_in_sync().await;
 
-    let copied = bed.sent(&NODES[..2]).0 - before.0;
+    let copied = fixture.sent(&NODES[..2]).0 - before.0;
     assert!(copied > ALL_BYTES / 2, "{copied}");
 
-    bed.leave_all_to_the_third().await;
-    bed.assert_holds(0..ENTRIES / 2, 1).await;
+    fixture.leave_all_to_the_third().await;
+    fixture.assert_holds(0..ENTRIES / 2, 1).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn zero_return_delay_retains_nothing_and_forces_a_full_sync() {
     let returning = RejoinSettings { delay: Duration::ZERO, ..RejoinSettings::default() };
-    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
-    let before = bed.sent(&NODES[..2]);
+    let fixture = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
+    let before = fixture.sent(&NODES[..2]);
 
-    bed.ring.pause("node-3");
-    bed.ring.advance(6 * SECOND).await;
-    bed.ring.resume("node-3");
-    bed.all_in_sync().await;
+    fixture.ring.pause("node-3");
+    fixture.ring.advance(6 * SECOND).await;
+    fixture.ring.resume("node-3");
+    fixture.all_in_sync().await;
 
-    let copied = bed.sent(&NODES[..2]).0 - before.0;
+    let copied = fixture.sent(&NODES[..2]).0 - before.0;
     assert!(copied > ALL_BYTES / 10 * 9, "{copied}");
 }
 
 /// The store is deleted and recreated empty, so it has no record of the existing replicas.
 #[tokio::test(start_paused = true)]
 async fn recreating_the_store_loses_no_entries_of_running_nodes() {
-    let bed = Fixture::start(TestRing::builder()).await;
-    bed.ring.pause("node-3");
-    bed.ring.advance(6 * SECOND).await;
-    bed.ring.recreate_store();
-    bed.ring.advance(10 * SECOND).await;
-    bed.ring.resume("node-3");
-    bed.ring.settled().await;
-    bed.all_in_sync().await;
+    let fixture = Fixture::start(TestRing::builder()).await;
+    fixture.ring.pause("node-3");
+    fixture.ring.advance(6 * SECOND).await;
+    fixture.ring.recreate_store();
+    fixture.ring.advance(10 * SECOND).await;
+    fixture.ring.resume("node-3");
+    fixture.ring.settled().await;
+    fixture.all_in_sync().await;
 
     for number in 0..50 {
-        assert!(bed.cache.get(key(number)).await.unwrap().found.is_some(), "key-{number}");
+        assert!(fixture.cache.get(key(number)).await.unwrap().found.is_some(), "key-{number}");
     }
 }
 
@@ -407,12 +407,12 @@ fn moved_aside(folder: &std::path::Path) -> Vec<usize> {
 async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     let folder = tempfile::tempdir().unwrap();
     let returning = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
-    let bed = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
-    let owned_by = |node: &str| bed.status_of(node).owned();
+    let fixture = Fixture::start(TestRing::builder().rejoin_settings(returning)).await;
+    let owned_by = |node: &str| fixture.status_of(node).owned();
     assert!(owned_by("node-3") > 0, "what it owned itself is kept too");
 
-    let before = bed.sent(&NODES[..2]);
-    bed.ring.leave("node-3").await.unwrap();
+    let before = fixture.sent(&NODES[..2]);
+    fixture.ring.leave("node-3").await.unwrap();
 
     let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path());
     let files: Vec<_> = files.filter(|file| file.extension().unwrap() == "copy").collect();
@@ -422,19 +422,19 @@ async fn a_drained_node_resumes_from_its_files_and_rejects_a_corrupt_one() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&files[0], bytes).unwrap();
-    bed.write(0..ENTRIES / 5, 1).await;
-    bed.ring.add_node("node-3", cache_of(&bed.ring, "node-3")).await;
-    bed.all_in_sync().await;
+    fixture.write(0..ENTRIES / 5, 1).await;
+    fixture.ring.add_node("node-3", cache_of(&fixture.ring, "node-3")).await;
+    fixture.all_in_sync().await;
     assert!(!files[0].exists());
     assert_eq!(moved_aside(folder.path()), [5], "four replicas and the ring file");
 
-    let after = bed.sent(&NODES[..2]);
+    let after = fixture.sent(&NODES[..2]);
     let copied = after.0 - before.0;
     assert!((ALL_BYTES / 8..ALL_BYTES / 2).contains(&copied), "one of four: {copied}");
 
-    bed.leave_all_to_the_third().await;
-    bed.assert_holds(0..ENTRIES / 5, 1).await;
-    bed.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
+    fixture.leave_all_to_the_third().await;
+    fixture.assert_holds(0..ENTRIES / 5, 1).await;
+    fixture.assert_holds(ENTRIES / 5..ENTRIES, 0).await;
 }
 
 /// Data persisted by another ring must not be loaded into this one.

@@ -206,7 +206,10 @@ async fn concurrent_full_syncs_respect_the_configured_limit() {
         for event in about_copies(&mut events) {
             match event {
                 Event::CopyStarted { .. } => under_way += 1,
-                Event::CopyDone { .. } => (under_way, done) = (under_way - 1, done + 1),
+                Event::CopyDone { .. } => {
+                    under_way -= 1;
+                    done += 1;
+                }
                 _ => {}
             }
 

@@ -37,7 +37,10 @@ async fn assert_has_figure(fake: &Arc<Fake>, line: &str) {
 
 fn suspend(fake: &Arc<Fake>, serves_with_copies: bool, remaining_seconds: f64) -> Value {
     let suspended = Suspended { serves_with_copies, remaining_seconds };
-    fake.set_status(|s| (s.phase, s.suspended) = (Phase::Suspended, Some(suspended)));
+    fake.set_status(|s| {
+        s.phase = Phase::Suspended;
+        s.suspended = Some(suspended);
+    });
     json!({"serves_with_copies": serves_with_copies, "remaining_seconds": remaining_seconds})
 }
 

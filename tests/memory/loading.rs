@@ -61,10 +61,10 @@ async fn loads(cache: &CacheClient, key: &'static str, value: &'static str, take
 
 #[tokio::test(start_paused = true)]
 async fn thousand_callers_on_five_nodes_share_one_load() {
-    let bed = Fixture::start().await;
+    let fixture = Fixture::start().await;
     let loaded = Arc::new(AtomicUsize::new(0));
     let ask = |number: usize| {
-        let cache = bed.caches[number % NODES.len()].clone();
+        let cache = fixture.caches[number % NODES.len()].clone();
         let loaded = Arc::clone(&loaded);
         async move {
             let load = || async move {
@@ -80,42 +80,42 @@ async fn thousand_callers_on_five_nodes_share_one_load() {
     let values = futures::future::join_all((0..1000).map(ask)).await;
     assert_eq!(loaded.load(Ordering::SeqCst), 1);
     assert!(values.iter().all(|value| *value == values[0]));
-    assert_eq!(bed.value("report").await.as_ref(), Some(&values[0]));
+    assert_eq!(fixture.value("report").await.as_ref(), Some(&values[0]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn next_loader_starts_at_once_after_failure_or_cancellation_and_ten_seconds_after_a_hang() {
-    let bed = Fixture::start().await;
-    let fails = bed.caches[0].get_or_load("k".into(), || async {
+    let fixture = Fixture::start().await;
+    let fails = fixture.caches[0].get_or_load("k".into(), || async {
         tokio::time::sleep(SOON).await;
         Err::<NewEntry, _>("no database")
     });
-    let began = bed.ring.elapsed();
+    let began = fixture.ring.elapsed();
     let next = async {
-        bed.ring.advance(SOON / 5).await;
-        loads(&bed.caches[1], "k", "1", Duration::ZERO).await
+        fixture.ring.advance(SOON / 5).await;
+        loads(&fixture.caches[1], "k", "1", Duration::ZERO).await
     };
     let (failed, next) = tokio::join!(fails, next);
     assert_eq!((failed, next.value), (Err(LoadError::Load("no database")), "1".into()));
-    assert!(bed.ring.elapsed() - began < 3 * SOON, "{:?}", bed.ring.elapsed() - began);
+    assert!(fixture.ring.elapsed() - began < 3 * SOON, "{:?}", fixture.ring.elapsed() - began);
 
     for (key, hangs) in [("gone", false), ("hangs", true)] {
-        let cache = bed.caches[2].clone();
+        let cache = fixture.caches[2].clone();
         let first = tokio::spawn(async move {
             cache.get_or_load(key.into(), std::future::pending::<Result<NewEntry, String>>).await
         });
 
-        bed.ring.advance(SOON).await;
-        let began = bed.ring.elapsed();
+        fixture.ring.advance(SOON).await;
+        let began = fixture.ring.elapsed();
 
         if !hangs {
             first.abort();
         }
 
-        let cache = bed.caches[3].clone().with_timeouts(Duration::from_secs(20), Duration::from_secs(20));
+        let cache = fixture.caches[3].clone().with_timeouts(Duration::from_secs(20), Duration::from_secs(20));
         assert_eq!(loads(&cache, key, "2", Duration::ZERO).await.value, "2");
 
-        let took = bed.ring.elapsed() - began;
+        let took = fixture.ring.elapsed() - began;
         assert!(if hangs { took > 190 * SOON && took < 210 * SOON } else { took < 2 * SOON }, "{key}: {took:?}");
 
         first.abort();
@@ -124,29 +124,29 @@ async fn next_loader_starts_at_once_after_failure_or_cancellation_and_ten_second
 
 #[tokio::test(start_paused = true)]
 async fn loaded_value_is_not_stored_after_a_concurrent_write_delete_or_invalidation() {
-    let bed = Fixture::start().await;
+    let fixture = Fixture::start().await;
     let change = async |what: &str, key: &'static str| {
-        bed.ring.advance(SOON).await;
+        fixture.ring.advance(SOON).await;
 
         match what {
-            "write" => _ = bed.caches[1].set(key.into(), "\"newer\"".into(), None).await.unwrap(),
-            "deletion" => _ = bed.caches[1].delete(key.into()).await.unwrap(),
-            _ => bed.caches[1].invalidate(&nats_ring::cache::Selection::Prefix(key.into())).await.unwrap(),
+            "write" => _ = fixture.caches[1].set(key.into(), "\"newer\"".into(), None).await.unwrap(),
+            "deletion" => _ = fixture.caches[1].delete(key.into()).await.unwrap(),
+            _ => fixture.caches[1].invalidate(&nats_ring::cache::Selection::Prefix(key.into())).await.unwrap(),
         }
     };
 
     for (what, key, left) in [("write", "a", Some("\"newer\"")), ("deletion", "b", None), ("invalidation", "c", None)] {
-        let (loaded, ()) = tokio::join!(loads(&bed.caches[0], key, "1", 4 * SOON), change(what, key));
+        let (loaded, ()) = tokio::join!(loads(&fixture.caches[0], key, "1", 4 * SOON), change(what, key));
         assert_eq!(loaded.value, left.unwrap_or("1"), "{what}");
-        assert_eq!(bed.value(key).await, left.map(Bytes::from), "{what}");
+        assert_eq!(fixture.value(key).await, left.map(Bytes::from), "{what}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
-    let bed = Fixture::start().await;
+    let fixture = Fixture::start().await;
     let short = NewEntry { ttl: Some(Duration::from_secs(10)), ..new("1") };
-    bed.caches[0].put("k".into(), short, nats_ring::cache::Condition::NONE).await.unwrap();
+    fixture.caches[0].put("k".into(), short, nats_ring::cache::Condition::NONE).await.unwrap();
 
     let loaded = Arc::new(AtomicUsize::new(0));
     let ask = async |number: usize| {
@@ -157,35 +157,35 @@ async fn entry_near_expiry_is_refreshed_once_without_blocking_readers() {
             Ok::<_, String>(new("2"))
         };
 
-        let began = bed.ring.elapsed();
-        let entry = bed.caches[number % 5].get_or_refresh("k".into(), Duration::from_secs(3), load).await.unwrap();
-        assert!(bed.ring.elapsed() - began < SOON);
+        let began = fixture.ring.elapsed();
+        let entry = fixture.caches[number % 5].get_or_refresh("k".into(), Duration::from_secs(3), load).await.unwrap();
+        assert!(fixture.ring.elapsed() - began < SOON);
 
         entry.value
     };
 
     assert_eq!((ask(0).await, loaded.load(Ordering::SeqCst)), ("1".into(), 0), "it has long to live");
-    bed.ring.advance(Duration::from_secs(8)).await;
+    fixture.ring.advance(Duration::from_secs(8)).await;
 
     for number in 0..20 {
         assert_eq!(ask(number).await, "1");
     }
 
-    bed.ring.advance(3 * SOON).await;
+    fixture.ring.advance(3 * SOON).await;
     assert_eq!((ask(1).await, loaded.load(Ordering::SeqCst)), ("2".into(), 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn not_found_result_is_cached_for_its_ttl() {
-    let bed = Fixture::start().await;
+    let fixture = Fixture::start().await;
     let load = async |node: usize, found: Option<&'static str>| {
         let load = || async move { Ok::<_, String>(found.map(new)) };
-        let entry = bed.caches[node].get_or_load_optional("report".into(), Duration::from_secs(5), load).await;
+        let entry = fixture.caches[node].get_or_load_optional("report".into(), Duration::from_secs(5), load).await;
         entry.unwrap().map(|entry| entry.value)
     };
 
     assert_eq!((load(0, None).await, load(1, Some("1")).await), (None, None));
-    bed.ring.advance(Duration::from_secs(6)).await;
+    fixture.ring.advance(Duration::from_secs(6)).await;
     assert_eq!((load(2, Some("2")).await, load(3, None).await), (Some("2".into()), Some("2".into())));
 }
 
@@ -196,7 +196,7 @@ async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
     const FRESH: Duration = Duration::from_secs(10);
     const READS: usize = 250_000;
 
-    let bed = Fixture::start().await;
+    let fixture = Fixture::start().await;
 
     // Load times per key. A key's value is the number of times it has been loaded.
     let loads: Arc<Vec<Mutex<Vec<Instant>>>> = Arc::new((0..1000).map(|_| Mutex::default()).collect());
@@ -211,7 +211,8 @@ async fn skewed_reads_rarely_wait_and_each_expiry_costs_one_load() {
             Ok::<_, String>(NewEntry { ttl: Some(2 * FRESH), ..new(&value) })
         };
 
-        let entry = bed.caches[node % NODES.len()].get_or_refresh(key.to_string().into(), FRESH, load).await.unwrap();
+        let entry =
+            fixture.caches[node % NODES.len()].get_or_refresh(key.to_string().into(), FRESH, load).await.unwrap();
         (key, serde_json::from_slice::<usize>(&entry.value).unwrap(), !began.elapsed().is_zero())
     };
 

@@ -23,7 +23,8 @@ struct StoreQueue {
 
 impl Observer for StoreQueue {
     fn saw(&self, now: Duration, what: &Observed<'_>) {
-        let (Observed::Sent(write), Some(ring)) = (what, self.ring.get().and_then(Weak::upgrade)) else { return };
+        let Observed::Sent(write) = what else { return };
+        let Some(ring) = self.ring.get().and_then(Weak::upgrade) else { return };
 
         let mut idle_at = self.idle_at.lock().unwrap();
         *idle_at = now.max(*idle_at) + if write.key.starts_with("own.") { WRITE_TIME } else { Duration::ZERO };

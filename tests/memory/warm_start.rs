@@ -47,11 +47,11 @@ impl Fixture {
         let returning = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
         let every = (ending == Ending::Killed).then_some(SECOND * 20);
         let ring = TestRing::builder().partitions(8).seed(seed).rejoin_settings(returning).keep_every(every).build();
-        let mut site = Self { ring, folder, ending, values: BTreeMap::new(), versions: BTreeMap::new(), rounds: 0 };
+        let mut fixture = Self { ring, folder, ending, values: BTreeMap::new(), versions: BTreeMap::new(), rounds: 0 };
 
-        site.start(names).await;
-        site.change().await;
-        site
+        fixture.start(names).await;
+        fixture.change().await;
+        fixture
     }
 
     async fn start(&self, names: &[&str]) {
@@ -169,10 +169,10 @@ impl Fixture {
 async fn restart_as_drawn(seed: u64, age: Duration) {
     let ending = if seed.is_multiple_of(2) { Ending::Drained } else { Ending::Killed };
     let mut names = ["a", "b", "c", "d", "e"][..3 + seed as usize % 3].to_vec();
-    let mut site = Fixture::new(seed, ending, &names).await;
+    let mut fixture = Fixture::new(seed, ending, &names).await;
 
-    site.ring.advance(age).await;
-    let chance = site.ring.fork_rng();
+    fixture.ring.advance(age).await;
+    let chance = fixture.ring.fork_rng();
     let draw = |below: usize| chance.number() as usize % below;
 
     for newcomers in [["v", "w"], ["x", "y"]] {
@@ -181,13 +181,13 @@ async fn restart_as_drawn(seed: u64, age: Duration) {
         let newcomers = &newcomers[..draw(3)];
 
         println!("seed {seed}: {names:?} {ending:?}, {early} early, store {store}, newcomers {newcomers:?}");
-        site.end(&names[..early]).await;
-        site.change().await;
-        site.end(&names[early..]).await;
+        fixture.end(&names[..early]).await;
+        fixture.change().await;
+        fixture.end(&names[early..]).await;
 
         match store {
-            0 => site.ring.recreate_store(),
-            1 => site.ring.roll_back(1 + draw(150)),
+            0 => fixture.ring.recreate_store(),
+            1 => fixture.ring.roll_back(1 + draw(150)),
             _ => {}
         }
 
@@ -195,12 +195,12 @@ async fn restart_as_drawn(seed: u64, age: Duration) {
         names.splice(..0, newcomers.iter().copied());
 
         for name in &names {
-            site.start(&[name]).await;
-            site.ring.advance(Duration::from_millis(draw(2500) as u64)).await;
+            fixture.start(&[name]).await;
+            fixture.ring.advance(Duration::from_millis(draw(2500) as u64)).await;
         }
 
-        site.assert_holds_all().await;
-        site.change().await;
+        fixture.assert_holds_all().await;
+        fixture.change().await;
     }
 }
 
@@ -230,28 +230,28 @@ fn a_restart_recovers_the_newest_files_if_the_store_predates_the_first_claims() 
 
 #[tokio::test(start_paused = true)]
 async fn four_of_five_directories_recover_every_entry_after_metadata_loss() {
-    let site = Fixture::new(1, Ending::Killed, &["a", "b", "c", "d", "e"]).await;
-    site.end(&["a", "b", "c", "d", "e"]).await;
-    site.ring.recreate_store();
-    site.start(&["a", "b", "c", "d"]).await;
-    site.assert_holds_all().await;
+    let fixture = Fixture::new(1, Ending::Killed, &["a", "b", "c", "d", "e"]).await;
+    fixture.end(&["a", "b", "c", "d", "e"]).await;
+    fixture.ring.recreate_store();
+    fixture.start(&["a", "b", "c", "d"]).await;
+    fixture.assert_holds_all().await;
 }
 
 /// Stops all nodes, `a` first, so that `a` misses a round of changes.
-async fn with_one_ended_early(mut site: Fixture) -> Fixture {
-    site.end(&["a"]).await;
-    site.change().await;
-    site.end(&["b", "c"]).await;
+async fn with_one_ended_early(mut fixture: Fixture) -> Fixture {
+    fixture.end(&["a"]).await;
+    fixture.change().await;
+    fixture.end(&["b", "c"]).await;
 
-    site
+    fixture
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_files_of_a_node_that_stopped_early_restore_nothing() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let site = with_one_ended_early(Fixture::new(1, ending, &THREE).await).await;
-        site.start(&["a"]).await;
-        site.assert_holds_nothing().await;
+        let fixture = with_one_ended_early(Fixture::new(1, ending, &THREE).await).await;
+        fixture.start(&["a"]).await;
+        fixture.assert_holds_nothing().await;
     }
 }
 
@@ -266,70 +266,70 @@ async fn after_metadata_loss_a_node_that_stopped_early_moves_its_files_aside() {
 
     for (ending, before, after) in cases {
         println!("{ending:?}: {before:?}, then {after:?}");
-        let mut site = Fixture::new(1, ending, before).await;
-        site.end(&["a"]).await;
-        site.change().await;
-        site.end(&before[1..]).await;
-        site.ring.recreate_store();
-        site.start(after).await;
-        site.ring.settled().await;
-        site.ring.advance(SECOND).await;
-        assert_eq!(site.files(".a.unused-").len(), 1);
+        let mut fixture = Fixture::new(1, ending, before).await;
+        fixture.end(&["a"]).await;
+        fixture.change().await;
+        fixture.end(&before[1..]).await;
+        fixture.ring.recreate_store();
+        fixture.start(after).await;
+        fixture.ring.settled().await;
+        fixture.ring.advance(SECOND).await;
+        assert_eq!(fixture.files(".a.unused-").len(), 1);
 
-        site.assert_holds_nothing().await;
+        fixture.assert_holds_nothing().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_the_node_that_stopped_last_recovers_alone() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let mut site = Fixture::new(1, ending, &["a", "b"]).await;
-        site.end(&["a"]).await;
-        site.change().await;
-        site.end(&["b"]).await;
-        site.ring.recreate_store();
-        site.start(&["b"]).await;
-        site.assert_holds_all().await;
+        let mut fixture = Fixture::new(1, ending, &["a", "b"]).await;
+        fixture.end(&["a"]).await;
+        fixture.change().await;
+        fixture.end(&["b"]).await;
+        fixture.ring.recreate_store();
+        fixture.start(&["b"]).await;
+        fixture.assert_holds_all().await;
     }
 }
 
 /// Drains `c`, `b` and `a`, with writes in between. The metadata is then lost, and the files of `a` are either lost too
 /// or replaced by an old copy.
 async fn without_the_last_files(on_loss: OnLoss, has_old_copy: bool) -> Fixture {
-    let mut site = Fixture::new(1, Ending::Drained, &THREE).await;
-    site.configure(Revision::NONE, |config| config.on_loss = on_loss).await;
+    let mut fixture = Fixture::new(1, Ending::Drained, &THREE).await;
+    fixture.configure(Revision::NONE, |config| config.on_loss = on_loss).await;
 
-    let backup = if has_old_copy { site.restart_with_backup().await } else { Vec::new() };
+    let backup = if has_old_copy { fixture.restart_with_backup().await } else { Vec::new() };
 
     for name in ["c", "b"] {
-        site.end(&[name]).await;
-        site.change().await;
+        fixture.end(&[name]).await;
+        fixture.change().await;
     }
 
-    site.end(&["a"]).await;
-    site.replace_files(backup);
-    site.ring.recreate_store();
+    fixture.end(&["a"]).await;
+    fixture.replace_files(backup);
+    fixture.ring.recreate_store();
 
-    site
+    fixture
 }
 
 async fn assert_nothing_is_restored_without_the_last_files(has_old_copy: bool) {
     for (order, gap) in ORDERS.into_iter().flat_map(|order| [(order, 0), (order, 5)]) {
         println!("{order}, {gap} s apart");
-        let site = without_the_last_files(OnLoss::Accept, has_old_copy).await;
-        site.start_in_order(order, SECOND * gap).await;
-        site.ring.settled().await;
-        site.ring.advance(SECOND).await;
+        let fixture = without_the_last_files(OnLoss::Accept, has_old_copy).await;
+        fixture.start_in_order(order, SECOND * gap).await;
+        fixture.ring.settled().await;
+        fixture.ring.advance(SECOND).await;
 
-        let moved_aside = THREE.map(|name| site.files(&format!(".{name}.unused-")).len());
-        site.assert_holds_nothing().await;
+        let moved_aside = THREE.map(|name| fixture.files(&format!(".{name}.unused-")).len());
+        fixture.assert_holds_nothing().await;
         assert_eq!(moved_aside, [usize::from(has_old_copy), 1, 1]);
     }
 
-    let site = without_the_last_files(OnLoss::Wait, has_old_copy).await;
-    site.start_in_order("cba", SECOND * 5).await;
-    site.ring.advance(SECOND * 100).await;
-    assert_eq!(THREE.map(|name| site.served_according_to(name)), [0; 3]);
+    let fixture = without_the_last_files(OnLoss::Wait, has_old_copy).await;
+    fixture.start_in_order("cba", SECOND * 5).await;
+    fixture.ring.advance(SECOND * 100).await;
+    assert_eq!(THREE.map(|name| fixture.served_according_to(name)), [0; 3]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -346,284 +346,285 @@ async fn after_metadata_loss_the_nodes_that_drained_earlier_do_not_stand_in_for_
 async fn after_metadata_loss_an_old_copy_gives_way_to_the_files_of_other_members() {
     for order in ORDERS {
         println!("{order}");
-        let mut site = Fixture::new(1, Ending::Killed, &THREE).await;
-        let backup = site.restart_with_backup().await;
+        let mut fixture = Fixture::new(1, Ending::Killed, &THREE).await;
+        let backup = fixture.restart_with_backup().await;
 
-        site.change().await;
-        site.end(&THREE).await;
-        site.replace_files(backup);
-        site.ring.recreate_store();
-        site.start_in_order(order, SECOND * 5).await;
-        site.assert_holds_all().await;
+        fixture.change().await;
+        fixture.end(&THREE).await;
+        fixture.replace_files(backup);
+        fixture.ring.recreate_store();
+        fixture.start_in_order(order, SECOND * 5).await;
+        fixture.assert_holds_all().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_an_old_copy_from_the_last_node_to_stop_waits_for_those_that_stopped_before() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let mut site = Fixture::new(1, ending, &THREE).await;
+        let mut fixture = Fixture::new(1, ending, &THREE).await;
         for name in ["c", "b"] {
-            site.end(&[name]).await;
-            site.ring.settled().await;
+            fixture.end(&[name]).await;
+            fixture.ring.settled().await;
         }
 
-        site.ring.leave("a").await.unwrap();
-        let backup = site.read_files();
-        site.start(&THREE).await;
-        site.change().await;
+        fixture.ring.leave("a").await.unwrap();
+        let backup = fixture.read_files();
+        fixture.start(&THREE).await;
+        fixture.change().await;
 
         for name in THREE {
-            site.end(&[name]).await;
+            fixture.end(&[name]).await;
         }
 
-        site.replace_files(backup);
-        site.ring.recreate_store();
-        site.start_in_order("abc", SECOND * 10).await;
-        site.assert_holds_all().await;
+        fixture.replace_files(backup);
+        fixture.ring.recreate_store();
+        fixture.start_in_order("abc", SECOND * 10).await;
+        fixture.assert_holds_all().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_a_forgotten_node_is_not_awaited() {
-    let site = Fixture::new(1, Ending::Killed, &THREE).await;
-    site.end(&["a"]).await;
-    site.ring.settled().await;
-    site.ring.advance(SECOND * 5).await;
+    let fixture = Fixture::new(1, Ending::Killed, &THREE).await;
+    fixture.end(&["a"]).await;
+    fixture.ring.settled().await;
+    fixture.ring.advance(SECOND * 5).await;
 
-    let store = site.ring.store();
+    let store = fixture.ring.store();
     let key = Key::Member(NodeName::new("a").unwrap());
     let entry = store.get(&key.text()).await.unwrap().unwrap();
     let Ok(Record::Member(mut member)) = Record::decode(&key, &entry.value.unwrap()) else { panic!("not a member") };
 
-    (member.state, member.return_ms) = (MemberState::Left, 0);
+    member.state = MemberState::Left;
+    member.return_ms = 0;
     store.cas(&key.text(), entry.revision, Record::Member(member).encode(), SECOND).await.unwrap();
-    site.ring.advance(SECOND * 2).await;
-    site.end(&["b", "c"]).await;
-    site.ring.recreate_store();
-    site.start(&["b", "c"]).await;
-    site.ring.settles_within(SECOND * 15).await.unwrap();
-    site.assert_holds_all().await;
+    fixture.ring.advance(SECOND * 2).await;
+    fixture.end(&["b", "c"]).await;
+    fixture.ring.recreate_store();
+    fixture.start(&["b", "c"]).await;
+    fixture.ring.settles_within(SECOND * 15).await.unwrap();
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_an_old_copy_is_detected_although_its_node_restarts_during_the_recovery() {
-    let mut site = Fixture::new(1, Ending::Killed, &THREE).await;
-    site.ending = Ending::Drained;
+    let mut fixture = Fixture::new(1, Ending::Killed, &THREE).await;
+    fixture.ending = Ending::Drained;
 
-    let backup = site.restart_with_backup().await;
-    site.change().await;
+    let backup = fixture.restart_with_backup().await;
+    fixture.change().await;
 
     for name in ["c", "b", "a"] {
-        site.end(&[name]).await;
+        fixture.end(&[name]).await;
     }
 
-    site.replace_files(backup);
-    site.ring.recreate_store();
-    site.start(&["a"]).await;
-    site.ring.advance(SECOND * 6).await;
-    site.ring.crash("a").await;
-    site.start_in_order("abc", SECOND * 5).await;
-    site.assert_holds_nothing().await;
+    fixture.replace_files(backup);
+    fixture.ring.recreate_store();
+    fixture.start(&["a"]).await;
+    fixture.ring.advance(SECOND * 6).await;
+    fixture.ring.crash("a").await;
+    fixture.start_in_order("abc", SECOND * 5).await;
+    fixture.assert_holds_nothing().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_metadata_loss_a_node_without_files_does_not_vouch_for_those_of_another() {
-    let mut site = Fixture::new(1, Ending::Killed, &["a", "b"]).await;
-    site.end(&["b"]).await;
-    site.change().await;
-    site.end(&["a"]).await;
-    site.replace_files(Vec::new());
-    site.ring.recreate_store();
-    site.start(&["b", "a"]).await;
-    site.assert_holds_nothing().await;
+    let mut fixture = Fixture::new(1, Ending::Killed, &["a", "b"]).await;
+    fixture.end(&["b"]).await;
+    fixture.change().await;
+    fixture.end(&["a"]).await;
+    fixture.replace_files(Vec::new());
+    fixture.ring.recreate_store();
+    fixture.start(&["b", "a"]).await;
+    fixture.assert_holds_nothing().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn restored_claims_of_absent_nodes_do_not_count_as_served() {
-    let site = drained_under_writes().await;
-    site.ring.recreate_store();
-    site.start(&["a"]).await;
+    let fixture = drained_under_writes().await;
+    fixture.ring.recreate_store();
+    fixture.start(&["a"]).await;
 
     for _ in 0..20 {
-        site.ring.advance(SECOND).await;
-        assert_eq!(site.served_according_to("a"), 0);
+        fixture.ring.advance(SECOND).await;
+        assert_eq!(fixture.served_according_to("a"), 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn on_loss_wait_survives_metadata_loss_and_makes_a_lone_node_wait() {
-    let site = Fixture::new(1, Ending::Killed, &THREE).await;
-    site.configure(Revision::NONE, |config| config.on_loss = OnLoss::Wait).await;
+    let fixture = Fixture::new(1, Ending::Killed, &THREE).await;
+    fixture.configure(Revision::NONE, |config| config.on_loss = OnLoss::Wait).await;
 
-    let site = with_one_ended_early(site).await;
-    site.ring.recreate_store();
-    site.start(&["a"]).await;
-    site.ring.advance(SECOND * 100).await;
-    site.start(&["b", "c"]).await;
-    site.assert_holds_all().await;
+    let fixture = with_one_ended_early(fixture).await;
+    fixture.ring.recreate_store();
+    fixture.start(&["a"]).await;
+    fixture.ring.advance(SECOND * 100).await;
+    fixture.start(&["b", "c"]).await;
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restored_backup_or_truncated_log_waits_for_peers_and_restores_nothing_alone() {
     for (restored, is_alone) in [(".a.", false), (".a.", true), (".a.1.log", false), (".a.1.log", true)] {
-        let mut site = Fixture::new(1, Ending::Killed, &THREE).await;
+        let mut fixture = Fixture::new(1, Ending::Killed, &THREE).await;
         let backup: Vec<_> =
-            site.files(restored).into_iter().map(|file| (std::fs::read(&file).unwrap(), file)).collect();
-        site.change().await;
-        site.ring.advance(SECOND * 3).await;
-        site.end(&THREE).await;
-        site.files(restored).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+            fixture.files(restored).into_iter().map(|file| (std::fs::read(&file).unwrap(), file)).collect();
+        fixture.change().await;
+        fixture.ring.advance(SECOND * 3).await;
+        fixture.end(&THREE).await;
+        fixture.files(restored).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
         backup.into_iter().for_each(|(bytes, file)| std::fs::write(file, bytes).unwrap());
-        site.start(&["a"]).await;
+        fixture.start(&["a"]).await;
 
         if is_alone {
-            site.assert_holds_nothing().await;
+            fixture.assert_holds_nothing().await;
             continue;
         }
 
-        site.ring.advance(SECOND * 20).await;
-        site.start(&["b", "c"]).await;
-        site.assert_holds_all().await;
+        fixture.ring.advance(SECOND * 20).await;
+        fixture.start(&["b", "c"]).await;
+        fixture.assert_holds_all().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_backup_is_not_taken_for_current_while_the_lease_is_unreadable() {
-    let mut site = Fixture::new(1, Ending::Killed, &["a"]).await;
-    let backup = site.read_files();
-    site.change().await;
-    site.ring.advance(SECOND * 30).await;
-    site.end(&["a"]).await;
-    site.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    let backup = fixture.read_files();
+    fixture.change().await;
+    fixture.ring.advance(SECOND * 30).await;
+    fixture.end(&["a"]).await;
+    fixture.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
     backup.into_iter().for_each(|(file, bytes)| std::fs::write(file, bytes).unwrap());
-    site.start(&["a"]).await;
-    site.ring.cut("a");
-    site.ring.advance(SECOND * 20).await;
-    site.ring.heal("a");
-    site.ring.settled().await;
-    assert_eq!(site.files(".unused-").len(), 1);
+    fixture.start(&["a"]).await;
+    fixture.ring.cut("a");
+    fixture.ring.advance(SECOND * 20).await;
+    fixture.ring.heal("a");
+    fixture.ring.settled().await;
+    assert_eq!(fixture.files(".unused-").len(), 1);
 
-    site.assert_holds_nothing().await;
+    fixture.assert_holds_nothing().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn complete_files_are_used_without_the_node_that_stopped_last_and_others_are_not() {
-    let mut site = Fixture::new(1, Ending::Drained, &THREE).await;
-    site.end(&["a"]).await;
-    site.change().await;
-    site.end(&["b"]).await;
-    site.end(&["c"]).await;
-    site.start(&["a"]).await;
-    assert!(site.ring.settles_within(SECOND * 10).await.is_err(), "a lacks writes");
+    let mut fixture = Fixture::new(1, Ending::Drained, &THREE).await;
+    fixture.end(&["a"]).await;
+    fixture.change().await;
+    fixture.end(&["b"]).await;
+    fixture.end(&["c"]).await;
+    fixture.start(&["a"]).await;
+    assert!(fixture.ring.settles_within(SECOND * 10).await.is_err(), "a lacks writes");
 
-    site.start(&["b"]).await;
-    site.ring.settles_within(SECOND * 10).await.unwrap();
-    site.assert_holds_all().await;
-    site.ring.advance(SECOND * 40).await;
-    site.start(&["c"]).await;
-    site.assert_holds_all().await;
-    site.ring.advance(SECOND).await;
-    assert_eq!(site.files(".unused-"), [] as [PathBuf; 0]);
+    fixture.start(&["b"]).await;
+    fixture.ring.settles_within(SECOND * 10).await.unwrap();
+    fixture.assert_holds_all().await;
+    fixture.ring.advance(SECOND * 40).await;
+    fixture.start(&["c"]).await;
+    fixture.assert_holds_all().await;
+    fixture.ring.advance(SECOND).await;
+    assert_eq!(fixture.files(".unused-"), [] as [PathBuf; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_node_that_stopped_last_waits_for_the_others_if_it_has_lost_files() {
     for lost in [".c.", ".c.3."] {
-        let site = Fixture::new(1, Ending::Drained, &THREE).await;
+        let fixture = Fixture::new(1, Ending::Drained, &THREE).await;
         for name in THREE {
-            site.end(&[name]).await;
+            fixture.end(&[name]).await;
         }
 
-        assert!(!site.files(lost).is_empty());
-        site.files(lost).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
-        site.start(&["c"]).await;
-        site.ring.advance(SECOND * 20).await;
-        site.start(&["a", "b"]).await;
-        site.assert_holds_all().await;
+        assert!(!fixture.files(lost).is_empty());
+        fixture.files(lost).into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+        fixture.start(&["c"]).await;
+        fixture.ring.advance(SECOND * 20).await;
+        fixture.start(&["a", "b"]).await;
+        fixture.assert_holds_all().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_damaged_snapshot_on_every_node_costs_neither_entries_nor_a_wait() {
     for (damaged, head_start) in (0..8).zip([0, 20].into_iter().cycle()) {
-        let site = Fixture::new(1, Ending::Killed, &THREE).await;
-        site.ring.advance(SECOND * 45).await;
-        site.end(&THREE).await;
+        let fixture = Fixture::new(1, Ending::Killed, &THREE).await;
+        fixture.ring.advance(SECOND * 45).await;
+        fixture.end(&THREE).await;
 
         for (name, partition) in THREE.into_iter().zip(damaged..) {
-            std::fs::write(site.files(&format!(".{name}.{}.base", partition % 8)).remove(0), "").unwrap();
+            std::fs::write(fixture.files(&format!(".{name}.{}.base", partition % 8)).remove(0), "").unwrap();
         }
 
-        site.start(&["a"]).await;
-        site.ring.advance(SECOND * head_start).await;
-        site.start(&["b", "c"]).await;
-        site.ring.settles_within(SECOND * 12).await.unwrap();
-        site.assert_holds_all().await;
+        fixture.start(&["a"]).await;
+        fixture.ring.advance(SECOND * head_start).await;
+        fixture.start(&["b", "c"]).await;
+        fixture.ring.settles_within(SECOND * 12).await.unwrap();
+        fixture.assert_holds_all().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_nodes_with_damaged_snapshots_wait_for_the_third() {
     for (ending, extension) in [(Ending::Killed, ".base"), (Ending::Drained, ".copy")] {
-        let site = Fixture::new(1, ending, &THREE).await;
-        site.ring.advance(SECOND * 45).await;
-        site.end(&THREE).await;
+        let fixture = Fixture::new(1, ending, &THREE).await;
+        fixture.ring.advance(SECOND * 45).await;
+        fixture.end(&THREE).await;
 
-        let of_c = site.files(".c.");
-        for file in site.files(extension).into_iter().filter(|file| !of_c.contains(file)) {
+        let of_c = fixture.files(".c.");
+        for file in fixture.files(extension).into_iter().filter(|file| !of_c.contains(file)) {
             std::fs::write(file, "").unwrap();
         }
 
-        site.start(&["a", "b"]).await;
-        site.ring.advance(SECOND * 20).await;
-        site.start(&["c"]).await;
-        site.assert_holds_all().await;
+        fixture.start(&["a", "b"]).await;
+        fixture.ring.advance(SECOND * 20).await;
+        fixture.start(&["c"]).await;
+        fixture.assert_holds_all().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn partitions_whose_only_files_are_damaged_get_owners_in_a_larger_ring() {
-    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
-    site.end(&["a"]).await;
-    site.files(".copy").into_iter().skip(1).for_each(|file| std::fs::write(file, "").unwrap());
-    site.start(&THREE).await;
-    site.ring.settled().await;
-    assert_eq!(site.ring.owners().await.len(), 8);
+    let fixture = Fixture::new(1, Ending::Drained, &["a"]).await;
+    fixture.end(&["a"]).await;
+    fixture.files(".copy").into_iter().skip(1).for_each(|file| std::fs::write(file, "").unwrap());
+    fixture.start(&THREE).await;
+    fixture.ring.settled().await;
+    assert_eq!(fixture.ring.owners().await.len(), 8);
 }
 
 #[tokio::test(start_paused = true)]
 async fn files_that_a_running_ring_has_superseded_are_removed() {
     for ending in [Ending::Drained, Ending::Killed] {
-        let mut site = Fixture::new(1, ending, &THREE).await;
-        site.end(&["a"]).await;
-        site.ring.advance(SECOND * 60).await;
-        site.change().await;
-        site.start(&["a"]).await;
-        site.change().await;
-        site.end(&THREE).await;
-        assert_eq!([site.files(".unused-"), site.files(".loaded")].concat(), [] as [PathBuf; 0], "{ending:?}");
+        let mut fixture = Fixture::new(1, ending, &THREE).await;
+        fixture.end(&["a"]).await;
+        fixture.ring.advance(SECOND * 60).await;
+        fixture.change().await;
+        fixture.start(&["a"]).await;
+        fixture.change().await;
+        fixture.end(&THREE).await;
+        assert_eq!([fixture.files(".unused-"), fixture.files(".loaded")].concat(), [] as [PathBuf; 0], "{ending:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves() {
-    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
-    site.end(&["a"]).await;
-    site.start(&["a"]).await;
-    site.assert_holds_all().await;
-    site.ring.advance(SECOND).await;
+    let fixture = Fixture::new(1, Ending::Drained, &["a"]).await;
+    fixture.end(&["a"]).await;
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
+    fixture.ring.advance(SECOND).await;
 
     // Hide the earlier files, which a complete drain removes, and undo all but the first of its snapshots.
-    let loaded = site.files(".loaded").remove(0);
-    let hidden = site.folder.path().join("hidden");
+    let loaded = fixture.files(".loaded").remove(0);
+    let hidden = fixture.folder.path().join("hidden");
     std::fs::rename(&loaded, &hidden).unwrap();
-    site.end(&["a"]).await;
+    fixture.end(&["a"]).await;
     std::fs::rename(&hidden, &loaded).unwrap();
-    (1..8).flat_map(|id| site.files(&format!(".{id}.copy"))).for_each(|file| std::fs::remove_file(file).unwrap());
-    site.start(&["a"]).await;
-    site.ring.advance(SECOND).await;
+    (1..8).flat_map(|id| fixture.files(&format!(".{id}.copy"))).for_each(|file| std::fs::remove_file(file).unwrap());
+    fixture.start(&["a"]).await;
+    fixture.ring.advance(SECOND).await;
 
-    let manifest = std::fs::read(site.files(".unused-1").remove(0).join("manifest.json")).unwrap();
+    let manifest = std::fs::read(fixture.files(".unused-1").remove(0).join("manifest.json")).unwrap();
     let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
     let unused = manifest["partitions"].as_object().unwrap();
     assert!(!unused.is_empty() && !unused.contains_key("0"), "{manifest}");
@@ -631,61 +632,61 @@ async fn the_earlier_files_are_moved_aside_if_a_drain_is_killed_while_it_saves()
 
 /// Drains the nodes one by one. Each has writes that the one before lacks.
 async fn drained_under_writes() -> Fixture {
-    let mut site = Fixture::new(1, Ending::Drained, &THREE).await;
+    let mut fixture = Fixture::new(1, Ending::Drained, &THREE).await;
     for name in ["a", "b"] {
-        site.end(&[name]).await;
-        site.change().await;
+        fixture.end(&[name]).await;
+        fixture.change().await;
     }
 
-    site.end(&["c"]).await;
-    site
+    fixture.end(&["c"]).await;
+    fixture
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_late_node_moves_its_files_aside_if_a_former_peer_has_started_empty() {
     for peer_restarts in [false, true] {
-        let site = drained_under_writes().await;
-        site.start(&["b"]).await;
-        site.ring.settled().await;
+        let fixture = drained_under_writes().await;
+        fixture.start(&["b"]).await;
+        fixture.ring.settled().await;
 
         if peer_restarts {
-            site.end(&["b"]).await;
-            site.start(&["b"]).await;
-            site.ring.settled().await;
+            fixture.end(&["b"]).await;
+            fixture.start(&["b"]).await;
+            fixture.ring.settled().await;
         }
 
-        site.start(&["a"]).await;
-        site.ring.settled().await;
-        site.ring.advance(SECOND).await;
-        assert_eq!(site.files(".a.unused-").len(), 1, "{peer_restarts}");
+        fixture.start(&["a"]).await;
+        fixture.ring.settled().await;
+        fixture.ring.advance(SECOND).await;
+        assert_eq!(fixture.files(".a.unused-").len(), 1, "{peer_restarts}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_in_time_moves_no_files_aside_in_any_order() {
     for order in ORDERS {
-        let site = drained_under_writes().await;
-        site.start_in_order(order, SECOND * 10).await;
-        site.assert_holds_all().await;
-        site.end(&THREE).await;
-        assert_eq!([site.files(".unused-"), site.files(".loaded")].concat(), [] as [PathBuf; 0], "{order}");
+        let fixture = drained_under_writes().await;
+        fixture.start_in_order(order, SECOND * 10).await;
+        fixture.assert_holds_all().await;
+        fixture.end(&THREE).await;
+        assert_eq!([fixture.files(".unused-"), fixture.files(".loaded")].concat(), [] as [PathBuf; 0], "{order}");
     }
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
 async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_its_end() {
-    let mut site = Fixture::new(1, Ending::Killed, &["a"]).await;
-    let mut files = site.read_files();
-    let values = site.values.clone();
+    let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    let mut files = fixture.read_files();
+    let values = fixture.values.clone();
 
-    site.change().await;
-    site.ring.advance(SECOND * 20).await;
-    site.end(&["a"]).await;
+    fixture.change().await;
+    fixture.ring.advance(SECOND * 20).await;
+    fixture.end(&["a"]).await;
 
     // The disk has the new log's header, but neither the end of the old log nor anything else that came later.
-    files.extend(site.read_files().into_iter().filter(|(path, _)| path.to_str().unwrap().ends_with(".2.log")));
-    site.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    files.extend(fixture.read_files().into_iter().filter(|(path, _)| path.to_str().unwrap().ends_with(".2.log")));
+    fixture.files(".a.").into_iter().for_each(|file| std::fs::remove_file(file).unwrap());
 
     for (path, mut bytes) in files {
         if path.extension().unwrap() == "log" {
@@ -697,13 +698,13 @@ async fn a_log_that_a_power_failure_cut_off_before_the_next_log_is_used_up_to_it
     }
 
     // Without the lease, which would show that the node ran on.
-    site.ring.recreate_store();
-    site.values = values;
+    fixture.ring.recreate_store();
+    fixture.values = values;
 
     for _ in 0..2 {
-        site.start(&["a"]).await;
-        site.assert_holds_all().await;
-        site.end(&["a"]).await;
+        fixture.start(&["a"]).await;
+        fixture.assert_holds_all().await;
+        fixture.end(&["a"]).await;
     }
 }
 
@@ -732,112 +733,112 @@ fn from_another_boot(log: &[u8], count: usize) -> Vec<u8> {
 
 #[tokio::test(start_paused = true)]
 async fn a_failing_checkpoint_raises_an_alert_and_retains_its_logs() {
-    let mut site = Fixture::new(1, Ending::Killed, &["a"]).await;
-    site.ring.node("a").monitor_by(|_| Default::default());
-    site.ring.advance(SECOND * 25).await;
-    site.change().await;
+    let mut fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    fixture.ring.node("a").monitor_by(|_| Default::default());
+    fixture.ring.advance(SECOND * 25).await;
+    fixture.change().await;
 
     // Simulate a disk with space for the write-ahead log but not for a checkpoint.
-    let base = site.files(".base").remove(0);
-    let aside = site.folder.path().join("aside");
+    let base = fixture.files(".base").remove(0);
+    let aside = fixture.folder.path().join("aside");
     std::fs::rename(&base, &aside).and_then(|()| std::fs::create_dir(&base)).unwrap();
-    site.ring.advance(SECOND * 25).await;
+    fixture.ring.advance(SECOND * 25).await;
 
-    let alert = site.ring.node("a").health().alerts.remove(0);
+    let alert = fixture.ring.node("a").health().alerts.remove(0);
     assert!(alert.name == "keep-failing" && alert.is_active(), "{alert:?}");
 
-    site.end(&["a"]).await;
+    fixture.end(&["a"]).await;
     std::fs::remove_dir(&base).and_then(|()| std::fs::rename(&aside, &base)).unwrap();
-    site.start(&["a"]).await;
-    site.assert_holds_all().await;
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_removed_data_directory_is_rewritten() {
-    let site = Fixture::new(1, Ending::Killed, &["a"]).await;
-    std::fs::remove_dir_all(site.folder.path()).unwrap();
-    site.ring.advance(SECOND * 25).await;
-    site.end(&["a"]).await;
-    site.start(&["a"]).await;
-    site.assert_holds_all().await;
+    let fixture = Fixture::new(1, Ending::Killed, &["a"]).await;
+    std::fs::remove_dir_all(fixture.folder.path()).unwrap();
+    fixture.ring.advance(SECOND * 25).await;
+    fixture.end(&["a"]).await;
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_latest_config_survives_a_store_rollback() {
-    let site = Fixture::new(1, Ending::Drained, &THREE).await;
-    let first = site.configure(Revision::NONE, |config| config.paused = true).await;
-    site.ring.advance(SECOND * 20).await;
-    site.configure(first, |config| config.consistency = Consistency::Quorum).await;
+    let fixture = Fixture::new(1, Ending::Drained, &THREE).await;
+    let first = fixture.configure(Revision::NONE, |config| config.paused = true).await;
+    fixture.ring.advance(SECOND * 20).await;
+    fixture.configure(first, |config| config.consistency = Consistency::Quorum).await;
 
-    let wanted = site.ring.store().value("config");
-    site.ring.roll_back(40);
-    assert_ne!(site.ring.store().value("config"), wanted);
+    let wanted = fixture.ring.store().value("config");
+    fixture.ring.roll_back(40);
+    assert_ne!(fixture.ring.store().value("config"), wanted);
 
-    site.assert_holds_all().await;
-    assert_eq!(site.ring.store().value("config"), wanted);
+    fixture.assert_holds_all().await;
+    assert_eq!(fixture.ring.store().value("config"), wanted);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_ring_does_not_wait_for_a_node_that_drains_during_metadata_loss() {
-    let site = Fixture::new(1, Ending::Drained, &THREE).await;
-    site.ring.recreate_store();
-    site.end(&["c"]).await;
-    site.ring.settles_within(SECOND * 5).await.unwrap();
-    site.assert_holds_all().await;
+    let fixture = Fixture::new(1, Ending::Drained, &THREE).await;
+    fixture.ring.recreate_store();
+    fixture.end(&["c"]).await;
+    fixture.ring.settles_within(SECOND * 5).await.unwrap();
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_joining_node_creates_no_ring_while_existing_nodes_are_frozen() {
-    let site = Fixture::new(1, Ending::Drained, &THREE).await;
-    THREE.iter().for_each(|name| site.ring.pause(name));
-    site.ring.recreate_store();
+    let fixture = Fixture::new(1, Ending::Drained, &THREE).await;
+    THREE.iter().for_each(|name| fixture.ring.pause(name));
+    fixture.ring.recreate_store();
 
     let wake = async {
-        site.ring.advance(SECOND * 30).await;
-        assert_eq!(site.ring.store().value("meta"), None);
-        THREE.iter().for_each(|name| site.ring.resume(name));
+        fixture.ring.advance(SECOND * 30).await;
+        assert_eq!(fixture.ring.store().value("meta"), None);
+        THREE.iter().for_each(|name| fixture.ring.resume(name));
     };
 
-    tokio::join!(site.start(&["new"]), wake);
-    site.assert_holds_all().await;
+    tokio::join!(fixture.start(&["new"]), wake);
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_wildcard_subscriber_is_not_mistaken_for_a_frozen_node() {
-    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
-    site.end(&["a"]).await;
-    site.ring.recreate_store();
+    let fixture = Fixture::new(1, Ending::Drained, &["a"]).await;
+    fixture.end(&["a"]).await;
+    fixture.ring.recreate_store();
 
-    let bus = site.ring.bus();
-    let began = site.ring.elapsed();
+    let bus = fixture.ring.bus();
+    let began = fixture.ring.elapsed();
     let _listener = bus.subscribe(">", None, 64).await.unwrap();
 
-    site.start(&["new"]).await;
-    assert!(site.ring.elapsed() - began < SECOND * 2);
+    fixture.start(&["new"]).await;
+    assert!(fixture.ring.elapsed() - began < SECOND * 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_aborted_start_after_metadata_loss_loses_no_entries() {
-    let site = Fixture::new(1, Ending::Drained, &THREE).await;
+    let fixture = Fixture::new(1, Ending::Drained, &THREE).await;
     for name in THREE {
-        site.end(&[name]).await;
+        fixture.end(&[name]).await;
     }
 
-    site.ring.recreate_store();
-    site.start(&["c"]).await;
-    site.ring.advance(SECOND).await;
-    site.end(&["c"]).await;
-    site.start(&["a", "b"]).await;
-    site.ring.advance(SECOND * 9).await;
-    site.start(&["c"]).await;
-    site.assert_holds_all().await;
+    fixture.ring.recreate_store();
+    fixture.start(&["c"]).await;
+    fixture.ring.advance(SECOND).await;
+    fixture.end(&["c"]).await;
+    fixture.start(&["a", "b"]).await;
+    fixture.ring.advance(SECOND * 9).await;
+    fixture.start(&["c"]).await;
+    fixture.assert_holds_all().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_stopped_during_a_nats_outage_persists_its_replicas() {
-    let site = Fixture::new(1, Ending::Drained, &["a"]).await;
-    site.ring.cut("a");
-    site.ring.leave("a").await.unwrap_err();
-    site.start(&["a"]).await;
-    site.assert_holds_all().await;
+    let fixture = Fixture::new(1, Ending::Drained, &["a"]).await;
+    fixture.ring.cut("a");
+    fixture.ring.leave("a").await.unwrap_err();
+    fixture.start(&["a"]).await;
+    fixture.assert_holds_all().await;
 }

@@ -79,7 +79,8 @@ fn check_key(scenario: &Scenario, history: &History, key: &str) -> Option<Violat
         has_rejections: mode.writes() && requests(history, key).any(Request::may_be_forbidden),
     };
 
-    let initial = State::with_row(initial_row(key).filter(|_| mode != Mode::None));
+    let row = if mode == Mode::None { None } else { initial_row(key) };
+    let initial = State::with_row(row);
     match linearize(history, key, &model, initial).err()? {
         Refutation::Undecided => Some(Violation::new("undecided", format!("{key} has too many possible orders"))),
         Refutation::Stuck { operation, state } => {

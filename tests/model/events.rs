@@ -76,7 +76,8 @@ fn check_key(key: &str, operations: &[&Operation], changes: &[Change<'_>], is_co
     let mut max_deletes = 0;
 
     for operation in operations {
-        let (Some(request), Ok(response)) = (operation.request(), &operation.outcome) else { continue };
+        let Some(request) = operation.request() else { continue };
+        let Ok(response) = &operation.outcome else { continue };
 
         let kind = match request.command {
             command if command.removes() => {

@@ -185,8 +185,10 @@ impl<'a> Caller<'a> {
         // A near cache serves a key only if the same node has read it before.
         let node = if front == Front::NearCache { 0 } else { self.dice.below(60) };
         let outcomes = self.world.send(self.id, node, front, requests).await;
-        for (key, outcome) in keys.into_iter().zip(&outcomes).filter(|_| !front.is_eventual()) {
-            self.versions.extend(outcome.as_ref().ok().and_then(|response| Some((key, response.version?))));
+        if !front.is_eventual() {
+            for (key, outcome) in keys.into_iter().zip(&outcomes) {
+                self.versions.extend(outcome.as_ref().ok().and_then(|response| Some((key, response.version?))));
+            }
         }
 
         outcomes
@@ -255,7 +257,8 @@ impl<'a> Caller<'a> {
 
         match command {
             Incr if self.uses(Feature::Fields, 10) => {
-                (request.value, request.may_be_rejected) = (Some(Value::number(7)), true);
+                request.value = Some(Value::number(7));
+                request.may_be_rejected = true;
             }
             Incr if mode.writes() && self.uses(Feature::Check, 60) => request.by = Some(self.dice.pick(&[-1, -2])),
             Incr => request.by = self.dice.pick(&[None, Some(2), Some(5)]),

@@ -127,7 +127,9 @@ impl Model {
         }
 
         for mut state in states.clone() {
-            if let (None, Some(value)) = (&state.entry, state.doomed.clone().or(state.row.clone())) {
+            if state.entry.is_none()
+                && let Some(value) = state.doomed.clone().or(state.row.clone())
+            {
                 let tags = Vec::new();
                 state.entry =
                     Some(Entry { value, version: None, tags, deadline: None, slides: false, is_loaded: true });
@@ -181,8 +183,11 @@ impl Model {
         let mut states = vec![state.clone()];
 
         // Tags on a modification are honoured whether they replace the entry's tags or are added to them.
-        if let (Command::Append | Command::Merge, Some(old_tags), Some(entry)) =
-            (request.command, old_tags.filter(|_| succeeded && !request.tags.is_empty()), &mut state.entry)
+        if matches!(request.command, Command::Append | Command::Merge)
+            && succeeded
+            && !request.tags.is_empty()
+            && let Some(old_tags) = old_tags
+            && let Some(entry) = &mut state.entry
         {
             entry.tags.extend(old_tags);
             entry.tags.sort();
@@ -208,10 +213,12 @@ impl Model {
             Command::Touch | Command::Persist | Command::GetAndTouch if old.is_none() => Ok(found),
             _ if !holds && (old.is_some() || !request.command.removes()) => Err("precondition_failed"),
             Command::Delete | Command::Evict | Command::Take => {
-                (state.entry, state.permit) = (None, None);
+                state.entry = None;
+                state.permit = None;
 
                 if self.mode.writes() && request.command != Command::Evict {
-                    (state.row, state.doomed) = (None, None);
+                    state.row = None;
+                    state.doomed = None;
                 }
 
                 Ok(found)
@@ -255,11 +262,15 @@ impl Model {
         match self.mode {
             Mode::WriteThrough if value.is_forbidden() => return Err("write_refused"),
             Mode::WriteBehind if value.is_forbidden() => state.doomed = Some(value.clone()),
-            Mode::WriteThrough | Mode::WriteBehind => (state.row, state.doomed) = (Some(value.clone()), None),
+            Mode::WriteThrough | Mode::WriteBehind => {
+                state.row = Some(value.clone());
+                state.doomed = None;
+            }
             Mode::None | Mode::Read => {}
         }
 
-        let (deadline, slides) = match (request.ttl_ms.or(request.new_ttl_ms.filter(|_| kept.is_none())), &kept) {
+        let new_ttl_ms = if kept.is_none() { request.new_ttl_ms } else { None };
+        let (deadline, slides) = match (request.ttl_ms.or(new_ttl_ms), &kept) {
             (Some(ttl_ms), _) => (Some(Deadline::after(operation, ttl_ms)), false),
             (None, Some(kept)) => (kept.deadline, kept.slides),
             (None, None) => {
@@ -267,7 +278,10 @@ impl Model {
             }
         };
 
-        let tags = kept.filter(|_| request.tags.is_empty()).map_or(request.tags.clone(), |kept| kept.tags);
+        let tags = match kept {
+            Some(kept) if request.tags.is_empty() => kept.tags,
+            _ => request.tags.clone(),
+        };
         state.entry = Some(Entry { value, version: None, tags, deadline, slides, is_loaded: false });
         state.permit = None;
 
@@ -317,7 +331,8 @@ fn observe_entry(state: &mut State, response: &Response) -> bool {
     let Some(entry) = &mut state.entry else { return false };
 
     if entry.version.is_none() && version > state.newest_version {
-        (entry.version, state.newest_version) = (Some(version), version);
+        entry.version = Some(version);
+        state.newest_version = version;
     }
 
     // Tags have no order.

@@ -79,7 +79,11 @@ pub(crate) enum Value {
 impl Value {
     /// Invalid JSON becomes a binary value, which then differs from the model's.
     pub(crate) fn decode(bytes: Bytes, is_json: bool) -> Self {
-        serde_json::from_slice(&bytes).ok().filter(|_| is_json).map_or(Self::Binary(bytes), Self::Json)
+        if !is_json {
+            return Self::Binary(bytes);
+        }
+
+        serde_json::from_slice(&bytes).map_or(Self::Binary(bytes), Self::Json)
     }
 
     pub(crate) fn number(number: i64) -> Self {

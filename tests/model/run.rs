@@ -58,7 +58,10 @@ async fn exercise(world: &World) {
     read_cache(world).await;
 
     let last_crash_ms = world.history().crashes.last().map(|crash| crash.at_ms);
-    let notice_due_ms = last_crash_ms.filter(|_| scenario.has(Feature::Watchers)).map_or(0, |ms| ms + GAP_NOTICE_MS);
+    let notice_due_ms = match last_crash_ms {
+        Some(ms) if scenario.has(Feature::Watchers) => ms + GAP_NOTICE_MS,
+        _ => 0,
+    };
     world.ring.advance(Duration::from_millis(notice_due_ms.saturating_sub(world.now().ms) + 1000)).await;
 }
 

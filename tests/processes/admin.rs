@@ -6,6 +6,7 @@ use crate::common;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::NatsServer;
@@ -35,7 +36,7 @@ fn ring_name(text: &str) -> RingName {
 
 /// A ring of in-process nodes, with an `Admin` handle.
 struct EmbeddedRing {
-    server: NatsServer,
+    cluster: Cluster,
     embedded: Embedded,
     nodes: BTreeMap<String, Ring>,
     admin: Admin,
@@ -43,16 +44,16 @@ struct EmbeddedRing {
 
 impl EmbeddedRing {
     async fn of(names: &[&str]) -> Self {
-        let server = NatsServer::start();
-        let mut embedded = Embedded::fast(server.connect_options());
+        let cluster = Cluster::start();
+        let mut embedded = Embedded::fast(cluster.server.connect_options());
 
         // A long lease, so that a busy machine does not suspend a node.
         embedded.timing =
             Timing { join_debounce: Duration::from_millis(200), ..Timing::for_lease(Duration::from_secs(6)) };
         let first = embedded.start(names[0], Recorder::new(names[0])).await;
-        let admin = Admin::open(&server.connect().await, &ring_name("embedded")).await.unwrap();
+        let admin = Admin::open(&cluster.server.connect().await, &ring_name("embedded")).await.unwrap();
         let nodes = BTreeMap::from([(names[0].to_owned(), first)]);
-        let mut fixture = Self { server, embedded, nodes, admin };
+        let mut fixture = Self { cluster, embedded, nodes, admin };
 
         fixture.active(names[0]).await;
 
@@ -266,7 +267,7 @@ async fn an_unreadable_config_is_ignored_and_not_overwritten() {
     let mut fixture = EmbeddedRing::of(&["one", "two"]).await;
     fixture.admin.pause().await.unwrap();
 
-    let store = NatsStore::find(&fixture.server.connect().await, fixture.admin.ring()).await.unwrap().unwrap();
+    let store = NatsStore::find(&fixture.cluster.server.connect().await, fixture.admin.ring()).await.unwrap().unwrap();
     let now = store.get("config").await.unwrap().unwrap().revision;
     let bad = store.cas("config", now, "{\"format\":1,\"paused\":".into(), LIMIT).await.unwrap();
 

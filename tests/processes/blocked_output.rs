@@ -59,7 +59,10 @@ impl UnreadNode {
 
             let field = |name: &str| Some(line.split_once(name)?.1.split_whitespace().next()?.to_owned());
             address = address.or(field("http listening address="));
-            incarnation = incarnation.or(field("incarnation=").filter(|_| line.contains("lease acquired")));
+
+            if line.contains("lease acquired") {
+                incarnation = incarnation.or(field("incarnation="));
+            }
         }
 
         // Each message on an unknown subject is logged with that subject.

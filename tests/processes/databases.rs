@@ -12,6 +12,7 @@ use nats_ring::types::{Epoch, PartitionId};
 use uuid::Uuid;
 
 use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::{Answer, Http};
 use crate::common::nats_server::NatsServer;
@@ -56,11 +57,9 @@ create trigger tell after insert or update or delete on users for each row
 
 struct Ring {
     database: PostgresServer,
-    server: NatsServer,
+    cluster: Cluster,
     folder: tempfile::TempDir,
     settings: String,
-    nodes: Vec<NodeProcess>,
-    http: Http,
 }
 
 impl Ring {
@@ -70,14 +69,14 @@ impl Ring {
 
         let folder = tempfile::tempdir().unwrap();
         let settings = database.settings(folder.path(), STORES);
-        let server = NatsServer::start();
-        let mut ring = Self { database, server, folder, settings, nodes: Vec::new(), http: Http::new() };
+        let cluster = Cluster::start().with_server_killed_first();
+        let mut ring = Self { database, cluster, folder, settings };
 
         for name in ["node-1", "node-2"] {
-            ring.nodes.push(ring.node(name));
+            ring.spawn(name);
         }
 
-        for node in &ring.nodes {
+        for node in &ring.cluster.nodes {
             node.wait_ready(READY).await;
             node.wait_log("cache misses are loaded from this database", READY).await;
         }
@@ -91,16 +90,25 @@ impl Ring {
         command
     }
 
-    fn node(&self, name: &str) -> NodeProcess {
+    fn spawn(&mut self, name: &str) {
         let mut command = self.program();
-        command.args(["--node", name, "--nats", &self.server.url(), "--http", ":0", "--config", &self.settings]);
-        NodeProcess::spawn_command(name, command)
+        command.args([
+            "--node",
+            name,
+            "--nats",
+            &self.cluster.server.url(),
+            "--http",
+            ":0",
+            "--config",
+            &self.settings,
+        ]);
+        self.cluster.spawn_command(name, command);
     }
 
     /// Runs the CLI with the nodes' settings.
     fn cli(&self, arguments: &[&str]) -> Output {
         let mut command = self.program();
-        command.env("NATS_RING_CONFIG", &self.settings).env("NATS_RING_NATS", self.server.url());
+        command.env("NATS_RING_CONFIG", &self.settings).env("NATS_RING_NATS", self.cluster.server.url());
         command.args(arguments).output().unwrap()
     }
 
@@ -113,8 +121,8 @@ impl Ring {
     }
 
     async fn asked(&self, method: Method, node: usize, path: &str, body: Option<&str>) -> Answer {
-        let url = self.nodes[node].url(path).await;
-        self.http.request(method, &url, body.map(|body| body.to_owned().into())).await.unwrap()
+        let url = self.cluster.nodes[node].url(path).await;
+        self.cluster.http.request(method, &url, body.map(|body| body.to_owned().into())).await.unwrap()
     }
 
     async fn get(&self, node: usize, key: &str) -> (u16, String) {
@@ -189,33 +197,31 @@ async fn the_last_node_flushes_pending_writes_and_a_new_ring_must_adopt_the_tabl
     let mut ring = Ring::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
-    ring.nodes.clear();
-    ring.server = NatsServer::start();
-    ring.nodes.push(ring.node("node-1"));
-    ring.nodes[0].wait_ready(READY).await;
+    ring.cluster.nodes.clear();
+    ring.cluster.server = NatsServer::start();
+    ring.spawn("node-1");
+    ring.cluster.nodes[0].wait_ready(READY).await;
     let cart = "cart:6f1c2d7e-0000-4000-8000-000000000002";
     ring.says(&["set", cart, r#"["figs"]"#]);
     assert_eq!(ring.database.query("select count(*) from carts"), "0");
-    ring.nodes[0].sigterm();
-    assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0), "{}", ring.nodes[0].log());
+    ring.cluster.nodes[0].drain(READY).await;
     assert_eq!(ring.database.query("select items from carts"), r#"["figs"]"#);
 
     // A new NATS server means a new ring, which uses the same table.
-    ring.server = NatsServer::start();
-    ring.nodes = vec![ring.node("node-1")];
-    ring.nodes[0].wait_ready(READY).await;
+    ring.cluster.server = NatsServer::start();
+    ring.spawn("node-1");
+    ring.cluster.nodes[0].wait_ready(READY).await;
     ring.says(&["set", cart, "[]"]);
-    ring.nodes[0].sigterm();
-    assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(8), "what was set is lost");
+    ring.cluster.nodes[0].sigterm();
+    assert_eq!(ring.cluster.nodes[0].wait_exit(READY).await, Some(8), "what was set is lost");
     assert_eq!(ring.database.query("select items from carts"), r#"["figs"]"#, "it is another ring's");
-    let log = ring.nodes[0].log();
+    let log = ring.cluster.nodes[0].log();
     assert!(log.contains("store adopt") && log.contains("1 writes are lost"), "{log}");
-    ring.nodes = vec![ring.node("node-1")];
-    ring.nodes[0].wait_ready(READY).await;
+    ring.spawn("node-1");
+    ring.cluster.nodes[0].wait_ready(READY).await;
     assert!(ring.says(&["store", "adopt"]).contains("adopted by ring '"));
     ring.says(&["set", cart, "[]"]);
-    ring.nodes[0].sigterm();
-    assert_eq!(ring.nodes[0].wait_exit(READY).await, Some(0));
+    ring.cluster.nodes[0].drain(READY).await;
     assert_eq!(ring.database.query("select items from carts"), "[]");
 }
 
@@ -225,22 +231,23 @@ async fn nodes_stopping_simultaneously_flush_pending_writes() {
     let mut ring = Ring::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
-    ring.nodes.clear();
-    ring.server = NatsServer::start();
-    ring.nodes = ["node-1", "node-2", "node-3"].map(|name| ring.node(name)).into();
+    ring.cluster.nodes.clear();
+    ring.cluster.server = NatsServer::start();
 
-    for node in &ring.nodes {
-        node.wait_ready(READY).await;
+    for name in ["node-1", "node-2", "node-3"] {
+        ring.spawn(name);
     }
+
+    ring.cluster.wait_ready(READY).await;
 
     for number in 10..30 {
         ring.says(&["set", &format!("cart:6f1c2d7e-0000-4000-8000-0000000000{number}"), "[]"]);
     }
 
     assert_eq!(ring.database.query("select count(*) from carts"), "0");
-    ring.nodes.iter().for_each(NodeProcess::sigterm);
+    ring.cluster.nodes.iter().for_each(NodeProcess::sigterm);
 
-    for node in &ring.nodes {
+    for node in &ring.cluster.nodes {
         assert_eq!(node.wait_exit(READY).await, Some(0), "{}", node.log());
     }
 
@@ -251,13 +258,13 @@ async fn nodes_stopping_simultaneously_flush_pending_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mismatched_database_settings_are_logged_on_both_nodes() {
     let mut ring = Ring::start().await;
-    let third = NodeProcess::spawn("node-3", &ring.server.url(), &[]);
+    let third = NodeProcess::spawn("node-3", &ring.cluster.server.url(), &[]);
     third.wait_log("different database settings", READY).await;
 
-    let line = ring.nodes[0].wait_log("different database settings", READY).await;
+    let line = ring.cluster.nodes[0].wait_log("different database settings", READY).await;
     assert!(line.contains("other=node-3"), "{line}");
 
-    let log = ring.nodes.remove(0).log();
+    let log = ring.cluster.nodes.remove(0).log();
     assert!(!log.contains("other=node-2"), "{log}");
 }
 
@@ -444,8 +451,7 @@ async fn check_retry(url: &str, sql: impl Fn(&str) -> String, allow_all: &str) {
 
     let adopted = program(&["store", "adopt", "--json", "--prefix", "file:"]).output().unwrap();
     assert_eq!(serde_json::from_slice::<serde_json::Value>(&adopted.stdout).unwrap()["partitions"], 0);
-    node.sigterm();
-    assert_eq!(node.wait_exit(READY).await, Some(0), "{}", node.log());
+    node.drain(READY).await;
     assert_eq!(sql("select body from Übung order by id"), "\"quoted\"\nquoted\nnew");
     assert_eq!(sql("select id || body from slow order by id"), "1new\n3old");
     assert_eq!(sql("select key from nats_ring_refused"), "");

@@ -30,7 +30,11 @@ fn rows<const N: usize>(title: &str) -> Vec<(String, [String; N])> {
     for block in page.split("\n\n") {
         heading = block.strip_prefix("## ").unwrap_or(heading);
 
-        for row in block.lines().skip(2).filter(|_| block.starts_with(&format!("| {title} |"))) {
+        if !block.starts_with(&format!("| {title} |")) {
+            continue;
+        }
+
+        for row in block.lines().skip(2) {
             let cells = row.trim_matches('|').split(" | ").map(|cell| cell.trim().replace('`', "").replace("\\|", "|"));
             rows.push((heading.to_owned(), cells.collect::<Vec<_>>().try_into().unwrap()));
         }

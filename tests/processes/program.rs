@@ -64,7 +64,8 @@ async fn held(connection: &Connection) -> BTreeMap<String, usize> {
 
     let mut held = BTreeMap::new();
     for entry in entries {
-        let (Some(key @ Key::Own(_)), Some(value)) = (Key::parse(&entry.key), entry.value) else { continue };
+        let Some(key @ Key::Own(_)) = Key::parse(&entry.key) else { continue };
+        let Some(value) = entry.value else { continue };
         let Record::Own(claim) = Record::decode(&key, &value).unwrap() else { panic!("{key:?} is no claim") };
         if let Some(owner) = claim.holder() {
             *held.entry(owner.node.to_string()).or_default() += 1;

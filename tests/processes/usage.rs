@@ -43,9 +43,9 @@ fn program(line: &str) -> Command {
     }
 
     for word in line.split_whitespace() {
-        match word.split_once('=').filter(|_| word.starts_with("NATS_RING_")) {
-            Some((name, value)) => command.env(name, value),
-            None => command.arg(word),
+        match word.split_once('=') {
+            Some((name, value)) if name.starts_with("NATS_RING_") => command.env(name, value),
+            _ => command.arg(word),
         };
     }
 

@@ -15,7 +15,10 @@ fn run(file: &str) {
     let path = env::var_os("PATH").unwrap();
     let chromium = env::split_paths(&path).map(|folder| folder.join(&name)).find(|program| program.is_file());
     let libraries = cli::root().join("target/tools/browser/node_modules");
-    let Some(chromium) = chromium.filter(|_| libraries.is_dir()) else { skip::skip("Chromium with Playwright") };
+    let chromium = match chromium {
+        Some(chromium) if libraries.is_dir() => chromium,
+        _ => skip::skip("Chromium with Playwright"),
+    };
 
     let mut node = Command::new("node");
     node.args(["--test-reporter=spec", &format!("tests/ui/{file}.cjs")]).current_dir(cli::root());

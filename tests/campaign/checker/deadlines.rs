@@ -24,7 +24,8 @@ pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) ->
     let versions: HashMap<Value, Version> = operations.iter().filter_map(read_version).collect();
 
     let describe_if_late = |write: &Operation| {
-        let (Action::Set(value), Outcome::Unknown(_)) = (write.action, &write.outcome) else { return None };
+        let Action::Set(value) = write.action else { return None };
+        let Outcome::Unknown(_) = &write.outcome else { return None };
 
         let version = versions.get(&value)?;
         let timeout = if write.through == "nats" { NATS_TIMEOUT } else { HTTP_TIMEOUT };

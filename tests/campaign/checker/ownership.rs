@@ -167,7 +167,10 @@ impl Ownership {
                 (false, ended) => ended,
             };
 
-            let from = from.filter(|_| unseen || !member);
+            if member && !unseen {
+                return None;
+            }
+
             from.map(|from| Loss { from: from - slack, to: at + slack })
         });
 

@@ -80,7 +80,9 @@ pub fn check(operations: &[&Operation], losses: &[Loss]) -> Result<(), String> {
 fn steps(operations: &[&Operation]) -> Result<Vec<Step>, String> {
     let mut read_first: HashMap<Value, Moment> = HashMap::new();
     for operation in operations {
-        if let (Action::Get, Outcome::Ok { found: Some(value) }) = (operation.action, &operation.outcome) {
+        if let Action::Get = operation.action
+            && let Outcome::Ok { found: Some(value) } = &operation.outcome
+        {
             let first = read_first.entry(*value).or_insert(operation.answered);
             *first = operation.answered.min(*first);
         }

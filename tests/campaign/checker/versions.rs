@@ -21,8 +21,10 @@ struct Acknowledged<'a> {
 pub fn check(operations: &[Operation], partitions: usize, owners: &Ownership) -> Vec<String> {
     let mut written: BTreeMap<usize, Vec<Acknowledged<'_>>> = BTreeMap::new();
     for operation in operations {
-        let (Action::Set(_), Outcome::Ok { .. }) = (operation.action, &operation.outcome) else { continue };
-        let (Some(version), Some(by)) = (operation.version, &operation.by) else { continue };
+        let Action::Set(_) = operation.action else { continue };
+        let Outcome::Ok { .. } = &operation.outcome else { continue };
+        let Some(version) = operation.version else { continue };
+        let Some(by) = &operation.by else { continue };
 
         let asked = operation.asked;
         let answered = operation.answered;

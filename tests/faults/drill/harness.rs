@@ -2,7 +2,6 @@
 //! for the ring to converge.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,8 +13,8 @@ use nats_ring::types::{NodeId, PartitionCount, PartitionId, RingName};
 
 use super::clients::{Front, Interface, Library, Plain};
 use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
-use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 
 const BUCKET: &str = "ring-cache-platform";
@@ -29,12 +28,10 @@ const LOOK: Duration = Duration::from_millis(80);
 
 /// A ring whose nodes can be started and stopped.
 pub struct ZonedRing {
-    pub server: NatsServer,
-    pub nats: async_nats::Client,
+    pub cluster: Cluster,
     store: async_nats::jetstream::kv::Store,
     /// The zone of each node, running or not, by name.
     zones: BTreeMap<String, String>,
-    pub nodes: Vec<NodeProcess>,
     lease: String,
     /// The last known HTTP base URL of each node.
     bases: Arc<Mutex<BTreeMap<String, String>>>,
@@ -44,17 +41,18 @@ pub struct ZonedRing {
 impl ZonedRing {
     /// Starts the `(name, zone)` nodes and waits for the ring to converge. The first node is the oldest.
     pub async fn start(nodes: &[(&str, &str)], lease: &str) -> Self {
-        let server = NatsServer::start();
-        let nats = async_nats::connect(server.url()).await.unwrap();
-        let first = spawn(&server, nodes[0].0, nodes[0].1, lease);
+        let mut cluster = Cluster::start().with_server_killed_first();
+        let nats = async_nats::connect(cluster.server.url()).await.unwrap();
 
-        first.wait_ready(READY).await;
+        spawn(&mut cluster, nodes[0].0, nodes[0].1, lease);
+        cluster.wait_ready(READY).await;
+
         let store = async_nats::jetstream::new(nats.clone()).get_key_value(BUCKET).await.unwrap();
         let zones = nodes.iter().map(|(name, zone)| ((*name).to_owned(), (*zone).to_owned())).collect();
         let bases = Arc::default();
         let fronts = Arc::default();
         let lease = lease.to_owned();
-        let mut fixture = Self { server, nats, store, zones, nodes: vec![first], lease, bases, fronts };
+        let mut fixture = Self { cluster: cluster.with_nats(nats), store, zones, lease, bases, fronts };
 
         for (name, _) in &nodes[1..] {
             fixture.spawn(name);
@@ -66,7 +64,7 @@ impl ZonedRing {
 
     /// Starts the named node without waiting for it to be ready.
     pub fn spawn(&mut self, name: &str) {
-        self.nodes.push(spawn(&self.server, name, &self.zones[name], &self.lease));
+        spawn(&mut self.cluster, name, &self.zones[name], &self.lease);
     }
 
     /// Starts a node with a new name in the zone of one that is gone for good.
@@ -76,21 +74,15 @@ impl ZonedRing {
         self.spawn(name);
     }
 
-    /// Removes the named node's process from the harness and returns it.
-    pub fn take(&mut self, name: &str) -> NodeProcess {
-        let at = self.nodes.iter().position(|node| node.name == name).unwrap();
-        self.nodes.remove(at)
-    }
-
     /// Creates a client for each of the three interfaces.
     pub async fn interfaces(&self) -> [(&'static str, Arc<dyn Interface>); 3] {
         let ring = RingName::new("cache-platform").unwrap();
-        let client = RingClient::connect(self.server.connect_options(), ring).await.unwrap();
-        let limits = Limits::within_payload(self.nats.server_info().max_payload);
+        let client = RingClient::connect(self.cluster.server.connect_options(), ring).await.unwrap();
+        let limits = Limits::within_payload(self.cluster.nats().server_info().max_payload);
         let library = Library(CacheClient::new(Arc::new(client), limits));
 
         // The plain client does not share the test's own connection.
-        let plain = Plain(async_nats::connect(self.server.url()).await.unwrap());
+        let plain = Plain(async_nats::connect(self.cluster.server.url()).await.unwrap());
         [
             ("library", Arc::new(library)),
             ("http", Arc::new(Front::new(Arc::clone(&self.fronts)))),
@@ -106,14 +98,14 @@ impl ZonedRing {
     /// Waits for the ring to converge: the running nodes are ready and are exactly the ring's members, and every
     /// partition is owned and replicated as planned, with as many replicas as possible.
     pub async fn wait_settled(&self) {
-        for node in &self.nodes {
+        for node in &self.cluster.nodes {
             node.wait_ready(READY).await;
             let base = node.url("").await;
             self.bases.lock().unwrap().insert(node.name.clone(), base);
         }
 
         *self.fronts.lock().unwrap() = self.bases.lock().unwrap().values().cloned().collect();
-        eventually(SETTLE_LIMIT, &format!("{} nodes are a whole ring", self.nodes.len()), || async {
+        eventually(SETTLE_LIMIT, &format!("{} nodes are a whole ring", self.cluster.nodes.len()), || async {
             let looked = self.look().await;
             if looked.is_err() {
                 tokio::time::sleep(LOOK).await;
@@ -147,7 +139,7 @@ impl ZonedRing {
 
     fn members(&self, plan: &PlanRecord) -> Result<(), String> {
         let members: BTreeSet<&str> = plan.members.iter().map(|member| member.id.node.as_str()).collect();
-        let running: BTreeSet<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
+        let running: BTreeSet<&str> = self.cluster.nodes.iter().map(|node| node.name.as_str()).collect();
         let draining = plan.members.iter().any(|member| member.draining);
 
         if members == running && !draining { Ok(()) } else { Err(format!("planned for {members:?}")) }
@@ -160,7 +152,7 @@ impl ZonedRing {
         let there: BTreeSet<&NodeId> = claim.replicas.iter().collect();
 
         let right = claim.state == ClaimState::Held
-            && row.len() == FACTOR.min(self.nodes.len())
+            && row.len() == FACTOR.min(self.cluster.nodes.len())
             && there == planned
             && row.first().cloned().and_then(id) == Some(&claim.owner);
 
@@ -179,10 +171,10 @@ pub fn lines(node: &NodeProcess, what: &str) -> Vec<String> {
     node.log().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
 }
 
-fn spawn(server: &NatsServer, name: &str, zone: &str, lease: &str) -> NodeProcess {
-    let mut command = Command::new(PROGRAM);
-    command.args(["--node", name, "--nats", &server.url(), "--http", ":0", "--zone", zone, "--lease", lease]);
+fn spawn(cluster: &mut Cluster, name: &str, zone: &str, lease: &str) {
+    let mut command = cluster.node_command(PROGRAM, name);
+    command.args(["--zone", zone, "--lease", lease]);
     command.env("RUST_LOG", "info,nats_ring::node::events=debug");
 
-    NodeProcess::spawn_command(name, command)
+    cluster.spawn_command(name, command);
 }

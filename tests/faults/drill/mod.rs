@@ -43,7 +43,7 @@ const REQUESTS_A_SECOND: f64 = 500.0;
 /// a write with an unknown outcome.
 async fn check_all(fixture: &ZonedRing, keys: &[KeyAccount]) -> Vec<String> {
     let mut lost = Vec::new();
-    for node in &fixture.nodes {
+    for node in &fixture.cluster.nodes {
         let front = fixture.front_of(node).await;
         let front = &front;
         let name = &node.name;
@@ -79,7 +79,7 @@ fn tell(node: &NodeProcess) {
 async fn restart_each(fixture: &mut ZonedRing) {
     for (name, _) in FIVE {
         let began = Instant::now();
-        let node = fixture.take(name);
+        let node = fixture.cluster.take(name);
         node.sigterm();
         assert_eq!(node.wait_exit(LEFT).await, Some(0), "{name}:\n{}", node.log());
 
@@ -111,7 +111,7 @@ async fn rolling_restart_under_load_fails_no_request_and_loses_no_write() {
     let keys = load.stop().await;
     let lost = check_all(&fixture, &keys).await;
 
-    fixture.nodes.iter().for_each(tell);
+    fixture.cluster.nodes.iter().for_each(tell);
     tell_always(&format!("{}\n{}", rest.line("at rest", AT_REST), drill.line("drill", lasted)));
 
     for Figures { failed, lost, .. } in [&rest, &drill] {
@@ -132,9 +132,9 @@ async fn killing_a_zone_under_load_loses_no_acknowledged_quorum_or_strong_write(
 
     tokio::time::sleep(Duration::from_secs(2)).await;
     let before = load.tally.take();
-    let killed = [fixture.take("node-1"), fixture.take("node-2")];
+    let killed = [fixture.cluster.take("node-1"), fixture.cluster.take("node-2")];
     let began = Instant::now();
-    let burst = burst_and_kill(&Plain(fixture.nats.clone()), &killed).await;
+    let burst = burst_and_kill(&Plain(fixture.cluster.nats().clone()), &killed).await;
 
     fixture.wait_settled().await;
     let settled_after = began.elapsed();
@@ -220,7 +220,7 @@ async fn kill_on_acknowledgement(first_partition: usize) {
         let began = Instant::now();
 
         written.push(KeyAccount { acknowledged: Some(round as u64), ..KeyAccount::new(key.clone(), level) });
-        let front = fixture.front_of(&fixture.nodes[round % fixture.nodes.len()]).await;
+        let front = fixture.front_of(&fixture.cluster.nodes[round % fixture.cluster.nodes.len()]).await;
         let what = format!("{key} is read: {killed} was killed");
 
         // Retry, because a request routed to the killed node gets no response.
@@ -255,7 +255,7 @@ async fn kill_on_acknowledgement(first_partition: usize) {
 /// The victim is usually the owner. In other rounds it rotates over the nodes, and so may be a replica, the forwarding
 /// node or the coordinator.
 async fn write_and_kill(fixture: &mut ZonedRing, key: &str, round: usize, level: Consistency) -> String {
-    let plain = Plain(fixture.nats.clone());
+    let plain = Plain(fixture.cluster.nats().clone());
     let end = Instant::now() + REQUEST_LIMIT;
     loop {
         match plain.ask("set", json!({"key": key, "value": round, "consistency": level.as_str()})).await {
@@ -263,10 +263,10 @@ async fn write_and_kill(fixture: &mut ZonedRing, key: &str, round: usize, level:
                 let owner = answer["node"].as_str().unwrap();
                 let name = match round % 5 {
                     0..3 => owner.to_owned(),
-                    other => fixture.nodes[(round + other) % fixture.nodes.len()].name.clone(),
+                    other => fixture.cluster.nodes[(round + other) % fixture.cluster.nodes.len()].name.clone(),
                 };
 
-                fixture.take(&name).kill9();
+                fixture.cluster.take(&name).kill9();
                 return name;
             }
             Err(Failure::Refused(_) | Failure::Unknown(_)) if Instant::now() < end => {}

@@ -13,8 +13,8 @@ use nats_ring::coord::{Key, Record};
 use serde_json::Value;
 
 use crate::common::cli::selected_program;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
-use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::{Link, Proxy};
@@ -51,10 +51,8 @@ impl Write {
 
 /// The ring. Node 0 is the oldest member, and therefore the coordinator.
 pub struct ProxiedRing {
-    pub nodes: Vec<NodeProcess>,
+    pub cluster: Cluster,
     pub links: Vec<Proxy>,
-    pub server: NatsServer,
-    http: Http,
 }
 
 fn program() -> Command {
@@ -65,17 +63,17 @@ impl ProxiedRing {
     /// Starts the nodes and waits until the ring is at rest. `label` prefixes the names of the log files.
     pub async fn start(label: &str) -> Self {
         let server = tokio::task::spawn_blocking(NatsServer::start).await.unwrap();
-        let mut ring = Self { nodes: Vec::new(), links: Vec::new(), server, http: Http::new() };
+        let mut ring = Self { cluster: Cluster::new(server, []), links: Vec::new() };
         for index in 0..NODES {
             let name = format!("node-{index}");
-            let link = Proxy::to(ring.server.port()).await;
+            let link = Proxy::to(ring.cluster.server.port()).await;
             let mut command = program();
             command.args(["--node", &name, "--nats", &link.url(), "--http", "127.0.0.1:0"]);
             let log = std::env::var_os("LOGS").map(|folder| Path::new(&folder).join(format!("{label}-{name}.log")));
 
-            ring.nodes.push(NodeProcess::spawn_logging(&name, command, log.as_deref()));
+            ring.cluster.add(NodeProcess::spawn_logging(&name, command, log.as_deref()));
             ring.links.push(link);
-            ring.nodes[0].wait_ready(SETTLE_LIMIT).await;
+            ring.cluster.nodes[0].wait_ready(SETTLE_LIMIT).await;
         }
 
         ring.wait_at_rest().await;
@@ -84,10 +82,10 @@ impl ProxiedRing {
 
     /// Waits until every node is ready, owns its share of the partitions, and sees all replicas in sync.
     pub async fn wait_at_rest(&self) {
-        for node in &self.nodes {
+        for node in &self.cluster.nodes {
             node.wait_ready(SETTLE_LIMIT).await;
             eventually(SETTLE_LIMIT, &format!("{} sees the ring at rest", node.name), || async {
-                let ring = self.http.get(&node.url("/ring").await).await?.json();
+                let ring = self.cluster.http.get(&node.url("/ring").await).await?.json();
                 let partitions = ring["partitions"].as_array().ok_or("no partitions")?;
                 let owned = partitions.iter().filter(|partition| partition["owner"] == node.name).count();
                 let in_sync: usize = partitions.iter().filter_map(|p| p["in_sync"].as_array()).map(Vec::len).sum();
@@ -106,15 +104,15 @@ impl ProxiedRing {
     /// Stops a node without delivering the bytes that are queued on its link.
     pub fn cut_power(&self, node: usize) {
         self.links[node].set(Link::Stalled);
-        self.nodes[node].kill9();
+        self.cluster.nodes[node].kill9();
     }
 
     /// Waits until `observer` no longer sees `node` as the owner of any partition.
     pub async fn wait_replaced(&self, node: usize, observer: usize) {
         eventually(SETTLE_LIMIT, "the node is replaced", || async {
-            let ring = self.http.get(&self.nodes[observer].url("/ring").await).await?.json();
+            let ring = self.cluster.get(observer, "/ring").await?.json();
             let partitions = ring["partitions"].as_array().ok_or("no partitions")?;
-            match partitions.iter().filter(|partition| partition["owner"] == self.nodes[node].name).count() {
+            match partitions.iter().filter(|partition| partition["owner"] == self.cluster.nodes[node].name).count() {
                 0 => Ok(()),
                 owned => Err(format!("{owned} partitions owned")),
             }
@@ -128,11 +126,11 @@ impl ProxiedRing {
     }
 
     pub async fn put(&self, node: usize, key: &str, value: Bytes, consistency: &str) -> Write {
-        let url = self.nodes[node].url(&format!("/v1/keys/{key}")).await;
+        let url = self.cluster.nodes[node].url(&format!("/v1/keys/{key}")).await;
         let headers = [("consistency", consistency)];
 
         let began = Instant::now();
-        let error = match self.http.request_with(Method::PUT, &url, &headers, Some(value.clone())).await {
+        let error = match self.cluster.http.request_with(Method::PUT, &url, &headers, Some(value.clone())).await {
             Ok(response) if response.status < 300 => None,
             Ok(response) => Some(format!("{} {}", response.status, response.text())),
             Err(error) => Some(error),
@@ -167,9 +165,9 @@ impl ProxiedRing {
     /// The acknowledged writes whose value a `quorum` read through `node` does not return.
     pub async fn lost<'a>(&self, node: usize, writes: &'a [Write]) -> Vec<&'a Write> {
         let check = async |write: &'a Write| {
-            let url = self.nodes[node].url(&format!("/v1/keys/{}?consistency=quorum", write.key)).await;
+            let url = self.cluster.nodes[node].url(&format!("/v1/keys/{}?consistency=quorum", write.key)).await;
             eventually(SETTLE_LIMIT, "a quorum read succeeds", || async {
-                let response = self.http.get(&url).await?;
+                let response = self.cluster.http.get(&url).await?;
                 match response.status {
                     200 if response.body == write.value => Ok(None),
                     200 | 404 => Ok(Some(write)),
@@ -184,7 +182,7 @@ impl ProxiedRing {
     }
 
     async fn placement(&self, node: usize, key: &str) -> Value {
-        self.http.get(&self.nodes[node].url(&format!("/owner?key={key}")).await).await.unwrap().json()
+        self.cluster.get(node, &format!("/owner?key={key}")).await.unwrap().json()
     }
 
     pub async fn owns(&self, node: usize, key: &str) -> bool {
@@ -205,19 +203,22 @@ impl ProxiedRing {
     }
 
     pub async fn endpoint_passes(&self, node: usize, path: &str) -> bool {
-        self.http.get(&self.nodes[node].url(path).await).await.is_ok_and(|response| response.status == 200)
+        self.cluster.get(node, path).await.is_ok_and(|response| response.status == 200)
     }
 
     /// Runs `status --check` with a direct connection to NATS.
     pub async fn status_check_passes(&self) -> bool {
         let mut command = program();
-        command.args(["status", "--check", "--nats", &self.server.url()]).stdout(Stdio::null()).stderr(Stdio::null());
+        command
+            .args(["status", "--check", "--nats", &self.cluster.server.url()])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
         tokio::task::spawn_blocking(move || command.status().unwrap().success()).await.unwrap()
     }
 
     /// From now on, collects the keys of the claims that are written with a replica missing.
     pub async fn watch_dropped_replicas(&self) -> Arc<Mutex<BTreeSet<String>>> {
-        let jetstream = async_nats::jetstream::new(async_nats::connect(self.server.url()).await.unwrap());
+        let jetstream = async_nats::jetstream::new(async_nats::connect(self.cluster.server.url()).await.unwrap());
         let bucket = jetstream.get_key_value("ring-cache-platform").await.unwrap();
         let mut claims = bucket.watch("own.*").await.unwrap();
 

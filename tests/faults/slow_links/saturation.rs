@@ -75,7 +75,7 @@ async fn assert_large_responses_harm_no_write(command: &str) {
     ring.links.iter().for_each(|link| link.set_bandwidth(Some(16 * MBIT)));
     let client = async_nats::ConnectOptions::new()
         .request_timeout(Some(Duration::from_secs(60)))
-        .connect(ring.server.url())
+        .connect(ring.cluster.server.url())
         .await
         .unwrap();
     let read = async |key| client.request(format!("cache-platform.key.{command}.{key}"), Bytes::new()).await.unwrap();
@@ -182,8 +182,7 @@ async fn a_draining_node_does_not_flood_its_link_to_end_its_subscriptions() {
     ring.links[OWNER].set(Link::Slow(Duration::from_millis(100)));
     let sent_before = ring.links[OWNER].bytes_to_server();
 
-    ring.nodes[OWNER].sigterm();
-    assert_eq!(ring.nodes[OWNER].wait_exit(Duration::from_secs(60)).await, Some(0));
+    ring.cluster.nodes[OWNER].drain(Duration::from_secs(60)).await;
 
     let sent_bytes = ring.links[OWNER].bytes_to_server() - sent_before;
     println!("sent {sent_bytes} bytes");

@@ -101,7 +101,11 @@ impl World {
         for row in &mut world.current {
             let mut names: Vec<_> = world.candidates.iter().map(|c| c.node.clone()).collect();
             random.shuffle(&mut names);
-            row.owner = names.pop().filter(|_| random.percent(80));
+            row.owner = names.pop();
+            if row.owner.is_some() && !random.percent(80) {
+                row.owner = None;
+            }
+
             row.replicas = names.into_iter().filter(|_| random.percent(40)).collect();
         }
 
@@ -311,7 +315,8 @@ impl World {
         self.join(random);
 
         if let Some(candidate) = self.candidates.last_mut() {
-            (candidate.node, candidate.zone) = (absent.node, absent.zone);
+            candidate.node = absent.node;
+            candidate.zone = absent.zone;
         }
 
         "come back"
@@ -356,7 +361,10 @@ impl World {
     /// Randomly releases claims and drops replicas from in-sync sets.
     fn release(&mut self, random: &mut Random) -> &'static str {
         for row in &mut self.current {
-            row.owner = row.owner.take().filter(|_| random.percent(90));
+            if row.owner.is_some() && !random.percent(90) {
+                row.owner = None;
+            }
+
             row.replicas.retain(|_| random.percent(80));
         }
 

@@ -92,7 +92,9 @@ impl Front {
         assert_eq!(outcomes.len(), requests.len(), "{self:?} must respond to each command");
 
         for (outcome, request) in outcomes.iter_mut().zip(requests) {
-            if let (Ok(response), true) = (outcome, request.command.removes() || request.command == Command::GiveUp) {
+            if let Ok(response) = outcome
+                && (request.command.removes() || request.command == Command::GiveUp)
+            {
                 // No entry is left whose version this could be.
                 response.version = None;
             }

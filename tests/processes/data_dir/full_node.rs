@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use hyper::Method;
 use nats_ring::types::{KeyHash, PartitionCount};
 
-use super::site::{DataDirs, LIMIT, set_all, stop};
+use super::fixture::{DataDirs, LIMIT, set_all, stop};
 use crate::common::cli::selected_program;
 use crate::common::node::NodeProcess;
 use crate::eventually::eventually;
@@ -83,42 +83,42 @@ async fn try_put(http: &Http, node: &NodeProcess, key: &str, len: usize) -> Resu
 
 #[tokio::test]
 async fn entries_in_use_survive_unread_writes_and_the_replay_of_those_writes() {
-    let site = DataDirs::new();
+    let dirs = DataDirs::new();
     let flags = [MEMORY, ["--snapshot-interval", "1h"]].concat();
-    let node = site.start("a", &flags).await;
+    let node = dirs.start("a", &flags).await;
     let workload = Workload::start(&node).await;
     workload.flood(&node, 0..4).await;
 
     let flooded_at = SystemTime::now();
-    let usage = site.wait_for_file("a", ".usage").await;
+    let usage = dirs.wait_for_file("a", ".usage").await;
     eventually(LIMIT, "a new usage record", || async {
         (usage.metadata().unwrap().modified().unwrap() > flooded_at).then_some(()).ok_or("an old one")
     })
     .await;
     node.kill9();
 
-    assert_eq!(workload.read(&site.start("a", &flags).await).await, 200);
+    assert_eq!(workload.read(&dirs.start("a", &flags).await).await, 200);
 }
 
 #[tokio::test]
 async fn entries_in_use_survive_a_restart_with_less_memory() {
-    let site = DataDirs::new();
-    let node = site.start("a", &[]).await;
+    let dirs = DataDirs::new();
+    let node = dirs.start("a", &[]).await;
     let workload = Workload::start(&node).await;
     workload.flood(&node, 0..3).await;
     stop(&node).await;
 
-    assert_eq!(workload.read(&site.start("a", &MEMORY).await).await, 200);
+    assert_eq!(workload.read(&dirs.start("a", &MEMORY).await).await, 200);
 }
 
 #[tokio::test]
 async fn entries_in_use_survive_a_full_sync_to_a_smaller_node_and_a_failover() {
-    let site = DataDirs::new();
-    let large = site.start("a", &["--replicas", "2"]).await;
+    let dirs = DataDirs::new();
+    let large = dirs.start("a", &["--replicas", "2"]).await;
     let workload = Workload::start(&large).await;
     workload.flood(&large, 0..3).await;
 
-    let small = site.start("b", &MEMORY).await;
+    let small = dirs.start("b", &MEMORY).await;
     set_all(&large, 0..20, "in sync", "strong").await;
     large.kill9();
 
@@ -127,10 +127,10 @@ async fn entries_in_use_survive_a_full_sync_to_a_smaller_node_and_a_failover() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_do_not_take_the_memory_that_was_freed_for_each_other() {
-    let site = DataDirs::new();
+    let dirs = DataDirs::new();
     let mut command = std::process::Command::new(selected_program());
     // Each value is larger than an equal share of the 64 partitions.
-    command.args(["--node", "a", "--nats", &site.server.url(), "--http", ":0", "--lease", "10s"]).args(MEMORY);
+    command.args(["--node", "a", "--nats", &dirs.cluster.server.url(), "--http", ":0", "--lease", "10s"]).args(MEMORY);
     let node = &NodeProcess::spawn_command("a", command);
     node.wait_ready(LIMIT).await;
     set_all(node, 0..20, "served", "eventual").await;

@@ -6,16 +6,14 @@ use crate::common;
 mod clients;
 mod router;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clients::{Bases, Front, Interface, Library, Plain};
+use common::cluster::Cluster;
 use common::eventually::eventually;
 use common::http::Http;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
 use hyper::Method;
 use nats_ring::RingClient;
 use nats_ring::cache::{CacheClient, Limits};
@@ -34,38 +32,33 @@ const RETRY_LIMIT: Duration = Duration::from_secs(50);
 const COUNTERS: usize = 32;
 
 struct RestartableRing {
-    server: NatsServer,
-    nodes: BTreeMap<String, NodeProcess>,
+    cluster: Cluster,
     bases: Bases,
 }
 
 impl RestartableRing {
     async fn start() -> Self {
-        let mut fixture = Self { server: NatsServer::start(), nodes: BTreeMap::new(), bases: Bases::default() };
+        let mut fixture = Self { cluster: Cluster::start().with_server_killed_first(), bases: Bases::default() };
         for name in ["node-1", "node-2", "node-3"] {
             fixture.spawn(name).await;
         }
 
-        for node in fixture.nodes.values() {
-            node.wait_ready(READY).await;
-        }
-
+        fixture.cluster.wait_ready(READY).await;
         fixture.wait_settled().await;
         fixture
     }
 
     async fn spawn(&mut self, name: &str) {
-        let node = NodeProcess::spawn(name, &self.server.url(), &["--lease", LEASE]);
+        let node = self.cluster.spawn(name, &["--lease", LEASE]);
         let base = node.url("").await;
         self.bases.lock().unwrap().insert(name.to_owned(), base);
-        self.nodes.insert(name.to_owned(), node);
     }
 
     /// Waits until all three nodes see every partition served and fully replicated. An earlier fault could destroy a
     /// partition's last replica, along with its entries and deduplication records.
     async fn wait_settled(&self) {
         let http = Http::with_limit(Duration::from_secs(2));
-        for node in self.nodes.values() {
+        for node in &self.cluster.nodes {
             let url = node.url("/ring").await;
             eventually(READY, &format!("{} sees a whole ring", node.name), || async {
                 let ring = http.get(&url).await?.json();
@@ -82,16 +75,16 @@ impl RestartableRing {
     }
 
     async fn kill_and_start_again(&mut self, name: &str) {
-        self.nodes.remove(name).unwrap().kill9();
+        self.cluster.node(name).kill9();
         sleep(BETWEEN).await;
         self.spawn(name).await;
-        self.nodes[name].wait_ready(READY).await;
+        self.cluster.node(name).wait_ready(READY).await;
         self.wait_settled().await;
     }
 
     async fn interfaces(&self) -> Vec<Arc<dyn Interface>> {
         let mut interfaces: Vec<Arc<dyn Interface>> = Vec::new();
-        let options = self.server.connect_options();
+        let options = self.cluster.server.connect_options();
         for _ in 0..3 {
             let ring = RingName::new("cache-platform").unwrap();
             let client = RingClient::connect(options.clone(), ring).await.unwrap();
@@ -102,7 +95,7 @@ impl RestartableRing {
         }
 
         for _ in 0..2 {
-            interfaces.push(Arc::new(Plain(async_nats::connect(self.server.url()).await.unwrap())));
+            interfaces.push(Arc::new(Plain(async_nats::connect(self.cluster.server.url()).await.unwrap())));
         }
 
         interfaces
@@ -154,14 +147,14 @@ async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
 
     sleep(BETWEEN).await;
     fixture.kill_and_start_again("node-1").await;
-    fixture.server.kill9();
-    fixture.server.start_again();
+    fixture.cluster.server.kill9();
+    fixture.cluster.server.start_again();
     sleep(BETWEEN).await;
     fixture.wait_settled().await;
-    fixture.nodes["node-2"].sigstop();
+    fixture.cluster.node("node-2").sigstop();
     sleep(FROZEN).await;
-    fixture.nodes["node-2"].sigcont();
-    fixture.nodes["node-2"].wait_ready(READY).await;
+    fixture.cluster.node("node-2").sigcont();
+    fixture.cluster.node("node-2").wait_ready(READY).await;
     fixture.wait_settled().await;
     fixture.kill_and_start_again("node-3").await;
     stop.store(true, Ordering::SeqCst);
@@ -183,13 +176,12 @@ async fn retried_increments_sum_exactly_despite_node_and_server_failures() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_node() {
-    let server = NatsServer::start();
-    let nodes = [NodeProcess::spawn("node-1", &server.url(), &[]), NodeProcess::spawn("node-2", &server.url(), &[])];
-    for node in &nodes {
-        node.wait_ready(READY).await;
-    }
+    let mut cluster = Cluster::start();
+    cluster.spawn("node-1", &[]);
+    cluster.spawn("node-2", &[]);
+    cluster.wait_ready(READY).await;
 
-    let http = Http::new();
+    let Cluster { nodes, http, .. } = &cluster;
     let mut answers = Vec::new();
     for (turn, name) in [(0, "\"order-7\""), (1, "\"order-7\""), (0, "order-7"), (1, "order-8")] {
         let url = nodes[turn].url("/v1/keys/stock/incr?by=-1").await;
@@ -230,11 +222,10 @@ async fn a_retry_with_the_same_idempotency_key_gets_the_same_response_at_any_nod
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plain_clients_pass_the_request_id_in_a_header_or_a_field() {
-    let server = NatsServer::start();
-    let node = NodeProcess::spawn("node-1", &server.url(), &[]);
-    node.wait_ready(READY).await;
+    let mut cluster = Cluster::start();
+    cluster.spawn("node-1", &[]).wait_ready(READY).await;
 
-    let plain = Plain(async_nats::connect(server.url()).await.unwrap());
+    let plain = Plain(async_nats::connect(cluster.server.url()).await.unwrap());
     for (name, sum) in [("a", 1), ("a", 1), ("b", 2)] {
         let answer = plain.ask("cache-platform.key.incr.n", "", &[("Nats-Ring-Request-Id", name)]).await.unwrap();
         assert_eq!(answer["value"], sum, "{answer}");

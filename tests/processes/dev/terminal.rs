@@ -36,7 +36,8 @@ fn screen(written: &str) -> String {
 
             if let Some(place) = code.strip_prefix('[').and_then(|code| code.strip_suffix('H')) {
                 let numbers: Vec<usize> = place.split(';').filter_map(|n| n.parse().ok()).collect();
-                (row, column) = (numbers.first().map_or(0, |n| n - 1), numbers.get(1).map_or(0, |n| n - 1));
+                row = numbers.first().map_or(0, |n| n - 1);
+                column = numbers.get(1).map_or(0, |n| n - 1);
             }
         } else if let Some(cell) = cells.get_mut(row).and_then(|line| line.get_mut(column)) {
             *cell = c;

@@ -34,7 +34,8 @@ pub fn examples(page: &str) -> Vec<Example> {
 
             awaits_output = language == "sh";
         } else if line.starts_with('#') {
-            (heading, awaits_output) = (line.trim_start_matches('#').trim(), false);
+            heading = line.trim_start_matches('#').trim();
+            awaits_output = false;
         }
     }
 

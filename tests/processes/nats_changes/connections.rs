@@ -187,6 +187,5 @@ async fn plain_clients_are_served_while_the_third_connection_is_refused() {
     refuse.send_replace(false);
     wait_for_all_connections(&monitors).await;
     wait_plain_write(&client, "cache-platform.set").await;
-    node.sigterm();
-    assert_eq!(node.wait_exit(LIMIT).await, Some(0), "{}", node.log());
+    node.drain(LIMIT).await;
 }

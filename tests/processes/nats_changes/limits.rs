@@ -73,7 +73,7 @@ async fn a_connection_follows_max_payload_down_and_up_again() {
     let original = account("max_payload: 256KB");
     for lowered in [account("max_payload: 64KB"), format!("{original}max_payload: 64KB")] {
         let server = ReloadableServer::start(&original);
-        let connection = Connection::open(&server.server.connect_options()).await.unwrap();
+        let connection = Connection::open(&server.cluster.server.connect_options()).await.unwrap();
         let bus = NatsBus::new(connection.clone());
 
         let wait_limit = async |bytes: usize| {

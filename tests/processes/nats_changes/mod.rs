@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::cli::selected_program;
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::{NatsServer, ServerOptions};
@@ -29,9 +30,8 @@ fn program() -> Command {
 
 /// Starts a node with a lease that outlasts the pauses of a busy machine.
 fn node(name: &str, url: &str, more: &[&str]) -> NodeProcess {
-    let mut command = program();
-    command.args(["--node", name, "--nats", url, "--http", ":0", "--lease", "12s"]);
-    command.args(["--partitions", &PARTITIONS.to_string()]).args(more);
+    let mut command = NodeProcess::command(selected_program(), name, url);
+    command.args(["--lease", "12s", "--partitions", &PARTITIONS.to_string()]).args(more);
 
     NodeProcess::spawn_command(name, command)
 }
@@ -55,7 +55,7 @@ fn server(extra: &str) -> NatsServer {
 
 /// A server with configuration lines that can be replaced while it runs.
 struct ReloadableServer {
-    server: NatsServer,
+    cluster: Cluster,
     folder: TempDir,
 }
 
@@ -69,11 +69,12 @@ impl ReloadableServer {
         let extra = format!("include {included:?}");
         let log = Some(folder.path().join("log"));
 
-        Self { server: NatsServer::start_with(ServerOptions { extra, log, ..ServerOptions::default() }), folder }
+        let server = NatsServer::start_with(ServerOptions { extra, log, ..ServerOptions::default() });
+        Self { cluster: Cluster::new(server, []), folder }
     }
 
     fn url(&self) -> String {
-        self.server.url()
+        self.cluster.server.url()
     }
 
     /// How often the server has logged `text`.
@@ -85,7 +86,7 @@ impl ReloadableServer {
         let reloads = || self.logged("Reloaded server configuration");
         let before = reloads();
         std::fs::write(self.folder.path().join("lines.conf"), lines).unwrap();
-        signal(&self.server, Signal::HUP);
+        signal(&self.cluster.server, Signal::HUP);
         eventually(LIMIT, "the server reloads", || async { (reloads() > before).then_some(()).ok_or("not yet") }).await;
     }
 }

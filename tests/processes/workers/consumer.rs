@@ -12,7 +12,8 @@ use nats_ring::{ServiceError, Timing, async_trait};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use super::site::{LIMIT, WorkerRing, until};
+use super::fixture::{LIMIT, WorkerRing, until};
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::{NatsServer, ServerOptions, old_server};
 use crate::common::proxy::{Link, Proxy};
@@ -53,8 +54,8 @@ impl Handler for Recording {
 struct Group {
     recording: Arc<Recording>,
     partitions: u16,
-    site: WorkerRing,
-    server: NatsServer,
+    billing: WorkerRing,
+    cluster: Cluster,
 }
 
 impl Group {
@@ -63,9 +64,9 @@ impl Group {
     }
 
     async fn on(server: NatsServer, partitions: u16, stream: Value) -> Self {
-        let site = WorkerRing::new(server.url()).await;
-        site.add_orders(partitions, stream).await;
-        Self { recording: Arc::default(), partitions, site, server }
+        let billing = WorkerRing::new(server.url()).await;
+        billing.add_orders(partitions, stream).await;
+        Self { recording: Arc::default(), partitions, billing, cluster: Cluster::new(server, []) }
     }
 
     fn consumer(&self) -> Consumer {
@@ -83,7 +84,7 @@ impl Group {
     }
 
     async fn join(&self, name: &str) -> Ring {
-        let ring = self.consumer().start(self.node(name, self.server.connect_options())).await.unwrap();
+        let ring = self.consumer().start(self.node(name, self.cluster.server.connect_options())).await.unwrap();
         ring.ready().await.unwrap();
         ring
     }
@@ -111,7 +112,7 @@ impl Group {
 
     async fn consumers(&self, count: u16) -> Value {
         eventually(LIMIT, "the number of consumers", || async {
-            let list = self.site.api("CONSUMER.LIST.ORDERS", Value::Null).await;
+            let list = self.billing.api("CONSUMER.LIST.ORDERS", Value::Null).await;
             if list["total"] == count { Ok(list["consumers"].clone()) } else { Err(list["total"].clone()) }
         })
         .await
@@ -124,8 +125,8 @@ async fn assert_planned_moves_repeat_nothing(server: NatsServer, retention: &str
     group.consumers(4).await;
 
     // The other keys of its partition get far ahead of the acknowledgements.
-    group.site.publish("orders.k0", "fail").await;
-    group.site.publish_numbers(40, 0..150).await;
+    group.billing.publish("orders.k0", "fail").await;
+    group.billing.publish_numbers(40, 0..150).await;
     group.handled(500).await;
     assert_eq!(group.recording.most_running.load(SeqCst), 4);
 
@@ -135,7 +136,7 @@ async fn assert_planned_moves_repeat_nothing(server: NatsServer, retention: &str
     group.recording.is_repaired.store(true, SeqCst);
 
     let _last = group.join("c").await;
-    group.site.publish_numbers(40, 150..151).await;
+    group.billing.publish_numbers(40, 150..151).await;
     group.assert_once_in_order(6041).await;
     eventually(LIMIT, "all messages are acknowledged", || async {
         let consumers = group.consumers(4).await;
@@ -161,8 +162,8 @@ async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
     let first = group.join("a").await;
     let _second = group.join("b").await;
 
-    group.site.publish("orders.k", "slow").await;
-    group.site.publish("orders.k", "next").await;
+    group.billing.publish("orders.k", "slow").await;
+    group.billing.publish("orders.k", "next").await;
     group.handled(1).await;
     first.shutdown().await.unwrap();
     group.assert_once_in_order(2).await;
@@ -171,8 +172,8 @@ async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
 #[tokio::test]
 async fn a_blocked_key_with_a_long_backlog_holds_up_no_other_key_and_catches_up() {
     let group = Group::new(1).await;
-    group.site.publish("orders.k0", "fail").await;
-    group.site.publish_numbers(2, 0..1000).await;
+    group.billing.publish("orders.k0", "fail").await;
+    group.billing.publish_numbers(2, 0..1000).await;
 
     let ring = group.join("a").await;
     assert!(group.handled(1000).await.iter().all(|message| message.key == "k1"));
@@ -187,19 +188,19 @@ async fn a_blocked_key_with_a_long_backlog_holds_up_no_other_key_and_catches_up(
 #[tokio::test]
 async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_that_stream_is_full() {
     let group = Group::new(1).await;
-    group.site.add_stream("DEAD", json!({ "max_msgs": 3, "discard": "new" })).await;
-    group.site.publish("orders.other", "unavailable").await;
+    group.billing.add_stream("DEAD", json!({ "max_msgs": 3, "discard": "new" })).await;
+    group.billing.publish("orders.other", "unavailable").await;
 
     for payload in ["fail", "panic", "hang", "good", "fail", "later"] {
-        group.site.publish("orders.k", payload).await;
+        group.billing.publish("orders.k", payload).await;
     }
 
     let consumer = group.consumer().dead_letter("dead.orders").message_timeout(Duration::from_secs(1));
-    let ring = consumer.start(group.node("a", group.server.connect_options())).await.unwrap();
+    let ring = consumer.start(group.node("a", group.cluster.server.connect_options())).await.unwrap();
     until("both keys are blocked", || ring.consumer_report().unwrap().blocked_keys == 2).await;
     group.assert_once_in_order(1).await;
 
-    let dead = group.site.jetstream.get_stream("DEAD").await.unwrap();
+    let dead = group.billing.jetstream.get_stream("DEAD").await.unwrap();
     for (number, payload, error) in
         [(1, "fail", "poison  message"), (2, "panic", "the handler panicked"), (3, "hang", "no result within 1s")]
     {
@@ -219,7 +220,7 @@ async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_tha
 #[tokio::test]
 async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered() {
     let group = Group::new(1).await;
-    let mut raw = tokio::net::TcpStream::connect(("127.0.0.1", group.server.port())).await.unwrap();
+    let mut raw = tokio::net::TcpStream::connect(("127.0.0.1", group.cluster.server.port())).await.unwrap();
     raw.write_all(
         b"CONNECT {\"headers\":true}\r\nHPUB orders.\xff 22 22\r\nNATS/1.0 408\r\nbad\xff\r\n\r\n\r\n".as_slice(),
     )
@@ -231,7 +232,7 @@ async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered()
 
     let sizes = [1_048_000, 0, 200_000, 200_000, 1_048_000, 1];
     for size in sizes {
-        group.site.publish("orders.{tag}é", &"x".repeat(size)).await;
+        group.billing.publish("orders.{tag}é", &"x".repeat(size)).await;
     }
 
     assert_eq!(Vec::from_iter(group.handled(7).await[1..].iter().map(|message| message.payload.len())), sizes);
@@ -240,12 +241,14 @@ async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered()
 #[tokio::test]
 async fn supplied_clients_and_low_consumer_limits_work() {
     let group = Group::on(NatsServer::start(), 2, json!({ "consumer_limits": { "max_ack_pending": 50 } })).await;
-    let nats =
-        Connections::from_clients(group.site.client.clone(), async_nats::connect(group.server.url()).await.unwrap());
+    let nats = Connections::from_clients(
+        group.billing.client.clone(),
+        async_nats::connect(group.cluster.server.url()).await.unwrap(),
+    );
     let _ring = group.consumer().start(group.node("a", nats.await.unwrap())).await.unwrap();
 
-    group.site.publish("orders.k0", &"x".repeat(500_000)).await;
-    group.site.publish_numbers(30, 0..20).await;
+    group.billing.publish("orders.k0", &"x".repeat(500_000)).await;
+    group.billing.publish_numbers(30, 0..20).await;
     group.assert_once_in_order(601).await;
 }
 
@@ -257,13 +260,13 @@ async fn lost_deliveries_are_read_again_in_order() {
     // Another client's pull takes messages as a broken connection would: the last ones, then some in the middle.
     for (round, later) in [(0, 0), (1, 600)] {
         let name = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
-        let mut taken = group.site.client.subscribe("taken").await.unwrap();
+        let mut taken = group.billing.client.subscribe("taken").await.unwrap();
         let pull = format!("$JS.API.CONSUMER.MSG.NEXT.ORDERS.{name}");
 
-        group.site.client.publish_with_reply(pull, "taken", "1".into()).await.unwrap();
+        group.billing.client.publish_with_reply(pull, "taken", "1".into()).await.unwrap();
         let mut count = group.handled(0).await.len();
         loop {
-            group.site.publish("orders.k0", "").await;
+            group.billing.publish("orders.k0", "").await;
             count += 1;
             tokio::select! {
                 biased;
@@ -272,7 +275,7 @@ async fn lost_deliveries_are_read_again_in_order() {
             }
         }
 
-        group.site.publish_numbers(later, round..round + 1).await;
+        group.billing.publish_numbers(later, round..round + 1).await;
         group.assert_once_in_order(count + later).await;
     }
 }
@@ -280,21 +283,21 @@ async fn lost_deliveries_are_read_again_in_order() {
 #[tokio::test]
 async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
     let mut group = Group::new(1).await;
-    let proxy = Proxy::to(group.server.port()).await;
+    let proxy = Proxy::to(group.cluster.server.port()).await;
     let _ring = group.consumer().start(group.node("a", ConnectOptions::new([proxy.url()]))).await.unwrap();
 
-    group.site.publish_numbers(10, 0..100).await;
+    group.billing.publish_numbers(10, 0..100).await;
     group.handled(10).await;
     proxy.set(Link::Cut);
-    group.site.publish_numbers(10, 100..200).await;
+    group.billing.publish_numbers(10, 100..200).await;
     proxy.set(Link::Open);
     group.handled(1200).await;
-    group.server.restart();
+    group.cluster.server.restart();
     group.assert_once_in_order(2000).await;
 
     let name = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
-    group.site.api(&format!("CONSUMER.DELETE.ORDERS.{name}"), Value::Null).await;
-    group.site.publish_numbers(10, 200..210).await;
+    group.billing.api(&format!("CONSUMER.DELETE.ORDERS.{name}"), Value::Null).await;
+    group.billing.publish_numbers(10, 200..210).await;
     group.assert_once_in_order(2100).await;
 }
 
@@ -302,13 +305,13 @@ async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
 async fn a_recreated_stream_is_read_from_its_start() {
     let group = Group::new(1).await;
     let _ring = group.join("a").await;
-    group.site.publish_numbers(1, 0..3).await;
+    group.billing.publish_numbers(1, 0..3).await;
     group.handled(3).await;
 
-    let config = group.site.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
-    group.site.api("STREAM.DELETE.ORDERS", Value::Null).await;
-    group.site.add_stream("ORDERS", config).await;
-    group.site.publish_numbers(1, 0..5).await;
+    let config = group.billing.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
+    group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.billing.add_stream("ORDERS", config).await;
+    group.billing.publish_numbers(1, 0..5).await;
     assert_eq!(Vec::from_iter(group.handled(8).await.iter().map(|message| message.sequence)), [1, 2, 3, 1, 2, 3, 4, 5]);
 }
 
@@ -317,11 +320,11 @@ async fn a_recreated_ring_continues_although_its_epochs_start_again() {
     let group = Group::new(1).await;
     for round in 1..=3 {
         if round == 3 {
-            group.site.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+            group.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
         }
 
         let ring = group.join("a").await;
-        group.site.publish_numbers(5, 0..1).await;
+        group.billing.publish_numbers(5, 0..1).await;
         group.assert_once_in_order(5 * round).await;
         ring.shutdown().await.unwrap();
     }
@@ -335,9 +338,9 @@ async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
     let later = own.replace("billing-0-1-", "billing-0-2-");
     let create = json!({ "stream_name": "ORDERS", "config": { "durable_name": later, "ack_policy": "all" } });
 
-    group.site.api(&format!("CONSUMER.CREATE.ORDERS.{later}"), create).await;
-    group.site.api(&format!("CONSUMER.DELETE.ORDERS.{own}"), Value::Null).await;
-    group.site.publish("orders.k", "").await;
+    group.billing.api(&format!("CONSUMER.CREATE.ORDERS.{later}"), create).await;
+    group.billing.api(&format!("CONSUMER.DELETE.ORDERS.{own}"), Value::Null).await;
+    group.billing.publish("orders.k", "").await;
     until("the owner stops", || {
         ring.consumer_report().unwrap().stalled.is_some_and(|reason| reason.contains("later owner"))
     })
@@ -354,10 +357,10 @@ async fn removing_a_later_message_does_not_skip_an_unfinished_one() {
             Group::on(NatsServer::start(), 1, json!({ "max_msgs_per_subject": 1, "retention": retention })).await;
         let ring = group.join("a").await;
         group.consumers(1).await;
-        group.site.publish("orders.waiting", "unavailable").await;
+        group.billing.publish("orders.waiting", "unavailable").await;
 
         for count in 1..=3 {
-            group.site.publish("orders.replaced", "").await;
+            group.billing.publish("orders.replaced", "").await;
             group.handled(count).await;
         }
 
@@ -373,10 +376,10 @@ async fn removing_a_later_message_does_not_skip_an_unfinished_one() {
 async fn deleting_a_blocking_message_unblocks_its_key() {
     let group = Group::new(1).await;
     let ring = group.join("a").await;
-    group.site.publish("orders.k", "fail").await;
-    group.site.publish("orders.k", "next").await;
+    group.billing.publish("orders.k", "fail").await;
+    group.billing.publish("orders.k", "next").await;
     until("the key is blocked", || ring.consumer_report().unwrap().blocked_keys == 1).await;
-    group.site.api("STREAM.MSG.DELETE.ORDERS", json!({ "seq": 1 })).await;
+    group.billing.api("STREAM.MSG.DELETE.ORDERS", json!({ "seq": 1 })).await;
     assert_eq!(group.handled(1).await[0].payload, "next");
 }
 
@@ -385,7 +388,7 @@ async fn a_transform_that_is_removed_later_is_reported() {
     let group = Group::new(1).await;
     let ring = group.join("a").await;
     group.consumers(1).await;
-    group.site.api("STREAM.UPDATE.ORDERS", json!({ "name": "ORDERS", "subjects": ["orders.*"] })).await;
+    group.billing.api("STREAM.UPDATE.ORDERS", json!({ "name": "ORDERS", "subjects": ["orders.*"] })).await;
     until("the alert is raised", || {
         ring.health().alerts.iter().any(|alert| alert.detail.contains("now has no subject transform"))
     })
@@ -404,7 +407,7 @@ async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
     .await;
 
     let _ring = group.join("a").await;
-    group.site.publish_numbers(3, 0..1).await;
+    group.billing.publish_numbers(3, 0..1).await;
     eventually(LIMIT, "a new consumer starts after them", || async {
         let consumers = group.consumers(1).await;
         (consumers[0]["config"]["opt_start_seq"] == 4).then_some(()).ok_or(consumers)
@@ -418,7 +421,7 @@ async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
 async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_acknowledgements() {
     let group = Group::new(2).await;
     let _ring = group.join("a").await;
-    group.site.publish_numbers(8, 0..3).await;
+    group.billing.publish_numbers(8, 0..3).await;
     group.handled(24).await;
 
     let configured = async |what, holds: fn(&[Value]) -> bool| {
@@ -430,15 +433,15 @@ async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_ackn
     };
 
     configured("all is acknowledged", |all| all.iter().all(|info| info["num_ack_pending"] == 0)).await;
-    group.site.api("STREAM.PURGE.ORDERS", json!({ "seq": 3 })).await;
+    group.billing.api("STREAM.PURGE.ORDERS", json!({ "seq": 3 })).await;
     configured("the progress is stored", |all| {
         all.iter().any(|info| info["config"]["opt_start_seq"].as_u64() > Some(16))
     })
     .await;
 
-    let mut config = group.site.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
+    let mut config = group.billing.api("STREAM.INFO.ORDERS", Value::Null).await["config"].clone();
     config["retention"] = "interest".into();
-    group.site.api("STREAM.UPDATE.ORDERS", config).await;
+    group.billing.api("STREAM.UPDATE.ORDERS", config).await;
     configured("the policy changes", |all| all.iter().all(|info| info["config"]["ack_policy"] == "explicit")).await;
     group.assert_once_in_order(24).await;
 }
@@ -448,12 +451,12 @@ async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_ackn
 async fn progress_is_inherited_when_the_consumers_fill_more_than_one_page() {
     let group = Group::on(NatsServer::start(), 1100, json!({ "storage": "memory" })).await;
     let first = group.join("a").await;
-    group.site.publish_numbers(2000, 0..1).await;
+    group.billing.publish_numbers(2000, 0..1).await;
     group.handled(2000).await;
     first.shutdown().await.unwrap();
 
     let _second = group.join("b").await;
-    group.site.publish_numbers(2000, 1..2).await;
+    group.billing.publish_numbers(2000, 1..2).await;
     group.assert_once_in_order(4000).await;
     group.consumers(1100).await;
 }

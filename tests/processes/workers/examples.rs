@@ -6,7 +6,7 @@ use std::process::Command;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use super::site::{LIMIT, WorkerRing, add, drain, settled, until};
+use super::fixture::{LIMIT, WorkerRing, add, drain, settled, until};
 use crate::common::cli::root;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsServer;
@@ -31,16 +31,17 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
     Command::new("node").arg("--version").output().unwrap_or_else(|_| skip("node"));
 
     let server = NatsServer::start();
-    let site = WorkerRing::new(server.url()).await;
+    let billing = WorkerRing::new(server.url()).await;
     let start =
-        |name, command| site.sidecar(name, &free_url(), &format!("--lease 10s --worker-timeout 20s -- {command}"));
+        |name, command| billing.sidecar(name, &free_url(), &format!("--lease 10s --worker-timeout 20s -- {command}"));
     let mut node = start("first", "python3 counter.py");
     let is_done = Cell::new(false);
 
     settled(&[&node]).await;
     let count = async |key: &str| {
         for expected in (2..).step_by(2).take_while(|_| !is_done.get()) {
-            let response = site.client.request("billing.add", json!({ "key": key, "by": 2 }).to_string().into()).await;
+            let response =
+                billing.client.request("billing.add", json!({ "key": key, "by": 2 }).to_string().into()).await;
             assert_eq!(
                 serde_json::from_slice::<Value>(&response.unwrap().payload).unwrap(),
                 json!({ "count": expected })
@@ -60,7 +61,7 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
             node = next;
             assert_eq!(add(&node, "by http", 1).await.json()["count"], round);
 
-            let invalid = site.client.request("billing.add", r#"{"key":"a","by":"x"}"#.into()).await.unwrap();
+            let invalid = billing.client.request("billing.add", r#"{"key":"a","by":"x"}"#.into()).await.unwrap();
             assert!(String::from_utf8_lossy(&invalid.payload).contains("bad_request"), "{name}: {invalid:?}");
         }
 
@@ -74,21 +75,21 @@ async fn counts_move_between_the_python_go_and_javascript_counters_under_load() 
 async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
     let server = NatsServer::start();
     let folder = tempfile::tempdir().unwrap();
-    let site = WorkerRing::new(server.url()).await;
+    let billing = WorkerRing::new(server.url()).await;
     let path = folder.path().join("totals.db");
 
-    site.add_orders(64, json!({})).await;
+    billing.add_orders(64, json!({})).await;
     let database = rusqlite::Connection::open(&path).unwrap();
     let number = |query| database.query_row(query, [], |row| row.get::<_, i64>(0));
 
     let start = || {
-        let mut command = command(&site);
+        let mut command = command(&billing);
         command.env("DATABASE", &path);
         NodeProcess::spawn_command("w1", command)
     };
 
     for round in 1..=2 {
-        join_all((0..10).map(async |key| site.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
+        join_all((0..10).map(async |key| billing.publish(&format!("orders.k{key}"), r#"{"amount":3}"#).await)).await;
         let node = start();
         until("every key is up to date", || number("SELECT sum(sequence) FROM totals") == Ok(100 * round - 45)).await;
         assert_eq!(number("SELECT sum(total) FROM totals"), Ok(30 * round));
@@ -96,15 +97,15 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
         node.sigint();
         assert_eq!(node.wait_exit(LIMIT).await, Some(0));
 
-        for name in site.api("CONSUMER.NAMES.ORDERS", Value::Null).await["consumers"].as_array().unwrap() {
-            site.api(&format!("CONSUMER.DELETE.ORDERS.{}", name.as_str().unwrap()), Value::Null).await;
+        for name in billing.api("CONSUMER.NAMES.ORDERS", Value::Null).await["consumers"].as_array().unwrap() {
+            billing.api(&format!("CONSUMER.DELETE.ORDERS.{}", name.as_str().unwrap()), Value::Null).await;
         }
     }
 
     database.execute("UPDATE owners SET epoch = 1000", []).unwrap();
     let _stale_owner = start();
     eventually(LIMIT, "the writes are fenced", || async {
-        let response = site.client.request("billing.alerts", "".into()).await.map_err(|error| error.to_string())?;
+        let response = billing.client.request("billing.alerts", "".into()).await.map_err(|error| error.to_string())?;
         let health = String::from_utf8_lossy(&response.payload).into_owned();
         health.contains("the partition has a later owner").then_some(()).ok_or(health)
     })
@@ -115,15 +116,15 @@ async fn assert_exactly_once(command: impl Fn(&WorkerRing) -> Command) {
 async fn the_python_consumer_applies_each_message_once() {
     let arguments =
         format!("sidecar --worker {} --consume ORDERS --worker-timeout 20s -- python3 consumer.py", free_url());
-    assert_exactly_once(|site| site.command(&arguments)).await;
+    assert_exactly_once(|billing| billing.command(&arguments)).await;
 }
 
 #[tokio::test]
 async fn the_rust_consumer_applies_each_message_once() {
-    assert_exactly_once(|site| {
+    assert_exactly_once(|billing| {
         let mut command =
             Command::new(std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/consumer"));
-        command.arg(&site.url);
+        command.arg(&billing.url);
         command
     })
     .await;

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use serde_json::json;
 
 use super::fake_worker::{FakeWorker, RequestLog};
-use super::site::{WorkerRing, drain, settled, until};
+use super::fixture::{WorkerRing, drain, settled, until};
 use crate::common::nats_server::NatsCluster;
 
 const KEYS: usize = 1000;
@@ -55,7 +55,7 @@ fn the_check_finds_gaps_reordering_and_duplicates() {
 }
 
 struct Load<'a> {
-    site: &'a WorkerRing,
+    billing: &'a WorkerRing,
     log: RequestLog,
     check: RefCell<OrderCheck>,
     published: u64,
@@ -83,10 +83,10 @@ impl Load<'_> {
             event.await;
         };
 
-        tokio::join!(self.site.publish_numbers(KEYS, start..end - 1), under_load);
+        tokio::join!(self.billing.publish_numbers(KEYS, start..end - 1), under_load);
 
         // Any duplicate of a key arrives before this last message.
-        self.site.publish_numbers(KEYS, end - 1..end).await;
+        self.billing.publish_numbers(KEYS, end - 1..end).await;
         until("no message is missing", || self.distinct_messages() == end * KEYS as u64).await;
         self.published = end;
 
@@ -97,19 +97,19 @@ impl Load<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any() {
     let mut cluster = NatsCluster::start();
-    let site = WorkerRing::new(cluster.url()).await;
+    let billing = WorkerRing::new(cluster.url()).await;
     let log = RequestLog::default();
-    site.add_orders(64, json!({ "num_replicas": 3 })).await;
+    billing.add_orders(64, json!({ "num_replicas": 3 })).await;
     let workers = futures::future::join_all((0..5).map(|_| FakeWorker::logging_to(log.clone()))).await;
     workers.iter().for_each(|worker| worker.state().message_ms = 100);
     let start = |index: usize| {
-        site.sidecar(&format!("w{index}"), &workers[index].url, "--consume ORDERS --lease 6s --worker-timeout 20s")
+        billing.sidecar(&format!("w{index}"), &workers[index].url, "--consume ORDERS --lease 6s --worker-timeout 20s")
     };
     let a = start(0);
     let b = start(1);
     let mut later = Vec::new();
     settled(&[&a, &b]).await;
-    let mut load = Load { site: &site, log, check: RefCell::default(), published: 0 };
+    let mut load = Load { billing: &billing, log, check: RefCell::default(), published: 0 };
 
     let join = async {
         later.extend([start(2), start(3)]);
@@ -131,7 +131,7 @@ async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any
     };
     let after_freeze = load.during(20, freeze).await;
 
-    let leader = site.api("STREAM.INFO.ORDERS", json!({})).await["cluster"]["leader"].as_str().unwrap().to_owned();
+    let leader = billing.api("STREAM.INFO.ORDERS", json!({})).await["cluster"]["leader"].as_str().unwrap().to_owned();
     let leader = cluster.server(leader[leader.len() - 1..].parse().unwrap());
     let restart = async {
         later.push(start(4));

@@ -5,7 +5,7 @@ mod consumer;
 mod examples;
 mod exclusive;
 mod fake_worker;
+mod fixture;
 mod prepare;
 mod sidecar;
-mod site;
 mod upgrade;

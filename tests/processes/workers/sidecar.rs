@@ -7,7 +7,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::fake_worker::{FakeWorker, Fault};
-use super::site::{LIMIT, WorkerRing, add, drain, get, settled, shows, until};
+use super::fixture::{LIMIT, WorkerRing, add, drain, get, settled, shows, until};
+use crate::common::cluster::Cluster;
 use crate::common::http::{Http, query};
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -19,30 +20,29 @@ const ONE_PARTITION: &str = "--partitions 1 --lease 60s";
 
 /// A ring whose only partition has a count of 7, and belongs to the first of two sidecars.
 struct Pair {
-    nodes: [NodeProcess; 2],
+    cluster: Cluster,
     workers: [FakeWorker; 2],
-    site: WorkerRing,
-    _server: NatsServer,
+    billing: WorkerRing,
 }
 
 impl Pair {
     async fn start(flags: &str) -> Self {
         let server = NatsServer::start();
-        let site = WorkerRing::new(server.url()).await;
+        let billing = WorkerRing::new(server.url()).await;
         let flags = format!("{ONE_PARTITION} {flags}");
         let workers = [FakeWorker::start().await, FakeWorker::start().await];
-        let first = site.sidecar("w1", &workers[0].url, &flags);
+        let first = billing.sidecar("w1", &workers[0].url, &flags);
 
         settled(&[&first]).await;
-        let second = site.sidecar("w2", &workers[1].url, &flags);
+        let second = billing.sidecar("w2", &workers[1].url, &flags);
         second.wait_ready(LIMIT).await;
         assert_eq!(add(&second, "k", 7).await.json(), json!({ "count": 7 }));
 
-        Self { nodes: [first, second], workers, site, _server: server }
+        Self { cluster: Cluster::new(server, [first, second]), workers, billing }
     }
 
     async fn count(&self) -> Value {
-        add(&self.nodes[1], "k", 0).await.json()["count"].clone()
+        add(&self.cluster.nodes[1], "k", 0).await.json()["count"].clone()
     }
 }
 
@@ -60,24 +60,26 @@ async fn a_handoff_calls_the_hooks_in_order_and_moves_the_grant() {
     let pair = Pair::start("").await;
     let [old, new] = &pair.workers;
     let grant = pair.workers[0].grants().remove(0);
-    assert!(is_current(&pair.nodes[0], &grant).await && !is_current(&pair.nodes[1], &grant).await);
+    assert!(is_current(&pair.cluster.nodes[0], &grant).await && !is_current(&pair.cluster.nodes[1], &grant).await);
 
-    pair.site.run("move 0 w2", 0).await;
+    pair.billing.run("move 0 w2", 0).await;
     until("the old owner discards", || paths(old).len() == 4).await;
     assert_eq!(paths(old), ["/own", "/release", "/snapshot", "/discard"]);
     assert_eq!(paths(new), ["/restore", "/own"]);
 
     let released = json!({ "reason": "handoff", "grants": [{ "partition": 0, "epoch": 1, "token": grant["token"] }] });
     assert_eq!(old.received("/release")[0].json(), released);
-    assert!(!is_current(&pair.nodes[0], &grant).await && is_current(&pair.nodes[1], &new.grants()[0]).await);
-    assert_eq!(get(&pair.nodes[0], "/owner?key=k").await.json()["owner"], "w2");
+    assert!(
+        !is_current(&pair.cluster.nodes[0], &grant).await && is_current(&pair.cluster.nodes[1], &new.grants()[0]).await
+    );
+    assert_eq!(get(&pair.cluster.nodes[0], "/owner?key=k").await.json()["owner"], "w2");
     assert_eq!(pair.count().await, 7);
 }
 
 #[tokio::test]
 async fn a_call_carries_its_key_grant_and_trace_and_is_counted() {
     let pair = Pair::start("").await;
-    let url = pair.nodes[1].url("/v1/call/add?key=%C3%A9%20%25+/").await;
+    let url = pair.cluster.nodes[1].url("/v1/call/add?key=%C3%A9%20%25+/").await;
     let post = async |header| {
         Http::new().request_with(Method::POST, &url, &[header], Some(r#"{"by":1}"#.into())).await.unwrap()
     };
@@ -93,17 +95,17 @@ async fn a_call_carries_its_key_grant_and_trace_and_is_counted() {
     );
     assert_eq!(pair.workers[0].grants()[0]["token"], headers["ring-token"]);
 
-    shows(&pair.nodes[0], "/metrics", r#"requests_total{operation="add",outcome="ok"} 2"#).await;
-    assert!(pair.site.run("status --check", 0).await.contains("1 per partition;"));
+    shows(&pair.cluster.nodes[0], "/metrics", r#"requests_total{operation="add",outcome="ok"} 2"#).await;
+    assert!(pair.billing.run("status --check", 0).await.contains("1 per partition;"));
 }
 
 #[tokio::test]
 async fn an_instant_restart_gives_no_wrong_count_and_leads_to_own_at_a_new_epoch() {
     let pair = Pair::start("").await;
-    let node = &pair.nodes[0];
+    let node = &pair.cluster.nodes[0];
     let worker = &pair.workers[0];
 
-    drain(&pair.nodes[1]).await;
+    drain(&pair.cluster.nodes[1]).await;
 
     for restart in 1..=3 {
         worker.state().instance += 1;
@@ -129,17 +131,21 @@ async fn an_instant_restart_gives_no_wrong_count_and_leads_to_own_at_a_new_epoch
 async fn a_hung_worker_loses_its_partitions_at_once_and_is_told_when_it_recovers() {
     let pair = Pair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Hang);
-    shows(&pair.nodes[0], "/ready", "withdrawn: the worker failed its health checks for 3s: no response").await;
-    shows(&pair.nodes[1], "/alerts", "service-down").await;
-    assert_eq!(add(&pair.nodes[0], "k", 1).await.json()["count"], 1, "the withdrawn node forwards to the new owner");
+    shows(&pair.cluster.nodes[0], "/ready", "withdrawn: the worker failed its health checks for 3s: no response").await;
+    shows(&pair.cluster.nodes[1], "/alerts", "service-down").await;
+    assert_eq!(
+        add(&pair.cluster.nodes[0], "k", 1).await.json()["count"],
+        1,
+        "the withdrawn node forwards to the new owner"
+    );
 
     pair.workers[0].state().faults.clear();
-    pair.nodes[0].wait_ready(LIMIT).await;
+    pair.cluster.nodes[0].wait_ready(LIMIT).await;
     assert_eq!(paths(&pair.workers[0])[..3], ["/own", "/release", "/discard"]);
     assert_eq!(pair.workers[0].received("/release")[0].json()["reason"], "lost");
 
-    drain(&pair.nodes[1]).await;
-    assert_eq!(add(&pair.nodes[0], "k", 1).await.json()["count"], 2);
+    drain(&pair.cluster.nodes[1]).await;
+    assert_eq!(add(&pair.cluster.nodes[0], "k", 1).await.json()["count"], 2);
 }
 
 #[tokio::test]
@@ -147,7 +153,7 @@ async fn a_withdrawn_sidecar_exits_on_sigterm() {
     let pair = Pair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Status(500));
     until("the other worker takes over", || pair.workers[1].grants().len() == 1).await;
-    drain(&pair.nodes[0]).await;
+    drain(&pair.cluster.nodes[0]).await;
 }
 
 #[tokio::test]
@@ -161,7 +167,7 @@ async fn bad_responses_to_calls_become_clear_errors_and_keep_the_state() {
         (Fault::Oversized, "unknown", "over the limit of 786432 bytes"),
     ] {
         pair.workers[0].state().faults.insert("/call/add", fault);
-        let error = add(&pair.nodes[1], "k", 1).await.json()["error"].clone();
+        let error = add(&pair.cluster.nodes[1], "k", 1).await.json()["error"].clone();
         assert!(error["code"] == code && error["message"].as_str().unwrap().contains(text), "{fault:?}: {error}");
     }
 
@@ -183,10 +189,10 @@ async fn bad_responses_to_hooks_delay_a_drain_and_lose_nothing() {
     ] {
         let pair = Pair::start("--hook-timeout 2s").await;
         pair.workers[worker].state().faults.insert(path, fault);
-        pair.nodes[0].sigterm();
-        pair.nodes[worker].wait_log(logged, LIMIT).await;
+        pair.cluster.nodes[0].sigterm();
+        pair.cluster.nodes[worker].wait_log(logged, LIMIT).await;
         pair.workers[worker].state().faults.clear();
-        assert_eq!(pair.nodes[0].wait_exit(LIMIT).await, Some(0));
+        assert_eq!(pair.cluster.nodes[0].wait_exit(LIMIT).await, Some(0));
         assert_eq!(pair.count().await, 7, "{path} {fault:?}");
     }
 }
@@ -195,8 +201,8 @@ async fn bad_responses_to_hooks_delay_a_drain_and_lose_nothing() {
 async fn the_old_owner_resumes_when_the_new_one_hangs_in_restore() {
     let pair = Pair::start("--hook-timeout 2s").await;
     pair.workers[1].state().faults.insert("/restore", Fault::Hang);
-    pair.site.run("move 0 w2", 0).await;
-    pair.nodes[1].wait_log("worker failed", LIMIT).await;
+    pair.billing.run("move 0 w2", 0).await;
+    pair.cluster.nodes[1].wait_log("worker failed", LIMIT).await;
     pair.workers[1].state().faults.clear();
     until("the move succeeds", || pair.workers[1].grants().len() == 1).await;
     assert_eq!(pair.count().await, 7);
@@ -224,14 +230,14 @@ async fn a_supervised_worker_is_restarted_and_does_not_outlive_a_killed_sidecar(
 #[tokio::test]
 async fn bad_settings_are_rejected_with_their_cause() {
     let server = NatsServer::start();
-    let site = WorkerRing::new(server.url()).await;
+    let billing = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
     let anonymous = FakeWorker::start().await;
 
     anonymous.state().faults.insert("/health", Fault::NoInstance);
     let cache = NodeProcess::spawn("cache", &server.url(), &["--partitions", "1"]);
     cache.wait_ready(LIMIT).await;
-    site.add_orders(64, json!({})).await;
+    billing.add_orders(64, json!({})).await;
 
     let good = &worker.url;
     let absent = &format!("http://127.0.0.1:{}", free_ports(1)[0]);
@@ -255,27 +261,27 @@ async fn bad_settings_are_rejected_with_their_cause() {
         (good, "--consume A.B", 2, "not a stream name"),
         (good, "--consume MISSING", 2, "there is no stream MISSING"),
     ] {
-        let output = site.run(&format!("sidecar --worker {url} {flags}"), code).await;
+        let output = billing.run(&format!("sidecar --worker {url} {flags}"), code).await;
         assert!(output.lines().last().unwrap().contains(text), "{flags}: {output}");
     }
 
     assert!(paths(&worker).is_empty());
-    assert_eq!(site.api("STREAM.INFO.ORDERS", Value::Null).await["state"]["messages"], 0);
+    assert_eq!(billing.api("STREAM.INFO.ORDERS", Value::Null).await["state"]["messages"], 0);
 }
 
 #[tokio::test]
 async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
     let server = NatsServer::start();
-    let site = WorkerRing::new(server.url()).await;
+    let billing = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
-    site.add_orders(1, json!({})).await;
+    billing.add_orders(1, json!({})).await;
     worker.state().faults.insert("/message", Fault::Status(500));
-    let node = site.sidecar("w1", &worker.url, &format!("{ONE_PARTITION} --consume ORDERS --lag-alert 2"));
-    site.publish_numbers(1, 0..3).await;
+    let node = billing.sidecar("w1", &worker.url, &format!("{ONE_PARTITION} --consume ORDERS --lag-alert 2"));
+    billing.publish_numbers(1, 0..3).await;
     shows(&node, "/alerts", "partition 0 of stream ORDERS is 3 messages behind").await;
     shows(&node, "/alerts", "partition 0: message 1 of key 'k0': the worker responded with 500").await;
     shows(&node, "/metrics", r#"nats_ring_consumer_lag_messages{partition="0"} 3"#).await;
-    let status = site.run("status", 0).await;
+    let status = billing.run("status", 0).await;
     assert!(status.contains("ORDERS, lag 3, blocked keys: 1") && status.contains("partition 0: lag 3"), "{status}");
     let headers = worker.received("/message").remove(1).headers;
     assert_eq!(
@@ -287,7 +293,7 @@ async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
     shows(&node, "/metrics", "nats_ring_consumer_messages_total 3").await;
 
     let other = FakeWorker::start().await;
-    let _other = site.sidecar("w2", &other.url, &format!("{ONE_PARTITION} --key-hash nats"));
+    let _other = billing.sidecar("w2", &other.url, &format!("{ONE_PARTITION} --key-hash nats"));
     shows(&node, "/alerts", "w2 is in the ring but does not consume stream ORDERS").await;
 }
 
@@ -307,38 +313,38 @@ async fn a_busy_worker_whose_health_checks_are_late_keeps_its_partitions() {
 async fn a_worker_that_fails_during_its_drain_fails_the_drain() {
     let pair = Pair::start("--hook-timeout 2s").await;
     pair.workers[0].state().faults.insert("/release", Fault::Hang);
-    pair.nodes[0].sigterm();
-    assert_eq!(pair.nodes[0].wait_exit(LIMIT).await, Some(8));
+    pair.cluster.nodes[0].sigterm();
+    assert_eq!(pair.cluster.nodes[0].wait_exit(LIMIT).await, Some(8));
 }
 
 #[tokio::test]
 async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
     let server = NatsServer::start();
-    let site = WorkerRing::new(server.url()).await;
+    let billing = WorkerRing::new(server.url()).await;
     let worker = FakeWorker::start().await;
 
-    site.add_orders(1, json!({})).await;
-    site.add_stream("DEAD", json!({})).await;
+    billing.add_orders(1, json!({})).await;
+    billing.add_stream("DEAD", json!({})).await;
     worker.state().message_ms = 50;
 
     let flags = format!(
         "{ONE_PARTITION} --consume ORDERS --dead-letter dead.x --max-attempts 1 --message-timeout 2s --worker-timeout 6s"
     );
 
-    let node = site.sidecar("w1", &worker.url, &flags);
+    let node = billing.sidecar("w1", &worker.url, &flags);
     settled(&[&node]).await;
 
     // First, the messages time out on a frozen worker.
     worker.state().faults.extend([("/health", Fault::Hang), ("/message", Fault::Hang)]);
-    site.publish_numbers(5, 0..1).await;
+    billing.publish_numbers(5, 0..1).await;
     node.wait_log("worker failed", LIMIT).await;
-    site.publish("orders.bad", "fatal").await;
-    site.publish_numbers(20, 1..4).await;
+    billing.publish("orders.bad", "fatal").await;
+    billing.publish_numbers(20, 1..4).await;
     worker.state().faults.clear();
     shows(&node, "/metrics", "consumer_dead_letters_total 1\n").await;
     shows(&node, "/metrics", r#"consumer_lag_messages{partition="0"} 0"#).await;
 
-    let dead = site.jetstream.get_stream("DEAD").await.unwrap();
+    let dead = billing.jetstream.get_stream("DEAD").await.unwrap();
     assert_eq!(
         (dead.cached_info().state.messages, dead.get_raw_message(1).await.unwrap().payload),
         (1, "fatal".into())
@@ -350,7 +356,7 @@ async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
 async fn waiting_for_a_move_fails_if_the_target_cannot_start_the_partition() {
     let pair = Pair::start("").await;
     pair.workers[1].state().faults.insert("/restore", Fault::Status(500));
-    pair.site.run("move 0 w2 --wait 20s", 14).await;
+    pair.billing.run("move 0 w2 --wait 20s", 14).await;
     assert_eq!(pair.count().await, 7);
 }
 
@@ -359,10 +365,10 @@ async fn every_sidecar_reports_an_unavailable_ring_when_all_workers_are_down() {
     let pair = Pair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Status(500));
     until("the other worker takes over", || pair.workers[1].grants().len() == 1).await;
-    shows(&pair.nodes[0], "/health?scope=ring", r#""status":"ok""#).await;
+    shows(&pair.cluster.nodes[0], "/health?scope=ring", r#""status":"ok""#).await;
     pair.workers[1].state().faults.insert("/health", Fault::Status(500));
 
-    for node in pair.nodes.iter().rev() {
+    for node in pair.cluster.nodes.iter().rev() {
         shows(node, "/health?scope=ring", "1 of 1 partitions have no serving owner").await;
     }
 }
@@ -371,10 +377,10 @@ async fn every_sidecar_reports_an_unavailable_ring_when_all_workers_are_down() {
 async fn a_discard_that_did_not_run_is_repeated_when_the_worker_recovers() {
     let pair = Pair::start("").await;
     pair.workers[0].state().faults.insert("/discard", Fault::Status(503));
-    pair.site.run("move 0 w2", 0).await;
-    pair.nodes[0].wait_log("could not discard", LIMIT).await;
+    pair.billing.run("move 0 w2", 0).await;
+    pair.cluster.nodes[0].wait_log("could not discard", LIMIT).await;
     pair.workers[0].state().faults.insert("/health", Fault::Status(503));
-    shows(&pair.nodes[0], "/ready", "withdrawn").await;
+    shows(&pair.cluster.nodes[0], "/ready", "withdrawn").await;
     pair.workers[0].state().faults.clear();
     until("the discard is repeated", || pair.workers[0].received("/discard").len() == 2).await;
 }

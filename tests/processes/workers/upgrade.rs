@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::json;
 
 use super::fake_worker::FakeWorker;
-use super::site::{WorkerRing, drain, until};
+use super::fixture::{WorkerRing, drain, until};
 use crate::common::cli::PROGRAM;
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -18,16 +18,16 @@ const MESSAGES: usize = 600;
 async fn this_version_and_0_3_resume_each_others_progress_and_repeat_no_message() {
     let old = Release::V0_3.program();
     let server = NatsServer::start();
-    let site = WorkerRing::new(server.url()).await;
-    site.add_orders(2, json!({})).await;
-    site.publish_numbers(KEYS, 0..(MESSAGES / KEYS) as u64).await;
+    let billing = WorkerRing::new(server.url()).await;
+    billing.add_orders(2, json!({})).await;
+    billing.publish_numbers(KEYS, 0..(MESSAGES / KEYS) as u64).await;
     let worker = FakeWorker::start().await;
     // Messages finish out of order, so that the progress is more than one sequence number.
     worker.state().message_ms = 100;
     let arguments = format!("sidecar --node w1 --worker {} --consume ORDERS --partitions 2 --lease 30s", worker.url);
 
     for (program, thirds) in [(&*old, 1), (Path::new(PROGRAM), 2), (&*old, 3)] {
-        let node = NodeProcess::spawn_command("w1", site.command_of(program, &arguments));
+        let node = NodeProcess::spawn_command("w1", billing.command_of(program, &arguments));
         node.address().await;
         until("another third is handled", || worker.received("/message").len() >= MESSAGES * thirds / 3).await;
         drain(&node).await;

@@ -37,8 +37,7 @@ pub async fn add(node: &NodeProcess, key: &str, by: i64) -> Answer {
 }
 
 pub async fn drain(node: &NodeProcess) {
-    node.sigterm();
-    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+    node.drain(LIMIT).await;
 }
 
 /// Waits until exactly these nodes share the partitions evenly.

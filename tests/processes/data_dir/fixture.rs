@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::cli::{PROGRAM, selected_program};
-use crate::common::nats_server::NatsServer;
+use crate::common::cluster::Cluster;
 use crate::common::node::NodeProcess;
 use crate::eventually::eventually;
 use crate::http::Http;
@@ -42,14 +42,14 @@ fn fault_library() -> &'static Path {
 }
 
 pub struct DataDirs {
-    pub server: NatsServer,
+    pub cluster: Cluster,
     data: TempDir,
     faults: TempDir,
 }
 
 impl DataDirs {
     pub fn new() -> Self {
-        Self { server: NatsServer::start(), data: tempfile::tempdir().unwrap(), faults: tempfile::tempdir().unwrap() }
+        Self { cluster: Cluster::start(), data: tempfile::tempdir().unwrap(), faults: tempfile::tempdir().unwrap() }
     }
 
     pub fn data_dir(&self, node: &str) -> PathBuf {
@@ -68,8 +68,8 @@ impl DataDirs {
 
     /// Starts a node without waiting for it.
     pub fn spawn(&self, node: &str, more: &[&str]) -> NodeProcess {
-        let mut command = Command::new(selected_program());
-        command.args(["--node", node, "--nats", &self.server.url(), "--http", ":0", "--partitions", "4"]).args(more);
+        let mut command = self.cluster.node_command(selected_program(), node);
+        command.args(["--partitions", "4"]).args(more);
         command.arg("--data-dir").arg(self.data_dir(node)).env("LD_PRELOAD", fault_library());
         command.env("DISK_FAULTS", self.faults.path());
         command.env("DISK_FAULTS_DATA", self.data.path().canonicalize().unwrap());
@@ -125,7 +125,7 @@ impl DataDirs {
     /// Runs a client command, which must succeed, and returns its JSON output.
     pub async fn command(&self, arguments: &[&str]) -> Value {
         let mut command = tokio::process::Command::new(PROGRAM);
-        command.args(arguments).args(["--json", "--timeout", "60s", "--nats", &self.server.url()]);
+        command.args(arguments).args(["--json", "--timeout", "60s", "--nats", &self.cluster.server.url()]);
 
         let Output { status, stdout, stderr } = command.kill_on_drop(true).output().await.unwrap();
         assert!(status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&stderr));
@@ -135,7 +135,7 @@ impl DataDirs {
 
     /// Waits until the node has renewed its lease three more times.
     pub async fn assert_renews(&self, node: &str) {
-        let client = async_nats::connect(self.server.url()).await.unwrap();
+        let client = async_nats::connect(self.cluster.server.url()).await.unwrap();
         let bucket = async_nats::jetstream::new(client).get_key_value("ring-cache-platform").await.unwrap();
         let beat = || async {
             let lease = bucket.get(format!("lease.{node}")).await.unwrap().unwrap();
@@ -153,20 +153,14 @@ pub fn truncate(file: &Path, len: u64) {
 }
 
 pub async fn stop(node: &NodeProcess) {
-    node.sigterm();
-    assert_eq!(node.wait_exit(LIMIT).await, Some(0));
+    node.drain(LIMIT).await;
 }
 
 pub async fn set_all(node: &NodeProcess, keys: Range<usize>, value: &str, consistency: &str) {
     let http = Http::new();
-    let url = node.url("/set").await;
     for key in keys {
         let body = json!({"key": format!("key-{key}"), "value": value, "consistency": consistency, "tags": ["t"]});
-        eventually(LIMIT, "a write", || async {
-            let response = http.post(&url, &body).await?;
-            if response.status == 200 { Ok(()) } else { Err(response.text()) }
-        })
-        .await;
+        node.post_until_ok(&http, "/set", &body, LIMIT).await;
     }
 }
 

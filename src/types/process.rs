@@ -143,6 +143,10 @@ impl Process {
         self.control.as_ref().map_or(0, |control| control.state().tasks.len())
     }
 
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.control.is_some()
+    }
+
     fn set_mode(&self, mode: RunMode) {
         let Some(control) = &self.control else { return };
 

@@ -3,12 +3,30 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::{RandomSource, Time};
 
 /// Maximum length of a user-supplied request ID, in bytes.
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
+
+/// Content up to this length is hashed in one call, which costs much less than setting up a streaming hash.
+const SHORT_CONTENT_BYTES: usize = 192;
+
+/// The hexadecimal digits of each byte.
+#[cfg(feature = "http")]
+static HEX_PAIRS: [[u8; 2]; 256] = {
+    let digits = b"0123456789abcdef";
+    let mut pairs = [[0; 2]; 256];
+
+    let mut byte = 0;
+    while byte < pairs.len() {
+        pairs[byte] = [digits[byte / 16], digits[byte % 16]];
+        byte += 1;
+    }
+
+    pairs
+};
 
 /// A 128-bit request ID, either generated where the request enters the ring or hashed from a user-supplied ID.
 ///
@@ -66,28 +84,17 @@ impl RequestId {
             return Err(InvalidRequestId(name.len()));
         }
 
-        // Copying the parts costs much less than setting up a streaming hash.
-        let parts = [name, operation.as_bytes(), key];
-        let mut content = Vec::with_capacity(parts.iter().map(|part| size_of::<u64>() + part.len()).sum());
-        for part in parts {
-            content.extend_from_slice(&(part.len() as u64).to_le_bytes());
-            content.extend_from_slice(part);
-        }
-
-        Ok(Self(xxh3_128(&content)))
+        Ok(Self(hash_parts([name, operation.as_bytes(), key])))
     }
 
-    /// The ID as it is displayed.
+    /// The name of the command at `index` in a batch with a valid name. Nodes of all releases derive the same one.
     #[cfg(feature = "http")]
-    pub(crate) fn to_hex(self) -> [u8; 32] {
-        let mut digits = [0; 32];
-        for (index, byte) in self.0.to_be_bytes().into_iter().enumerate() {
-            digits[2 * index] = byte >> 4;
-            digits[2 * index + 1] = byte & 0xf;
-        }
+    pub(crate) fn name_in_batch(batch_name: &[u8], index: usize) -> [u8; 32] {
+        let id = hash_parts([batch_name, b"batch", &index.to_le_bytes()]);
 
-        for digit in &mut digits {
-            *digit += if *digit < 10 { b'0' } else { b'a' - 10 };
+        let mut digits = [0; 32];
+        for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(id.to_be_bytes()) {
+            *pair = HEX_PAIRS[usize::from(byte)];
         }
 
         digits
@@ -102,6 +109,34 @@ impl RequestId {
     pub const fn get(self) -> u128 {
         self.0
     }
+}
+
+/// Hashes each part after its length.
+#[inline(always)]
+fn hash_parts(parts: [&[u8]; 3]) -> u128 {
+    let mut content = [0; SHORT_CONTENT_BYTES];
+    let mut len = 0;
+
+    for part in parts {
+        let Some(slot) = content.get_mut(len..len + 8 + part.len()) else { return hash_long_parts(parts) };
+
+        slot[..8].copy_from_slice(&(part.len() as u64).to_le_bytes());
+        slot[8..].copy_from_slice(part);
+        len += slot.len();
+    }
+
+    xxh3_128(&content[..len])
+}
+
+#[inline(never)]
+fn hash_long_parts(parts: [&[u8]; 3]) -> u128 {
+    let mut hash = Xxh3::new();
+    for part in parts {
+        hash.update(&(part.len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+
+    hash.digest128()
 }
 
 impl fmt::Display for RequestId {
@@ -159,7 +194,7 @@ mod tests {
     #[test]
     fn a_named_id_equals_the_streamed_hash_that_earlier_releases_compute() {
         for key in (0..1100).map(|length| vec![b'k'; length]) {
-            let mut hash = xxhash_rust::xxh3::Xxh3::new();
+            let mut hash = Xxh3::new();
             for part in [&b"order-7"[..], b"incr", &key] {
                 hash.update(&(part.len() as u64).to_le_bytes());
                 hash.update(part);
@@ -167,7 +202,9 @@ mod tests {
 
             let id = RequestId::named(b"order-7", "incr", &key).unwrap();
             assert_eq!(id.get(), hash.digest128());
-            assert_eq!(id.to_hex(), id.to_string().as_bytes());
+
+            let in_batch = RequestId::named(b"order-7", "batch", &key.len().to_le_bytes()).unwrap();
+            assert_eq!(RequestId::name_in_batch(b"order-7", key.len()), in_batch.to_string().as_bytes());
         }
     }
 

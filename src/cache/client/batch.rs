@@ -241,12 +241,12 @@ struct UnsentCommand<'a> {
 
 impl UnsentCommand<'_> {
     fn to_call(&self, batch_client: &CacheClient) -> Result<OneCall, CallError> {
-        let client = self.item.client(batch_client, self.index)?;
+        let client = self.item.client(batch_client, self.index);
         client.batch_call(Bytes::copy_from_slice(&self.item.key), &self.item.command)
     }
 
     async fn run_alone(&self, batch_client: &CacheClient) -> Result<Reply, CallError> {
-        let client = self.item.client(batch_client, self.index)?;
+        let client = self.item.client(batch_client, self.index);
         client.run(Bytes::copy_from_slice(&self.item.key), &self.item.command).await
     }
 }

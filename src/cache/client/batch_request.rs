@@ -168,49 +168,36 @@ impl BatchItem<'_> {
         batch_client: &CacheClient,
         index: usize,
     ) -> Result<Option<RequestId>, ServiceError> {
-        self.with_id_name(batch_client, index, |name| named_request_id(name, self.command.name(), &self.key))?
+        self.with_id_name(batch_client, index, |name| named_request_id(name, self.command.name(), &self.key))
             .transpose()
     }
 
     /// The client that routes the command at this index.
-    pub(super) fn client<'c>(
-        &self,
-        batch_client: &'c CacheClient,
-        index: usize,
-    ) -> Result<Cow<'c, CacheClient>, ServiceError> {
-        let request_id = self.with_id_name(batch_client, index, Bytes::copy_from_slice)?;
+    pub(super) fn client<'c>(&self, batch_client: &'c CacheClient, index: usize) -> Cow<'c, CacheClient> {
+        let request_id = self.with_id_name(batch_client, index, Bytes::copy_from_slice);
         if request_id.is_none() && self.options.is_none() {
-            return Ok(Cow::Borrowed(batch_client));
+            return Cow::Borrowed(batch_client);
         }
 
         let mut client = batch_client.clone();
         client.consistency = self.consistency(batch_client);
         client.request_id = request_id;
 
-        Ok(Cow::Owned(client))
+        Cow::Owned(client)
     }
 
     /// Calls `convert` with the command's own request ID, or else one that is derived from the batch's.
     #[inline]
-    fn with_id_name<T>(
-        &self,
-        batch_client: &CacheClient,
-        index: usize,
-        convert: impl FnOnce(&[u8]) -> T,
-    ) -> Result<Option<T>, ServiceError> {
+    fn with_id_name<T>(&self, batch_client: &CacheClient, index: usize, convert: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let own_id = self.options.as_ref().and_then(|options| options.request_id.as_deref());
 
-        Ok(match (own_id, batch_client.request_id()) {
+        match (own_id, batch_client.request_id()) {
             (None, None) => None,
             _ if self.command.is_idempotent() => None,
             (Some(own_id), _) => Some(convert(own_id)),
-            (None, Some(batch_id)) => Some(convert(&derived_id(batch_id, index)?.to_hex())),
-        })
+            (None, Some(batch_id)) => Some(convert(&RequestId::name_in_batch(batch_id, index))),
+        }
     }
-}
-
-fn derived_id(batch_id: &[u8], index: usize) -> Result<RequestId, ServiceError> {
-    named_request_id(batch_id, "batch", &index.to_le_bytes())
 }
 
 /// Builds and validates each command.
@@ -219,7 +206,7 @@ pub(super) fn parse_items<'a>(
     commands: &'a [Result<RequestFields<'a>, ServiceError>],
 ) -> Vec<Result<BatchItem<'a>, ServiceError>> {
     let limits = batch_client.limits();
-    let id_error = batch_client.request_id().and_then(|batch_id| derived_id(batch_id, 0).err());
+    let id_error = batch_client.request_id().and_then(|batch_id| named_request_id(batch_id, "batch", &[]).err());
 
     let parse = |fields: &'a Result<RequestFields<'a>, ServiceError>| {
         let fields = fields.as_ref().map_err(Clone::clone)?;

@@ -559,6 +559,7 @@ impl CacheClient {
     }
 }
 
+#[inline(always)]
 pub(super) fn named_request_id(name: &[u8], operation: &str, key: &[u8]) -> Result<RequestId, ServiceError> {
     RequestId::named(name, operation, key).map_err(|error| bad_request(error.to_string()))
 }

@@ -1,6 +1,7 @@
 //! Runs a single command whose key the client's own node owns. See `local_node`, and start at `run_as`.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,15 +10,15 @@ use super::cache_client::CacheClient;
 #[cfg(feature = "http")]
 use super::decode::copy_entry;
 use super::decode::decode_response;
-use super::local_node::{LocalCall, LocalNode, LocalPartition, router_and_server};
+use super::local_node::{LocalCall, LocalNode, router_and_server};
 #[cfg(feature = "http")]
 use crate::cache::model::replies::{GetReply, NewEntry, SetReply};
 #[cfg(feature = "http")]
 use crate::cache::model::{condition::Condition, limits::check_key};
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native;
-use crate::rpc::server::{Conclusion, OwnerSpan, Refusal};
-use crate::rpc::{CallError, CallOptions, Reply, WriteLimit};
+use crate::rpc::server::{Conclusion, OwnerSpan, Refusal, Server};
+use crate::rpc::{CallError, CallOptions, Reply, Router, WriteLimit};
 use crate::service::{ExecutedNow, ServiceError};
 use crate::types::{Consistency, Epoch, NodeName, PartitionId, Time};
 
@@ -42,14 +43,32 @@ struct Responder<'a> {
     epoch: Epoch,
 }
 
-/// The first attempt of a command, whose result may be shown once its conclusion succeeds.
-struct Attempt<T> {
-    result: Result<T, ServiceError>,
-    value_bytes: usize,
+/// The outcome of a command's first attempt.
+enum Attempt<'a> {
+    Succeeded,
+    /// Boxed, so that the usual outcome is cheap to return.
+    Unsettled(Box<UnsettledAttempt<'a>>),
+}
+
+/// An attempt that has been rejected, or whose result has yet to be confirmed.
+struct UnsettledAttempt<'a> {
+    call: LocalCall<'a>,
+    result: Result<(), ServiceError>,
     conclusion: Option<Conclusion>,
-    ended_at: Time,
+    started_at: Time,
     span: OwnerSpan,
 }
+
+/// How an unsettled attempt ends.
+enum Settlement {
+    Confirmed,
+    /// It has had no effect, and must be routed.
+    Declined,
+    Replaced(Result<Reply, CallError>),
+}
+
+/// Takes the response of a command, under its partition's lock.
+type Respond<'r> = dyn Fn(Responder<'_>, &CacheResponse<'_>) -> Result<(), ServiceError> + 'r;
 
 /// Whether `run` may execute any of this client's commands. Much cheaper than creating its future.
 pub(super) fn is_possible(client: &CacheClient) -> bool {
@@ -139,21 +158,55 @@ async fn run_as<T>(
     client: &CacheClient,
     key: &[u8],
     command: &Command<'_>,
-    RunOptions { timeout, wants_ttl, held_bytes_max }: RunOptions,
+    options: RunOptions,
     convert: impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
 ) -> Option<Result<T, CallError>> {
     let (router, server) = router_and_server(client)?;
-    let mut node = LocalNode::new(router, &server)?;
+    server.service().local_api()?;
 
     // Nothing below need yield, and a caller's loop must not starve the node's other tasks.
     tokio::task::coop::consume_budget().await;
 
-    let id = router.partition(key);
-    let partition = node.admit(id)?;
+    let converted = Cell::new(None);
+    let attempt = attempt(client, router, &server, key, command, &options, &|owner, response| {
+        converted.set(Some(convert(owner, response)?));
+        Ok(())
+    })?;
+
+    if let Attempt::Unsettled(attempt) = attempt {
+        match Box::pin(settle(client, router, &server, *attempt, options.wants_ttl)).await {
+            Settlement::Confirmed => {}
+            Settlement::Declined => return None,
+            Settlement::Replaced(result) => {
+                return Some(result.and_then(|reply| {
+                    let owner = Responder { node: &reply.node, partition: reply.partition, epoch: reply.epoch };
+                    Ok(convert(owner, &decode_response(&reply)?)?)
+                }));
+            }
+        }
+    }
+
+    Some(converted.into_inner().ok_or_else(|| ServiceError::internal("a command has no response").into()))
+}
+
+/// Admits and executes the command. Returns `None` if it has had no effect and must be routed.
+fn attempt<'a>(
+    client: &CacheClient,
+    router: &Router,
+    server: &Arc<Server>,
+    key: &'a [u8],
+    command: &'a Command<'a>,
+    options: &RunOptions,
+    respond: &Respond<'_>,
+) -> Option<Attempt<'a>> {
+    let mut node = LocalNode::new(router, server)?;
+    let partition = node.admit(router.partition(key))?;
+    let grant = partition.execution.grant();
     let started_at = server.now();
 
     // The routed path reports and counts a command that is late or invalid.
-    let timeout = if command.is_read_only() { timeout } else { WriteLimit::remaining(started_at, timeout) };
+    let timeout =
+        if command.is_read_only() { options.timeout } else { WriteLimit::remaining(started_at, options.timeout) };
     if timeout.is_zero() || command.check(&node.executor.limits, false).is_err() {
         return None;
     }
@@ -163,100 +216,87 @@ async fn run_as<T>(
     let resend = node.resend(command, level, given_id, started_at);
     let call = LocalCall { key, command, level, resend, timeout };
 
-    let Attempt { result, value_bytes, conclusion, mut ended_at, span } =
-        attempt(&mut node, partition, &call, started_at, &convert)?;
-    let mut result = result.map_err(Refusal::Service);
+    let span = node.span(&partition, command);
+    let value_bytes = Cell::new(0);
+    let applied = node.attempt(&partition, &call, &span, &|response| {
+        let owner = Responder { node: server.node_name(), partition: grant.partition, epoch: grant.epoch() };
+        value_bytes.set(response.value_len());
+        respond(owner, response).map(|()| Bytes::new())
+    })?;
 
-    let has_waited = conclusion.is_some();
-    if let Some(conclusion) = conclusion {
-        if value_bytes > held_bytes_max {
-            return None;
-        }
+    // A rejection that has to wait is the error of its wait.
+    let (result, wait) = match node.executor.result_or_wait(grant, applied) {
+        ExecutedNow::Finished(result) => (result, None),
+        ExecutedNow::Waiting(wait) => (Ok(()), Some(span.attach(wait))),
+    };
 
-        result = conclusion.await.and(result);
-        ended_at = server.now();
+    let now = server.now();
+    let conclusion = partition.execution.conclude_local(wait, now, started_at + timeout);
+    if result.is_ok() && conclusion.is_none() {
+        server.observer().answered(command.name(), "ok", now.since(started_at));
+        return Some(Attempt::Succeeded);
     }
 
-    let failure = match result {
-        Ok(converted) => {
-            server.observer().answered(command.name(), "ok", ended_at.since(started_at));
-            return Some(Ok(converted));
+    if value_bytes.get() > options.held_bytes_max {
+        return None;
+    }
+
+    Some(Attempt::Unsettled(Box::new(UnsettledAttempt { call, result, conclusion, started_at, span })))
+}
+
+/// Awaits the attempt's confirmation. If that fails, the router decides whether the command is retried.
+async fn settle(
+    client: &CacheClient,
+    router: &Router,
+    server: &Server,
+    attempt: UnsettledAttempt<'_>,
+    wants_ttl: bool,
+) -> Settlement {
+    let UnsettledAttempt { call, result, conclusion, started_at, span } = attempt;
+    let LocalCall { key, command, level, timeout, .. } = call;
+
+    let confirmed = match conclusion {
+        Some(conclusion) => conclusion.await,
+        None => Ok(()),
+    };
+
+    let elapsed = server.now().since(started_at);
+    let observe = |failure: &Refusal| {
+        span.record_error(failure.code());
+        server.observe_rejection(command.name(), router.partition(key), failure, elapsed);
+    };
+
+    let failure = match (confirmed, result) {
+        (Ok(()), Ok(())) => {
+            server.observer().answered(command.name(), "ok", elapsed);
+            return Settlement::Confirmed;
         }
-        // The routed path can turn to a replica.
-        Err(Refusal::Unknown(_))
-            if command.is_read_only() && level == Consistency::Eventual && ended_at < started_at + timeout =>
-        {
-            return None;
+        (Ok(()), Err(error)) => {
+            observe(&Refusal::Service(error.clone()));
+            return Settlement::Replaced(Err(error.into()));
         }
-        Err(Refusal::Unknown(reason)) if command.is_read_only() => Refusal::NotExecuted(reason),
-        Err(failure) => {
-            span.record_error(failure.code());
-            server.observe_rejection(command.name(), id, &failure, ended_at.since(started_at));
+        (Err(Refusal::Unknown(reason)), _) if command.is_read_only() => {
+            // The routed path can turn to a replica.
+            if level == Consistency::Eventual && elapsed < timeout {
+                return Settlement::Declined;
+            }
+
+            Refusal::NotExecuted(reason)
+        }
+        (Err(failure), _) => {
+            observe(&failure);
             failure
         }
     };
     drop(span);
 
-    if !has_waited && let Refusal::Service(error) = failure {
-        return Some(Err(error.into()));
-    }
-
-    let resumed = Box::pin(resume(client, &node, &call, wants_ttl, started_at, failure)).await;
-    Some(resumed.and_then(|reply| {
-        let owner = Responder { node: &reply.node, partition: reply.partition, epoch: reply.epoch };
-        Ok(convert(owner, &decode_response(&reply)?)?)
-    }))
-}
-
-#[inline]
-fn attempt<T>(
-    node: &mut LocalNode<'_>,
-    partition: LocalPartition<'_>,
-    call: &LocalCall<'_>,
-    started_at: Time,
-    convert: &impl Fn(Responder<'_>, &CacheResponse<'_>) -> Result<T, ServiceError>,
-) -> Option<Attempt<T>> {
-    let server = node.server;
-    let grant = partition.execution.grant();
-    let span = node.span(&partition, call.command);
-
-    let converted = Cell::new(None);
-    let value_bytes = Cell::new(0);
-    let encode = |response: &CacheResponse<'_>| {
-        let owner = Responder { node: server.node_name(), partition: grant.partition, epoch: grant.epoch() };
-        converted.set(Some(convert(owner, response)?));
-        value_bytes.set(response.value_len());
-        Ok(Bytes::new())
-    };
-    let applied = node.attempt(&partition, call, &span, &encode)?;
-
-    // A rejection that has to wait is the error of its wait.
-    let response = || converted.take().ok_or_else(|| ServiceError::internal("a command has no response"));
-    let (result, wait) = match node.executor.result_or_wait(grant, applied) {
-        ExecutedNow::Finished(result) => (result.and_then(|()| response()), None),
-        ExecutedNow::Waiting(wait) => (response(), Some(span.attach(wait))),
+    let payload = match native::encode_command(command, client.consistency, 0) {
+        Ok(payload) if wants_ttl => native::ask_for_ttl(&payload),
+        Ok(payload) => payload,
+        Err(error) => return Settlement::Replaced(Err(error.into())),
     };
 
-    let ended_at = server.now();
-    let conclusion = partition.execution.conclude_local(wait, ended_at, started_at + call.timeout);
-
-    Some(Attempt { result, value_bytes: value_bytes.get(), conclusion, ended_at, span })
-}
-
-/// Leaves it to the router whether the failure is final or the command is retried.
-async fn resume(
-    client: &CacheClient,
-    node: &LocalNode<'_>,
-    call: &LocalCall<'_>,
-    wants_ttl: bool,
-    started_at: Time,
-    failure: Refusal,
-) -> Result<Reply, CallError> {
-    let mut payload = native::encode_command(call.command, client.consistency, 0)?;
-    if wants_ttl {
-        payload = native::ask_for_ttl(&payload);
-    }
-
-    let options = CallOptions { timeout: call.timeout, resend: call.resend };
-    node.router.resume_local(started_at, call.key, call.command.name(), payload, options, failure).await
+    let options = CallOptions { timeout, resend: call.resend };
+    let resumed = router.resume_local(started_at, key, command.name(), payload, options, failure);
+    Settlement::Replaced(Box::pin(resumed).await)
 }

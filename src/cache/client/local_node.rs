@@ -65,7 +65,7 @@ impl<'a> LocalNode<'a> {
         Some(Self { router, server, executor, trace: sampled_context(), scratch: Vec::new() })
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(&self, partition: PartitionId) -> Option<LocalPartition<'a>> {
         let execution = BorrowedExecution::admit_local(self.server, partition)?;
         let replicas = replica_status(execution.grant());
@@ -99,7 +99,7 @@ impl<'a> LocalNode<'a> {
     }
 
     /// Executes a command. Returns `None` if it has had no effect and must be routed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn attempt(
         &mut self,
         partition: &LocalPartition<'_>,
@@ -127,7 +127,12 @@ impl<'a> LocalNode<'a> {
         let replicas = &partition.replicas;
         let call =
             CommandCall { grant, replicas, key, command, level, dedup_key: dedup_key.as_ref(), remaining: timeout };
-        let execute = || span.enter(|| self.executor.try_execute(&call, encode));
+        let execute = || {
+            span.enter(
+                #[inline(always)]
+                || self.executor.try_execute(&call, encode),
+            )
+        };
 
         catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|_| Some(AppliedCommand::panicked()))
     }

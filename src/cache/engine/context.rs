@@ -90,7 +90,7 @@ impl<'a> CommandContext<'a> {
     }
 
     /// The second half of `ensure_serving`, for a caller that has looked the entry up.
-    #[inline]
+    #[inline(always)]
     pub(super) fn ensure_loaded(
         &self,
         data: &PartitionData,

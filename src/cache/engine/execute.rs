@@ -60,6 +60,7 @@ pub(in crate::cache) fn execute(
     }
 }
 
+#[inline(always)]
 fn dispatch(
     store: &CacheStore,
     context: &CommandContext<'_>,

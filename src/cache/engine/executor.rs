@@ -68,7 +68,7 @@ impl Executor {
     /// and calls `execute_prepared`.
     ///
     /// `encode` gets the response under the partition's lock. If it is called twice, the second response counts.
-    #[inline]
+    #[inline(always)]
     pub(in crate::cache) fn try_execute(&self, call: &CommandCall<'_>, encode: &Encode<'_>) -> Option<AppliedCommand> {
         let CommandCall { grant, key, command, .. } = *call;
         if command.targets_partition() || is_throttled(command) && consistency::delays_writes(grant, call.remaining) {
@@ -115,7 +115,7 @@ impl Executor {
     }
 
     /// Returns the command's result, or the wait for it if the replicas have yet to confirm it.
-    #[inline]
+    #[inline(always)]
     pub(in crate::cache) fn result_or_wait(&self, grant: &Grant, applied: AppliedCommand) -> ExecutedNow {
         if applied.replica_wait().is_none_or(|wait| wait.is_over(grant)) {
             return ExecutedNow::Finished(self.unconfirmed_result(applied));

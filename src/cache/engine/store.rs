@@ -140,6 +140,7 @@ impl CacheStore {
     }
 
     /// Returns the grant's partition. The caller must check under its lock that this node still serves it.
+    #[inline(always)]
     pub(super) fn partition_for(&self, grant: &Grant) -> Result<Arc<Partition>, ServiceError> {
         self.partition(grant.partition).ok_or_else(|| not_held(grant))
     }

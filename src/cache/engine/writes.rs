@@ -66,21 +66,25 @@ pub(super) fn set(
     let partition = store.partition_for(grant)?;
     let loaded = LoadedValue { key, content_type: value.content_type, now };
     let is_conditional = !condition.is_none();
+    let weight = max_weight(content_len);
 
-    if is_conditional || context.may_be_repeat() {
-        // Check early to avoid evicting entries for a write that will be rejected. The check below is
-        // authoritative.
-        let data = partition.read();
-        context.ensure_serving(&data, now)?;
+    let mut data = partition.write();
+    if !data.map.has_room_for(weight) {
+        // Nothing is evicted for a write that will not be stored. The checks below are authoritative.
+        if is_conditional || context.may_be_repeat() {
+            context.ensure_serving(&data, now)?;
 
-        if let Some((version, outcome)) = context.recorded_outcome(&data)? {
-            return Ok(Stored::replayed(version, outcome));
+            if let Some((version, outcome)) = context.recorded_outcome(&data)? {
+                return Ok(Stored::replayed(version, outcome));
+            }
+        }
+        if is_conditional {
+            check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
         }
 
-        check_condition_or_permit(&data, loaded, condition, live_version(&data, key, now))?;
+        data = store.make_room(&partition, data, key, weight, now);
     }
 
-    let mut data = store.lock_with_room(&partition, key, max_weight(content_len), now);
     context.ensure_serving(&data, now)?;
 
     if let Some((version, outcome)) = context.recorded_outcome(&data)? {

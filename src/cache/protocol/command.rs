@@ -305,6 +305,7 @@ pub(crate) struct HotKeyRate<'a> {
 impl<'a> CacheResponse<'a> {
     /// Strips the tags from the content type in an `inspect` response. Applied to native responses, because earlier
     /// releases and the Rust client expect a bare media type. Likewise strips the TTL from a sum.
+    #[inline(always)]
     pub(in crate::cache) fn without_tags(&self) -> std::borrow::Cow<'_, CacheResponse<'a>> {
         match self {
             Self::Inspected(Some(metadata)) if is_tagged(metadata.content_type) => {

@@ -23,9 +23,8 @@ const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Has the queued records written. Returns only if the thread cannot be started.
 pub(super) async fn flush_continuously(wal: &Arc<Wal>, process: &Process) -> Result<(), String> {
-    // Only a simulated process counts its tasks. A thread would make its order of events unrepeatable.
-    let is_simulated = process.tasks() > 0;
-    if is_simulated {
+    // A thread would make the order of events unrepeatable.
+    if process.is_simulated() {
         loop {
             wal.flush();
             wal.has_queued.notified().await;

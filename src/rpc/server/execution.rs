@@ -70,7 +70,7 @@ pub(crate) type Conclusion = Pin<Box<dyn Future<Output = Result<(), Refusal>> + 
 
 impl<'a> Execution<&'a Arc<Server>> {
     /// `routed` is `None` for the commands of a local caller, which the router takes over if they are denied.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(
         server: &'a Arc<Server>,
         slot: &mut RequestSlot,
@@ -102,7 +102,7 @@ impl<'a> Execution<&'a Arc<Server>> {
     }
 
     /// Like `admit`, unless that would overtake a parked request.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit_in_order(
         server: &'a Arc<Server>,
         partition: PartitionId,
@@ -124,7 +124,7 @@ impl<'a> Execution<&'a Arc<Server>> {
 
     /// Ends a local execution. `now` must be read after its last command. Returns `None` if its results may be shown
     /// at once.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn conclude_local(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Option<Conclusion> {
         if wait.is_none() && self.is_confirmed_at(now) {
             return None;

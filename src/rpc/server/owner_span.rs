@@ -26,7 +26,7 @@ impl OwnerSpan {
     }
 
     /// Calls `work` within the trace.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         match &self.0 {
             None => work(),

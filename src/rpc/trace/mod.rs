@@ -63,6 +63,7 @@ pub(crate) fn with_trace_context<F: Future>(context: Option<String>, work: F) ->
 }
 
 /// Like `with_trace_context`, for a function.
+#[inline(never)]
 pub(crate) fn in_trace_context<T>(context: &str, work: impl FnOnce() -> T) -> T {
     if is_valid_context(context) { TRACE.sync_scope(context.to_owned(), work) } else { work() }
 }

@@ -295,7 +295,7 @@ impl<'a> RequestFields<'a> {
     }
 
     /// Like `key`, but copies the key only if it contains an escape.
-    #[inline]
+    #[inline(always)]
     pub(in crate::cache) fn borrowed_key(&self, operation: &str) -> Result<Cow<'a, [u8]>, ServiceError> {
         let missing = || bad_request(format!("{operation}: field \"key\" is missing; it must be a string"));
         let key = borrow_string("key", self.key.ok_or_else(missing)?)?;

@@ -169,7 +169,7 @@ impl DedupQueue {
         self.index.take();
     }
 
-    #[inline]
+    #[inline(always)]
     fn position_after(&self, version: Version) -> usize {
         match self.records.back() {
             Some(newest) if newest.version() > version => {

@@ -371,6 +371,11 @@ impl<'a> BatchExecution<'a> {
                 match reply {
                     // The owner runs an older release. Sent singly, the command falls back to a form that it knows.
                     Some(Err(CallError::Service(error))) if is_unknown_command(&error) => {
+                        if now() >= self.deadline {
+                            deferred.push(command);
+                            continue;
+                        }
+
                         let reply = command.run_alone(client).await;
                         self.complete(command.index, reply);
                     }

@@ -10,8 +10,7 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
 
 use super::batch_request::BatchItem;
 use super::batch_results::BatchResults;
@@ -29,6 +28,9 @@ use crate::rpc::{CallError, CallOptions, Reply, Resend, WriteLimit, error_cause}
 use crate::service::{ReplicationState, ServiceError};
 use crate::types::{Consistency, PartitionId, RequestId, Time};
 
+/// A retry takes several times the memory that a batch reserves for a command.
+const CONCURRENT_RETRIES_MAX: usize = 64;
+
 /// The outcome of each command that failed or was retried, by its position in the batch.
 type Outcomes = BTreeMap<usize, Result<Reply, CallError>>;
 
@@ -37,7 +39,8 @@ struct AdmittedPartition<'a> {
     local: LocalPartition<'a>,
     /// Whether its next command may be executed here.
     is_open: bool,
-    has_log: bool,
+    /// Whether a command so far may wait or be retried. See `waiting_keys`.
+    claims_keys: bool,
     /// The level of its commands so far, which share their wait.
     level: Option<Consistency>,
     wait: Option<ReplicaWait>,
@@ -150,7 +153,7 @@ impl<'a> LocalBatch<'a> {
         for (key, commands) in &unconfirmed {
             retries.push(self.retry_key(commands, &failures[&self.node.router.partition(key)]));
         }
-        let retried = join_all(retries).await;
+        let retried: Vec<_> = stream::iter(retries).buffer_unordered(CONCURRENT_RETRIES_MAX).collect().await;
 
         let rejected = self.rejections.into_iter().map(|(index, error)| (index, Err(CallError::Service(error))));
         Corrections { discarded, outcomes: rejected.chain(retried.into_iter().flatten()).collect() }
@@ -207,8 +210,8 @@ impl<'a> LocalBatch<'a> {
         }
 
         let given_id = item.request_id(self.client, index).ok()?;
-        let may_wait = level != Consistency::Eventual || partition.has_log || given_id.is_some();
-        if may_wait && !self.claim_key(&item.key) {
+        partition.claims_keys |= level != Consistency::Eventual || given_id.is_some();
+        if partition.claims_keys && !self.claim_key(&item.key) {
             return None;
         }
 
@@ -244,6 +247,7 @@ impl<'a> LocalBatch<'a> {
 
         match result {
             Ok(()) => {}
+            // The executor has declined.
             Err(None) => return None,
             Err(Some(error)) => {
                 span.record_error(&error.code);
@@ -349,9 +353,9 @@ impl<'a> LocalBatch<'a> {
 
 impl<'a> AdmittedPartition<'a> {
     fn new(local: LocalPartition<'a>) -> Self {
-        let has_log = local.execution.grant().log().is_some_and(|log| log.has_write_ahead_log());
+        let claims_keys = local.execution.grant().log().is_some_and(|log| log.has_write_ahead_log());
 
-        Self { local, is_open: true, has_log, level: None, wait: None }
+        Self { local, is_open: true, claims_keys, level: None, wait: None }
     }
 
     #[inline]

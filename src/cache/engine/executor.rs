@@ -125,7 +125,7 @@ impl Executor {
         let store = Arc::clone(&self.store);
 
         ExecutedNow::Waiting(Box::pin(async move {
-            applied.confirm(&grant).await.map(drop).inspect_err(|_| add(&store.counters.failures, 1))
+            applied.replicated(&grant).await.map(drop).inspect_err(|_| add(&store.counters.failures, 1))
         }))
     }
 
@@ -240,7 +240,7 @@ impl AppliedCommand {
     }
 
     /// Returns the result once the replicas have the write that it depends on, if the level requires that.
-    pub(in crate::cache) async fn confirm(self, grant: &Grant) -> Result<(Bytes, Version), ServiceError> {
+    pub(in crate::cache) async fn replicated(self, grant: &Grant) -> Result<(Bytes, Version), ServiceError> {
         let replicated = match self.replica_wait() {
             Some(wait) => wait.complete(grant).await,
             None => Ok(()),

@@ -190,7 +190,7 @@ impl CacheService {
 
         let based_on = applied.result.as_ref().err().and_then(|rejected| rejected.based_on);
         let is_queued_for_database = written_source.is_some();
-        let result = applied.confirm(grant).await;
+        let result = applied.replicated(grant).await;
 
         // The earlier attempt has succeeded only once a write-through has reached the database.
         if let (Err(error), Some(version)) = (&result, based_on)

@@ -244,6 +244,8 @@ impl Server {
         // Polling the log's wait requests a flush, which the requests that arrived with this one should share.
         let is_waiting = matches!(step, FirstStep::Waiting(_)) || pending.execution.logged().is_some();
 
+        let response_bytes = response.len();
+
         let rest = async move {
             let result = match step {
                 FirstStep::Finished(result) => Ok(result),
@@ -258,7 +260,7 @@ impl Server {
         };
 
         match is_waiting {
-            true => self.queue_waiting(partition, rest.boxed(), waiting_bytes),
+            true => self.queue_waiting(partition, rest.boxed(), waiting_bytes.map(|bytes| bytes + response_bytes)),
             false => self.poll_or_queue(partition, rest.boxed(), waiting_bytes),
         }
     }
@@ -319,7 +321,13 @@ impl Server {
             return Box::pin(self.reject(job, Refusal::NotExecuted(DEADLINE_PASSED.into()))).await;
         }
 
-        if let Some(preparation) = self.parts.service.prepare(execution.grant(), &job.request) {
+        let prepare = AssertUnwindSafe(|| self.parts.service.prepare(execution.grant(), &job.request));
+        let Some(preparation) = catch_unwind(prepare).ok() else {
+            drop(execution);
+            return Box::pin(self.reject(job, panic_error())).await;
+        };
+
+        if let Some(preparation) = preparation {
             drop(execution);
             return self.await_preparation(preparation, job, remaining, span);
         }

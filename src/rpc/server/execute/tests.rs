@@ -30,7 +30,7 @@ impl Service for ScriptedService {
         response.extend_from_slice(&request.key);
 
         match request.operation.as_str() {
-            "decline" => return None,
+            "decline" | "panic-in-prepare" => return None,
             "sleep" => return Some(ExecutedNow::Waiting(tokio::time::sleep(Duration::from_secs(1)).map(Ok).boxed())),
             "hang" => return Some(ExecutedNow::Waiting(std::future::pending().boxed())),
             "close-gate" => self.0.close(),
@@ -43,6 +43,11 @@ impl Service for ScriptedService {
         }
 
         Some(ExecutedNow::Finished(Ok(())))
+    }
+
+    fn prepare(&self, _: &Grant, request: &Request) -> Option<Preparation> {
+        assert_ne!(request.operation, "panic-in-prepare", "injected");
+        None
     }
 
     async fn handle(&self, _: &Grant, request: Request) -> Result<Bytes, ServiceError> {
@@ -222,4 +227,16 @@ async fn time_in_a_lane_counts_towards_the_deadline_and_towards_the_age_of_a_cal
 
     owner.clock.advance(Duration::from_secs(2));
     assert!(!owner.try_queued_call(&direct, Some(Time::ZERO)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_whose_preparation_panics_gets_a_response() {
+    let owner = Owner::start().await;
+    let head = call_head("panic-in-prepare", EPOCH);
+    let job = Job::from_head(head, Bytes::new(), Time::ZERO, false, ResponseTarget::Nobody);
+
+    let response = owner.server.submit(job).await.try_recv().unwrap();
+
+    assert_eq!(response.unwrap_err().code(), "unknown");
+    assert_eq!(owner.server.running.load(Ordering::Relaxed), 0);
 }

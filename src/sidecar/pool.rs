@@ -8,6 +8,7 @@ use std::error::Error;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -108,10 +109,23 @@ impl WorkerConnection {
 
         // A worker may send its response before it has read the whole request.
         if response.status().is_success() && !self.sender.is_ready() {
-            futures::future::select(&mut self.driver, pin!(self.sender.ready())).await;
+            self.finish_request().await;
         }
 
         Ok(response)
+    }
+
+    /// Waits until the request has been written, or the connection has ended.
+    async fn finish_request(&mut self) {
+        poll_fn(|context| {
+            // If a poll of the driver flushes the last bytes, only the next makes the sender ready, and nothing
+            // causes that poll.
+            let _ = self.driver.poll_unpin(context);
+            let _ = self.driver.poll_unpin(context);
+
+            if self.driver.is_terminated() { Poll::Ready(()) } else { self.sender.poll_ready(context).map(drop) }
+        })
+        .await;
     }
 }
 

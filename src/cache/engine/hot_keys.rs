@@ -58,19 +58,22 @@ fn is_sampled(number: u64) -> bool {
 
 impl HotKeys {
     /// Counts a request for a key.
+    #[inline(always)]
     pub(in crate::cache) fn record_request(&self, partition: PartitionId, key: &[u8], now: impl FnOnce() -> Time) {
         if is_sampled(self.requests.local().fetch_add(1, Ordering::Relaxed)) {
-            let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
-            windows.rotate(now());
-
-            let new_sketch = || Sketch::with_seed(KEYS_MAX, SKETCH_WIDTH, SKETCH_DEPTH, SKETCH_DECAY, 0);
-
-            // Copy the key, so that it does not keep its message's buffer alive.
-            windows
-                .sketch
-                .get_or_insert_with(new_sketch)
-                .add(&(partition, Bytes::copy_from_slice(key)), SAMPLE_INTERVAL);
+            self.record_sample(partition, key, now());
         }
+    }
+
+    #[inline(never)]
+    fn record_sample(&self, partition: PartitionId, key: &[u8], now: Time) {
+        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        windows.rotate(now);
+
+        let new_sketch = || Sketch::with_seed(KEYS_MAX, SKETCH_WIDTH, SKETCH_DEPTH, SKETCH_DECAY, 0);
+
+        // Copy the key, so that it does not keep its message's buffer alive.
+        windows.sketch.get_or_insert_with(new_sketch).add(&(partition, Bytes::copy_from_slice(key)), SAMPLE_INTERVAL);
     }
 
     /// A partition's most requested keys, with their requests per second.

@@ -13,6 +13,7 @@ use crate::types::{Time, Version};
 
 /// Reads the key's live entry, if any, and calls `respond` on it under the lock. Also returns the version that the
 /// response depends on: the entry's, or the partition's last write if there is no entry.
+#[inline(always)]
 pub(super) fn get<T>(
     store: &CacheStore,
     context: &CommandContext<'_>,

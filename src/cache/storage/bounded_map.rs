@@ -153,6 +153,7 @@ impl BoundedMap {
     }
 
     /// The live entry with this key. Counts as a read, which delays its eviction.
+    #[inline(always)]
     pub(in crate::cache) fn get(&self, key: &[u8], now: Time) -> Option<Item<'_>> {
         let (index, item) = self.find(key).1?;
         self.entries.count_read(index);

@@ -211,7 +211,7 @@ impl<'a> RequestFields<'a> {
 
     /// Takes the fields from the scanner's next value. After the inner error, which rejects only this request, the
     /// scanner can continue.
-    #[inline]
+    #[inline(always)]
     pub(in crate::cache) fn scan(
         &mut self,
         operation: &str,
@@ -323,7 +323,7 @@ impl<'a> RequestFields<'a> {
     }
 
     /// Builds and validates the command alone, if `spec` was chosen by the field `command`.
-    #[inline]
+    #[inline(always)]
     pub(in crate::cache) fn parse_arguments(&self, spec: &Spec, limits: &Limits) -> Result<Command<'_>, ServiceError> {
         if !self.is_plain(spec) {
             return self.parse_with_options(spec, limits);

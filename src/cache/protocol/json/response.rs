@@ -146,6 +146,7 @@ fn write_base64(body: &mut Vec<u8>, value: &[u8]) {
 }
 
 /// Ends a response with the fields `node` and `version`.
+#[inline(always)]
 fn write_last_fields(body: &mut Vec<u8>, node: &NodeName, version: Version) {
     let mut number = itoa::Buffer::new();
     body.extend_from_slice(br#","node":""#);

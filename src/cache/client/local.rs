@@ -10,7 +10,7 @@ use super::cache_client::CacheClient;
 #[cfg(feature = "http")]
 use super::decode::copy_entry;
 use super::decode::decode_response;
-use super::local_node::{LocalCall, LocalNode, router_and_server};
+use super::local_node::{LocalCall, LocalNode};
 #[cfg(feature = "http")]
 use crate::cache::model::replies::{GetReply, NewEntry, SetReply};
 #[cfg(feature = "http")]
@@ -69,6 +69,18 @@ enum Settlement {
 
 /// Takes the response of a command, under its partition's lock.
 type Respond<'r> = dyn Fn(Responder<'_>, &CacheResponse<'_>) -> Result<(), ServiceError> + 'r;
+
+/// The router and server of the client's node, if it is part of one and may call it.
+#[inline]
+pub(super) fn router_and_server(client: &CacheClient) -> Option<(&Router, Arc<Server>)> {
+    if client.is_routed {
+        return None;
+    }
+
+    let router: &Router = client.caller.local_router()?.downcast_ref()?;
+
+    Some((router, router.server()?))
+}
 
 /// Whether `run` may execute any of this client's commands. Much cheaper than creating its future.
 pub(super) fn is_possible(client: &CacheClient) -> bool {

@@ -7,7 +7,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::cache_client::CacheClient;
 use crate::cache::engine::executor::{AppliedCommand, CommandCall, Executor, native_dedup_key};
 use crate::cache::model::consistency::replica_status;
 use crate::cache::protocol::command::{Command, Encode};
@@ -42,18 +41,6 @@ pub(super) struct LocalCall<'a> {
     /// See `LocalNode::resend`.
     pub(super) resend: Resend,
     pub(super) timeout: Duration,
-}
-
-/// The router and server of the client's node, if it is part of one and may call it.
-#[inline]
-pub(super) fn router_and_server(client: &CacheClient) -> Option<(&Router, Arc<Server>)> {
-    if client.is_routed {
-        return None;
-    }
-
-    let router: &Router = client.caller.local_router()?.downcast_ref()?;
-
-    Some((router, router.server()?))
 }
 
 impl<'a> LocalNode<'a> {

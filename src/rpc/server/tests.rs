@@ -271,6 +271,8 @@ async fn a_panic_on_a_parked_request_does_not_hold_up_later_writes() {
     node.serve(1);
     node.dispatch_operation("set", 1, 0, "order.2").await;
 
-    let response = tokio::time::timeout(Duration::from_secs(1), responses.next()).await.unwrap();
-    assert_eq!(response.unwrap().subject, "order.2");
+    for subject in ["order.1", "order.2"] {
+        let response = tokio::time::timeout(Duration::from_secs(1), responses.next()).await.unwrap();
+        assert_eq!(response.unwrap().subject, subject);
+    }
 }

@@ -13,16 +13,16 @@ const SEARCH_MAX: usize = 60;
 
 /// For each way and check, the seed at which the search starts. Record the seed that the test prints.
 const EVIDENCE: &[(Way, Guard, u64)] = &[
-    (Way::LocalCommand, Guard::GateBefore, FIRST_SEED),
-    (Way::LocalCommand, Guard::GateAfter, FIRST_SEED),
-    (Way::LocalBatch, Guard::GateBefore, FIRST_SEED),
-    (Way::LocalBatch, Guard::GateAfter, FIRST_SEED),
-    (Way::BundledCall, Guard::GateBefore, FIRST_SEED),
-    (Way::BundledCall, Guard::GateAfter, FIRST_SEED),
-    (Way::SynchronousJob, Guard::GateBefore, FIRST_SEED),
-    (Way::SynchronousJob, Guard::GateAfter, FIRST_SEED),
-    (Way::AsynchronousJob, Guard::GateBefore, FIRST_SEED),
-    (Way::AsynchronousJob, Guard::GateAfter, FIRST_SEED),
+    (Way::LocalCommand, Guard::GateBefore, 6_000_000_276),
+    (Way::LocalCommand, Guard::GateAfter, 6_000_000_030),
+    (Way::LocalBatch, Guard::GateBefore, 6_000_000_055),
+    (Way::LocalBatch, Guard::GateAfter, 6_000_000_127),
+    (Way::BundledCall, Guard::GateBefore, 6_000_000_026),
+    (Way::BundledCall, Guard::GateAfter, 6_000_000_164),
+    (Way::SynchronousJob, Guard::GateBefore, 6_000_000_009),
+    (Way::SynchronousJob, Guard::GateAfter, 6_000_000_219),
+    (Way::AsynchronousJob, Guard::GateBefore, 6_000_000_004),
+    (Way::AsynchronousJob, Guard::GateAfter, 6_000_000_190),
 ];
 
 /// The seeds from `first` on that select only this way and have faults. Partitions have followers if `is_replicated`,

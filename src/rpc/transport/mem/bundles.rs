@@ -5,8 +5,7 @@
 
 use tokio::sync::mpsc;
 
-use super::delivery::Routed;
-use super::{INBOX_PREFIX, inbox_of};
+use super::routed::{INBOX_PREFIX, Routed, inbox_of};
 use crate::connect::{BUNDLED_PAYLOAD_MAX_BYTES, ReplyTo, add_frame};
 use crate::rpc::wire::Message;
 use crate::rpc::wire::envelope::{CallHead, open};

@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::time::Instant;
 
+use super::routed::{Routed, inbox_of};
 use super::subscriptions::Subscriber;
-use super::{HashMap, MemSwitch, Pipe, Port, SwitchShared, SwitchState, inbox_of};
+use super::{HashMap, MemSwitch, Pipe, Port, SwitchShared, SwitchState};
 use crate::rpc::wire::Message;
 
 /// Faults to inject, all off by default. Delay and loss also apply to responses.
@@ -58,13 +59,6 @@ pub struct BusFaultCounts {
     pub swallowed: u64,
     /// Subscriptions whose registration was delayed.
     pub subscribed_late: u64,
-}
-
-/// A message for a subscription, and when the switch received it.
-#[derive(Debug)]
-pub(super) struct Routed {
-    pub(super) message: Message,
-    pub(super) at: Instant,
 }
 
 /// An item in flight, by its next destination.

@@ -7,6 +7,7 @@
 mod bundles;
 mod delivery;
 mod pattern;
+mod routed;
 mod shaping;
 mod subscriptions;
 
@@ -26,8 +27,9 @@ use tokio::time::Instant;
 use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
 use crate::types::{Process, RandomSource};
 
+use delivery::DeliveryQueue;
 pub use delivery::{BusFaultCounts, BusFaults};
-use delivery::{DeliveryQueue, Routed};
+use routed::{INBOX_PREFIX, Routed};
 pub use shaping::{LinkShape, Pipe, ShapedLink};
 use subscriptions::SubscriptionTable;
 
@@ -37,16 +39,9 @@ pub use crate::rpc::compat::BusFired;
 
 /// The NATS server's default.
 const MAX_PAYLOAD: usize = 1024 * 1024;
-/// Prefix of reply subjects; the inbox number follows.
-const INBOX_PREFIX: &str = "_INBOX.";
 
 /// Keys are trusted, so a fast hasher without DoS resistance is enough.
 type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
-
-/// The inbox number in a reply subject.
-fn inbox_of(subject: &str) -> Option<u64> {
-    subject.strip_prefix(INBOX_PREFIX)?.parse().ok()
-}
 
 /// The in-memory equivalent of a NATS server. Clones refer to the same switch.
 #[derive(Debug, Clone)]

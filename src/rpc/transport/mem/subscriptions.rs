@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::mpsc;
 
-use super::delivery::Routed;
+use super::routed::Routed;
 use super::{HashMap, Port, pattern};
 use crate::types::RandomSource;
 

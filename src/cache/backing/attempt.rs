@@ -113,7 +113,8 @@ impl FlushAttempt<'_> {
         let epoch = Some(self.fence.epoch);
 
         if state.batching_epoch != epoch {
-            (state.batching_epoch, state.batching) = (epoch, Batching::default());
+            state.batching_epoch = epoch;
+            state.batching = Batching::default();
         }
 
         if state.begun_epoch != epoch {
@@ -347,7 +348,8 @@ impl FlushAttempt<'_> {
                 self.warn_delayed(reason);
 
                 // The transaction may have been committed, so the next attempt reads the progress from the database.
-                (state.backoff, state.begun_epoch) = (Some(backoff), None);
+                state.backoff = Some(backoff);
+                state.begun_epoch = None;
             }
             // These say nothing about the database.
             FlushOutcome::Blocked(reason) => {

@@ -358,7 +358,9 @@ proptest::proptest! {
     fn a_full_map_finds_exactly_the_entries_that_it_counts(
         steps in proptest::collection::vec((0_u8..8, 0_u8..120, 0_usize..400), 1..400),
     ) {
-        let (now, mut map, mut latest) = (Time::ZERO, BoundedMap::new(1), [0; 120]);
+        let now = Time::ZERO;
+        let mut map = BoundedMap::new(1);
+        let mut latest = [0; 120];
         map.resize(10_000, now);
         for (operation, key, len) in steps {
             match operation {
@@ -366,7 +368,8 @@ proptest::proptest! {
                 1 => _ = map.get(&[key], now),
                 2 => _ = map.resize(len as u64 * 60, now),
                 _ => {
-                    let (value, written) = (&vec![key; len], WrittenAt::before(now, Duration::ZERO));
+                    let value = &vec![key; len];
+                    let written = WrittenAt::before(now, Duration::ZERO);
                     let version = version(1, 1);
                     let item = Item { key: &[key], value, content_type: b"", version, deadline: NEVER, written };
                     let (_, admitted) = map.insert(&item, now);

@@ -78,7 +78,8 @@ impl Model {
         let now_ms = self.now_ms;
         let entry = self.entries.get_mut(&key)?;
 
-        (entry.version, entry.deadline_ms) = (version, ttl_ms.map(|ttl| now_ms + ttl));
+        entry.version = version;
+        entry.deadline_ms = ttl_ms.map(|ttl| now_ms + ttl);
         Some(version)
     }
 }
@@ -115,7 +116,8 @@ async fn run(steps: Vec<Step>) {
             }
             Step::Sweep { max_entries } => assert!(node.sweep(max_entries) <= max_entries),
             Step::Handoff => {
-                (model.epoch, model.sequence) = (model.epoch + 1, 0);
+                model.epoch = model.epoch + 1;
+                model.sequence = 0;
                 let next = super::node();
                 let chunks = node.cache.snapshot(&grant, 16_384).await.unwrap();
                 let chunks = futures::TryStreamExt::try_collect(chunks).await.unwrap();

@@ -287,7 +287,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
     fn increments_at_the_same_time_add_up_exactly(lists in prop::collection::vec(prop::collection::vec(any::<i32>(), 1..60), 2..5)) {
-        let (node, grant) = (node(), grant(0, 1));
+        let node = node();
+        let grant = grant(0, 1);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(node.own(&grant));
         let sums = add_all(&node, &grant, &lists);

@@ -388,11 +388,13 @@ impl NearEntries {
             let mut progress = partition.progress();
             let hits = partition.hits.load(Ordering::Relaxed);
             if hits != progress.hits {
-                (progress.hits, progress.last_used) = (hits, Some(now));
+                progress.hits = hits;
+                progress.last_used = Some(now);
             }
 
             if progress.last_used.is_none_or(|used| now.since(used) > IDLE_TIMEOUT) {
-                (progress.position, progress.is_polled) = (None, false);
+                progress.position = None;
+                progress.is_polled = false;
                 return None;
             }
 

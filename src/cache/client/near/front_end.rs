@@ -33,7 +33,9 @@ impl NearCache {
         timeout: Duration,
     ) -> Option<CacheClient> {
         let mut client = self.client.clone().with_timeouts(timeout, timeout);
-        (client.consistency, client.read_from, client.near) = (level, Some(ReadFrom::Available), Some(self));
+        client.consistency = level;
+        client.read_from = Some(ReadFrom::Available);
+        client.near = Some(self);
         client.near()?;
 
         Some(client)

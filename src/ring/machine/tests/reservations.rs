@@ -21,7 +21,8 @@ fn member_record(node: &str, start: u64, state: MemberState, return_ms: u64) -> 
 fn coordinating(consistency: Consistency, evicted_ms: u64) -> Harness {
     let cordoned = [name("n1")].into();
     let mut config = RingConfig::default();
-    (config.cordoned, config.consistency) = (cordoned, consistency);
+    config.cordoned = cordoned;
+    config.consistency = consistency;
 
     let mut records = vec![(Key::Config, Record::Config(Ok(config)))];
     for node in NODES {

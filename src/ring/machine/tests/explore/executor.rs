@@ -318,7 +318,9 @@ impl State {
     pub(super) fn end(&mut self, index: usize) {
         let node = self.node(index);
         let session = node.session;
-        (node.machine, node.paused, node.scope) = (None, false, None);
+        node.machine = None;
+        node.paused = false;
+        node.scope = None;
         node.gate = Time::from_nanos(super::fingerprint::TIMES);
         node.partitions = [SimPartition::default(); super::state::PARTITIONS.get() as usize];
         node.ring.clear();

@@ -163,7 +163,11 @@ impl Node {
     pub(super) fn executes(&self, partition: PartitionId, now: Time) -> Option<(NodeId, Epoch)> {
         let part = &self.partitions[partition.index()];
         let runs = matches!(part.mode, SimSlotMode::Serve | SimSlotMode::Park { running: true });
-        let epoch = part.grant.filter(|_| runs && now < self.gate)?;
+        if !runs || now >= self.gate {
+            return None;
+        }
+
+        let epoch = part.grant?;
 
         Some((self.id()?, epoch))
     }

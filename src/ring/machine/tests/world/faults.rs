@@ -225,8 +225,10 @@ impl World {
         let machine = Machine::new(identity, self.timing.clone(), node.local(self.now));
         let scope = machine.first_scope();
 
-        (node.machine, node.lags) = (Some(machine), lags);
-        (node.session, node.wake_at) = (node.session + 1, 0);
+        node.machine = Some(machine);
+        node.lags = lags;
+        node.session = node.session + 1;
+        node.wake_at = 0;
 
         let session = node.session;
         let up = node.reported_up;
@@ -249,16 +251,19 @@ impl World {
         node.partitions.fill(WorldPartition::default());
         node.replicas.fill(SimReplica::default());
         node.backlog.clear();
-        (node.ring_live, node.lease_live) = (false, false);
+        node.ring_live = false;
+        node.lease_live = false;
         node.delivered.clear();
-        (node.ring_floor, node.lease_floor) = (0, 0);
+        node.ring_floor = 0;
+        node.lease_floor = 0;
     }
 
     /// Ends the process, and restarts it with probability `percent`, possibly under a new name.
     pub(super) fn exit_process(&mut self, process: usize, percent: u32) {
         let node = &mut self.processes[process];
         node.run_id += 1;
-        (node.paused, node.draining) = (false, false);
+        node.paused = false;
+        node.draining = false;
 
         // After healing, only processes that exited involuntarily restart.
         let returns = if self.faulty { self.roll_percent(percent) } else { percent >= RESTART_PERCENT };
@@ -327,7 +332,8 @@ impl World {
         let node = &mut self.processes[process];
         let session = node.session;
 
-        (node.ring_live, node.lease_live) = (false, false);
+        node.ring_live = false;
+        node.lease_live = false;
 
         if up && node.machine.is_some() {
             let delay = self.rng.random_range(MS..=200 * MS);

@@ -85,7 +85,11 @@ impl WorldProcess {
     pub(super) fn executes(&self, partition: PartitionId, global: u64) -> Option<(NodeId, Epoch)> {
         let part = &self.partitions[partition.index()];
         let runs = matches!(part.mode, WorldSlotMode::Serve | WorldSlotMode::Park { running: true });
-        let epoch = part.grant.filter(|_| runs && self.local(global) < self.gate)?;
+        if !runs || self.local(global) >= self.gate {
+            return None;
+        }
+
+        let epoch = part.grant?;
 
         Some((self.machine.as_ref()?.id()?, epoch))
     }

@@ -14,7 +14,11 @@ use crate::types::{Epoch, PartitionId};
 impl World {
     /// Checks that every live member recorded in the claim has all committed writes.
     pub(super) fn check_replicas(&self, partition: PartitionId) -> Checked {
-        let Some(claim) = self.kv.claim(partition).filter(|_| self.replicates) else { return Ok(()) };
+        if !self.replicates {
+            return Ok(());
+        }
+
+        let Some(claim) = self.kv.claim(partition) else { return Ok(()) };
 
         let committed = &self.committed[partition.index()];
         for id in &claim.replicas {
@@ -38,7 +42,11 @@ impl World {
 
     /// Checks a claim before it is written: committed writes must survive unless no live node has them.
     pub(super) fn record_claim(&mut self, partition: PartitionId, after: &Claim) -> Checked {
-        let Some(before) = self.kv.claim(partition).filter(|_| self.replicates).cloned() else { return Ok(()) };
+        if !self.replicates {
+            return Ok(());
+        }
+
+        let Some(before) = self.kv.claim(partition).cloned() else { return Ok(()) };
 
         let retains_member = after.replicas.iter().any(|id| before.replicas.contains(id));
         if retains_member || (before.replicas.is_empty() && self.committed[partition.index()].is_empty()) {
@@ -52,7 +60,9 @@ impl World {
         });
 
         let given_up = after.state == ClaimState::Released && after.replicas.is_empty();
-        if let Some(id) = live_member.filter(|_| !given_up) {
+        if let Some(id) = live_member
+            && !given_up
+        {
             return Err(format!(
                 "partition {partition}: {after:?} records nobody of {:?}, and {id} lives",
                 before.replicas
@@ -142,7 +152,11 @@ impl World {
             return None;
         };
 
-        self.partitions.ids().filter(|_| self.replicates).find_map(|partition| {
+        if !self.replicates {
+            return None;
+        }
+
+        self.partitions.ids().find_map(|partition| {
             let claim = self.kv.claim(partition)?;
             let have: BTreeSet<_> = claim.replicas.iter().map(|id| &id.node).collect();
             let want: BTreeSet<_> = plan.rows[partition.index()].iter().collect();

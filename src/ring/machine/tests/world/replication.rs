@@ -219,7 +219,9 @@ impl World {
         }
 
         let ids: Vec<NodeId> = leader.followers.keys().cloned().collect();
-        (leader.op, leader.set, leader.recovery) = (op, set, None);
+        leader.op = op;
+        leader.set = set;
+        leader.recovery = None;
         replica.leader = Some(leader);
 
         let context = self.context(process, partition, epoch);
@@ -357,12 +359,13 @@ impl World {
         replica.leader = replica.leader.take().filter(|leader| leader.epoch >= context.epoch);
         replica.logs_received += 1;
 
-        let known = replica.log.as_ref().filter(|_| replica.last_log_epoch == context.epoch).map(Vec::len);
+        let known = if replica.last_log_epoch == context.epoch { replica.log.as_ref().map(Vec::len) } else { None };
         if known.is_none_or(|known| known < log.len()) {
             replica.log = Some(log);
         }
 
-        (replica.promised, replica.last_log_epoch) = (context.epoch, context.epoch);
+        replica.promised = context.epoch;
+        replica.last_log_epoch = context.epoch;
         let length = replica.log.as_ref().map_or(0, Vec::len);
         let unwanted = replica.unwanted == Some(context.epoch);
 
@@ -392,7 +395,9 @@ impl World {
         };
 
         if follower.acked.is_none_or(|acked| acked < length) {
-            (follower.acked, follower.behind_since, follower.reported_silent) = (Some(length), None, false);
+            follower.acked = Some(length);
+            follower.behind_since = None;
+            follower.reported_silent = false;
         }
 
         self.report_progress(context, from);

@@ -258,7 +258,8 @@ impl World {
         let updates = self.kv.snapshot(|key| follows(&WatchScope::Ring, key));
         let watcher = &mut self.processes[process];
 
-        (watcher.ring_live, watcher.ring_floor) = (true, at);
+        watcher.ring_live = true;
+        watcher.ring_floor = at;
         self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::RingSnapshot(updates) });
     }
 
@@ -275,7 +276,8 @@ impl World {
         let leases = self.kv.snapshot(|key| follows(&scope, key));
         let watcher = &mut self.processes[process];
 
-        (watcher.lease_live, watcher.lease_floor) = (true, at);
+        watcher.lease_live = true;
+        watcher.lease_floor = at;
         let all = scope == WatchScope::AllLeases;
         self.schedule_at(at, WorldEvent::Deliver { process, session, input: Input::LeaseSnapshot { all, leases } });
     }

@@ -20,13 +20,17 @@ impl WorldProcess {
         let until = self.gate.as_nanos();
         let within = until > 0 && self.local(now).as_nanos() < until + limit;
 
-        part.grant.filter(|_| within && part.mode == WorldSlotMode::Serve && self.machine.is_some())
+        if within && part.mode == WorldSlotMode::Serve && self.machine.is_some() { part.grant } else { None }
     }
 }
 
 impl World {
     pub(super) fn check_suspended(&self, partition: PartitionId) -> Checked {
-        for process in self.processes.iter().filter(|_| self.replicates) {
+        if !self.replicates {
+            return Ok(());
+        }
+
+        for process in &self.processes {
             let Some(epoch) = process.may_be_confirmed(partition, self.now) else { continue };
             let Some(leader) =
                 process.replicas[partition.index()].leader.as_ref().filter(|leader| leader.epoch == epoch)

@@ -282,9 +282,8 @@ impl CacheService {
     /// Serves a plain client's `get` through the node's near cache, if the request opts in. Opting in is required
     /// because a plain client's requests go to different nodes, so it could read a value older than its own write.
     pub(crate) fn read_via_near_cache(&self, request: &Request) -> Option<ReadThrough> {
-        let near = self.near.get()?.upgrade().filter(|_| request.operation == "get" && request.form == Form::Plain)?;
-
-        if !Self::wants_nearest_read(request) {
+        let near = self.near.get()?.upgrade()?;
+        if request.operation != "get" || request.form != Form::Plain || !Self::wants_nearest_read(request) {
             return None;
         }
 

@@ -116,7 +116,7 @@ async fn run(steps: Vec<Step>) {
             }
             Step::Sweep { max_entries } => assert!(node.sweep(max_entries) <= max_entries),
             Step::Handoff => {
-                model.epoch = model.epoch + 1;
+                model.epoch += 1;
                 model.sequence = 0;
                 let next = super::node();
                 let chunks = node.cache.snapshot(&grant, 16_384).await.unwrap();

@@ -227,7 +227,7 @@ impl World {
 
         node.machine = Some(machine);
         node.lags = lags;
-        node.session = node.session + 1;
+        node.session += 1;
         node.wake_at = 0;
 
         let session = node.session;

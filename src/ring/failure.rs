@@ -10,7 +10,7 @@ pub(crate) const SNAPSHOT_FAILED: &str = "snapshot failed: ";
 /// The whole text of a [`FailureKind::OnProbation`]. Part of the wire format.
 pub(super) const ON_PROBATION: &str = "the target's hooks are failing";
 
-/// The cause of a [`Failure`].
+/// The cause of a [`StepFailure`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FailureKind {
     /// Handoff state could not be restored, so `on_own` was not called.
@@ -24,13 +24,13 @@ pub(crate) enum FailureKind {
 
 /// A failed hook, transfer or offer.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct StepFailure {
     pub(crate) kind: FailureKind,
     /// The text for events and logs, including any marker.
     pub(crate) reason: String,
 }
 
-impl Failure {
+impl StepFailure {
     pub(crate) fn decode(reason: String) -> Self {
         let kind = if reason.starts_with(RESTORE_FAILED) {
             FailureKind::Restore

@@ -21,7 +21,7 @@ mod view;
 
 pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
-pub(crate) use failure::{Failure, FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED};
+pub(crate) use failure::{FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED, StepFailure};
 pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
 pub use machine::Machine;
 pub(crate) use machine::{ExpiredFailure, GcRound, StaleRecords};

@@ -16,7 +16,7 @@ use super::progress::FullSyncProgress;
 use super::wire::WireResponse;
 use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
-use crate::ring::{Event, Failure, FailureKind, SNAPSHOT_FAILED};
+use crate::ring::{Event, FailureKind, SNAPSHOT_FAILED, StepFailure};
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, NodeId, Throttle, Time, Version};
 
@@ -191,7 +191,7 @@ impl FullSyncSender<'_> {
         match result {
             Ok(()) => self.context.events.emit(Event::CopyDone { partition, to: to.clone(), bytes, took }),
             Err(failure) => {
-                let Failure { kind, reason } = Failure::decode(describe_failure(failure));
+                let StepFailure { kind, reason } = StepFailure::decode(describe_failure(failure));
                 if kind == FailureKind::Snapshot {
                     let partitions = vec![partition];
                     let reason = reason.clone();

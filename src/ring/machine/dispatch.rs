@@ -9,7 +9,7 @@ use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
 use crate::coord::{CasError, Key, Record, Revision, Update};
 use crate::ring::event::Event;
-use crate::ring::failure::Failure;
+use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
 use crate::types::Time;
 use crate::types::guard::{self, Guard};
@@ -73,17 +73,17 @@ fn handle_input(state: &mut MachineState, input: Input) {
         Input::Silent { partition, epoch, node } => followers::went_silent(state, partition, epoch, &node),
         Input::Heard { partition, epoch, node } => followers::responded(state, partition, epoch, &node),
         Input::Hook { op, result } => {
-            hooks::hook_done(state, op, result.map_err(Failure::decode));
+            hooks::hook_done(state, op, result.map_err(StepFailure::decode));
             shutdown::finish_if_losses_notified(state);
         }
         Input::Idle { partition, epoch } => handoff::mark_idle(&mut state.slots, partition, epoch),
         Input::Pressure { partition } => handoff::abandon_under_pressure(state, partition),
         Input::Transferred { partition, epoch, result } => {
-            handoff::transfer_done(state, partition, epoch, result.map_err(Failure::decode));
+            handoff::transfer_done(state, partition, epoch, result.map_err(StepFailure::decode));
         }
         Input::Offered { op, offer } => handoff::handle_offer(state, op, &offer),
         Input::OfferRefused { partition, epoch, reason } => {
-            handoff::offer_rejected(state, partition, epoch, Failure::decode(reason));
+            handoff::offer_rejected(state, partition, epoch, StepFailure::decode(reason));
         }
         Input::Connection(up) => own_lease::connection_changed(state, up),
         Input::StoreReset(reason) => shutdown::store_reset(state, reason),

@@ -9,7 +9,7 @@ use super::claim::{self, ClaimRequest};
 use super::{probation, release, replica_set};
 use crate::coord::{ClaimState, MemberState, Revision};
 use crate::ring::event::{Event, Origin};
-use crate::ring::failure::{Failure, FailureKind};
+use crate::ring::failure::{FailureKind, StepFailure};
 use crate::ring::io::{Action, Offer, OpId};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
@@ -172,7 +172,7 @@ pub(crate) fn transfer_done(
     state: &mut MachineState,
     partition: PartitionId,
     epoch: Epoch,
-    result: Result<u64, Failure>,
+    result: Result<u64, StepFailure>,
 ) {
     let from = state.id();
     let replicates = state.identity.replicates;
@@ -214,7 +214,7 @@ pub(crate) fn transfer_done(
 
             state.actions.push(Action::SendOffer { to, offer });
         }
-        Err(Failure { kind, reason }) => {
+        Err(StepFailure { kind, reason }) => {
             if kind == FailureKind::Snapshot {
                 let partitions = vec![partition];
                 let reason = reason.clone();
@@ -227,7 +227,7 @@ pub(crate) fn transfer_done(
 }
 
 /// Abandons the handoff whose offer the target rejected.
-pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, failure: Failure) {
+pub(crate) fn offer_rejected(state: &mut MachineState, partition: PartitionId, epoch: Epoch, failure: StepFailure) {
     if let Some(handoff) = handoff_mut(&mut state.slots, partition)
         && handoff.epoch == epoch
         && matches!(handoff.step, HandoffStep::Offering)

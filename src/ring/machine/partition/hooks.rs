@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::{handoff, release, start};
 use crate::ring::event::{Event, Origin};
-use crate::ring::failure::{Failure, FailureKind};
+use crate::ring::failure::{FailureKind, StepFailure};
 use crate::ring::io::{Action, OpId};
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
 use crate::types::guard::{self, Guard};
@@ -51,11 +51,11 @@ fn call_on_own(state: &mut MachineState, origin: Origin, grants: Vec<(PartitionI
 }
 
 /// Handles the result of a hook call, for each partition that it covered.
-pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), Failure>) {
+pub(crate) fn hook_done(state: &mut MachineState, op: OpId, result: Result<(), StepFailure>) {
     let partitions = state.slots.hook_done(op);
     let has_restore_failed = result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Restore);
 
-    if let Err(Failure { reason, .. }) = &result
+    if let Err(StepFailure { reason, .. }) = &result
         && let Some((hook, _)) = partitions.first().and_then(|partition| state.slot(*partition).hook())
     {
         // Handoff state is restored as part of the `on_own` action.

@@ -11,6 +11,7 @@ pub(super) fn ambient_context() -> Option<String> {
 pub(crate) struct Span;
 
 impl Span {
+    #[cfg(feature = "http")]
     pub(crate) const NONE: Self = Self;
 
     pub(crate) fn is_recording() -> bool {

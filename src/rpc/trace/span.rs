@@ -114,6 +114,7 @@ pub(super) fn ambient_context() -> Option<String> {
 pub(crate) struct Span(Option<Box<Context>>);
 
 impl Span {
+    #[cfg(feature = "http")]
     pub(crate) const NONE: Self = Self(None);
 
     pub(crate) fn is_recording() -> bool {

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::ValueEnum;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use super::measurements::BenchOutcome;
 use super::workload::BenchOperation;
@@ -36,6 +38,24 @@ pub(super) enum BenchClient {
     Library(CacheClient),
     Nats { bus: Arc<dyn Bus>, ring: RingName, consistency: Option<Consistency> },
     Http { http: NodeHttpClient, nodes: Vec<String>, next_node: AtomicUsize },
+}
+
+/// The body of a plain `get` or `set`.
+#[derive(Serialize)]
+struct NatsRequest<'a> {
+    consistency: Option<Consistency>,
+    key: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ttl: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a RawValue>,
+}
+
+/// The fields of a plain response that decide its outcome.
+#[derive(Deserialize)]
+struct NatsResponse {
+    error: Option<IgnoredAny>,
+    found: Option<bool>,
 }
 
 impl BenchClient {
@@ -105,19 +125,14 @@ impl BenchClient {
             // Boxed, so that these large futures do not slow down the library's callers.
             Self::Nats { bus, ring, consistency } => {
                 Box::pin(async move {
-                    let raw_value = || serde_json::from_slice::<&RawValue>(value).map_err(|error| error.to_string());
-                    let (operation, body) = match operation {
-                        BenchOperation::Read => ("get", json!({ "key": key, "consistency": consistency })),
-                        BenchOperation::Write => {
-                            let value = raw_value()?;
-                            let body =
-                                json!({ "key": key, "value": value, "ttl": ttl.as_secs(), "consistency": consistency });
-                            ("set", body)
-                        }
+                    let subject = match operation {
+                        BenchOperation::Read => subject::entry(ring, "get"),
+                        BenchOperation::Write => subject::entry(ring, "set"),
                     };
 
-                    let subject = subject::entry(ring, operation);
-                    let body = body.to_string().into();
+                    let body = encode_nats_request(operation, &key, value, ttl, *consistency);
+                    let body = body.map_err(|error| error.to_string())?;
+
                     let response = bus.request(&subject, Vec::new(), body, REQUEST_TIMEOUT).await;
 
                     parse_nats_response(&response.map_err(|error| error.to_string())?.payload)
@@ -175,11 +190,28 @@ async fn check_address(http: &NodeHttpClient, address: &str, client: &ClientArgs
     Err(CliError::new(Code::NoRing, message))
 }
 
+fn encode_nats_request(
+    operation: BenchOperation,
+    key: &str,
+    value: &[u8],
+    ttl: Duration,
+    consistency: Option<Consistency>,
+) -> serde_json::Result<Bytes> {
+    let mut request = NatsRequest { consistency, key, ttl: None, value: None };
+    if operation == BenchOperation::Write {
+        request.ttl = Some(ttl.as_secs());
+        request.value = Some(serde_json::from_slice::<&RawValue>(value)?);
+    }
+
+    serde_json::to_vec(&request).map(Bytes::from)
+}
+
 fn parse_nats_response(payload: &[u8]) -> Result<BenchOutcome, String> {
-    let response: Value = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
-    match response.get("error") {
+    let response: NatsResponse = serde_json::from_slice(payload).map_err(|error| error.to_string())?;
+
+    match response.error {
         Some(_) => Err(error_text(payload)),
-        None if response["found"] == json!(false) => Ok(BenchOutcome::NotFound),
+        None if response.found == Some(false) => Ok(BenchOutcome::NotFound),
         None => Ok(BenchOutcome::Success),
     }
 }

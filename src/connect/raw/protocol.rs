@@ -203,7 +203,8 @@ pub(in crate::connect) fn encode_publish_head(
     }
 
     if headers.is_empty() {
-        return Some(format!("PUB {subject} {payload_bytes}\r\n"));
+        let mut digits = itoa::Buffer::new();
+        return Some(["PUB ", subject, " ", digits.format(payload_bytes), "\r\n"].concat());
     }
 
     let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);

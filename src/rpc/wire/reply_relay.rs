@@ -31,10 +31,14 @@ pub(in crate::rpc) fn relay_subject(
     reply: &str,
 ) -> String {
     let ring = owner_subject.split('.').next().unwrap_or_default();
+    let node = relay_node.node.as_str();
     let incarnation = relay_node.incarnation.token();
     let client = BASE64.encode(reply);
 
-    format!("{ring}.node.{}.{incarnation}.{TOKEN_PREFIX}{partition}-{client}", relay_node.node)
+    let mut digits = itoa::Buffer::new();
+    let partition = digits.format(partition.get());
+
+    [ring, ".node.", node, ".", incarnation.as_str(), ".", TOKEN_PREFIX, partition, "-", client.as_str()].concat()
 }
 
 /// Whether the subject was built by [`relay_subject`].

@@ -21,6 +21,12 @@ pub struct Answer {
 }
 
 impl Answer {
+    /// The value of a header that must be present.
+    #[track_caller]
+    pub fn header(&self, name: &str) -> &str {
+        self.headers.get(name).unwrap_or_else(|| panic!("no {name}: {:?}", self.body)).to_str().unwrap()
+    }
+
     /// The body as JSON.
     #[track_caller]
     pub fn json(&self) -> serde_json::Value {

@@ -42,15 +42,15 @@ async fn echo(bus: &NatsBus, requests: Vec<Message>) {
 }
 
 /// A caller and a node that have negotiated bundling.
-struct Pair {
+struct BusPair {
     server: NatsServer,
     caller: NatsBus,
     node: NatsBus,
     requests: Subscription,
 }
 
-impl Pair {
-    async fn agreed() -> Self {
+impl BusPair {
+    async fn negotiated() -> Self {
         let server = NatsServer::start();
         let caller = NatsBus::new(server.connect().await);
         let node = NatsBus::new(server.connect().await);
@@ -72,7 +72,7 @@ impl Pair {
 
 #[tokio::test]
 async fn thirty_concurrent_requests_use_one_message_each_way() {
-    let mut pair = Pair::agreed().await;
+    let mut pair = BusPair::negotiated().await;
     let observer = NatsBus::new(pair.server.connect().await);
     observer.flush().await.unwrap();
 
@@ -88,7 +88,7 @@ async fn thirty_concurrent_requests_use_one_message_each_way() {
 
 #[tokio::test]
 async fn each_request_gets_its_own_response_for_any_count_and_size() {
-    let mut pair = Pair::agreed().await;
+    let mut pair = BusPair::negotiated().await;
     pair.exchange(&numbered(9000)).await;
 
     let sized = (0..250_u8).map(|number| vec![number; [0, 4096, 100, 4097, 70_000][usize::from(number % 5)]].into());
@@ -97,7 +97,7 @@ async fn each_request_gets_its_own_response_for_any_count_and_size() {
 
 #[tokio::test]
 async fn responses_in_a_bundle_are_independent_and_any_client_may_send_them() {
-    let Pair { server, caller, node, mut requests } = Pair::agreed().await;
+    let BusPair { server, caller, node, mut requests } = BusPair::negotiated().await;
     let payloads = numbered(20);
     let other = async_nats::connect(server.url()).await.unwrap();
 
@@ -116,7 +116,7 @@ async fn responses_in_a_bundle_are_independent_and_any_client_may_send_them() {
 
 #[tokio::test]
 async fn unbundled_messages_stay_in_order_with_bundles() {
-    let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
+    let BusPair { server: _server, caller, mut requests, .. } = BusPair::negotiated().await;
     let mut payloads = numbered(21);
     payloads[10] = vec![0; 5000].into();
 
@@ -131,7 +131,7 @@ async fn unbundled_messages_stay_in_order_with_bundles() {
 
 #[tokio::test]
 async fn all_requests_in_a_bundle_fail_immediately_without_responders() {
-    let Pair { server: _server, caller, node, requests } = Pair::agreed().await;
+    let BusPair { server: _server, caller, node, requests } = BusPair::negotiated().await;
     drop(requests);
 
     // The client unsubscribes in a separate task.
@@ -162,7 +162,7 @@ async fn a_subscriber_without_bundle_support_receives_no_bundles() {
 
 #[tokio::test]
 async fn a_queued_request_without_a_response_becomes_late_and_can_still_be_answered() {
-    let Pair { server: _server, caller, node, mut requests } = Pair::agreed().await;
+    let BusPair { server: _server, caller, node, mut requests } = BusPair::negotiated().await;
     assert!(caller.queue_request("ring.node.b.1.call", b"").is_none(), "this subject has accepted no offer");
 
     let mut request = caller.queue_request(CALL, b"slow").unwrap();
@@ -176,7 +176,7 @@ async fn a_queued_request_without_a_response_becomes_late_and_can_still_be_answe
 
 #[tokio::test]
 async fn bundling_is_renegotiated_after_a_response_times_out() {
-    let Pair { server: _server, caller, mut requests, .. } = Pair::agreed().await;
+    let BusPair { server: _server, caller, mut requests, .. } = BusPair::negotiated().await;
     for word in [".bundled-", ".offer-"] {
         caller.request(CALL, Vec::new(), Bytes::new(), Duration::from_millis(50)).await.unwrap_err();
         let reply = take(&mut requests, 1).await.remove(0).reply.unwrap();

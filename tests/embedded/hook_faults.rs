@@ -9,8 +9,8 @@ use nats_ring::node::PartitionState;
 use nats_ring::testing::TestRing;
 use nats_ring::{NodeError, PartitionId, Ring, Timing};
 
+use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
-use crate::common::nats_server::NatsServer;
 use crate::common::recorder::Embedded;
 use crate::faulty_counters::{Fault, FaultyCounters, Hook};
 
@@ -20,22 +20,22 @@ const PARTITIONS: u16 = 8;
 const SLOW: Fault = Fault::Slow(Duration::from_secs(4));
 
 /// A node that owns all partitions, each with one counter at 1, and the service of a second node that has yet to join.
-struct Fixture {
+struct CounterRing {
     embedded: Embedded,
     first: Ring,
     old: Arc<FaultyCounters>,
     new: Arc<FaultyCounters>,
     keys: BTreeMap<PartitionId, String>,
-    _server: NatsServer,
+    _cluster: Cluster,
 }
 
-impl Fixture {
+impl CounterRing {
     async fn start(service: fn() -> Arc<FaultyCounters>) -> Self {
-        let server = NatsServer::start();
+        let cluster = Cluster::start();
 
         // An eviction would lose unreplicated state, so the lease must outlast the stalls of a busy machine.
         let timing = Timing { backoff_max: Duration::from_secs(2), ..Timing::for_lease(Duration::from_secs(15)) };
-        let embedded = Embedded { timing, partitions: PARTITIONS, ..Embedded::fast(server.connect_options()) };
+        let embedded = Embedded { timing, partitions: PARTITIONS, ..Embedded::fast(cluster.server.connect_options()) };
         let old = service();
         let new = service();
         let first = embedded.start("first", old.clone()).await;
@@ -49,7 +49,7 @@ impl Fixture {
             first.call(key, "add", "").timeout(LIMIT).await.unwrap();
         }
 
-        Self { embedded, first, old, new, keys, _server: server }
+        Self { embedded, first, old, new, keys, _cluster: cluster }
     }
 
     async fn join(&self) -> Ring {
@@ -106,7 +106,7 @@ async fn alert(observer: &Ring, node: &Ring, is_active: bool) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_hook_delays_the_move_and_loses_nothing() {
     let cases = [Hook::OnRelease, Hook::Snapshot, Hook::Restore, Hook::OnOwn].map(async |hook| {
-        let fixture = Fixture::start(FaultyCounters::new).await;
+        let fixture = CounterRing::start(FaultyCounters::new).await;
         let is_old_owners = matches!(hook, Hook::OnRelease | Hook::Snapshot);
         if is_old_owners { &fixture.old } else { &fixture.new }.inject(hook, SLOW);
 
@@ -133,7 +133,7 @@ async fn a_node_that_cannot_start_partitions_loses_no_state_raises_an_alert_and_
     ];
 
     let cases = cases.map(async |(service, hook, fault, named)| {
-        let fixture = Fixture::start(service).await;
+        let fixture = CounterRing::start(service).await;
         fixture.new.inject(hook, fault);
 
         let second = fixture.join().await;
@@ -154,7 +154,7 @@ async fn a_node_that_cannot_start_partitions_loses_no_state_raises_an_alert_and_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_draining_owner_stays_until_a_failing_successor_has_started() {
     let cases = [FaultyCounters::new, FaultyCounters::replicated].map(async |service| {
-        let fixture = Fixture::start(service).await;
+        let fixture = CounterRing::start(service).await;
         fixture.new.inject(Hook::OnOwn, Fault::Error);
 
         let second = fixture.join().await;
@@ -173,7 +173,7 @@ async fn a_draining_owner_stays_until_a_failing_successor_has_started() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_old_owner_resumes_with_its_state_after_restore_hangs() {
-    let mut fixture = Fixture::start(FaultyCounters::new).await;
+    let mut fixture = CounterRing::start(FaultyCounters::new).await;
     fixture.embedded.timing.hook_limit = Duration::from_secs(1);
     fixture.new.inject(Hook::Restore, Fault::Hang);
 
@@ -186,7 +186,7 @@ async fn the_old_owner_resumes_with_its_state_after_restore_hangs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_keeps_its_state_if_on_own_fails_after_an_abandoned_handoff() {
-    let fixture = Fixture::start(FaultyCounters::new).await;
+    let fixture = CounterRing::start(FaultyCounters::new).await;
     let calls = fixture.old.calls(Hook::OnOwn);
     fixture.old.inject(Hook::Snapshot, Fault::Error);
     fixture.old.inject(Hook::OnOwn, Fault::Error);

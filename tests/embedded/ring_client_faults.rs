@@ -25,28 +25,28 @@ const SOON: Duration = Duration::from_secs(30);
 const BUCKET: &str = "KV_ring-embedded";
 
 /// A simulated ring, whose metadata the test writes directly.
-struct Played {
+struct FakeRing {
     store: MemStore,
     /// The client's connection to the store.
-    seen: MemStore,
+    client_store: MemStore,
 }
 
-impl Played {
+impl FakeRing {
     async fn new(partitions: u16) -> (Self, RingClient) {
         let store = MemStore::new(7);
-        let played = Self { seen: store.connect(), store };
-        played.meta(1, partitions).await;
+        let ring = Self { client_store: store.connect(), store };
+        ring.meta(1, partitions).await;
 
         let parts = ClientParts {
             ring: RingName::new("played").unwrap(),
-            store: Arc::new(played.seen.clone()),
+            store: Arc::new(ring.client_store.clone()),
             bus: Arc::new(MemSwitch::new(7).bus()),
             clock: Arc::new(BootClock),
             chance: RandomSource::seeded(7),
         };
 
         let client = RingClient::start(parts).await.unwrap();
-        (played, client)
+        (ring, client)
     }
 
     async fn write(&self, key: &Key, record: Record) {
@@ -87,21 +87,21 @@ async fn until_owned(client: &RingClient, partition: u16, owner: Option<(&str, u
 
 #[tokio::test]
 async fn routes_stay_correct_across_gaps_duplicates_and_a_lost_connection() {
-    let (played, client) = Played::new(4).await;
-    played.store.set_faults(Faults { watch_repeat: 0.3, watch_gap: 0.3, ..Faults::default() });
+    let (ring, client) = FakeRing::new(4).await;
+    ring.store.set_faults(Faults { watch_repeat: 0.3, watch_gap: 0.3, ..Faults::default() });
 
     for epoch in 1..40 {
         let owner = if epoch % 2 == 0 { "even" } else { "odd" };
-        played.claim(u16::try_from(epoch % 4).unwrap(), epoch, owner, ClaimState::Held).await;
+        ring.claim(u16::try_from(epoch % 4).unwrap(), epoch, owner, ClaimState::Held).await;
         tokio::task::yield_now().await;
     }
 
     until_owned(&client, 3, Some(("odd", 39))).await;
     until_owned(&client, 0, Some(("even", 36))).await;
-    played.seen.set_connected(false);
-    played.claim(0, 50, "later", ClaimState::Held).await;
-    played.claim(1, 51, "later", ClaimState::Released).await;
-    played.seen.set_connected(true);
+    ring.client_store.set_connected(false);
+    ring.claim(0, 50, "later", ClaimState::Held).await;
+    ring.claim(1, 51, "later", ClaimState::Released).await;
+    ring.client_store.set_connected(true);
     until_owned(&client, 0, Some(("later", 50))).await;
     until_owned(&client, 1, None).await;
     client.close().await;
@@ -109,19 +109,19 @@ async fn routes_stay_correct_across_gaps_duplicates_and_a_lost_connection() {
 
 #[tokio::test]
 async fn a_ring_recreated_with_another_shape_is_followed_and_old_routes_are_dropped() {
-    let (played, client) = Played::new(4).await;
-    played.claim(2, 9, "before", ClaimState::Held).await;
+    let (ring, client) = FakeRing::new(4).await;
+    ring.claim(2, 9, "before", ClaimState::Held).await;
     until_owned(&client, 2, Some(("before", 9))).await;
 
-    played.store.reset();
-    played.meta(2, 4).await;
-    played.claim(1, 1, "after", ClaimState::Held).await;
+    ring.store.reset();
+    ring.meta(2, 4).await;
+    ring.claim(1, 1, "after", ClaimState::Held).await;
     until_owned(&client, 1, Some(("after", 1))).await;
     until_owned(&client, 2, None).await;
 
-    played.store.reset();
-    played.meta(1, 16).await;
-    played.claim(15, 1, "wider", ClaimState::Held).await;
+    ring.store.reset();
+    ring.meta(1, 16).await;
+    ring.claim(15, 1, "wider", ClaimState::Held).await;
     until_owned(&client, 15, Some(("wider", 1))).await;
     assert_eq!(client.partitions().get(), 16);
     assert_eq!(client.partition_for("key"), KeyHash::Xxh3.partition(b"key", PartitionCount::new(16).unwrap()));
@@ -130,10 +130,10 @@ async fn a_ring_recreated_with_another_shape_is_followed_and_old_routes_are_drop
 
 #[tokio::test]
 async fn a_later_generation_is_followed_when_only_its_meta_is_seen() {
-    let (played, client) = Played::new(4).await;
-    played.claim(2, 9, "before", ClaimState::Held).await;
+    let (ring, client) = FakeRing::new(4).await;
+    ring.claim(2, 9, "before", ClaimState::Held).await;
     until_owned(&client, 2, Some(("before", 9))).await;
-    played.meta(2, 8).await;
+    ring.meta(2, 8).await;
     eventually(SOON, "the client has read meta again", || async {
         let partitions = client.partitions().get();
         if partitions == 8 { Ok(()) } else { Err(partitions) }
@@ -146,14 +146,14 @@ async fn a_later_generation_is_followed_when_only_its_meta_is_seen() {
 
 #[tokio::test]
 async fn rolled_back_claims_are_accepted() {
-    let (played, client) = Played::new(4).await;
-    played.claim(0, 1, "first", ClaimState::Held).await;
-    played.claim(0, 2, "lost", ClaimState::Held).await;
+    let (ring, client) = FakeRing::new(4).await;
+    ring.claim(0, 1, "first", ClaimState::Held).await;
+    ring.claim(0, 2, "lost", ClaimState::Held).await;
     until_owned(&client, 0, Some(("lost", 2))).await;
-    played.store.rollback(1);
+    ring.store.rollback(1);
     until_owned(&client, 0, Some(("first", 1))).await;
-    played.meta(2, 4).await;
-    played.claim(0, 3, "next", ClaimState::Held).await;
+    ring.meta(2, 4).await;
+    ring.claim(0, 3, "next", ClaimState::Held).await;
     until_owned(&client, 0, Some(("next", 3))).await;
     client.close().await;
 }

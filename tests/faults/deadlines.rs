@@ -59,7 +59,7 @@ const TO_FAULTY_OWNER: [FrontEnd; 7] = [
 const HTTP_AT_FAULTY_NODE: [FrontEnd; 3] = [HttpPut(FAULTY), HttpIncrement(FAULTY), HttpBatch(FAULTY)];
 
 /// Two nodes, one of them behind a proxy. Their lease outlasts the faults, so only a deadline can stop a late write.
-struct Pair {
+struct ProxiedPair {
     cluster: Cluster,
     clients: [CacheClient; 2],
     table: Vec<Row>,
@@ -72,7 +72,7 @@ async fn library_client(url: &str) -> CacheClient {
     CacheClient::new(Arc::new(client), Limits::default())
 }
 
-impl Pair {
+impl ProxiedPair {
     async fn start() -> Self {
         let mut cluster = Cluster::start();
         let proxy = Proxy::to(cluster.server.port()).await;
@@ -170,7 +170,7 @@ impl Pair {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_write_is_executed_after_its_senders_or_its_receivers_link_has_stalled() {
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let mut paths = TO_FAULTY_OWNER.map(|front_end| (front_end, FAULTY)).to_vec();
     paths.extend(HTTP_AT_FAULTY_NODE.map(|front_end| (front_end, HEALTHY)));
     paths.push((Library(FAULTY), HEALTHY));
@@ -180,7 +180,7 @@ async fn no_write_is_executed_after_its_senders_or_its_receivers_link_has_stalle
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_write_is_executed_after_it_has_waited_for_a_frozen_node() {
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let mut paths = TO_FAULTY_OWNER.map(|front_end| (front_end, FAULTY)).to_vec();
     for owner in [HEALTHY, FAULTY] {
         paths.extend(HTTP_AT_FAULTY_NODE.map(|front_end| (front_end, owner)));
@@ -192,7 +192,7 @@ async fn no_write_is_executed_after_it_has_waited_for_a_frozen_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_calls_with_a_short_timeout_do_not_change_a_newer_value() {
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let key = Bytes::from(pair.keys("key", Library(FAULTY), HEALTHY).remove(0));
     let timeout = Duration::from_secs(1);
     let stalled = pair.clients[FAULTY].clone().with_timeouts(timeout, timeout);
@@ -215,7 +215,7 @@ async fn late_calls_with_a_short_timeout_do_not_change_a_newer_value() {
 async fn slow_large_requests_and_responses_cross_the_link_once() {
     const VALUE_BYTES: usize = 500_000;
     const VALUES: usize = 3;
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let keys = pair.keys("large", Library(FAULTY), HEALTHY).into_iter().take(VALUES).map(Bytes::from);
     let client = pair.clients[FAULTY].clone().with_timeouts(SETTLE_LIMIT, SETTLE_LIMIT);
     let before = [pair.proxy.bytes_to_server(), pair.proxy.bytes_to_client()];
@@ -294,7 +294,7 @@ async fn an_owner_executes_no_write_while_nats_is_frozen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_after_the_request_id_has_expired() {
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let path = [(HttpPut(FAULTY), HEALTHY)];
     pair.wait_until_writable("before", &path).await;
 
@@ -332,7 +332,7 @@ async fn read_outcomes(connection: &mut TcpStream, count: usize) -> Vec<bool> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pipelined_write_expires_behind_slow_requests_and_a_later_one_does_not() {
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let put = |key: &str| format!("PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n\r\n1");
     let slow = put(&pair.keys("slow", HttpPut(HEALTHY), FAULTY)[0]);
     let slow_read = slow.replace("PUT", "GET").replace("content-length: 1\r\n\r\n1", "\r\n");
@@ -352,7 +352,7 @@ async fn a_pipelined_write_expires_behind_slow_requests_and_a_later_one_does_not
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_writes_expire_by_their_own_age() {
-    let pair = Pair::start().await;
+    let pair = ProxiedPair::start().await;
     let key = pair.keys("distant", HttpPut(HEALTHY), FAULTY).remove(0);
     let put = format!("PUT /v1/keys/{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n\r\n1");
     let address = pair.cluster.nodes[HEALTHY].address().await;

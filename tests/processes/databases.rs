@@ -55,14 +55,14 @@ create function tell() returns trigger language plpgsql as
 create trigger tell after insert or update or delete on users for each row
     when (current_setting('application_name') <> 'nats-ring') execute function tell();";
 
-struct Ring {
+struct PostgresRing {
     database: PostgresServer,
     cluster: Cluster,
     folder: tempfile::TempDir,
     settings: String,
 }
 
-impl Ring {
+impl PostgresRing {
     async fn start() -> Self {
         let database = PostgresServer::start();
         database.query(TABLES);
@@ -133,7 +133,7 @@ impl Ring {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rows_are_loaded_and_invalidated_on_notify_and_invalid_keys_miss() {
-    let ring = Ring::start().await;
+    let ring = PostgresRing::start().await;
     for node in [0, 1] {
         let (status, row) = ring.get(node, "user:7").await;
         let row: serde_json::Value = serde_json::from_str(&row).unwrap();
@@ -155,7 +155,7 @@ async fn rows_are_loaded_and_invalidated_on_notify_and_invalid_keys_miss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_through_and_write_behind_work_and_rejected_writes_can_be_retried() {
-    let ring = Ring::start().await;
+    let ring = PostgresRing::start().await;
     assert_eq!(ring.says(&["set", "note:1", "short"]).split(" at ").next().unwrap(), "stored 'note:1'");
     assert_eq!(ring.database.query("select * from notes"), "1|short");
     let refused = ring.cli(&["set", "note:1", "much too long"]);
@@ -194,7 +194,7 @@ async fn write_through_and_write_behind_work_and_rejected_writes_can_be_retried(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_node_flushes_pending_writes_and_a_new_ring_must_adopt_the_table() {
-    let mut ring = Ring::start().await;
+    let mut ring = PostgresRing::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
     ring.cluster.nodes.clear();
@@ -228,7 +228,7 @@ async fn the_last_node_flushes_pending_writes_and_a_new_ring_must_adopt_the_tabl
 /// Every node replicates the others' partitions, but none stays to take them over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_stopping_simultaneously_flush_pending_writes() {
-    let mut ring = Ring::start().await;
+    let mut ring = PostgresRing::start().await;
     let text = std::fs::read_to_string(&ring.settings).unwrap().replace("\"100ms\"", "\"60s\"");
     std::fs::write(&ring.settings, text).unwrap();
     ring.cluster.nodes.clear();
@@ -257,7 +257,7 @@ async fn nodes_stopping_simultaneously_flush_pending_writes() {
 /// Such a node would neither load its partitions from the database nor write them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mismatched_database_settings_are_logged_on_both_nodes() {
-    let mut ring = Ring::start().await;
+    let mut ring = PostgresRing::start().await;
     let third = NodeProcess::spawn("node-3", &ring.cluster.server.url(), &[]);
     third.wait_log("different database settings", READY).await;
 

@@ -32,14 +32,14 @@ trait Fixture: Sized {
     async fn cut(&mut self);
 }
 
-struct Real {
+struct NatsFixture {
     server: NatsServer,
     connection: Connection,
     bus: NatsBus,
 }
 
 #[async_trait]
-impl Fixture for Real {
+impl Fixture for NatsFixture {
     async fn open() -> Self {
         let server = NatsServer::start();
         let connection = server.connect().await;
@@ -67,13 +67,13 @@ impl Fixture for Real {
     }
 }
 
-struct Twin {
+struct MemFixture {
     switch: MemSwitch,
     bus: MemBus,
 }
 
 #[async_trait]
-impl Fixture for Twin {
+impl Fixture for MemFixture {
     async fn open() -> Self {
         let switch = MemSwitch::new(1);
         let bus = switch.bus();
@@ -143,8 +143,8 @@ mod suite;
 
 macro_rules! conformance {
     ($($name:ident)*) => {
-        mod real { $(#[tokio::test] async fn $name() { super::suite::$name(<super::Real as super::Fixture>::open().await).await })* }
-        mod twin { $(#[tokio::test] async fn $name() { super::suite::$name(<super::Twin as super::Fixture>::open().await).await })* }
+        mod real { $(#[tokio::test] async fn $name() { super::suite::$name(<super::NatsFixture as super::Fixture>::open().await).await })* }
+        mod twin { $(#[tokio::test] async fn $name() { super::suite::$name(<super::MemFixture as super::Fixture>::open().await).await })* }
     };
 }
 
@@ -165,7 +165,7 @@ conformance! {
 
 #[tokio::test]
 async fn disconnect_after_sending_causes_a_timeout_and_subscriptions_are_restored() {
-    let mut real = Real::open().await;
+    let mut real = NatsFixture::open().await;
     let bus = real.bus();
     let mut requests = subscribe(&bus, "deaf", None).await;
     let caller = Arc::clone(&bus);

@@ -32,7 +32,7 @@ pub(crate) trait Fixture: Sized {
     async fn cut(&mut self);
 }
 
-pub(crate) struct Real {
+pub(crate) struct NatsFixture {
     pub(crate) server: NatsServer,
     pub(crate) connection: Connection,
     pub(crate) store: NatsStore,
@@ -42,14 +42,14 @@ pub(crate) fn ring() -> RingName {
     RingName::new("test").unwrap()
 }
 
-impl Real {
+impl NatsFixture {
     pub(crate) async fn jetstream(&self) -> async_nats::jetstream::Context {
         async_nats::jetstream::new(async_nats::connect(self.server.url()).await.unwrap())
     }
 }
 
 #[async_trait]
-impl Fixture for Real {
+impl Fixture for NatsFixture {
     async fn open() -> Self {
         let server = NatsServer::start();
         let connection = server.connect().await;
@@ -84,10 +84,10 @@ impl Fixture for Real {
     }
 }
 
-pub(crate) struct Twin(pub(crate) MemStore);
+pub(crate) struct MemFixture(pub(crate) MemStore);
 
 #[async_trait]
-impl Fixture for Twin {
+impl Fixture for MemFixture {
     async fn open() -> Self {
         Self(MemStore::new(1))
     }

@@ -14,7 +14,7 @@ use super::fixture::*;
 /// A lagging consumer with several filters makes the server scan all subjects for each message.
 #[tokio::test]
 async fn each_consumer_of_a_watch_has_a_single_filter() {
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     create(&real.store, "meta").await;
 
     let many: Vec<String> = (0..9).map(|n| format!("node-{n}")).collect();
@@ -43,7 +43,7 @@ async fn each_consumer_of_a_watch_has_a_single_filter() {
 async fn a_listing_has_every_key_while_they_are_rewritten() {
     const KEYS: usize = 600;
 
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     let mut at = Vec::new();
     for n in 0..KEYS {
         at.push(create(&real.store, &format!("own.{n}")).await);
@@ -88,7 +88,7 @@ async fn a_listing_has_every_key_while_they_are_rewritten() {
 
 #[tokio::test]
 async fn a_large_idle_ring_slows_consumer_heartbeats_except_for_leases() {
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     let store = real
         .store
         .clone()

@@ -13,8 +13,8 @@ mod suite;
 
 macro_rules! conformance {
     ($($name:ident)*) => {
-        mod real { $(#[tokio::test] async fn $name() { super::suite::$name(<super::fixture::Real as super::fixture::Fixture>::open().await).await })* }
-        mod twin { $(#[tokio::test] async fn $name() { super::suite::$name(<super::fixture::Twin as super::fixture::Fixture>::open().await).await })* }
+        mod real { $(#[tokio::test] async fn $name() { super::suite::$name(<super::fixture::NatsFixture as super::fixture::Fixture>::open().await).await })* }
+        mod twin { $(#[tokio::test] async fn $name() { super::suite::$name(<super::fixture::MemFixture as super::fixture::Fixture>::open().await).await })* }
     };
 }
 

@@ -48,7 +48,7 @@ pub(crate) async fn put_in_the_end(store: &dyn Store, key: &str, expected: Revis
 
 #[tokio::test]
 async fn a_new_watch_recovers_within_five_seconds_of_a_server_restart() {
-    let mut real = Real::open().await;
+    let mut real = NatsFixture::open().await;
     let store = real.store();
     let before = create(&*store, "own.1").await;
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
@@ -68,7 +68,7 @@ async fn a_new_watch_recovers_within_five_seconds_of_a_server_restart() {
 
 #[tokio::test]
 async fn a_server_that_lost_its_last_writes_ends_the_watch_with_a_reset() {
-    let mut real = Real::open().await;
+    let mut real = NatsFixture::open().await;
     let store = real.store();
     create(&*store, "own.1").await;
     real.server.stop();
@@ -126,7 +126,7 @@ impl Patient for Arc<dyn Store> {
 
 #[tokio::test]
 async fn a_timed_out_cas_is_unknown_and_may_have_been_applied() {
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     let store = real.store();
     let first = create(&*store, "own.1").await;
 
@@ -147,7 +147,7 @@ async fn a_timed_out_cas_is_unknown_and_may_have_been_applied() {
 
 #[tokio::test]
 async fn a_frozen_server_is_reported_as_a_gap_and_the_watch_resumes() {
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     let store = real.store();
     let mut watch = store.watch(WatchScope::Ring).await.unwrap();
 
@@ -164,7 +164,7 @@ async fn a_frozen_server_is_reported_as_a_gap_and_the_watch_resumes() {
 
 #[tokio::test]
 async fn a_relist_yields_the_state_again_and_leaves_no_consumer_behind() {
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     let tuning = WatchTuning { relist_every: Duration::from_millis(100), ..WatchTuning::default() };
     let store = real.store.clone().with_watch_tuning(tuning);
 
@@ -180,7 +180,7 @@ async fn a_relist_yields_the_state_again_and_leaves_no_consumer_behind() {
     assert_consumers_come_down_to(&real, 0).await;
 }
 
-async fn assert_consumers_come_down_to(real: &Real, most: usize) {
+async fn assert_consumers_come_down_to(real: &NatsFixture, most: usize) {
     let stream = real.jetstream().await.get_stream(format!("KV_{}", bucket_name(&ring()))).await.unwrap();
     let down = async {
         while stream.get_info().await.unwrap().state.consumer_count > most {
@@ -194,7 +194,7 @@ async fn assert_consumers_come_down_to(real: &Real, most: usize) {
 
 #[tokio::test]
 async fn an_oversized_value_is_rejected_and_the_store_stays_usable() {
-    let real = Real::open().await;
+    let real = NatsFixture::open().await;
     let store = real.store();
     let huge = Bytes::from(vec![0; real.connection.max_payload() + 1]);
     let outcome = store.cas("plan", Revision::NONE, huge, TIMEOUT).await;

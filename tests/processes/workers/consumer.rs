@@ -51,14 +51,14 @@ impl Handler for Recording {
     }
 }
 
-struct Group {
+struct ConsumerGroup {
     recording: Arc<Recording>,
     partitions: u16,
     billing: WorkerRing,
     cluster: Cluster,
 }
 
-impl Group {
+impl ConsumerGroup {
     async fn new(partitions: u16) -> Self {
         Self::on(NatsServer::start(), partitions, json!({})).await
     }
@@ -120,7 +120,7 @@ impl Group {
 }
 
 async fn assert_planned_moves_repeat_nothing(server: NatsServer, retention: &str) {
-    let group = Group::on(server, 4, json!({ "retention": retention })).await;
+    let group = ConsumerGroup::on(server, 4, json!({ "retention": retention })).await;
     let first = group.join("a").await;
     group.consumers(4).await;
 
@@ -158,7 +158,7 @@ async fn moves_keep_the_backlog_of_an_interest_stream_on_server_2_11() {
 
 #[tokio::test]
 async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let first = group.join("a").await;
     let _second = group.join("b").await;
 
@@ -171,7 +171,7 @@ async fn a_handoff_waits_for_a_handler_that_outlasts_the_move_timeout() {
 
 #[tokio::test]
 async fn a_blocked_key_with_a_long_backlog_holds_up_no_other_key_and_catches_up() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     group.billing.publish("orders.k0", "fail").await;
     group.billing.publish_numbers(2, 0..1000).await;
 
@@ -187,7 +187,7 @@ async fn a_blocked_key_with_a_long_backlog_holds_up_no_other_key_and_catches_up(
 
 #[tokio::test]
 async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_that_stream_is_full() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     group.billing.add_stream("DEAD", json!({ "max_msgs": 3, "discard": "new" })).await;
     group.billing.publish("orders.other", "unavailable").await;
 
@@ -219,7 +219,7 @@ async fn failing_messages_are_dead_lettered_unless_the_error_is_retryable_or_tha
 
 #[tokio::test]
 async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let mut raw = tokio::net::TcpStream::connect(("127.0.0.1", group.cluster.server.port())).await.unwrap();
     raw.write_all(
         b"CONNECT {\"headers\":true}\r\nHPUB orders.\xff 22 22\r\nNATS/1.0 408\r\nbad\xff\r\n\r\n\r\n".as_slice(),
@@ -240,7 +240,8 @@ async fn malformed_headers_and_subjects_and_the_largest_messages_are_delivered()
 
 #[tokio::test]
 async fn supplied_clients_and_low_consumer_limits_work() {
-    let group = Group::on(NatsServer::start(), 2, json!({ "consumer_limits": { "max_ack_pending": 50 } })).await;
+    let group =
+        ConsumerGroup::on(NatsServer::start(), 2, json!({ "consumer_limits": { "max_ack_pending": 50 } })).await;
     let nats = Connections::from_clients(
         group.billing.client.clone(),
         async_nats::connect(group.cluster.server.url()).await.unwrap(),
@@ -254,7 +255,7 @@ async fn supplied_clients_and_low_consumer_limits_work() {
 
 #[tokio::test]
 async fn lost_deliveries_are_read_again_in_order() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let _ring = group.join("a").await;
 
     // Another client's pull takes messages as a broken connection would: the last ones, then some in the middle.
@@ -282,7 +283,7 @@ async fn lost_deliveries_are_read_again_in_order() {
 
 #[tokio::test]
 async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
-    let mut group = Group::new(1).await;
+    let mut group = ConsumerGroup::new(1).await;
     let proxy = Proxy::to(group.cluster.server.port()).await;
     let _ring = group.consumer().start(group.node("a", ConnectOptions::new([proxy.url()]))).await.unwrap();
 
@@ -303,7 +304,7 @@ async fn a_cut_link_a_server_restart_and_a_deleted_consumer_repeat_nothing() {
 
 #[tokio::test]
 async fn a_recreated_stream_is_read_from_its_start() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let _ring = group.join("a").await;
     group.billing.publish_numbers(1, 0..3).await;
     group.handled(3).await;
@@ -317,7 +318,7 @@ async fn a_recreated_stream_is_read_from_its_start() {
 
 #[tokio::test]
 async fn a_recreated_ring_continues_although_its_epochs_start_again() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     for round in 1..=3 {
         if round == 3 {
             group.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
@@ -332,7 +333,7 @@ async fn a_recreated_ring_continues_although_its_epochs_start_again() {
 
 #[tokio::test]
 async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let ring = group.join("a").await;
     let own = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
     let later = own.replace("billing-0-1-", "billing-0-2-");
@@ -354,7 +355,8 @@ async fn an_owner_does_not_replace_the_consumer_of_a_later_epoch() {
 async fn removing_a_later_message_does_not_skip_an_unfinished_one() {
     for retention in ["limits", "interest"] {
         let group =
-            Group::on(NatsServer::start(), 1, json!({ "max_msgs_per_subject": 1, "retention": retention })).await;
+            ConsumerGroup::on(NatsServer::start(), 1, json!({ "max_msgs_per_subject": 1, "retention": retention }))
+                .await;
         let ring = group.join("a").await;
         group.consumers(1).await;
         group.billing.publish("orders.waiting", "unavailable").await;
@@ -374,7 +376,7 @@ async fn removing_a_later_message_does_not_skip_an_unfinished_one() {
 
 #[tokio::test]
 async fn deleting_a_blocking_message_unblocks_its_key() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let ring = group.join("a").await;
     group.billing.publish("orders.k", "fail").await;
     group.billing.publish("orders.k", "next").await;
@@ -385,7 +387,7 @@ async fn deleting_a_blocking_message_unblocks_its_key() {
 
 #[tokio::test]
 async fn a_transform_that_is_removed_later_is_reported() {
-    let group = Group::new(1).await;
+    let group = ConsumerGroup::new(1).await;
     let ring = group.join("a").await;
     group.consumers(1).await;
     group.billing.api("STREAM.UPDATE.ORDERS", json!({ "name": "ORDERS", "subjects": ["orders.*"] })).await;
@@ -399,7 +401,7 @@ async fn a_transform_that_is_removed_later_is_reported() {
 async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
     let extra =
         r#"no_auth_user: u, authorization { users: [{ user: u, permissions: { publish: { deny: "$JS.ACK.>" } } }] }"#;
-    let group = Group::on(
+    let group = ConsumerGroup::on(
         NatsServer::start_with(ServerOptions { extra: extra.to_owned(), ..Default::default() }),
         1,
         json!({}),
@@ -419,7 +421,7 @@ async fn progress_is_stored_even_if_all_acknowledgements_are_lost() {
 
 #[tokio::test]
 async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_acknowledgements() {
-    let group = Group::new(2).await;
+    let group = ConsumerGroup::new(2).await;
     let _ring = group.join("a").await;
     group.billing.publish_numbers(8, 0..3).await;
     group.handled(24).await;
@@ -449,7 +451,7 @@ async fn a_purge_stores_the_progress_and_interest_retention_ends_cumulative_ackn
 /// The server lists consumer names in pages of 1,024.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_is_inherited_when_the_consumers_fill_more_than_one_page() {
-    let group = Group::on(NatsServer::start(), 1100, json!({ "storage": "memory" })).await;
+    let group = ConsumerGroup::on(NatsServer::start(), 1100, json!({ "storage": "memory" })).await;
     let first = group.join("a").await;
     group.billing.publish_numbers(2000, 0..1).await;
     group.handled(2000).await;

@@ -19,13 +19,13 @@ const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const ONE_PARTITION: &str = "--partitions 1 --lease 60s";
 
 /// A ring whose only partition has a count of 7, and belongs to the first of two sidecars.
-struct Pair {
+struct SidecarPair {
     cluster: Cluster,
     workers: [FakeWorker; 2],
     billing: WorkerRing,
 }
 
-impl Pair {
+impl SidecarPair {
     async fn start(flags: &str) -> Self {
         let server = NatsServer::start();
         let billing = WorkerRing::new(server.url()).await;
@@ -57,7 +57,7 @@ fn paths(worker: &FakeWorker) -> Vec<String> {
 
 #[tokio::test]
 async fn a_handoff_calls_the_hooks_in_order_and_moves_the_grant() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     let [old, new] = &pair.workers;
     let grant = pair.workers[0].grants().remove(0);
     assert!(is_current(&pair.cluster.nodes[0], &grant).await && !is_current(&pair.cluster.nodes[1], &grant).await);
@@ -78,7 +78,7 @@ async fn a_handoff_calls_the_hooks_in_order_and_moves_the_grant() {
 
 #[tokio::test]
 async fn a_call_carries_its_key_grant_and_trace_and_is_counted() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     let url = pair.cluster.nodes[1].url("/v1/call/add?key=%C3%A9%20%25+/").await;
     let post = async |header| {
         Http::new().request_with(Method::POST, &url, &[header], Some(r#"{"by":1}"#.into())).await.unwrap()
@@ -101,7 +101,7 @@ async fn a_call_carries_its_key_grant_and_trace_and_is_counted() {
 
 #[tokio::test]
 async fn an_instant_restart_gives_no_wrong_count_and_leads_to_own_at_a_new_epoch() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     let node = &pair.cluster.nodes[0];
     let worker = &pair.workers[0];
 
@@ -129,7 +129,7 @@ async fn an_instant_restart_gives_no_wrong_count_and_leads_to_own_at_a_new_epoch
 
 #[tokio::test]
 async fn a_hung_worker_loses_its_partitions_at_once_and_is_told_when_it_recovers() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Hang);
     shows(&pair.cluster.nodes[0], "/ready", "withdrawn: the worker failed its health checks for 3s: no response").await;
     shows(&pair.cluster.nodes[1], "/alerts", "service-down").await;
@@ -150,7 +150,7 @@ async fn a_hung_worker_loses_its_partitions_at_once_and_is_told_when_it_recovers
 
 #[tokio::test]
 async fn a_withdrawn_sidecar_exits_on_sigterm() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Status(500));
     until("the other worker takes over", || pair.workers[1].grants().len() == 1).await;
     drain(&pair.cluster.nodes[0]).await;
@@ -158,7 +158,7 @@ async fn a_withdrawn_sidecar_exits_on_sigterm() {
 
 #[tokio::test]
 async fn bad_responses_to_calls_become_clear_errors_and_keep_the_state() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     for (fault, code, text) in [
         (Fault::Status(422), "bad_request", "responded with 422: broken  worker"),
         (Fault::Status(503), "unavailable", "responded with 503"),
@@ -187,7 +187,7 @@ async fn bad_responses_to_hooks_delay_a_drain_and_lose_nothing() {
         (1, "/restore", Fault::Hang, "worker failed"),
         (1, "/own", Fault::Status(500), "POST /own: the worker responded with 500"),
     ] {
-        let pair = Pair::start("--hook-timeout 2s").await;
+        let pair = SidecarPair::start("--hook-timeout 2s").await;
         pair.workers[worker].state().faults.insert(path, fault);
         pair.cluster.nodes[0].sigterm();
         pair.cluster.nodes[worker].wait_log(logged, LIMIT).await;
@@ -199,7 +199,7 @@ async fn bad_responses_to_hooks_delay_a_drain_and_lose_nothing() {
 
 #[tokio::test]
 async fn the_old_owner_resumes_when_the_new_one_hangs_in_restore() {
-    let pair = Pair::start("--hook-timeout 2s").await;
+    let pair = SidecarPair::start("--hook-timeout 2s").await;
     pair.workers[1].state().faults.insert("/restore", Fault::Hang);
     pair.billing.run("move 0 w2", 0).await;
     pair.cluster.nodes[1].wait_log("worker failed", LIMIT).await;
@@ -299,7 +299,7 @@ async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
 
 #[tokio::test]
 async fn a_busy_worker_whose_health_checks_are_late_keeps_its_partitions() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Hang);
 
     // Twice the worker timeout.
@@ -311,7 +311,7 @@ async fn a_busy_worker_whose_health_checks_are_late_keeps_its_partitions() {
 
 #[tokio::test]
 async fn a_worker_that_fails_during_its_drain_fails_the_drain() {
-    let pair = Pair::start("--hook-timeout 2s").await;
+    let pair = SidecarPair::start("--hook-timeout 2s").await;
     pair.workers[0].state().faults.insert("/release", Fault::Hang);
     pair.cluster.nodes[0].sigterm();
     assert_eq!(pair.cluster.nodes[0].wait_exit(LIMIT).await, Some(8));
@@ -354,7 +354,7 @@ async fn only_the_message_that_keeps_killing_the_worker_is_dead_lettered() {
 
 #[tokio::test]
 async fn waiting_for_a_move_fails_if_the_target_cannot_start_the_partition() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     pair.workers[1].state().faults.insert("/restore", Fault::Status(500));
     pair.billing.run("move 0 w2 --wait 20s", 14).await;
     assert_eq!(pair.count().await, 7);
@@ -362,7 +362,7 @@ async fn waiting_for_a_move_fails_if_the_target_cannot_start_the_partition() {
 
 #[tokio::test]
 async fn every_sidecar_reports_an_unavailable_ring_when_all_workers_are_down() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     pair.workers[0].state().faults.insert("/health", Fault::Status(500));
     until("the other worker takes over", || pair.workers[1].grants().len() == 1).await;
     shows(&pair.cluster.nodes[0], "/health?scope=ring", r#""status":"ok""#).await;
@@ -375,7 +375,7 @@ async fn every_sidecar_reports_an_unavailable_ring_when_all_workers_are_down() {
 
 #[tokio::test]
 async fn a_discard_that_did_not_run_is_repeated_when_the_worker_recovers() {
-    let pair = Pair::start("").await;
+    let pair = SidecarPair::start("").await;
     pair.workers[0].state().faults.insert("/discard", Fault::Status(503));
     pair.billing.run("move 0 w2", 0).await;
     pair.cluster.nodes[0].wait_log("could not discard", LIMIT).await;

@@ -238,7 +238,10 @@ impl<'a> RequestFields<'a> {
             Ok(())
         })?;
 
-        Ok(duplicate.map_or(Ok(()), |name| Err(malformed(operation, &format!(": duplicate field `{name}`")))))
+        match duplicate {
+            None => Ok(Ok(())),
+            Some(name) => Ok(Err(malformed(operation, &format!(": duplicate field `{name}`")))),
+        }
     }
 
     #[inline(never)]
@@ -330,7 +333,10 @@ impl<'a> RequestFields<'a> {
         }
 
         let value = self.value.map(str::as_bytes);
-        value.map_or(Ok(()), |value| limits.check_value(value))?;
+        if let Some(value) = value {
+            limits.check_value(value)?;
+        }
+
         spec.command(CommandInput { value, ..CommandInput::default() })
     }
 

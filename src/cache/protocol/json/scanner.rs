@@ -41,31 +41,45 @@ impl<'a> Scanner<'a> {
 
     /// Reads an array. `element` must consume one value.
     #[cfg(any(test, feature = "http"))]
-    pub(in crate::cache) fn array(&mut self, element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
-        self.list(b'[', b']', element)
+    pub(in crate::cache) fn array(&mut self, mut element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
+        self.expect(b'[')?;
+
+        let mut has_more = self.peek() != Some(b']');
+        while has_more {
+            element(self)?;
+            has_more = self.consume(b',');
+        }
+
+        self.expect(b']')
     }
 
     /// Reads an object. `field` gets each name, and must consume its value.
     #[inline(always)]
     pub(in crate::cache) fn object(&mut self, mut field: impl FnMut(&mut Self, &str) -> Result<()>) -> Result<()> {
-        self.list(b'{', b'}', |scanner| {
+        self.expect(b'{')?;
+
+        let mut has_more = self.peek() != Some(b'}');
+        while has_more {
             let unescaped: String;
-            let name = if let Some(name) = scanner.common_name() {
+            let name = if let Some(name) = self.common_name() {
                 name
-            } else if let Some(quoted) = scanner.plain_string() {
-                scanner.text_at(quoted.start + 1..quoted.end - 1)?
-            } else if scanner.peek() == Some(b'"') {
+            } else if let Some(quoted) = self.plain_string() {
+                self.text_at(quoted.start + 1..quoted.end - 1)?
+            } else if self.peek() == Some(b'"') {
                 // A name with an unpaired surrogate is no known one.
-                let quoted = scanner.value()?;
+                let quoted = self.value()?;
                 unescaped = serde_json::from_str(quoted).unwrap_or_else(|_| quoted.to_owned());
                 unescaped.as_str()
             } else {
-                return Err(scanner.syntax_error());
+                return Err(self.syntax_error());
             };
 
-            scanner.expect(b':')?;
-            field(scanner, name)
-        })
+            self.expect(b':')?;
+            field(self, name)?;
+            has_more = self.consume(b',');
+        }
+
+        self.expect(b'}')
     }
 
     /// Reads a value and returns its JSON text.
@@ -94,18 +108,6 @@ impl<'a> Scanner<'a> {
     /// Checks that nothing follows.
     pub(in crate::cache) fn end(&mut self) -> Result<()> {
         self.peek().map_or(Ok(()), |_| Err(self.syntax_error()))
-    }
-
-    #[inline(always)]
-    fn list(&mut self, open: u8, close: u8, mut element: impl FnMut(&mut Self) -> Result<()>) -> Result<()> {
-        self.expect(open)?;
-        let mut has_more = self.peek() != Some(close);
-        while has_more {
-            element(self)?;
-            has_more = self.consume(b',');
-        }
-
-        self.expect(close)
     }
 
     #[inline(always)]

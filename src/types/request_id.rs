@@ -3,15 +3,16 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_128};
 
 use super::{RandomSource, Time};
 
 /// Maximum length of a user-supplied request ID, in bytes.
 pub const REQUEST_ID_MAX_BYTES: usize = 64;
 
-/// Content up to this length is hashed in one call, which costs much less than setting up a streaming hash.
-const SHORT_CONTENT_BYTES: usize = 192;
+/// Content up to these lengths is hashed in one call, which costs much less than setting up a streaming hash.
+const SHORT_ID_CONTENT_BYTES: usize = 192;
+const SHORT_REQUEST_BYTES: usize = 256;
 
 /// The hexadecimal digits of each byte.
 #[cfg(feature = "http")]
@@ -84,13 +85,13 @@ impl RequestId {
             return Err(InvalidRequestId(name.len()));
         }
 
-        Ok(Self(hash_parts([name, operation.as_bytes(), key])))
+        Ok(Self(hash_id([name, operation.as_bytes(), key])))
     }
 
     /// The name of the command at `index` in a batch with a valid name. Nodes of all releases derive the same one.
     #[cfg(feature = "http")]
     pub(crate) fn name_in_batch(batch_name: &[u8], index: usize) -> [u8; 32] {
-        let id = hash_parts([batch_name, b"batch", &index.to_le_bytes()]);
+        let id = hash_id([batch_name, b"batch", &index.to_le_bytes()]);
 
         let mut digits = [0; 32];
         for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(id.to_be_bytes()) {
@@ -98,6 +99,19 @@ impl RequestId {
         }
 
         digits
+    }
+
+    /// Hashes a request's content and form, to detect an ID that is reused for a different request. Nodes of all
+    /// releases compare these values.
+    #[inline]
+    pub(crate) fn fingerprint(parts: [&[u8]; 3], is_plain: bool) -> u64 {
+        let form = [u8::from(is_plain)];
+        let mut buffer = [0; SHORT_REQUEST_BYTES];
+
+        match join_parts(&mut buffer, parts, &form) {
+            Some(content) => xxh3_64(content),
+            None => hash_long_parts(parts, &form, Xxh3::digest),
+        }
     }
 
     /// The inverse of [`Self::get`].
@@ -111,32 +125,46 @@ impl RequestId {
     }
 }
 
-/// Hashes each part after its length.
 #[inline(always)]
-fn hash_parts(parts: [&[u8]; 3]) -> u128 {
-    let mut content = [0; SHORT_CONTENT_BYTES];
+fn hash_id(parts: [&[u8]; 3]) -> u128 {
+    let mut buffer = [0; SHORT_ID_CONTENT_BYTES];
+
+    match join_parts(&mut buffer, parts, &[]) {
+        Some(content) => xxh3_128(content),
+        None => hash_long_parts(parts, &[], Xxh3::digest128),
+    }
+}
+
+/// Writes each part after its length, and then `suffix`. Returns `None` if they do not fit in `buffer`.
+#[inline(always)]
+fn join_parts<'b>(buffer: &'b mut [u8], parts: [&[u8]; 3], suffix: &[u8]) -> Option<&'b [u8]> {
     let mut len = 0;
 
     for part in parts {
-        let Some(slot) = content.get_mut(len..len + 8 + part.len()) else { return hash_long_parts(parts) };
+        let slot = buffer.get_mut(len..len + 8 + part.len())?;
 
         slot[..8].copy_from_slice(&(part.len() as u64).to_le_bytes());
         slot[8..].copy_from_slice(part);
         len += slot.len();
     }
 
-    xxh3_128(&content[..len])
+    let content = buffer.get_mut(..len + suffix.len())?;
+    content[len..].copy_from_slice(suffix);
+
+    Some(content)
 }
 
+/// Hashes the bytes that `join_parts` would write.
 #[inline(never)]
-fn hash_long_parts(parts: [&[u8]; 3]) -> u128 {
+fn hash_long_parts<T>(parts: [&[u8]; 3], suffix: &[u8], digest: impl FnOnce(&Xxh3) -> T) -> T {
     let mut hash = Xxh3::new();
     for part in parts {
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
     }
 
-    hash.digest128()
+    hash.update(suffix);
+    digest(&hash)
 }
 
 impl fmt::Display for RequestId {

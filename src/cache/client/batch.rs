@@ -119,7 +119,7 @@ fn now() -> Instant {
 }
 
 /// Runs a batch. Commands that have not started by `deadline` fail without being executed.
-async fn run_until(
+pub(in crate::cache) async fn run_until(
     budget: &Arc<AdmissionBudget>,
     client: &CacheClient,
     body: &[u8],
@@ -195,7 +195,9 @@ async fn run_until(
     let mut first_results = budget.charge(BudgetShare::Responses, batch.results.held_bytes());
     memory.resize(commands_bytes);
 
-    let Some(permit) = budget.reserve(BudgetShare::BatchResponses, response_max_bytes, ADMISSION_TIMEOUT).await else {
+    // No command starts after the deadline, and a longer wait could lose the results to the front end's own limit.
+    let timeout = ADMISSION_TIMEOUT.min(deadline.saturating_duration_since(now()));
+    let Some(permit) = budget.reserve(BudgetShare::BatchResponses, response_max_bytes, timeout).await else {
         if only_reads {
             return Err(overloaded());
         }

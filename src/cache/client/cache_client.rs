@@ -148,6 +148,9 @@ impl CacheClient {
     /// While reads continue, each owner is polled for changes four times per `max_staleness`, with one message per
     /// poll. Reads at *quorum* and *strong*, and reads directed to the owner by [`CacheClient::with_reads_from`],
     /// bypass the near cache.
+    ///
+    /// A client does not know the settings of backing stores. If a store has `stale_while_revalidate` or
+    /// `stale_if_error`, the client can serve a row in that period for about 12 s before the row is reloaded.
     #[must_use]
     pub fn with_near_cache(self, max_bytes: u64, max_staleness: Duration) -> Self {
         self.with_near_cache_in((max_bytes, max_staleness), Arc::new(BootClock), Process::real())

@@ -230,11 +230,15 @@ impl CacheService {
         self.backing.releases.abandoned_writes()
     }
 
-    /// Registers the client's near cache as the node's, so that JSON requests over NATS can read through it and its
-    /// statistics are reported. The first registration wins.
+    /// Registers the client's near cache as the node's, so that JSON requests over NATS can read through it, its
+    /// statistics are reported, and it knows when database rows become stale. The first registration wins.
     #[cfg(feature = "cli")]
     pub(crate) fn register_near_cache(&self, client: &CacheClient) {
         if let Some(near) = &client.near {
+            let stores = self.backing.prefixes();
+            let grace_periods = stores.into_iter().map(|store| (store.prefix.into(), store.grace));
+            near.set_grace_periods(grace_periods.collect());
+
             let _ = self.near.set(Arc::downgrade(near));
         }
     }

@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use super::*;
 use crate::cache::{CacheClient, CacheEntry, ContentType, EntryInfo, Limits, NewEntry};
 use crate::rpc::{CallError, Caller, Reply};
+use crate::types::{AdmissionBudget, BudgetShare};
 
 /// Routes every call to one node and records its operation and timeout. `substitute` replaces the response.
 pub(super) struct DirectCaller {
@@ -162,4 +163,23 @@ async fn a_read_that_is_repeated_in_a_batch_is_sent_once() {
     let values: Vec<_> = response["answers"].as_array().unwrap().iter().map(|answer| &answer["value"]).collect();
     assert_eq!(values, [1, 1, 2, 2, 2]);
     assert_eq!(caller.call_count(), 6);
+}
+
+#[tokio::test(start_paused = true)]
+#[allow(clippy::disallowed_methods)] // A batch's deadline is on tokio's clock.
+async fn a_batch_stops_waiting_for_memory_at_its_deadline() {
+    let (_, caller) = client(None).await;
+    let client = CacheClient::new(caller, Limits { max_value_bytes: 1000 });
+    client.set("a".into(), json_string(1000).into(), None).await.unwrap();
+
+    let budget = AdmissionBudget::new(1 << 20);
+    let _full = [BudgetShare::Responses, BudgetShare::BatchResponses].map(|share| budget.charge(share, 1 << 20));
+
+    let body = br#"[{"command":"get","key":"a"}]"#;
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(1);
+    let result = crate::cache::client::batch::run_until(&budget, &client, body, 1 << 20, deadline).await;
+
+    assert!(result.is_err());
+    assert_eq!(budget.rejections(BudgetShare::BatchResponses), 1);
+    assert!(deadline.elapsed() < Duration::from_millis(10));
 }

@@ -329,6 +329,7 @@ const LOG_TIME: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 struct SlowLog {
     commit_waits: AtomicUsize,
+    log_waits: AtomicUsize,
     fails_next_commit: AtomicBool,
     is_disk_stalled: AtomicBool,
 }
@@ -349,6 +350,8 @@ impl ChangeLog for SlowLog {
     }
 
     fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+        self.log_waits.fetch_add(1, Ordering::SeqCst);
+
         let time = if self.is_disk_stalled.load(Ordering::SeqCst) { Duration::from_secs(15) } else { LOG_TIME };
         Some(tokio::time::sleep(time).boxed())
     }
@@ -374,6 +377,16 @@ async fn a_local_write_waits_for_the_log_and_at_quorum_for_the_replicas() {
         owner.client.clone().with_consistency(level).increment("k".into(), 1, None).await.unwrap();
 
         assert_eq!(started_at.elapsed(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_write_creates_one_wait_for_the_log() {
+    for level in [Consistency::Eventual, Consistency::Quorum] {
+        let (owner, log) = owner_with_slow_log(1).await;
+        owner.client.clone().with_consistency(level).increment("k".into(), 1, None).await.unwrap();
+
+        assert_eq!(log.log_waits.load(Ordering::SeqCst), 1);
     }
 }
 

@@ -5,8 +5,9 @@ use std::sync::Mutex;
 use async_trait::async_trait;
 
 use super::*;
-use crate::cache::{CacheClient, GetReply, Limits, Selection};
+use crate::cache::{BackingStore, CacheClient, GetReply, Limits, Loader, NewEntry, Selection};
 use crate::rpc::{CallError, Caller, OneCall, Reply};
+use crate::service::BoxError;
 use crate::types::guard::{Guard, without};
 use crate::types::{Consistency, PartitionCount, Process};
 
@@ -299,4 +300,36 @@ async fn a_batch_combines_cached_and_fetched_keys() {
     let values: Vec<_> = found.into_iter().map(|reply| reply.unwrap().found.unwrap().value).collect();
     assert_eq!(values, [json("2"), json("1"), json("2")]);
     assert_eq!(clients.take_owner_reads(), 1, "the repeated key is read once");
+}
+
+struct EmptyTable;
+
+#[async_trait]
+impl Loader for EmptyTable {
+    async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
+        Ok(vec![None; keys.len()])
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_database_row_is_read_from_the_owner_once_its_grace_period_begins() {
+    let grace = Duration::from_secs(60);
+    let step = Duration::from_millis(600);
+
+    for (prefix, ttl_secs, owner_reads) in [("user:", 61, 1), ("other:", 61, 0), ("user:", 59, 0)] {
+        let clients = TwoClients::new(1 << 20).await;
+        let store = BackingStore::new(EmptyTable).for_keys(prefix).stale_if_error(grace);
+        node().cache.backed_by(vec![store]).register_near_cache(&clients.near);
+
+        clients.direct.set(KEY, json("1"), Some(Duration::from_secs(ttl_secs))).await.unwrap();
+        clients.warm().await;
+
+        for expected in [0, owner_reads, owner_reads] {
+            clients.advance(step).await;
+            clients.read().await;
+            clients.read().await;
+
+            assert_eq!(clients.take_owner_reads(), expected, "{prefix} {ttl_secs}");
+        }
+    }
 }

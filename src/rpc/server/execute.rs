@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 
 use super::confirm::{Confirmation, premature_confirmation, unconfirmed_error};
 use super::delay::CallDelay;
-use super::execution::{BorrowedExecution, Execution, RoutedRequest, finished_within, panic_error};
+use super::execution::{BorrowedExecution, Execution, LogWait, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
 use super::owner_span::OwnerSpan;
 use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget};
@@ -70,6 +70,12 @@ enum FirstStep {
     Finished(Result<(), ServiceError>),
     Waiting(Preparation),
     Panicked,
+}
+
+impl FirstStep {
+    fn is_waiting(&self) -> bool {
+        matches!(self, Self::Waiting(_))
+    }
 }
 
 /// The service's result and the dependency that the response must wait for, or the reason why there is no result.
@@ -137,7 +143,9 @@ impl Server {
 
         let now = self.parts.clock.now();
         let is_small = scratch.response.len() < LARGE_ROUTED_RESPONSE_BYTES;
-        if matches!(step, FirstStep::Finished(Ok(()))) && is_small && execution.is_confirmed_at(now) {
+        let logged = if step.is_waiting() { None } else { execution.logged() };
+
+        if matches!(step, FirstStep::Finished(Ok(()))) && is_small && logged.is_none() && execution.is_owner_at(now) {
             self.respond_in_bundle(execution, routed, reply, started, now, scratch);
             return true;
         }
@@ -150,7 +158,7 @@ impl Server {
             started,
             deadline: started + request.remaining,
         };
-        self.respond_after_step(pending, step, scratch.take_response(head_bytes), bytes);
+        self.respond_after_step(pending, step, logged, scratch.take_response(head_bytes), bytes);
 
         true
     }
@@ -235,6 +243,7 @@ impl Server {
         self: &Arc<Self>,
         pending: PendingResponse,
         step: FirstStep,
+        mut logged: Option<LogWait>,
         response: Bytes,
         waiting_bytes: Option<usize>,
     ) {
@@ -242,7 +251,7 @@ impl Server {
         let partition = pending.execution.grant().partition;
 
         // Polling the log's wait requests a flush, which the requests that arrived with this one should share.
-        let is_waiting = matches!(step, FirstStep::Waiting(_)) || pending.execution.logged().is_some();
+        let is_waiting = step.is_waiting() || logged.is_some();
 
         let response_bytes = response.len();
 
@@ -251,12 +260,15 @@ impl Server {
                 FirstStep::Finished(result) => Ok(result),
                 FirstStep::Panicked => Err(panic_error()),
                 FirstStep::Waiting(wait) => {
-                    pending.execution.wait(wait, pending.started, server.parts.limits.execution).await
+                    let result = pending.execution.wait(wait, pending.started, server.parts.limits.execution).await;
+                    logged = pending.execution.logged();
+
+                    result
                 }
             };
 
             let outcome = result.map(|result| (result.map(|()| response), None));
-            server.conclude(pending, outcome, None).await;
+            server.conclude(pending, outcome, logged, None).await;
         };
 
         match is_waiting {
@@ -296,9 +308,11 @@ impl Server {
         if started < job.deadline
             && let Some(step) = self.execute_now(execution.grant(), &job.request, &span, &mut response)
         {
+            let logged = if step.is_waiting() { None } else { execution.logged() };
+
             let Job { request: Request { operation, .. }, answer: target, deadline, .. } = job;
             let pending = PendingResponse { execution, span, operation, target, started, deadline };
-            return self.respond_after_step(pending, step, response.into(), waiting_bytes);
+            return self.respond_after_step(pending, step, logged, response.into(), waiting_bytes);
         }
 
         let mut rest =
@@ -339,9 +353,10 @@ impl Server {
         let limit = self.parts.limits.execution;
         let work = AssertUnwindSafe(self.parts.service.perform(execution.grant(), request)).catch_unwind();
         let outcome = finished_within(limit, lazy_timeout(limit, work).await);
+        let logged = execution.logged();
 
         let pending = PendingResponse { execution, span, operation, target, started, deadline };
-        self.conclude(pending, outcome, test_only_confirmation).await;
+        self.conclude(pending, outcome, logged, test_only_confirmation).await;
     }
 
     /// Confirms the execution, waits for the response's dependency, and responds.
@@ -349,6 +364,7 @@ impl Server {
         &self,
         pending: PendingResponse,
         mut outcome: ServiceOutcome,
+        logged: Option<LogWait>,
         test_only_confirmation: Option<Confirmation>,
     ) {
         let PendingResponse { execution, span, operation, target, started, deadline } = pending;
@@ -356,7 +372,7 @@ impl Server {
         let epoch = execution.grant().epoch();
 
         if outcome.is_ok()
-            && let Err(reason) = execution.confirm(test_only_confirmation, deadline).await
+            && let Err(reason) = execution.confirm(logged, test_only_confirmation, deadline).await
         {
             outcome = Err(unconfirmed_error(&self.parts, &operation, reason));
         }

@@ -126,26 +126,38 @@ impl<'a> Execution<&'a Arc<Server>> {
     /// at once.
     #[inline(always)]
     pub(crate) fn conclude_local(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Option<Conclusion> {
-        if wait.is_none() && self.is_confirmed_at(now) {
+        let logged = if wait.is_none() { self.logged() } else { None };
+        if wait.is_none() && logged.is_none() && self.is_owner_at(now) {
             return None;
         }
 
-        Some(self.conclude_in_lane(wait, now, deadline))
+        Some(self.conclude_in_lane(wait, logged, now, deadline))
     }
 
     /// The server drives the wait, because a caller that stopped polling it would delay a handoff.
-    fn conclude_in_lane(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Conclusion {
+    fn conclude_in_lane(
+        self,
+        wait: Option<Preparation>,
+        mut logged: Option<LogWait>,
+        now: Time,
+        deadline: Time,
+    ) -> Conclusion {
         let Running { server, partition } = self.running;
         let limit = server.parts.limits.execution.min(deadline.since(now));
         let execution = self.into_owned();
 
         let steps = async move {
             let result = match wait {
-                Some(wait) => execution.wait(wait, now, limit).await?,
+                Some(wait) => {
+                    let result = execution.wait(wait, now, limit).await?;
+                    logged = execution.logged();
+
+                    result
+                }
                 None => Ok(()),
             };
 
-            execution.confirm(None, deadline).await.map_err(Refusal::Unknown)?;
+            execution.confirm(logged, None, deadline).await.map_err(Refusal::Unknown)?;
             result.map_err(Refusal::Service)
         };
 
@@ -173,6 +185,9 @@ impl<'a> Execution<&'a Arc<Server>> {
     }
 }
 
+/// A wait for the write-ahead log. The log bounds this wait itself.
+pub(super) type LogWait = BoxFuture<'static, ()>;
+
 impl<S: Borrow<Arc<Server>>> Execution<S> {
     pub(crate) fn grant(&self) -> &Grant {
         &self.grant
@@ -197,20 +212,14 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
 
     /// The check of the gate after the execution. If it fails, another node may have taken over.
     #[inline]
-    fn is_owner_at(&self, now: Time) -> bool {
+    pub(super) fn is_owner_at(&self, now: Time) -> bool {
         self.grant.is_current_at(now) || !guard::holds(Guard::GateAfter)
     }
 
-    /// The wait for the write-ahead log, if the response needs one. The log bounds this wait itself.
+    /// The wait for the write-ahead log, if the response needs one. Call this once, after the service has finished.
     #[inline]
-    pub(super) fn logged(&self) -> Option<BoxFuture<'static, ()>> {
+    pub(super) fn logged(&self) -> Option<LogWait> {
         self.grant.log()?.logged()
-    }
-
-    /// Whether `confirm` would succeed at once. `now` must be read after the execution.
-    #[inline]
-    pub(super) fn is_confirmed_at(&self, now: Time) -> bool {
-        self.logged().is_none() && self.is_owner_at(now)
     }
 
     /// Waits for the log, and then until this node is known to be still the owner.
@@ -219,10 +228,11 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
     /// Another node may have taken over. A read then counts as not executed, and a write has an unknown outcome.
     pub(super) async fn confirm(
         &self,
+        logged: Option<LogWait>,
         test_only_confirmation: Option<Confirmation>,
         deadline: Time,
     ) -> Result<(), String> {
-        if let Some(logged) = self.logged() {
+        if let Some(logged) = logged {
             logged.await;
         }
 

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::hash::BuildHasherDefault;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +45,8 @@ const REFETCH_TTL_DIVISOR: u32 = 8;
 const REFETCH_AFTER_MIN: Duration = Duration::from_millis(100);
 /// Maximum lifetime of an entry. After it, every reader misses.
 const MAX_ENTRY_LIFETIME: Duration = Duration::from_secs(20);
+/// Lifetime of a database row that the owner served stale. Only a read at the owner starts another reload.
+const STALE_ROW_LIFETIME: Duration = Duration::from_millis(100);
 /// A partition that has not been read for this long is no longer polled.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,6 +69,8 @@ struct NearEntry {
     reply: GetReply,
     /// When the read was sent.
     requested_at: Time,
+    /// From this time on, every reader misses.
+    expires_at: Time,
     /// The partition's [`PartitionValidity::generation`] when the response was cached.
     generation: u64,
     /// Set once the key is known to have been written.
@@ -181,6 +185,9 @@ pub(in crate::cache) struct NearEntries {
     first_reads: Mutex<HashMap<u64, Arc<Semaphore>>>,
     /// Wakes the poller when a partition without poll state is read.
     pub(super) poll_needed: Notify,
+    /// The key prefix and grace period of each backing store, longest prefix first. Responses do not carry the grace
+    /// period, so only a node's own near cache knows it.
+    pub(super) grace_periods: OnceLock<Vec<(Bytes, Duration)>>,
 }
 
 impl NearEntries {
@@ -199,6 +206,7 @@ impl NearEntries {
             misses: AtomicU64::new(0),
             first_reads: Mutex::default(),
             poll_needed: Notify::new(),
+            grace_periods: OnceLock::new(),
         }
     }
 
@@ -230,7 +238,7 @@ impl NearEntries {
 
         let now = self.clock.now();
         let cached_for = now.since(cached.requested_at);
-        if now >= valid_until || cached_for >= MAX_ENTRY_LIFETIME {
+        if now >= valid_until || now >= cached.expires_at {
             return None;
         }
 
@@ -302,6 +310,7 @@ impl NearEntries {
             partition: read.partition,
             reply: GetReply { node: reply.node.clone(), found: reply.found.as_ref().map(detached) },
             requested_at: read.requested_at,
+            expires_at: read.requested_at + lifetime(reply, self.grace_of(key)),
             generation: partition.generation.load(Ordering::Relaxed),
             is_invalidated: AtomicBool::new(false),
             is_refetching: AtomicBool::new(false),
@@ -310,6 +319,14 @@ impl NearEntries {
         self.table.insert(key_hash(key), Arc::new(cached));
         drop(progress);
         true
+    }
+
+    /// The grace period of the key's backing store, or zero.
+    fn grace_of(&self, key: &[u8]) -> Duration {
+        let Some(stores) = self.grace_periods.get() else { return Duration::ZERO };
+
+        let store = stores.iter().find(|(prefix, _)| key.starts_with(prefix));
+        store.map_or(Duration::ZERO, |(_, grace)| *grace)
     }
 
     /// Clears the refetch mark after a refetch that cached nothing, so that the next reader tries again.
@@ -454,6 +471,23 @@ fn new_table(max_bytes: u64) -> NearTable {
 
     let Ok(options) = builder.build() else { unreachable!("both capacities are set") };
     Cache::with_options(options, SizeWeighter, BuildHasherDefault::default(), DefaultLifecycle::default())
+}
+
+/// How long after this response was requested it may be served. A database row's TTL ends with the `grace` period, in
+/// which the owner decides whether to serve the row or to reload it.
+fn lifetime(reply: &GetReply, grace: Duration) -> Duration {
+    let Some(entry) = &reply.found else { return MAX_ENTRY_LIFETIME };
+    let Some(remaining) = entry.remaining_ttl else { return MAX_ENTRY_LIFETIME };
+
+    // A TTL within the grace period was set by a caller, and includes none.
+    if entry.age + remaining <= grace {
+        return MAX_ENTRY_LIFETIME;
+    }
+
+    match remaining.checked_sub(grace) {
+        Some(fresh_for) => fresh_for.min(MAX_ENTRY_LIFETIME),
+        None => STALE_ROW_LIFETIME,
+    }
 }
 
 /// How long after this response was requested a hit starts a refetch. `hash` is that of its key.

@@ -26,6 +26,12 @@ impl NearCache {
         self.entries.stats()
     }
 
+    /// Sets the key prefix and grace period of each backing store, longest prefix first. The first call wins.
+    #[cfg(feature = "cli")]
+    pub(in crate::cache) fn set_grace_periods(&self, grace_periods: Vec<(bytes::Bytes, Duration)>) {
+        let _ = self.entries.grace_periods.set(grace_periods);
+    }
+
     /// A client that reads through this near cache, or `None` if a read at this level must bypass it.
     pub(in crate::cache) fn reader(
         self: Arc<Self>,

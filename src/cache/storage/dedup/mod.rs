@@ -10,9 +10,6 @@ mod record;
 
 use std::time::Duration;
 
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
-
-use crate::cache::model::encoding::put;
 use crate::rpc::WRITE_TIMEOUT;
 use crate::service::{Form, REQUEST_ID_REUSED, Request, ServiceError, UNKNOWN};
 use crate::types::{DedupInfo, RequestId, Time, Version};
@@ -28,8 +25,6 @@ const DEDUP_RECORDS_MIN: usize = 3072;
 /// The bytes that a record counts against the memory limit. This allows for a record that cannot be packed, and for
 /// vacant slots.
 const DEDUP_RECORD_BYTES: usize = 144;
-/// Content up to this length is hashed in one call, which costs much less than setting up a streaming hash.
-const SHORT_CONTENT_BYTES: usize = 256;
 /// Maximum time a record is retained.
 pub(in crate::cache) const DEDUP_RETENTION: Duration = Duration::from_secs(60);
 /// Upper bound on a request's time in transit, provided that no caller raises its timeout. `DedupInfo::first_sent` is
@@ -53,30 +48,8 @@ impl DedupKey {
     }
 
     pub(in crate::cache) fn new(dedup: DedupInfo, form: Form, operation: &str, key: &[u8], body: &[u8]) -> Self {
-        Self { dedup, fingerprint: fingerprint([operation.as_bytes(), key, body], form == Form::Plain) }
+        Self { dedup, fingerprint: RequestId::fingerprint([operation.as_bytes(), key, body], form == Form::Plain) }
     }
-}
-
-/// Hashes each part after its length, and then the form. Nodes of all releases compare these values.
-fn fingerprint(parts: [&[u8]; 3], is_plain: bool) -> u64 {
-    let lens = parts.map(|part| (part.len() as u64).to_le_bytes());
-    let mut short = [0; SHORT_CONTENT_BYTES];
-    let content_len = size_of_val(&lens) + parts.iter().map(|part| part.len()).sum::<usize>() + 1;
-
-    if let Some(content) = short.get_mut(..content_len) {
-        let rest = lens.iter().zip(parts).fold(&mut *content, |rest, (len, part)| put(put(rest, len), part));
-        put(rest, &[is_plain.into()]);
-        return xxh3_64(content);
-    }
-
-    let mut hash = Xxh3::new();
-    for (len, part) in lens.iter().zip(parts) {
-        hash.update(len);
-        hash.update(part);
-    }
-
-    hash.update(&[is_plain.into()]);
-    hash.digest()
 }
 
 /// The deduplication records of one partition, in version order.
@@ -240,11 +213,13 @@ impl DedupTable {
 
 #[cfg(test)]
 mod tests {
+    use xxhash_rust::xxh3::Xxh3;
+
     use super::*;
 
     #[test]
     fn short_and_long_requests_have_the_fingerprint_that_earlier_releases_compute() {
-        let bytes = Vec::from_iter((0..2 * SHORT_CONTENT_BYTES).map(|byte| byte as u8));
+        let bytes = Vec::from_iter((0..512_usize).map(|byte| byte as u8));
         for body_len in 0..bytes.len() {
             let parts = [&b"set"[..], b"key", &bytes[..body_len]];
             let is_plain = body_len % 2 == 0;
@@ -256,7 +231,7 @@ mod tests {
             }
 
             hash.update(&[u8::from(is_plain)]);
-            assert_eq!(fingerprint(parts, is_plain), hash.digest(), "{body_len}");
+            assert_eq!(RequestId::fingerprint(parts, is_plain), hash.digest(), "{body_len}");
         }
     }
 }

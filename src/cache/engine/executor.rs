@@ -139,7 +139,7 @@ impl Executor {
     }
 
     #[inline]
-    fn backing_of(&self, key: &[u8]) -> Option<&BackedPrefix> {
+    pub(in crate::cache) fn backing_of(&self, key: &[u8]) -> Option<&BackedPrefix> {
         self.backed_prefixes.iter().find(|backed| key.starts_with(&backed.prefix))
     }
 

@@ -226,15 +226,6 @@ impl Service for CacheService {
         }
 
         let origin = ResponseOrigin { node: &self.node, partition, replicas: ReplicationState::ONE };
-
-        if self.backing.backs(&request.key) && self.store.local_version(partition, &request.key).is_none() {
-            return Err(ServiceError::new(
-                UNAVAILABLE,
-                "the key is not in this replica, and only the owner can load it",
-            ));
-        }
-
-        let is_written_through = self.backing.source_of(&request.key).is_some_and(|source| source.is_written_through());
         let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode(&response.without_tags(), response.value_len()),
             // Only the owner knows the number of replicas.
@@ -244,7 +235,8 @@ impl Service for CacheService {
             Form::Plain => Ok(json::render_response(&command, response, &origin)),
         };
 
-        replica::read_replica(&self.store, partition, &request.key, is_written_through, &command, &encode)
+        let backed = self.executor.backing_of(&request.key);
+        replica::read_replica(&self.store, partition, &request.key, backed, &command, &encode)
     }
 
     fn renewal_after_read(&self, id: PartitionId, request: &Request, ttl: Duration) -> Option<(&'static str, Bytes)> {

@@ -8,7 +8,8 @@ BINARY ?= $(TARGET)/debug/nats-ring
 RUN_DIR ?= $(TARGET)/run
 DEV_FLAGS ?=
 # `make run` leaves out jemalloc and the trace exporter, which would delay the first request by a minute.
-RUN_FEATURES := --no-default-features --features cli,nkeys,postgres
+# It has the tests' features of tokio, so that `make test` need not compile tokio and its dependants again.
+RUN_FEATURES := --no-default-features --features cli,nkeys,postgres,tokio/test-util
 RELEASE := --release --locked
 # Cargo for the tests and checks: the dependencies of `make run`, and an optimised library.
 TEST_CARGO := CARGO_INCREMENTAL=1 RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
@@ -19,7 +20,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
-.PHONY: instructions build-release bench-workers bench-ui bench-overload lint test-long
+.PHONY: instructions build-release bench-workers bench-ui bench-overload lint test-long pgo
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -115,6 +116,9 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 	$(CARGO) build $(RELEASE) --features baselines --bins
 	@$(if $(filter olric,$(or $(ONLY),olric)),scripts/olric.sh)
 	python3 -B benches/table/table.py $(ONLY)
+
+pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; needs llvm-profdata
+	scripts/pgo.sh
 
 bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput calls failover memory' ROUNDS=5
 	$(CARGO) build $(RELEASE) --features baselines --bins

@@ -152,7 +152,7 @@ class ClusteredGround(Ground):
 class Ring:
     """Nodes that are at rest, with all their copies."""
 
-    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = (), with_log: bool = False) -> None:
+    def __init__(self, ground: Ground, nodes: int, *flags: object, under: Iterable[str] = (), with_log: bool = False, program: object = PROGRAM) -> None:
         self.ports = [free_port() for _ in range(nodes)]
         self.name = f"ring{self.ports[0]}"
         self.flags = ["--nats", ground.nats, "--platform", self.name]
@@ -164,7 +164,7 @@ class Ring:
             own = ["--nats", server, "--platform", self.name, "--node", f"node-{number}", "--http", f":{port}"]
             if with_log:
                 own += ["--data-dir", f"{ground.folder}/data-{port}", "--snapshot-interval", "1m"]
-            self.pids.append(ground.start(*under, PROGRAM, *own, *flags, "--watched", "false"))
+            self.pids.append(ground.start(*under, program, *own, *flags, "--watched", "false"))
 
         wait_for("the ring is at rest", self.is_at_rest)
         self.connection = http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=30)

@@ -25,6 +25,7 @@ from plot import bars, plot
 
 PAGE = ROOT / "docs/reference/performance.md"
 BENCHMARKS_PAGE = ROOT / "benches/README.md"
+PROFILE_GUIDED_PROGRAM = BUILT.parent / "pgo/nats-ring"
 PRINTED_ONLY = {"Target"}
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
 KEYS = [f"key-{number}" for number in range(1, 10_001)]
@@ -201,6 +202,30 @@ def plain(ground: Ground) -> Iterator[str]:
         ring = Ring(cluster, 3, "--consistency", "quorum")
         ours, theirs = beside_bucket(cluster, ring, bucket, "-in-flight", 64, "-writes")
     yield row("Plain NATS `quorum` write, 64 in flight", ours, "NATS KV put, 3 replicas", theirs, "≥ 1")
+
+
+def pgo(ground: Ground) -> Iterator[str]:
+    if not PROFILE_GUIDED_PROGRAM.exists():
+        sys.exit("the group pgo needs the program that `make pgo` builds")
+
+    guided = Ring(ground, 3, program=PROFILE_GUIDED_PROGRAM)
+    release = Ring(ground, 3)
+    guided.fill(KEYS)
+    release.fill(KEYS)
+
+    loads: dict[str, Callable[[Ring], Figures]] = {
+        "Library get, 1,024 in flight": lambda ring: ring.bench(1024),
+        "Library write, 1,024 in flight": lambda ring: ring.bench(1024, writes=True),
+        "HTTP GET at any node": lambda ring: wrk(ring.ports[0], "GET"),
+        "HTTP PUT at any node": lambda ring: wrk(ring.ports[0], "PUT"),
+        "Plain NATS read, 8 in flight": lambda ring: plain_load(ground, "-ring", ring.name, "-in-flight", 8),
+        "Plain NATS write, 8 in flight": lambda ring: plain_load(ground, "-ring", ring.name, "-in-flight", 8, "-writes"),
+    }
+
+    yield head()
+    for what, load in loads.items():
+        ours, theirs = in_turns(lambda: load(guided), lambda: load(release))
+        yield row(what, ours, "Release build", theirs, "≥ 1.1")
 
 
 def sizes(ground: Ground) -> Iterator[str]:
@@ -409,9 +434,10 @@ def write_block(name: str, lines: list[str]) -> None:
     page.write_text(text)
 
 
-def build_note() -> str:
+def build_note(group: str) -> str:
     """Names the measured build. Groups can be measured separately, so each table has its own note."""
-    return f"Measured with the {os.environ.get('BUILD') or 'release'} build of {output(PROGRAM, '--version').strip()}."
+    build = "profile-guided" if group == "pgo" else os.environ.get("BUILD") or "release"
+    return f"Measured with the {build} build of {output(PROGRAM, '--version').strip()}."
 
 
 def write_machine() -> None:
@@ -464,6 +490,8 @@ def main() -> None:
     tables = [redis, plain, sizes, log, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
     groups = {group.__name__: group for group in tables}
     names = sys.argv[1:] or [*groups, "plots"]
+    # Only on request, because it needs a further build.
+    groups["pgo"] = pgo
     if missing := [tool for tool in ["wrk", "redis-server", "redis-benchmark", "nats", "go", "valgrind"] if not shutil.which(tool)]:
         sys.exit(f"make table needs {', '.join(missing)}: Debian has the packages wrk, redis-server and valgrind")
     if not set(names) <= {*groups, "plots"}:
@@ -477,7 +505,7 @@ def main() -> None:
             continue
         lines = measure(groups[name])
         if is_writing:
-            write_block(name, [*measured_columns(lines), "", build_note()])
+            write_block(name, [*measured_columns(lines), "", build_note(name)])
             write_machine()
             write_peers_plot()
 

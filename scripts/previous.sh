@@ -2,9 +2,11 @@
 # Builds the program of each release in tests/previous-version, for the upgrade tests. The result is
 # target/previous/nats-ring-COMMIT, named by the first seven digits of the commit.
 #
-# The sources come from `git archive`, and nothing outside target/ is written. The releases are built in one workspace with
+# The sources come from `git archive`. The releases are built in one workspace with
 # an empty copy of the current crate. They therefore compile in parallel, and reuse the dependencies that were compiled for
 # the tests in the profile that NATS_RING_PROFILE names (dev).
+#
+# NATS_RING_RELEASE_CACHE names a folder in which clones share the programs. Nothing else outside target/ is written.
 #
 # Without the git history the script only warns. With NATS_RING_REQUIRE_PREVIOUS=1 it fails.
 set -euo pipefail
@@ -14,6 +16,7 @@ target=$PWD/${CARGO_TARGET_DIR:-target}
 case ${CARGO_TARGET_DIR:-} in /*) target=$CARGO_TARGET_DIR ;; esac
 into=$target/previous
 profile=${NATS_RING_PROFILE:-dev}
+cache=${NATS_RING_RELEASE_CACHE:+$NATS_RING_RELEASE_CACHE/$profile}
 
 say() { printf 'scripts/previous.sh: %s\n' "$*"; }
 
@@ -33,6 +36,11 @@ tables() { awk -v wanted="^[[]($1)[]]$" '/^\[/ { keep = $0 ~ wanted } keep && !/
 missing=()
 while read -r commit; do
     [ ! -x "$into/nats-ring-${commit:0:7}" ] || continue
+    if [ -n "$cache" ] && [ -x "$cache/$commit" ]; then
+        mkdir -p "$into"
+        cp "$cache/$commit" "$into/nats-ring-${commit:0:7}"
+        continue
+    fi
     if ! git rev-parse --verify --quiet "$commit^{commit}" >/dev/null; then
         [ "$(git rev-parse --is-shallow-repository)" = true ] &&
             without "commit $commit is not in this shallow clone; 'git fetch --unshallow' brings the history"
@@ -78,6 +86,12 @@ folder=$profile # cargo's own name for it
 [ "$profile" != dev ] || folder=debug
 for commit in "${missing[@]}"; do
     mv "$into/target/$folder/nats-ring-${commit:0:7}" "$into"
+    if [ -n "$cache" ]; then
+        # Renamed, so that another clone never sees a partial file.
+        mkdir -p "$cache"
+        cp "$into/nats-ring-${commit:0:7}" "$cache/$commit.$$"
+        mv "$cache/$commit.$$" "$cache/$commit"
+    fi
 done
 rm -rf "$source" "$into/target"
 say "built ${missing[*]} in $SECONDS s"

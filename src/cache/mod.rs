@@ -69,7 +69,7 @@ pub(crate) use client::decode::{decode_inspect_reply, decode_response};
 #[cfg(feature = "cli")]
 pub(crate) use client::load::replace_loaded;
 #[cfg(feature = "http")]
-pub(crate) use client::local::{after_local_attempt, get_local, put_local};
+pub(crate) use client::local::{after_local_attempt, fresh_ttl, get_local, put_local};
 #[cfg(feature = "http")]
 pub(crate) use client::near::NearListener;
 #[cfg(feature = "http")]

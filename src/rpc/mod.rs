@@ -44,7 +44,8 @@ pub use trace::{current_trace, traced};
 pub use transport::{mem, micro, nats};
 pub use wire::status;
 pub(crate) use wire::{
-    BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaResponse, stale_seconds, with_stale,
+    BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaReadReason, ReplicaResponse, stale_seconds,
+    with_stale,
 };
 pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};

@@ -511,6 +511,13 @@ pub trait Service: Send + Sync + 'static {
         Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
     }
 
+    /// Whether the owner would refresh the key's data before a read. A replica then serves the key only if the owner
+    /// does not respond.
+    #[doc(hidden)]
+    fn is_due_for_refresh(&self, _partition: PartitionId, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Called after [`Service::read_copy`] has served `request`, if the ring's default TTL slides. Returns the
     /// operation and native payload of a read that makes the owner renew the entry, if that is due.
     #[doc(hidden)]

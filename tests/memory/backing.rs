@@ -8,15 +8,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use axum::body::Body;
+use axum::http::Request;
 use bytes::Bytes;
 use nats_ring::Ring;
 use nats_ring::cache::{
     BackingStore, CacheClient, CacheConfig, CacheService, Condition, ContentType, Limits, Loader, NewEntry,
 };
+use nats_ring::http::{AppState, RequestLimits, app};
 use nats_ring::rpc::CallError;
 use nats_ring::service::BoxError;
 use nats_ring::testing::TestRing;
-use nats_ring::types::NodeName;
+use nats_ring::types::{NodeName, ReadFrom};
+use tower::ServiceExt;
+
+use crate::one_node::Fake;
 
 const LIMITS: Limits = Limits { max_value_bytes: 1024 };
 const SECOND: Duration = Duration::from_secs(1);
@@ -228,6 +234,53 @@ async fn cached_miss_is_reloaded_after_it_expires_or_the_key_is_deleted() {
     world.table.put("row:2", "2");
     tokio::time::sleep(10 * SECOND).await;
     assert_eq!(world.read("row:2").await.unwrap(), some("2"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_serves_a_stale_row_only_if_the_owner_does_not_respond() {
+    let names = ["a", "b", "c"];
+    let world = Fixture::new(&names, |store| store.ttl(10 * SECOND).stale_if_error(600 * SECOND)).await;
+    world.table.put("row:1", "0");
+    let owner = world.cache(0).get(Bytes::from("row:1")).await.unwrap().node;
+
+    let replica = world.cache(names.iter().position(|name| *name != owner.as_str()).unwrap());
+    let read = async |from: ReadFrom| {
+        let (reply, staleness) = replica.clone().with_reads_from(from).read(Bytes::from("row:1")).await.unwrap();
+        (reply.found.unwrap().value, staleness.is_some())
+    };
+
+    tokio::time::sleep(SECOND).await;
+    assert_eq!(read(ReadFrom::Nearest).await, (Bytes::from("0"), true), "a fresh row");
+
+    // `Any` also chooses the replica on the other node.
+    for value in 1..=20 {
+        world.table.put("row:1", &value.to_string());
+        tokio::time::sleep(12 * SECOND).await;
+
+        let from = if value == 1 { ReadFrom::Nearest } else { ReadFrom::Any };
+        assert_eq!(read(from).await, (Bytes::from(value.to_string()), false), "{from:?}");
+    }
+
+    tokio::time::sleep(12 * SECOND).await;
+    world.ring.crash(owner.as_str()).await;
+    assert_eq!(read(ReadFrom::Nearest).await, (Bytes::from("20"), true), "without an owner");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proxy_may_reuse_a_row_only_until_it_is_stale() {
+    let world = Fixture::new(&["a"], |store| store.ttl(10 * SECOND).stale_if_error(600 * SECOND)).await;
+    let routes = app(AppState::new(world.cache(0), Fake::new().await, RequestLimits::default()));
+    world.table.put("row:1", "1");
+
+    for (method, path) in [("GET", "/v1/keys/row:1?"), ("HEAD", "/v1/keys/row:1?"), ("GET", "/get?key=row:1&")] {
+        let request = Request::builder().method(method).uri(format!("{path}cacheable=300"));
+        let response = routes.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+
+        // The store shortens each TTL by a random amount.
+        let control = response.headers()["cache-control"].to_str().unwrap();
+        let seconds: u64 = control.strip_prefix("max-age=").unwrap().parse().unwrap();
+        assert!((8..=10).contains(&seconds), "{method} {path}: {control}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

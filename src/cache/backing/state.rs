@@ -110,6 +110,11 @@ impl BackingState {
         labels
     }
 
+    /// Whether the key has a backing store.
+    pub(in crate::cache) fn backs(&self, key: &[u8]) -> bool {
+        self.source_of(key).is_some()
+    }
+
     /// The writer configured for exactly this prefix.
     pub(super) fn writer_of(&self, prefix: &[u8]) -> Option<(&Arc<BackingSource>, Arc<dyn Writer>, WriteMode)> {
         let source = self.sources.iter().find(|source| source.settings.prefix == prefix)?;

@@ -12,7 +12,7 @@ use super::decode::copy_entry;
 use super::decode::decode_response;
 use super::local_node::{LocalCall, LocalNode};
 #[cfg(feature = "http")]
-use crate::cache::model::replies::{GetReply, NewEntry, SetReply};
+use crate::cache::model::replies::{GetReply, NewEntry, SetReply, fresh_for};
 #[cfg(feature = "http")]
 use crate::cache::model::{condition::Condition, limits::check_key};
 use crate::cache::protocol::command::{CacheResponse, Command};
@@ -80,6 +80,16 @@ pub(super) fn router_and_server(client: &CacheClient) -> Option<(&Router, Arc<Se
     let router: &Router = client.caller.local_router()?.downcast_ref()?;
 
     Some((router, router.server()?))
+}
+
+/// The part of an entry's remaining TTL before the client's node would reload it from a database.
+#[cfg(feature = "http")]
+pub(crate) fn fresh_ttl(client: &CacheClient, key: &[u8], age: Duration, remaining_ttl: Duration) -> Duration {
+    let Some((router, server)) = router_and_server(client) else { return remaining_ttl };
+    let Some(node) = LocalNode::new(router, &server) else { return remaining_ttl };
+    let Some(backed) = node.executor.backing_of(key) else { return remaining_ttl };
+
+    fresh_for(age, remaining_ttl, backed.grace)
 }
 
 /// Whether `run` may execute any of this client's commands. Much cheaper than creating its future.

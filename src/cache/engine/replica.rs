@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::context::stale_for;
-use super::executor::BackedPrefix;
 use super::store::CacheStore;
 use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::cache::model::limits::UNAVAILABLE;
@@ -228,13 +226,13 @@ pub(in crate::cache) fn restore_evicted(
     is_current
 }
 
-/// Serves a read-only command from a replica. A database's key is left to the owner if its row is missing or stale, and
-/// while the database may still reject a write-through.
+/// Serves a read-only command from a replica. A write-through key is left to the owner while the database may still
+/// reject its value.
 pub(in crate::cache) fn read_replica(
     store: &CacheStore,
     id: PartitionId,
     key: &[u8],
-    backed: Option<&BackedPrefix>,
+    is_written_through: bool,
     command: &Command<'_>,
     encode: &Encode<'_>,
 ) -> Result<Bytes, ServiceError> {
@@ -244,19 +242,11 @@ pub(in crate::cache) fn read_replica(
     let now = store.now();
     let data = partition.read();
 
-    let is_written_through = backed.is_some_and(|backed| backed.is_written_through);
     if !data.is_readable() || (is_written_through && data.outbox.pending(key).is_some()) {
         return Err(owner_only());
     }
 
     let item = if matches!(command, Command::Get) { data.map.get(key, now) } else { data.map.peek_key(key, now) };
-
-    if let Some(backed) = backed
-        && item.as_ref().is_none_or(|item| stale_for(item, backed.grace, now).is_some())
-    {
-        let message = "the key is missing or stale in this replica, and only the owner can load it";
-        return Err(ServiceError::new(UNAVAILABLE, message));
-    }
 
     if !store.missing_stores.is_empty() {
         store.missing_stores.check(key, command, item.is_some())?;

@@ -194,3 +194,13 @@ pub struct GetOrSetReply {
     /// Whether the key was missing and this call stored the value.
     pub stored: bool,
 }
+
+/// How long an entry stays fresh, if its backing store adds a `grace` period to each TTL.
+pub(in crate::cache) fn fresh_for(age: Duration, remaining_ttl: Duration, grace: Duration) -> Duration {
+    // A TTL within the grace period was set by a caller, and includes none.
+    if age + remaining_ttl <= grace {
+        return remaining_ttl;
+    }
+
+    remaining_ttl.saturating_sub(grace)
+}

@@ -14,6 +14,7 @@ use super::cache_service::CacheService;
 use super::preparation::{prepare_backing, prepare_replication};
 use super::request::DecodedRequest;
 use super::retention;
+use crate::cache::engine::context::stale_for;
 use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
 use crate::cache::engine::ttl::is_renewal_due;
@@ -226,6 +227,15 @@ impl Service for CacheService {
         }
 
         let origin = ResponseOrigin { node: &self.node, partition, replicas: ReplicationState::ONE };
+
+        if self.backing.backs(&request.key) && self.store.local_version(partition, &request.key).is_none() {
+            return Err(ServiceError::new(
+                UNAVAILABLE,
+                "the key is not in this replica, and only the owner can load it",
+            ));
+        }
+
+        let is_written_through = self.backing.source_of(&request.key).is_some_and(|source| source.is_written_through());
         let encode = |response: &CacheResponse<'_>| match request.form {
             Form::Native => native::encode(&response.without_tags(), response.value_len()),
             // Only the owner knows the number of replicas.
@@ -235,8 +245,16 @@ impl Service for CacheService {
             Form::Plain => Ok(json::render_response(&command, response, &origin)),
         };
 
-        let backed = self.executor.backing_of(&request.key);
-        replica::read_replica(&self.store, partition, &request.key, backed, &command, &encode)
+        replica::read_replica(&self.store, partition, &request.key, is_written_through, &command, &encode)
+    }
+
+    fn is_due_for_refresh(&self, id: PartitionId, key: &[u8]) -> bool {
+        let Some(backed) = self.executor.backing_of(key) else { return false };
+        let Some(partition) = self.store.partition(id) else { return false };
+
+        let now = self.now();
+        let data = partition.read();
+        data.map.peek_key(key, now).is_some_and(|item| stale_for(&item, backed.grace, now).is_some())
     }
 
     fn renewal_after_read(&self, id: PartitionId, request: &Request, ttl: Duration) -> Option<(&'static str, Bytes)> {

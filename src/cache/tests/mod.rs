@@ -24,10 +24,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::{CacheConfig, CacheService, Condition, Loader, NewEntry, Version};
+use super::{CacheConfig, CacheService, Condition, Version};
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::native::{decode, encode};
-use crate::service::{BoxError, Form, Gate, Grant, Request, Service, ServiceError, Validity};
+use crate::service::{Form, Gate, Grant, Request, Service, ServiceError, Validity};
 use crate::types::{Clock, Epoch, FencingToken, Generation, Incarnation, ManualClock, NodeName, PartitionId};
 
 /// A cache with its own clock.
@@ -43,16 +43,6 @@ struct ReadEntry {
     version: Version,
     age_ms: u64,
     remaining_ttl_ms: Option<u64>,
-}
-
-/// A database without rows.
-struct EmptyTable;
-
-#[async_trait::async_trait]
-impl Loader for EmptyTable {
-    async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
-        Ok(vec![None; keys.len()])
-    }
 }
 
 fn node_with_memory(memory_bytes: u64) -> Node {

@@ -5,8 +5,9 @@ use std::sync::Mutex;
 use async_trait::async_trait;
 
 use super::*;
-use crate::cache::{BackingStore, CacheClient, GetReply, Limits, Selection};
+use crate::cache::{BackingStore, CacheClient, GetReply, Limits, Loader, NewEntry, Selection};
 use crate::rpc::{CallError, Caller, OneCall, Reply};
+use crate::service::BoxError;
 use crate::types::guard::{Guard, without};
 use crate::types::{Consistency, PartitionCount, Process};
 
@@ -299,6 +300,15 @@ async fn a_batch_combines_cached_and_fetched_keys() {
     let values: Vec<_> = found.into_iter().map(|reply| reply.unwrap().found.unwrap().value).collect();
     assert_eq!(values, [json("2"), json("1"), json("2")]);
     assert_eq!(clients.take_owner_reads(), 1, "the repeated key is read once");
+}
+
+struct EmptyTable;
+
+#[async_trait]
+impl Loader for EmptyTable {
+    async fn load(&self, keys: Vec<Bytes>) -> Result<Vec<Option<NewEntry>>, BoxError> {
+        Ok(vec![None; keys.len()])
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -363,26 +363,3 @@ async fn plain_clients_name_a_consistency_in_a_field() {
         assert_eq!(node.plain(&epoch_1, operation, "k", quorum).await.unwrap_err().code, NOT_ENOUGH_REPLICAS);
     }
 }
-
-#[tokio::test]
-async fn a_replica_leaves_a_missing_or_stale_database_row_to_the_owner() {
-    let node = node();
-    let epoch_1 = grant(0, 1);
-    node.own(&epoch_1).await;
-    node.set(&epoch_1, b"user:1", b"1", Some(61_000)).await;
-    node.set(&epoch_1, b"other:1", b"1", Some(61_000)).await;
-
-    let store = crate::cache::BackingStore::new(EmptyTable).for_keys("user:").stale_if_error(Duration::from_secs(60));
-    let replica = node.cache.backed_by(vec![store]);
-    replica.follow(epoch_1.partition);
-
-    let is_served = |key: &str| {
-        let request = request("get", key.as_bytes(), Bytes::new(), Form::Plain);
-        replica.read_copy(epoch_1.partition, &request, Consistency::Eventual).is_ok()
-    };
-    let keys = ["user:1", "user:2", "other:1", "other:2"];
-    assert_eq!(keys.map(is_served), [true, false, true, true]);
-
-    node.clock.advance(Duration::from_secs(2));
-    assert_eq!(keys.map(is_served), [false, false, true, true]);
-}

@@ -132,9 +132,12 @@ pub(in crate::http) async fn get(
         _ => (status, [(CONTENT_TYPE, "application/json")], body).into_response(),
     };
 
-    let cacheable_for = if reply.found.is_some() { cacheable_for } else { None };
-    let remaining_ttl = reply.found.and_then(|entry| entry.remaining_ttl);
-    Ok(finish_read(with_permit(response, permit), cacheable_for, remaining_ttl, staleness))
+    let max_age = match (cacheable_for, &reply.found) {
+        (Some(wanted), Some(entry)) => Some(state.max_age(wanted, &key, entry.age, entry.remaining_ttl)),
+        _ => None,
+    };
+
+    Ok(finish_read(with_permit(response, permit), max_age, staleness))
 }
 
 pub(in crate::http) async fn delete(

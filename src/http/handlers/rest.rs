@@ -67,7 +67,9 @@ pub(in crate::http) async fn get_entry(state: &AppState, head: &mut Parts) -> Re
     }
 
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    Ok(finish_read(with_permit(response, permit), cacheable_for, entry.remaining_ttl, staleness))
+
+    let max_age = cacheable_for.map(|wanted| state.max_age(wanted, &key, entry.age, entry.remaining_ttl));
+    Ok(finish_read(with_permit(response, permit), max_age, staleness))
 }
 
 /// Like [`get`], but a cached value is not fetched from the owner.
@@ -79,7 +81,7 @@ pub(in crate::http) async fn head(
     let key = key_of(&uri)?;
     let condition = condition(&uri, &headers)?;
     let cacheable_for = check_read(&uri, &headers)?;
-    let (reply, staleness) = state.reader(&uri, &headers)?.head(owned(key)).await?;
+    let (reply, staleness) = state.reader(&uri, &headers)?.head(owned(key.clone())).await?;
 
     let Some(entry) = decode_inspect_reply(reply)?.found else {
         // Only a read loads the key from a backing database. The router removes the response's body.
@@ -97,7 +99,9 @@ pub(in crate::http) async fn head(
     };
 
     set_entry_headers(response.headers_mut(), entry.version, entry.age, entry.remaining_ttl);
-    Ok(finish_read(response, cacheable_for, entry.remaining_ttl, staleness))
+
+    let max_age = cacheable_for.map(|wanted| state.max_age(wanted, &key, entry.age, entry.remaining_ttl));
+    Ok(finish_read(response, max_age, staleness))
 }
 
 /// Checks the options of a `GET` or `HEAD`, and returns its `?cacheable=`.
@@ -106,19 +110,14 @@ fn check_read(uri: &Uri, headers: &HeaderMap) -> Result<Option<Duration>, ApiErr
     if uri.query().is_some() { seconds_parameter(uri, "cacheable") } else { Ok(None) }
 }
 
-/// Adds the `Stale` header and, with `cacheable_for`, permits downstream caching.
+/// Adds the `Stale` header and, with `max_age`, permits downstream caching.
 ///
 /// `staleness` is how far behind the owner the response may be, and is `None` if the owner served it.
-pub(super) fn finish_read(
-    mut response: Response,
-    cacheable_for: Option<Duration>,
-    remaining_ttl: Option<Duration>,
-    staleness: Option<Duration>,
-) -> Response {
+pub(super) fn finish_read(mut response: Response, max_age: Option<Duration>, staleness: Option<Duration>) -> Response {
     mark_stale(&mut response, staleness);
 
-    if let Some(cacheable_for) = cacheable_for {
-        allow_downstream_caching(response.headers_mut(), cacheable_for.min(remaining_ttl.unwrap_or(Duration::MAX)));
+    if let Some(max_age) = max_age {
+        allow_downstream_caching(response.headers_mut(), max_age);
     }
 
     response

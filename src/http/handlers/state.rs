@@ -14,7 +14,7 @@ use super::status::StatusState;
 use super::watch_hub::WatchHub;
 use crate::cache::command::Command;
 use crate::cache::json::BodyOptions;
-use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES, after_local_attempt, get_local};
+use crate::cache::{CacheClient, GetReply, MAX_KEY_BYTES, after_local_attempt, fresh_ttl, get_local};
 use crate::http::introspection::NodeView;
 use crate::http::protocol::headers::tags;
 use crate::http::protocol::parameters::{consistency, read_from, request_id};
@@ -76,6 +76,19 @@ impl AppState {
     #[must_use]
     pub fn with_shutdown_token(self, shutdown: CancellationToken) -> Self {
         Self { shutdown, ..self }
+    }
+
+    /// How long a browser or proxy may reuse an entry, if the caller allows `wanted`.
+    pub(super) fn max_age(
+        &self,
+        wanted: Duration,
+        key: &str,
+        age: Duration,
+        remaining_ttl: Option<Duration>,
+    ) -> Duration {
+        let Some(remaining_ttl) = remaining_ttl else { return wanted };
+
+        wanted.min(fresh_ttl(&self.cache, key.as_bytes(), age, remaining_ttl))
     }
 
     /// Uses `budget` instead of the one that was sized by the request limits.

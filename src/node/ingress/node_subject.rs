@@ -31,7 +31,7 @@ use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_messag
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
     BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, Message, ProbeReport, REPLICA_READ_PREFIX,
-    Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
+    ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
 };
 use crate::service::{Form, Request};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, Time};
@@ -248,7 +248,8 @@ impl Ingress {
         let form = head.form();
         let request = Request { operation, key: head.key.into(), payload, form, remaining, once: None };
 
-        let sealed = match self.reads.read(head.partition, &request) {
+        let reason = ReplicaReadReason::from_hops(head.hops);
+        let sealed = match self.reads.read(head.partition, &request, reason) {
             Ok(response) => {
                 let head = ReplyHead::Ok { node: self.me.node.clone(), epoch: Epoch::ZERO };
                 seal(&head, &response.encode())

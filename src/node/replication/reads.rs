@@ -18,7 +18,7 @@ use super::read_reports::ReadReports;
 use crate::node::base::catch_panic_sync;
 use crate::ring::Timing;
 use crate::rpc::server::RequestObserver;
-use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaResponse, Router};
+use crate::rpc::{InSyncLookup, LocalReplicaReader, ReplicaReadReason, ReplicaResponse, Router};
 use crate::service::{Gate, Request, ServiceError};
 use crate::types::{ErrorCode, NodeId, PartitionId};
 
@@ -86,9 +86,14 @@ impl LocalReplicaReader for ReplicaReads {
         &self.replicas.me
     }
 
-    fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError> {
+    fn read(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        reason: ReplicaReadReason,
+    ) -> Result<ReplicaResponse, ServiceError> {
         let unavailable =
-            |reason: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {reason}"));
+            |cause: &str| ServiceError::new(ErrorCode::Unavailable, format!("partition {partition}: {cause}"));
         let no_replica = || unavailable("this node has no complete replica");
         let lag = self.max_lag(partition).ok_or_else(no_replica)?;
 
@@ -96,11 +101,16 @@ impl LocalReplicaReader for ReplicaReads {
             return Err(unavailable("this node's replica is not in sync"));
         }
 
+        let is_due_for_refresh = || self.replicas.service.is_due_for_refresh(partition, &request.key);
+        if reason == ReplicaReadReason::Preference && catch_panic_sync(is_due_for_refresh).unwrap_or(true) {
+            return Err(unavailable("only the owner can refresh the key"));
+        }
+
         let age = self.staleness(lag).ok_or_else(|| unavailable("this node has no lease"))?;
         let started = self.replicas.clock.now();
         let default_consistency = self.replicas.facts.consistency();
         let payload = catch_panic_sync(|| self.replicas.service.read_copy(partition, request, default_consistency))
-            .map_err(|reason| unavailable(&reason))??;
+            .map_err(|panic| unavailable(&panic))??;
 
         // If the replica was cleared meanwhile, the read may have seen a partial full sync.
         if self.max_lag(partition).is_some() {

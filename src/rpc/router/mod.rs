@@ -39,7 +39,7 @@ use crate::health::HealthBoard;
 use crate::rpc::routes::{LinkIo, RouteTable};
 use crate::rpc::server::{Job, Refusal, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, Reply, Resend, may_write};
+use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, ReplicaReadReason, Reply, Resend, may_write};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
     Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped, Time,
@@ -311,7 +311,7 @@ impl Router {
             if call.replica_fallback
                 && (unanswered_attempts >= UNANSWERED_BEFORE_FALLBACK || call.unreachable.is_owner_down())
             {
-                let query = call.replica_query();
+                let query = call.replica_query(ReplicaReadReason::Fallback);
                 if let Some((reply, staleness)) = self.query_replicas(&query).await {
                     // Prefer the owner's response if it has arrived meanwhile.
                     let owner_reply = call

@@ -18,7 +18,9 @@ use crate::rpc::routes::LatencyTracker;
 use crate::rpc::trace::trace_context;
 use crate::rpc::wire::envelope::{CallHead, seal};
 use crate::rpc::wire::subject::{self, Intent};
-use crate::rpc::wire::{CallError, CallOptions, REPLICA_READ_PREFIX, ReplicaResponse, Reply, Resend};
+use crate::rpc::wire::{
+    CallError, CallOptions, REPLICA_READ_PREFIX, ReplicaReadReason, ReplicaResponse, Reply, Resend,
+};
 use crate::service::{Form, Request, ServiceError};
 use crate::types::{Epoch, NodeId, PartitionId, ReadFrom, Time};
 
@@ -36,7 +38,12 @@ pub(crate) trait LocalReplicaReader: Send + Sync {
     fn node_id(&self) -> &NodeId;
 
     /// Executes a read against the local replica of the partition.
-    fn read(&self, partition: PartitionId, request: &Request) -> Result<ReplicaResponse, ServiceError>;
+    fn read(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        reason: ReplicaReadReason,
+    ) -> Result<ReplicaResponse, ServiceError>;
 }
 
 /// Returns a partition's in-sync set, including the owner, as known locally.
@@ -62,18 +69,19 @@ pub(super) struct ReplicaQuery<'a> {
     payload: Bytes,
     form: Form,
     deadline: Time,
+    reason: ReplicaReadReason,
 }
 
 impl<'a> ReplicaQuery<'a> {
     /// Builds the query for a plain client's request.
-    fn for_request(partition: PartitionId, request: &'a Request, deadline: Time) -> Self {
+    fn for_request(partition: PartitionId, request: &'a Request, deadline: Time, reason: ReplicaReadReason) -> Self {
         let Request { operation, key, payload, form, .. } = request;
-        Self { partition, key: key.clone(), operation, payload: payload.clone(), form: *form, deadline }
+        Self { partition, key: key.clone(), operation, payload: payload.clone(), form: *form, deadline, reason }
     }
 }
 
 impl<'a> CallState<'a> {
-    pub(super) fn replica_query(&self) -> ReplicaQuery<'a> {
+    pub(super) fn replica_query(&self, reason: ReplicaReadReason) -> ReplicaQuery<'a> {
         let Self { partition, operation, deadline, .. } = *self;
         ReplicaQuery {
             partition,
@@ -82,6 +90,7 @@ impl<'a> CallState<'a> {
             payload: self.payload.clone(),
             form: Form::Native,
             deadline,
+            reason,
         }
     }
 }
@@ -112,11 +121,11 @@ impl Router {
         let mut call = self.begin(key, operation, payload, CallOptions { timeout, resend: Resend::Read });
         let replica_reply = match from {
             ReadFrom::Nearest => {
-                let query = call.replica_query();
+                let query = call.replica_query(ReplicaReadReason::Preference);
                 Box::pin(self.query_nearest(&query)).await
             }
             ReadFrom::Any => {
-                let query = call.replica_query();
+                let query = call.replica_query(ReplicaReadReason::Preference);
                 Box::pin(self.query_any(&query)).await
             }
             ReadFrom::Owner | ReadFrom::Available => None,
@@ -149,7 +158,7 @@ impl Router {
         request: &Request,
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
-        self.query_replicas(&ReplicaQuery::for_request(partition, request, deadline)).await
+        self.query_replicas(&ReplicaQuery::for_request(partition, request, deadline, ReplicaReadReason::Fallback)).await
     }
 
     /// Fallback for an unresponsive owner: tries the local replica, then remote ones.
@@ -176,7 +185,7 @@ impl Router {
         request: &Request,
         deadline: Time,
     ) -> Option<(Reply, Duration)> {
-        let query = ReplicaQuery::for_request(partition, request, deadline);
+        let query = ReplicaQuery::for_request(partition, request, deadline, ReplicaReadReason::Preference);
         if self.serves(partition) { None } else { self.query_local_replica(&self.in_sync_by_load(&query), &query) }
     }
 
@@ -250,7 +259,7 @@ impl Router {
             once: None,
         };
 
-        let ReplicaResponse { payload, staleness: age } = local.read(query.partition, &request).ok()?;
+        let ReplicaResponse { payload, staleness: age } = local.read(query.partition, &request, query.reason).ok()?;
         let node = local.node_id().node.clone();
         Some((Reply { partition: query.partition, node, epoch: Epoch::ZERO, payload }, age))
     }
@@ -260,7 +269,7 @@ impl Router {
         let head = CallHead {
             partition: query.partition,
             epoch: Epoch::ZERO,
-            hops: 0,
+            hops: query.reason as u8,
             plain: query.form == Form::Plain,
             remaining_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             operation: [REPLICA_READ_PREFIX, query.operation].concat(),

@@ -33,4 +33,4 @@ pub(crate) use call::REQUEST_ID_HEADER;
 pub(super) use call::may_write;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
 pub(crate) use call::{DEADLINE_PASSED, FINAL_REJECTION_SUFFIX, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
-pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaResponse, stale_seconds, with_stale};
+pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaReadReason, ReplicaResponse, stale_seconds, with_stale};

@@ -7,6 +7,21 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// Prefix that marks an operation as a replica read.
 pub(crate) const REPLICA_READ_PREFIX: &str = "of-copy.";
 
+/// Why a read goes to a replica. Such a read is never forwarded, so the `hops` of its head carry this number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplicaReadReason {
+    /// The owner does not respond. Releases before 0.4 always send this.
+    Fallback = 0,
+    /// The caller's read preference allows a replica.
+    Preference = 1,
+}
+
+impl ReplicaReadReason {
+    pub(crate) fn from_hops(hops: u8) -> Self {
+        if hops == Self::Preference as u8 { Self::Preference } else { Self::Fallback }
+    }
+}
+
 /// Staleness as reported to clients: seconds, rounded up to a tenth.
 pub(crate) fn stale_seconds(age: Duration) -> f64 {
     (age.as_secs_f64() * 10.0).ceil() / 10.0

@@ -22,7 +22,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::cache::model::hashing::{Prehashed, key_hash};
-use crate::cache::model::replies::{CacheEntry, GetReply};
+use crate::cache::model::replies::{CacheEntry, GetReply, fresh_for};
 use crate::types::guard::{Guard, holds};
 use crate::types::{Clock, Consistency, Epoch, NodeName, PartitionCount, PartitionId, Time, Version};
 
@@ -479,14 +479,9 @@ fn lifetime(reply: &GetReply, grace: Duration) -> Duration {
     let Some(entry) = &reply.found else { return MAX_ENTRY_LIFETIME };
     let Some(remaining) = entry.remaining_ttl else { return MAX_ENTRY_LIFETIME };
 
-    // A TTL within the grace period was set by a caller, and includes none.
-    if entry.age + remaining <= grace {
-        return MAX_ENTRY_LIFETIME;
-    }
-
-    match remaining.checked_sub(grace) {
-        Some(fresh_for) => fresh_for.min(MAX_ENTRY_LIFETIME),
-        None => STALE_ROW_LIFETIME,
+    match fresh_for(entry.age, remaining, grace) {
+        Duration::ZERO => STALE_ROW_LIFETIME,
+        fresh => fresh.min(MAX_ENTRY_LIFETIME),
     }
 }
 

@@ -58,6 +58,12 @@ pub struct Vitals {
     pub database_trouble: Option<String>,
     /// The progress in a stream that the service consumes.
     pub consumer: Option<ConsumerReport>,
+    /// Why the service cannot execute requests, although it still keeps its replicas.
+    pub(crate) unable_to_serve: Option<String>,
+    /// Describes the partition that is closest to its quota of state, if it is nearly full.
+    pub(crate) quota_pressure: Option<String>,
+    /// Why timers or outgoing messages of stateful workers are overdue.
+    pub(crate) state_stall: Option<String>,
 }
 
 /// A node's view of the ring, as input to the rules.

@@ -102,6 +102,19 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
         None
     }
 
+    /// Like `synced`, but never completes successfully on the strength of a log that is paused, or of a replica that
+    /// could not be recovered from disk. Concurrent calls share their syncs.
+    #[doc(hidden)]
+    fn durable(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        self.synced()
+    }
+
+    /// Why `durable` cannot complete at present, as far as this node knows.
+    #[doc(hidden)]
+    fn durability_problem(&self) -> Option<String> {
+        None
+    }
+
     /// Whether the owner is so far ahead of its replicas that the unreplicated changes take too long to send, or use
     /// memory needed elsewhere. If so, the service should slow its writes by waiting for `committed`, even at
     /// `eventual`. Defaults to false.

@@ -7,6 +7,7 @@ mod grant;
 mod journal_buffer;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -302,6 +303,14 @@ pub trait Service: Send + Sync + 'static {
     /// The error is returned to the caller.
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError>;
 
+    /// The maximum number of requests for one key that execute at once. The default, `None`, sets no limit.
+    ///
+    /// Further requests for that key wait in the order of their arrival. They do not count as running: if the partition
+    /// moves, they continue on the new owner. A request stops counting when [`Service::perform`] returns.
+    fn calls_per_key(&self) -> Option<NonZeroUsize> {
+        None
+    }
+
     /// Like [`Service::handle`], which it calls by default, but may also return a dependency that the response must
     /// wait for, such as a database write. During that wait the request does not count as running, and its partition
     /// may move.
@@ -416,6 +425,12 @@ pub trait Service: Send + Sync + 'static {
     #[doc(hidden)]
     fn is_flushing(&self) -> bool {
         false
+    }
+
+    /// Names a kind of service that must not share its ring with any other kind.
+    #[doc(hidden)]
+    fn exclusive_kind(&self) -> Option<&'static str> {
+        None
     }
 
     /// Facts about this service that the node announces in its member record, each of letters, digits and hyphens.

@@ -324,7 +324,7 @@ impl Service for CacheService {
             hottest: hot_keys.first().cloned(),
             hot_keys,
             database_trouble,
-            consumer: None,
+            ..Vitals::default()
         }
     }
 

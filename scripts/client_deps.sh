@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The NATS clients that the programs in examples/clients use, and what checks /openapi.json and the Kubernetes manifests, into target/clients: tests run them there.
+# The NATS clients that the programs in examples/clients use, the web frameworks that workers use, and what checks /openapi.json and the Kubernetes manifests, into target/clients: tests run them there.
 # A language that this machine lacks is skipped, loudly; with NATS_RING_REQUIRE_CLIENTS=1 that is a failure.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -9,6 +9,8 @@ OPENAPI_CHECKER=schemathesis==4.32.5
 KUBERNETES_CHECKER=kubernetes-validate==1.37.0
 GO_CLIENT=github.com/nats-io/nats.go@v1.55.0
 JAVASCRIPT_CLIENT=@nats-io/transport-node@3.4.0
+PYTHON_FRAMEWORKS="flask==3.1.3 gunicorn==27.0.1 fastapi==0.168.5 uvicorn==0.58.0"
+EXPRESS="express@5.3.0 @types/express@5.0.6"
 STEP_LIMIT_SECONDS=600 # no download may take longer
 
 into=$PWD/${CARGO_TARGET_DIR:-target}/clients
@@ -25,8 +27,8 @@ quietly() {
 }
 
 python() {
-    { have uv && quietly uv pip install --target "$1" "$2"; } ||
-        quietly python3 -m pip install --disable-pip-version-check --target "$1" "$2"
+    { have uv && quietly uv pip install --target "$@"; } ||
+        quietly python3 -m pip install --disable-pip-version-check --target "$@"
 }
 
 # A module of its own, so that programs in folders below it find the client. The toolchain that is there has to do.
@@ -42,13 +44,14 @@ go_module() {
 
 javascript() {
     printf '{"private": true}\n' >"$1/package.json"
-    quietly npm install --no-audit --no-fund --no-save --prefix "$1" "$JAVASCRIPT_CLIENT"
+    quietly npm install --no-audit --no-fund --no-save --prefix "$@"
 }
 
 missing=()
-# install FOLDER CLIENT HOW PROGRAM...: once per version; a folder is there as a whole or not at all.
+# install FOLDER PACKAGES HOW PROGRAM...: once per version; a folder is there as a whole or not at all.
 install() {
-    local folder=$1 client=$2 how=$3 program
+    local folder=$1 client=$2 how=$3 program packages
+    read -ra packages <<<"$client"
     shift 3
     for program in "$@"; do
         if ! have "$program"; then
@@ -63,7 +66,7 @@ install() {
     fi
     rm -rf "${into:?}/$folder" "$into/.$folder.$$"
     mkdir -p "$into/.$folder.$$"
-    if "$how" "$into/.$folder.$$" "$client"; then
+    if "$how" "$into/.$folder.$$" "${packages[@]}"; then
         printf '%s\n' "$client" >"$into/.$folder.$$/.client"
         mv "$into/.$folder.$$" "$into/$folder"
         say "$folder: $client installed"
@@ -81,6 +84,8 @@ install openapi "$OPENAPI_CHECKER" python python3
 install kubernetes "$KUBERNETES_CHECKER" python python3
 install go "$GO_CLIENT" go_module go
 install javascript "$JAVASCRIPT_CLIENT" javascript node npm
+install frameworks "$PYTHON_FRAMEWORKS" python python3
+install express "$EXPRESS" javascript node npm
 
 if [ ${#missing[@]} -gt 0 ] && [ "${NATS_RING_REQUIRE_CLIENTS:-0}" = 1 ]; then
     say "missing: ${missing[*]}; NATS_RING_REQUIRE_CLIENTS=1 asks for all" >&2

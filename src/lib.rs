@@ -45,6 +45,7 @@
 //! - [`connect`]: NATS connections. [`Connections`] is the pair that a process shares.
 //! - [`rpc`]: the [`Caller`] trait, the results of calls, and tracing.
 //! - [`cache`]: the cache service and its client. [`CacheNode`] runs that service as a node.
+//! - [`state`]: state per key that the ring keeps and replicates for a handler of one method.
 //! - [`consumer`]: consumes a JetStream stream on all nodes, in order per key.
 //! - [`sql`]: SQLite and PostgreSQL as databases behind the cache.
 //! - [`http`] and [`metrics`]: the cache's HTTP API, and its Prometheus metrics.
@@ -110,6 +111,7 @@ pub mod service;
 mod sidecar;
 #[cfg(any(feature = "sqlite", feature = "postgres"))]
 pub mod sql;
+pub mod state;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod types;

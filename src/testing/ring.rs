@@ -160,6 +160,23 @@ impl TestRing {
         Ok(ring)
     }
 
+    pub(crate) fn ring_name(&self) -> &crate::types::RingName {
+        &self.settings.name
+    }
+
+    pub(crate) fn partition_count(&self) -> crate::types::PartitionCount {
+        self.settings.partitions
+    }
+
+    pub(crate) fn has_write_ahead_log(&self) -> bool {
+        self.settings.checkpoint_interval.is_some() && self.settings.rejoin_settings.keep.is_some()
+    }
+
+    /// The clock that `node` will read, with its drift.
+    pub(crate) fn clock_of(&self, node: &TestNode) -> Arc<dyn Clock> {
+        Arc::new(self.env.clock.at_rate(node.clock_rate))
+    }
+
     fn records(&self) -> MutexGuard<'_, settle::RecordCache> {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }

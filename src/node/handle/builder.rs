@@ -394,6 +394,23 @@ impl NodeBuilder {
         self
     }
 
+    pub(crate) fn shared_clock(&self) -> Arc<dyn Clock> {
+        Arc::clone(&self.clock)
+    }
+
+    /// Makes a data directory, given here or earlier, imply a write-ahead log and waiting for lost partitions, unless
+    /// those are set.
+    pub(crate) fn with_write_ahead_log(mut self, directory: Option<std::path::PathBuf>, interval: Duration) -> Self {
+        self.rejoin_settings.keep = directory.or(self.rejoin_settings.keep);
+
+        if self.has_data_dir() {
+            self.checkpoint_interval.get_or_insert(interval);
+            self.initial_settings.on_loss.get_or_insert(crate::types::OnLoss::Wait);
+        }
+
+        self
+    }
+
     pub(crate) fn has_data_dir(&self) -> bool {
         self.rejoin_settings.keep.is_some()
     }

@@ -493,6 +493,11 @@ impl Ring {
         self.inner.view.borrow().machine.clone()
     }
 
+    /// The time limit for one execution on this node.
+    pub(crate) fn call_timeout(&self) -> Duration {
+        self.inner.parts.limits.execution
+    }
+
     /// Resolves when the node has ended. Does not keep the node alive.
     pub(crate) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut ended = self.inner.ended.clone();
@@ -500,7 +505,7 @@ impl Ring {
     }
 
     /// Spawns a task that spans incarnations and runs until the node ends.
-    pub(super) fn spawn_background(&self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_background(&self, task: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let ended = self.ended();
         self.inner.parts.process.spawn(async move {
             tokio::select! {

@@ -1,0 +1,282 @@
+//! Configures a stateful service, and starts its node and its background tasks.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::durability::CommitRule;
+use super::executor::TurnExecutor;
+use super::handler::{RawHandler, StateHandler, TypedHandler};
+use super::publisher::{MessageSink, Publisher};
+use super::service::StateService;
+use super::stats::Counters;
+use super::store::StateStore;
+use super::subjects::{PublishRules, is_pattern};
+use super::timer_task::TimerTask;
+use crate::connect::StreamClient;
+use crate::node::{NodeBuilder, Ring, StartError};
+use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_panic};
+
+const DEFAULT_MEMORY_BYTES: u64 = 1024 * 1024 * 1024;
+const QUOTA_MIN_BYTES: u64 = 4096;
+const DEFAULT_DEDUP_WINDOW: Duration = Duration::from_secs(600);
+const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
+const DEFAULT_TIMER_CONCURRENCY: usize = 64;
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
+const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The limit for one change, if the NATS server's `max_payload` allows it.
+const CHANGE_MAX_BYTES: usize = 768 * 1024;
+/// Space in a message for the envelope and framing of a change.
+const MESSAGE_OVERHEAD_BYTES: usize = 5 * 1024;
+
+/// The settings that do not depend on the handler's type.
+#[derive(Debug, Clone)]
+pub(crate) struct StateSettings {
+    pub(crate) memory_bytes: u64,
+    pub(crate) quota_bytes: Option<u64>,
+    pub(crate) dedup_window: Duration,
+    pub(crate) publish: Vec<String>,
+    pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) sync: bool,
+    pub(crate) timer_concurrency: usize,
+}
+
+impl Default for StateSettings {
+    fn default() -> Self {
+        Self {
+            memory_bytes: DEFAULT_MEMORY_BYTES,
+            quota_bytes: None,
+            dedup_window: DEFAULT_DEDUP_WINDOW,
+            publish: Vec::new(),
+            data_dir: None,
+            sync: false,
+            timer_concurrency: DEFAULT_TIMER_CONCURRENCY,
+        }
+    }
+}
+
+/// What the service needs to know about its node before that starts.
+pub(super) struct NodeFacts {
+    pub(super) ring: RingName,
+    pub(super) partitions: PartitionCount,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) rng: RandomSource,
+    pub(super) max_payload_bytes: usize,
+    pub(super) has_data_dir: bool,
+}
+
+/// Configures and starts a node whose state the ring keeps. See the [module's example](crate::state).
+///
+/// Only stateful nodes can join the ring. Its [replication settings](crate::NodeBuilder::initial_settings) apply, but
+/// every reply waits for all in-sync replicas: the consistency level only sets their minimum number. Choose `quorum` in
+/// production, because at `eventual` a node whose peers have all failed continues alone.
+#[must_use]
+pub struct Stateful<H> {
+    handler: TypedHandler<H>,
+    settings: StateSettings,
+}
+
+impl<H: StateHandler> Stateful<H> {
+    /// Passes the calls and timers of each key to `handler`.
+    pub fn new(handler: H) -> Self {
+        let handler = TypedHandler { handler, operations: Vec::new(), reads: Vec::new() };
+        Self { handler, settings: StateSettings::default() }
+    }
+
+    /// Adds operations that plain NATS clients can call. If there are any, other operations are rejected. By default,
+    /// only Rust callers reach the handler, with any operation that does not start with `$`.
+    pub fn operations(mut self, operations: impl IntoIterator<Item = &'static str>) -> Self {
+        self.handler.operations.extend(operations);
+        self.handler.operations.sort_unstable();
+        self.handler.operations.dedup();
+
+        self
+    }
+
+    /// Adds operations that only read. Their replies are not recorded, and they fail if they change anything.
+    pub fn reads(mut self, operations: impl IntoIterator<Item = &'static str>) -> Self {
+        self.handler.reads.extend(operations);
+
+        let reads = self.handler.reads.clone();
+        self.operations(reads)
+    }
+
+    /// The memory for state and replication; 1 GiB by default. It sets the default [quota](Self::quota).
+    pub fn memory(mut self, bytes: u64) -> Self {
+        self.settings.memory_bytes = bytes;
+        self
+    }
+
+    /// The limit for each partition's keys, states, timers, unpublished messages and replies to callers' request IDs.
+    /// A turn that would exceed it fails with `overloaded`; nothing is evicted.
+    ///
+    /// The default is half of the memory divided by the number of partitions, so that one node can hold all of them.
+    /// If nodes have different quotas, the smallest applies.
+    pub fn quota(mut self, bytes: u64) -> Self {
+        self.settings.quota_bytes = Some(bytes);
+        self
+    }
+
+    /// How long a caller's [request ID](super::request_id) gets the same reply, from 10 s to 7 days; 10 minutes by
+    /// default.
+    pub fn dedup_window(mut self, window: Duration) -> Self {
+        self.settings.dedup_window = window;
+        self
+    }
+
+    /// Adds subjects, with or without wildcards, that turns may [publish](super::Turn::publish) to. A JetStream stream
+    /// must store them. None is allowed by default.
+    pub fn publish(mut self, subjects: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.settings.publish.extend(subjects.into_iter().map(Into::into));
+        self
+    }
+
+    /// Keeps a write-ahead log and snapshots in this directory, so that the state survives a restart of all nodes. A
+    /// new ring then waits for lost partitions instead of starting them empty. None by default.
+    pub fn data_dir(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.settings.data_dir = Some(directory.into());
+        self
+    }
+
+    /// Whether replies wait until all in-sync replicas have synced their logs. Without this, the default, a power
+    /// failure of all of them can lose the last second of acknowledged calls. It needs a data directory.
+    pub fn sync(mut self, sync: bool) -> Self {
+        self.settings.sync = sync;
+        self
+    }
+
+    /// Starts the node. Call it with [`Ring::call`] or [`RingClient::call`](crate::RingClient::call), and add
+    /// [`once`](crate::RoutedCall::once) so that a call survives a failover.
+    ///
+    /// # Errors
+    /// [`StartError`] if a setting is invalid, the ring is not a stateful one, or the node cannot start.
+    pub async fn start(self, node: NodeBuilder) -> Result<Ring, StartError> {
+        let (ring, _) = self.settings.start(Arc::new(self.handler), node).await?;
+        Ok(ring)
+    }
+
+    /// Starts the node in an in-memory ring, whose own settings replace [`Stateful::data_dir`]. A published message is
+    /// sent as a request on the ring's [bus](crate::testing::TestRing::bus), and any response counts as stored.
+    ///
+    /// # Errors
+    /// As [`Stateful::start`].
+    ///
+    /// # Panics
+    /// If a node of this name is running.
+    #[cfg(feature = "testing")]
+    pub async fn start_in(
+        self,
+        ring: &crate::testing::TestRing,
+        node: impl Into<crate::testing::TestNode>,
+    ) -> Result<Ring, StartError> {
+        super::in_memory::start(&self.settings, Arc::new(self.handler), ring, node.into()).await
+    }
+}
+
+impl StateSettings {
+    /// Starts a node with any handler.
+    pub(crate) async fn start(
+        &self,
+        handler: Arc<dyn RawHandler>,
+        node: NodeBuilder,
+    ) -> Result<(Ring, Arc<StateService>), StartError> {
+        let mut node = node.with_write_ahead_log(self.data_dir.clone(), SNAPSHOT_INTERVAL).with_default_queries();
+        let nats = node.connect().await?;
+
+        let facts = NodeFacts {
+            ring: node.ring_name().clone(),
+            partitions: node.partition_count(),
+            clock: node.shared_clock(),
+            rng: RandomSource::real(),
+            max_payload_bytes: nats.max_payload(),
+            has_data_dir: node.has_data_dir(),
+        };
+
+        let service = self.build_service(handler, facts)?;
+        let ring = node.start(service.clone()).await?;
+        self.spawn_tasks(&ring, &service, StreamClient::new(nats.data()));
+
+        Ok((ring, service))
+    }
+
+    pub(super) fn build_service(
+        &self,
+        handler: Arc<dyn RawHandler>,
+        node: NodeFacts,
+    ) -> Result<Arc<StateService>, StartError> {
+        let quota_bytes = self.quota_bytes.unwrap_or(self.memory_bytes / 2 / u64::from(node.partitions.get()));
+        self.check(&*handler, quota_bytes, node.has_data_dir)?;
+
+        let change_max_bytes = CHANGE_MAX_BYTES.min(node.max_payload_bytes.saturating_sub(MESSAGE_OVERHEAD_BYTES));
+        let executor = TurnExecutor {
+            store: Arc::new(StateStore::new(node.partitions, node.clock, quota_bytes, change_max_bytes)),
+            handler,
+            publish_rules: PublishRules { ring: node.ring, patterns: self.publish.clone() },
+            commit_rule: if self.sync { CommitRule::Synced } else { CommitRule::Replicated },
+            dedup_window: self.dedup_window,
+            rng: node.rng,
+            counters: Counters::default(),
+        };
+
+        Ok(Arc::new(StateService { executor, memory_bytes: self.memory_bytes, own_quota_bytes: quota_bytes }))
+    }
+
+    fn check(&self, handler: &dyn RawHandler, quota_bytes: u64, has_data_dir: bool) -> Result<(), StartError> {
+        let invalid = |setting, value, limit| Err(StartError::Setting { setting, value, limit });
+
+        if quota_bytes < QUOTA_MIN_BYTES {
+            let limit = "4096 bytes or more per partition; the default is half of the memory divided by the partitions";
+            return invalid("state quota", quota_bytes.to_string(), limit);
+        }
+
+        if !DEDUP_WINDOWS.contains(&self.dedup_window) {
+            return invalid("dedup window", format!("{:?}", self.dedup_window), "10 s to 7 days");
+        }
+
+        if let Some(pattern) = self.publish.iter().find(|pattern| !is_pattern(pattern)) {
+            return invalid(
+                "subject to publish",
+                format!("'{pattern}'"),
+                "a subject such as events.> or orders.*.paid",
+            );
+        }
+
+        if let Some(operation) = handler.operations().into_iter().find(|operation| RingName::new(operation).is_err()) {
+            return invalid("operation", format!("'{operation}'"), "up to 64 letters, digits, '-' and '_'");
+        }
+
+        if self.sync && !has_data_dir {
+            return invalid("sync", "without a data directory".to_owned(), "a directory for the log that it syncs");
+        }
+
+        Ok(())
+    }
+
+    /// Starts the tasks that run until the node has ended.
+    pub(super) fn spawn_tasks(&self, ring: &Ring, service: &Arc<StateService>, sink: impl MessageSink) {
+        let service = Arc::clone(service);
+        let weak_ring = ring.downgrade();
+        let concurrency = self.timer_concurrency;
+        let timeout = ring.call_timeout();
+
+        ring.spawn_background("state", async move {
+            let executor = &service.executor;
+            let timers = TimerTask { executor, ring: weak_ring, concurrency, timeout };
+            let publisher = Publisher::new(executor, &sink);
+
+            tokio::join!(
+                async { while run_catching_panic("timers", timers.run()).await {} },
+                async { while run_catching_panic("publisher", publisher.run()).await {} },
+                async { while run_catching_panic("reply expiry", expire_replies(&executor.store)).await {} },
+            );
+        });
+    }
+}
+
+/// Never returns.
+async fn expire_replies(store: &StateStore) {
+    loop {
+        tokio::time::sleep(REPLY_EXPIRY_INTERVAL).await;
+        store.expire_replies();
+    }
+}

@@ -1,0 +1,128 @@
+//! Reads, lists and deletes the state of a stateful ring without calling its handler.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::de::DeserializeOwned;
+
+use super::inspection::{self, DELETE_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION, ListRequest};
+use crate::rpc::{CallError, CallOptions, Caller, Resend, WRITE_TIMEOUT};
+use crate::service::ServiceError;
+
+const LIST_LIMIT_MAX: usize = 1000;
+const CONCURRENT_PARTITIONS: usize = 16;
+
+/// An operator's access to the state of a [stateful](crate::state) ring. It shows only committed state.
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use nats_ring::state::StateClient;
+///
+/// # async fn example(ring: nats_ring::RingClient) -> Result<(), nats_ring::BoxError> {
+/// let client = StateClient::new(Arc::new(ring));
+///
+/// for summary in client.list("cart:", None, 100).await?.keys {
+///     println!("{}: {:?}", summary.key, client.get(&summary.key).await?);
+/// }
+///
+/// client.delete("cart:7").await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone)]
+pub struct StateClient {
+    caller: Arc<dyn Caller>,
+}
+
+impl StateClient {
+    /// Creates a client that calls through a [`Ring`](crate::Ring) or a [`RingClient`](crate::RingClient).
+    pub fn new(caller: Arc<dyn Caller>) -> Self {
+        Self { caller }
+    }
+
+    /// Returns what the ring holds for the key, or `None` if it holds nothing. Runs in order with the key's turns.
+    ///
+    /// # Errors
+    /// [`CallError`] if the key's owner cannot be reached.
+    pub async fn get(&self, key: &str) -> Result<Option<KeyState>, CallError> {
+        self.call(key, GET_OPERATION, Bytes::new(), Resend::Read).await
+    }
+
+    /// Deletes the key's state and timer, and returns whether it had either. Its committed messages are still
+    /// published. Runs in order with the key's turns.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call.
+    pub async fn delete(&self, key: &str) -> Result<bool, CallError> {
+        self.call(key, DELETE_OPERATION, inspection::encode(&false)?, Resend::Once(None)).await
+    }
+
+    /// Like [`StateClient::delete`], and also discards the key's unpublished messages. Use it if a stream will never
+    /// accept one of them, because that message holds back the key's later ones.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call.
+    pub async fn purge(&self, key: &str) -> Result<bool, CallError> {
+        self.call(key, DELETE_OPERATION, inspection::encode(&true)?, Resend::Once(None)).await
+    }
+
+    /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,
+    /// pass the last key as `after`. A key that exists throughout a listing appears exactly once.
+    ///
+    /// # Errors
+    /// [`CallError`] if `limit` is not 1 to 1,000, or the owner of any partition cannot be reached.
+    pub async fn list(&self, prefix: &str, after: Option<&str>, limit: usize) -> Result<KeyPage, CallError> {
+        if !(1..=LIST_LIMIT_MAX).contains(&limit) {
+            return Err(
+                ServiceError::bad_request(format!("invalid limit {limit}: expected 1 to {LIST_LIMIT_MAX}")).into()
+            );
+        }
+
+        let request = ListRequest { prefix: prefix.to_owned(), after: after.map(str::to_owned), limit };
+        let payload = &inspection::encode(&request)?;
+
+        let list_partition =
+            |key: String| async move { self.call(&key, LIST_OPERATION, payload.clone(), Resend::Read).await };
+        let mut pages = stream::iter(self.key_per_partition()?).map(list_partition).buffered(CONCURRENT_PARTITIONS);
+
+        let mut merged = KeyPage::default();
+        while let Some(page) = pages.try_next().await? {
+            merged.merge(page, limit);
+        }
+
+        Ok(merged)
+    }
+
+    /// Calls are routed by key, so addressing a partition takes a key that hashes to it.
+    fn key_per_partition(&self) -> Result<Vec<String>, ServiceError> {
+        let unsupported = || ServiceError::bad_request("listing needs a Ring or a RingClient");
+        let partitions = self.caller.partitions().ok_or_else(unsupported)?;
+        let mut keys = BTreeMap::new();
+
+        for number in 0_u64.. {
+            let key = format!("$partition-{number}");
+            keys.entry(self.caller.partition_of(key.as_bytes()).ok_or_else(unsupported)?).or_insert(key);
+
+            if keys.len() == usize::from(partitions.get()) {
+                break;
+            }
+        }
+
+        Ok(keys.into_values().collect())
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        key: &str,
+        operation: &str,
+        payload: Bytes,
+        resend: Resend,
+    ) -> Result<T, CallError> {
+        let options = CallOptions { timeout: WRITE_TIMEOUT, resend };
+        let reply = self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await?;
+
+        Ok(inspection::decode(&reply.payload)?)
+    }
+}

@@ -1,0 +1,123 @@
+//! Decides the rows that a finished turn commits, and whether the partition has room for them. Does no I/O.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::partition::{KeyEntry, PartitionState, Timer, message_bytes};
+use super::replies::record_bytes;
+use super::rows::{MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
+use crate::service::ServiceError;
+use crate::state::turn::{TurnEffects, Update};
+use crate::types::{ErrorCode, PartitionId, Time, Version};
+
+pub(in crate::state) const TIMER_DELAY_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// A turn that shrinks its key may exceed the quota by this fraction (1/n) for its reply and messages. Otherwise
+/// callers could not make room in a full partition.
+const SHRINKING_ALLOWANCE_DIVISOR: u64 = 4;
+
+/// A turn whose handler has returned.
+pub(in crate::state) struct FinishedTurn {
+    pub(in crate::state) key: Arc<str>,
+    pub(in crate::state) effects: TurnEffects,
+    /// `None` if the call has no request ID.
+    pub(in crate::state) reply: Option<ReplyRow>,
+}
+
+/// The rows of a change, with its effect on the quota.
+pub(in crate::state) struct PlannedChange {
+    pub(in crate::state) rows: Vec<Row>,
+    old_key_bytes: u64,
+    new_key_bytes: u64,
+    /// For the reply and the messages.
+    added_bytes: u64,
+}
+
+impl PlannedChange {
+    /// Plans the change that will have `version`. It has no rows if the turn changes and records nothing.
+    pub(in crate::state) fn of(turn: FinishedTurn, partition: &PartitionState, version: Version) -> Self {
+        let FinishedTurn { key, effects, reply } = turn;
+        let old_entry = partition.entry(&key);
+        let new_entry = updated_entry(&old_entry, &effects, version);
+        let mut rows = Vec::new();
+        let mut added_bytes = 0;
+
+        if new_entry.state != old_entry.state {
+            rows.push(Row::State { key: Arc::clone(&key), state: new_entry.state.clone() });
+        }
+
+        match effects.timer {
+            Update::Set(delay) => {
+                let timer = TimerRow { remaining_ms: remaining_ms(delay), set_by: version };
+                rows.push(Row::Timer { key: Arc::clone(&key), timer: Some(timer) });
+            }
+            Update::Clear if old_entry.timer.is_some() => rows.push(Row::Timer { key: Arc::clone(&key), timer: None }),
+            Update::Clear | Update::Keep => {}
+        }
+
+        if effects.discards_messages {
+            rows.extend(partition.messages_of(&key).map(|id| Row::Message { id, message: None }));
+        }
+
+        for (index, content) in (0..).zip(effects.messages) {
+            let message = PendingMessage { key: Arc::clone(&key), content };
+
+            added_bytes += message_bytes(&message);
+            rows.push(Row::Message { id: MessageId { version, index }, message: Some(message) });
+        }
+
+        if let Some(reply) = reply {
+            if !reply.id.is_generated() {
+                added_bytes += record_bytes(&reply.outcome);
+            }
+
+            rows.push(Row::Reply(reply));
+        }
+
+        Self { rows, old_key_bytes: old_entry.bytes(&key), new_key_bytes: new_entry.bytes(&key), added_bytes }
+    }
+
+    /// Fails with `overloaded` if the change would grow the partition beyond its quota.
+    pub(in crate::state) fn check_quota(
+        &self,
+        id: PartitionId,
+        partition: &PartitionState,
+        quota_bytes: u64,
+    ) -> Result<(), ServiceError> {
+        let usage = partition.usage();
+        let old_total = usage.total_bytes();
+        let new_total = old_total - self.old_key_bytes + self.new_key_bytes + self.added_bytes;
+
+        let is_shrinking = self.new_key_bytes < self.old_key_bytes;
+        let allowance = if is_shrinking { quota_bytes / SHRINKING_ALLOWANCE_DIVISOR } else { 0 };
+
+        if new_total <= old_total.max(quota_bytes.saturating_add(allowance)) {
+            return Ok(());
+        }
+
+        let message = format!(
+            "not executed: partition {id} has no room for {} more bytes, because it uses {}; delete state, or raise \
+             the state quota on all nodes",
+            new_total - old_total,
+            usage.describe(quota_bytes)
+        );
+
+        Err(ServiceError::new(ErrorCode::Overloaded, message))
+    }
+}
+
+/// The entry after the turn, apart from the time of a new timer.
+fn updated_entry(entry: &KeyEntry, effects: &TurnEffects, version: Version) -> KeyEntry {
+    let state = match &effects.state {
+        Update::Keep => entry.state.clone(),
+        Update::Set(state) => Some(Arc::clone(state)),
+        Update::Clear => None,
+    };
+
+    let timer = match effects.timer {
+        Update::Keep => entry.timer,
+        Update::Set(_) => Some(Timer { due_at: Time::ZERO, set_by: version }),
+        Update::Clear => None,
+    };
+
+    KeyEntry { state, timer }
+}

@@ -1,0 +1,202 @@
+//! The data of one partition. Owners and replicas change it in the same way, with `PartitionState::apply`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::replies::Replies;
+use super::rows::{MessageId, PendingMessage, Row};
+use super::timers::TimerIndex;
+use crate::types::{Time, Version};
+
+/// The memory of a key apart from its name and state: its slot in the map, and two allocations.
+const KEY_OVERHEAD_BYTES: u64 = 160;
+/// The memory of a timer in the index.
+const TIMER_BYTES: u64 = 48;
+const MESSAGE_OVERHEAD_BYTES: u64 = 256;
+const HEADER_OVERHEAD_BYTES: u64 = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::state) struct Timer {
+    pub(in crate::state) due_at: Time,
+    /// The change that set the timer, which identifies it.
+    pub(in crate::state) set_by: Version,
+}
+
+/// What is stored for a key. A key without a state and a timer is not stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(in crate::state) struct KeyEntry {
+    /// As JSON.
+    pub(in crate::state) state: Option<Arc<str>>,
+    pub(in crate::state) timer: Option<Timer>,
+}
+
+impl KeyEntry {
+    pub(in crate::state) fn is_empty(&self) -> bool {
+        self.state.is_none() && self.timer.is_none()
+    }
+
+    /// The memory that the entry counts against the quota.
+    pub(in crate::state) fn bytes(&self, key: &str) -> u64 {
+        if self.is_empty() {
+            return 0;
+        }
+
+        let state_bytes = self.state.as_deref().map_or(0, str::len);
+        let timer_bytes = if self.timer.is_some() { TIMER_BYTES } else { 0 };
+
+        KEY_OVERHEAD_BYTES + (key.len() + state_bytes) as u64 + timer_bytes
+    }
+}
+
+/// The memory that a message counts against the quota.
+pub(in crate::state) fn message_bytes(message: &PendingMessage) -> u64 {
+    let content = &message.content;
+    let header_bytes = |(name, value): &(String, String)| HEADER_OVERHEAD_BYTES + (name.len() + value.len()) as u64;
+    let text_bytes = message.key.len() + content.subject.len() + content.body.len();
+
+    MESSAGE_OVERHEAD_BYTES + text_bytes as u64 + content.headers.iter().map(header_bytes).sum::<u64>()
+}
+
+/// What counts against a partition's quota.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::state) struct QuotaUsage {
+    /// Keys with their states and timers.
+    pub(in crate::state) key_bytes: u64,
+    /// The replies to callers' request IDs.
+    pub(in crate::state) reply_bytes: u64,
+    pub(in crate::state) message_bytes: u64,
+}
+
+impl QuotaUsage {
+    pub(in crate::state) fn total_bytes(&self) -> u64 {
+        self.key_bytes + self.reply_bytes + self.message_bytes
+    }
+
+    pub(in crate::state) fn describe(&self, quota_bytes: u64) -> String {
+        let Self { key_bytes, reply_bytes, message_bytes } = self;
+
+        format!(
+            "{} of its {quota_bytes} bytes ({key_bytes} for state, {reply_bytes} for replies to request IDs, \
+             {message_bytes} for unpublished messages)",
+            self.total_bytes()
+        )
+    }
+}
+
+#[derive(Debug, Default)]
+pub(in crate::state) struct PartitionState {
+    /// The last change that was applied.
+    version: Version,
+    keys: BTreeMap<Arc<str>, KeyEntry>,
+    key_bytes: u64,
+    outbox: BTreeMap<MessageId, PendingMessage>,
+    message_bytes: u64,
+    pub(in crate::state) timers: TimerIndex,
+    pub(in crate::state) replies: Replies,
+}
+
+impl PartitionState {
+    pub(in crate::state) fn version(&self) -> Version {
+        self.version
+    }
+
+    pub(in crate::state) fn keys(&self) -> &BTreeMap<Arc<str>, KeyEntry> {
+        &self.keys
+    }
+
+    pub(in crate::state) fn outbox(&self) -> &BTreeMap<MessageId, PendingMessage> {
+        &self.outbox
+    }
+
+    /// The IDs of a key's unpublished messages.
+    pub(in crate::state) fn messages_of(&self, key: &str) -> impl Iterator<Item = MessageId> {
+        self.outbox.iter().filter(move |(_, message)| &*message.key == key).map(|(id, _)| *id)
+    }
+
+    pub(in crate::state) fn entry(&self, key: &str) -> KeyEntry {
+        self.keys.get(key).cloned().unwrap_or_default()
+    }
+
+    pub(in crate::state) fn usage(&self) -> QuotaUsage {
+        let reply_bytes = self.replies.window(false).bytes();
+        QuotaUsage { key_bytes: self.key_bytes, reply_bytes, message_bytes: self.message_bytes }
+    }
+
+    /// All memory, including the replies to generated IDs.
+    pub(in crate::state) fn bytes(&self) -> u64 {
+        self.usage().total_bytes() + self.replies.window(true).bytes()
+    }
+
+    /// Applies rows that were encoded at `encoded_at`, whatever the quota. `version` is that of their change, or the
+    /// default for a snapshot.
+    pub(in crate::state) fn apply(
+        &mut self,
+        rows: Vec<Row>,
+        version: Version,
+        encoded_at: Time,
+        generated_max_bytes: u64,
+    ) {
+        self.version = self.version.max(version);
+
+        for row in rows {
+            match row {
+                Row::Version(version) => self.version = self.version.max(version),
+                Row::State { key, state } => self.update_entry(key, |entry| entry.state = state),
+                Row::Timer { key, timer } => {
+                    let timer = timer.map(|row| Timer {
+                        due_at: encoded_at + Duration::from_millis(row.remaining_ms),
+                        set_by: row.set_by,
+                    });
+
+                    self.replace_timer(key, timer);
+                }
+                Row::Reply(reply) => self.replies.insert(reply, encoded_at, generated_max_bytes),
+                Row::RepliesDropped { is_generated, age_ms } => {
+                    self.replies.mark_dropped_until(is_generated, encoded_at - Duration::from_millis(age_ms));
+                }
+                Row::Message { id, message } => self.replace_message(id, message),
+            }
+        }
+    }
+
+    fn update_entry(&mut self, key: Arc<str>, update: impl FnOnce(&mut KeyEntry)) {
+        let entry = self.keys.entry(Arc::clone(&key)).or_default();
+
+        self.key_bytes -= entry.bytes(&key);
+        update(entry);
+        self.key_bytes += entry.bytes(&key);
+
+        if entry.is_empty() {
+            self.keys.remove(&key);
+        }
+    }
+
+    fn replace_timer(&mut self, key: Arc<str>, timer: Option<Timer>) {
+        // The index shares the map's copy of the key.
+        let stored = self.keys.get_key_value(&key);
+        let old_timer = stored.and_then(|(_, entry)| entry.timer);
+        let key = stored.map_or(key, |(stored_key, _)| Arc::clone(stored_key));
+
+        if let Some(old_timer) = old_timer {
+            self.timers.remove(Arc::clone(&key), old_timer.due_at);
+        }
+
+        if let Some(timer) = timer {
+            self.timers.insert(Arc::clone(&key), timer.due_at);
+        }
+
+        self.update_entry(key, |entry| entry.timer = timer);
+    }
+
+    fn replace_message(&mut self, id: MessageId, message: Option<PendingMessage>) {
+        self.message_bytes += message.as_ref().map_or(0, message_bytes);
+
+        let replaced = match message {
+            Some(message) => self.outbox.insert(id, message),
+            None => self.outbox.remove(&id),
+        };
+
+        self.message_bytes -= replaced.as_ref().map_or(0, message_bytes);
+    }
+}

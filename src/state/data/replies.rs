@@ -1,0 +1,241 @@
+//! The recorded replies of one partition, from which a retried call gets the outcome of its first attempt.
+//!
+//! A *generated* request ID covers the ring's own retries of one call, so its reply is needed only briefly and may be
+//! dropped to save memory. A *caller's* ID can return at any time within the deduplication window. Its reply counts
+//! against the quota, and is never dropped early. Each replica drops replies by its own clock.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Duration;
+
+use super::rows::{Outcome, ReplyRow, age_ms, remaining_ms};
+use crate::rpc::WRITE_TIMEOUT;
+use crate::service::{Form, Request, ServiceError};
+use crate::types::{DedupInfo, ErrorCode, InvalidRequestId, RequestId, Time};
+
+pub(in crate::state) const GENERATED_RETENTION: Duration = Duration::from_secs(60);
+const GENERATED_RECORDS_MAX: usize = 8192;
+/// The memory of a record apart from its reply: its slots in the map and the queue, with their spare capacity.
+const RECORD_OVERHEAD_BYTES: u64 = 160;
+/// `DedupInfo::first_sent` excludes the time in transit, so it can be late by this much.
+const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
+
+/// The request ID for [`RoutedCall::once_as`](crate::RoutedCall::once_as) that stands for `Idempotency-Key: <name>`.
+/// A repeated call with this ID gets the first reply throughout the
+/// [deduplication window](crate::state::Stateful::dedup_window), also over HTTP or plain NATS.
+///
+/// # Errors
+/// [`InvalidRequestId`] unless `name` has 1 to 64 printable ASCII characters.
+///
+/// # Examples
+/// ```no_run
+/// # async fn example(ring: nats_ring::Ring) -> Result<(), nats_ring::BoxError> {
+/// let id = nats_ring::state::request_id("order-7", "add", "visits")?;
+/// ring.call("visits", "add", "1").once_as(id).await?;
+/// # Ok(()) }
+/// ```
+pub fn request_id(name: &str, operation: &str, key: &str) -> Result<RequestId, InvalidRequestId> {
+    RequestId::named(name.as_bytes(), operation, key.as_bytes()).map(mark_as_callers)
+}
+
+/// The hash of one name in 65,536 looks like a generated ID.
+fn mark_as_callers(id: RequestId) -> RequestId {
+    if id.is_generated() { RequestId::from_u128(id.get() | 1 << 127) } else { id }
+}
+
+/// Identifies a call that must take effect at most once.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::state) struct CallIdentity {
+    pub(in crate::state) dedup: DedupInfo,
+    pub(in crate::state) fingerprint: u64,
+}
+
+impl CallIdentity {
+    /// `None` if the request has no ID.
+    pub(in crate::state) fn of(request: &Request) -> Option<Self> {
+        let mut dedup = request.once?;
+
+        // The ring generates no IDs for plain clients.
+        if request.form == Form::Plain {
+            dedup.id = mark_as_callers(dedup.id);
+        }
+
+        // The form is left out, so that a retry may use another interface.
+        let fingerprint = RequestId::fingerprint([request.operation.as_bytes(), &request.key, &request.payload], false);
+
+        Some(Self { dedup, fingerprint })
+    }
+}
+
+/// The memory that a record with this outcome takes.
+pub(in crate::state) fn record_bytes(outcome: &Outcome) -> u64 {
+    let content_bytes = match outcome {
+        Ok(reply) => reply.len(),
+        Err(error) => size_of::<ServiceError>() + error.code.len() + error.message.len(),
+    };
+
+    RECORD_OVERHEAD_BYTES + content_bytes as u64
+}
+
+#[derive(Debug)]
+struct ReplyRecord {
+    fingerprint: u64,
+    recorded_at: Time,
+    expires_at: Time,
+    outcome: Outcome,
+}
+
+/// The records of one kind of request ID.
+#[derive(Debug, Default)]
+pub(in crate::state) struct ReplyWindow {
+    records: HashMap<RequestId, ReplyRecord>,
+    /// IDs and expiry times, oldest first. An entry is void if its record has been replaced by a later one.
+    queue: VecDeque<(RequestId, Time)>,
+    /// The position of the queue's first entry among all that were ever added.
+    first_position: u64,
+    bytes: u64,
+    /// The records made up to this time may have been dropped.
+    dropped_until: Option<Time>,
+}
+
+impl ReplyWindow {
+    pub(in crate::state) fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    pub(in crate::state) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(in crate::state) fn dropped_until(&self) -> Option<Time> {
+        self.dropped_until
+    }
+
+    pub(in crate::state) fn end_position(&self) -> u64 {
+        self.first_position + self.queue.len() as u64
+    }
+
+    /// The records from `start` on, each with its position.
+    pub(in crate::state) fn rows_from(&self, start: u64, now: Time) -> impl Iterator<Item = (u64, ReplyRow)> {
+        let start = start.clamp(self.first_position, self.end_position());
+        let entries = self.queue.range((start - self.first_position) as usize..);
+
+        (start..).zip(entries).filter_map(move |(position, (id, expires_at))| {
+            let record = self.records.get(id).filter(|record| record.expires_at == *expires_at)?;
+            let row = ReplyRow {
+                id: *id,
+                fingerprint: record.fingerprint,
+                age_ms: age_ms(now.since(record.recorded_at)),
+                remaining_ms: remaining_ms(record.expires_at.since(now)),
+                outcome: record.outcome.clone(),
+            };
+
+            Some((position, row))
+        })
+    }
+
+    fn insert(&mut self, row: ReplyRow, encoded_at: Time) {
+        let ReplyRow { id, fingerprint, age_ms, remaining_ms, outcome } = row;
+        let recorded_at = encoded_at - Duration::from_millis(age_ms);
+        let expires_at = encoded_at + Duration::from_millis(remaining_ms);
+
+        self.bytes += record_bytes(&outcome);
+        self.queue.push_back((id, expires_at));
+
+        if let Some(replaced) = self.records.insert(id, ReplyRecord { fingerprint, recorded_at, expires_at, outcome }) {
+            self.bytes -= record_bytes(&replaced.outcome);
+        }
+    }
+
+    fn drop_oldest(&mut self) {
+        let Some((id, expires_at)) = self.queue.pop_front() else { return };
+        self.first_position += 1;
+
+        let is_current = self.records.get(&id).is_some_and(|record| record.expires_at == expires_at);
+        if is_current && let Some(record) = self.records.remove(&id) {
+            self.bytes -= record_bytes(&record.outcome);
+            self.dropped_until = self.dropped_until.max(Some(record.recorded_at));
+        }
+    }
+
+    fn expire(&mut self, now: Time) {
+        while self.queue.front().is_some_and(|(_, expires_at)| *expires_at < now) {
+            self.drop_oldest();
+        }
+
+        // Return the memory of a burst.
+        if self.queue.len() < self.queue.capacity() / 4 {
+            self.queue.shrink_to_fit();
+            self.records.shrink_to_fit();
+        }
+    }
+
+    /// Whether an earlier attempt of this call may have had a record that was dropped.
+    fn may_have_dropped(&self, dedup: DedupInfo) -> bool {
+        let Some(until) = self.dropped_until else { return false };
+
+        match dedup.again {
+            true => dedup.first_sent <= until + TRANSIT_TIME_MAX,
+            // A delayed first attempt can arrive after its retry was executed.
+            false => dedup.first_sent < until,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(in crate::state) struct Replies {
+    generated: ReplyWindow,
+    callers: ReplyWindow,
+}
+
+impl Replies {
+    pub(in crate::state) fn window(&self, is_generated: bool) -> &ReplyWindow {
+        if is_generated { &self.generated } else { &self.callers }
+    }
+
+    fn window_mut(&mut self, is_generated: bool) -> &mut ReplyWindow {
+        if is_generated { &mut self.generated } else { &mut self.callers }
+    }
+
+    /// The outcome of the call, or `None` if it has not been executed.
+    ///
+    /// # Errors
+    /// The ID was used for a different request, or the call is too old for its outcome to be known.
+    pub(in crate::state) fn look_up(&self, call: &CallIdentity) -> Result<Option<&Outcome>, ServiceError> {
+        let window = self.window(call.dedup.id.is_generated());
+
+        match window.records.get(&call.dedup.id) {
+            Some(record) if record.fingerprint == call.fingerprint => Ok(Some(&record.outcome)),
+            Some(_) => Err(ServiceError::new(
+                ErrorCode::RequestIdReused,
+                "not executed: the request ID was already used for a different request; use a unique ID per request",
+            )),
+            None if window.may_have_dropped(call.dedup) => Err(ServiceError::new(
+                ErrorCode::Unknown,
+                "outcome unknown: the request is too old to check whether an earlier attempt was executed; read the \
+                 key before retrying",
+            )),
+            None => Ok(None),
+        }
+    }
+
+    /// Stores a reply. The replies to generated IDs then take at most `generated_max_bytes`, or are only one.
+    pub(in crate::state) fn insert(&mut self, row: ReplyRow, encoded_at: Time, generated_max_bytes: u64) {
+        self.window_mut(row.id.is_generated()).insert(row, encoded_at);
+
+        let generated = &mut self.generated;
+        while generated.len() > GENERATED_RECORDS_MAX || (generated.bytes > generated_max_bytes && generated.len() > 1)
+        {
+            generated.drop_oldest();
+        }
+    }
+
+    pub(in crate::state) fn mark_dropped_until(&mut self, is_generated: bool, time: Time) {
+        let window = self.window_mut(is_generated);
+        window.dropped_until = window.dropped_until.max(Some(time));
+    }
+
+    pub(in crate::state) fn expire(&mut self, now: Time) {
+        self.generated.expire(now);
+        self.callers.expire(now);
+    }
+}

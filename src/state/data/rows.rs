@@ -1,0 +1,154 @@
+//! The format of replicated changes and snapshot chunks: one format byte, followed by postcard-encoded rows.
+//!
+//! A row replaces or deletes a value whole, whatever was stored. Applying all changes since a snapshot began therefore
+//! gives the owner's exact data, even if the snapshot already contained some of them.
+//!
+//! Clocks are never compared between nodes, so times are relative to the moment at which the rows were encoded. The
+//! order of variants and fields is part of the stored format, and a new variant needs a `Capability`.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::service::ServiceError;
+use crate::types::{RequestId, Version};
+
+/// Format 1. The cache's formats start with other bytes.
+const FORMAT: u8 = b'S';
+
+/// The reply to a call, or its rejection. Boxed, because a partition holds many thousands.
+pub(in crate::state) type Outcome = Result<Box<[u8]>, Box<ServiceError>>;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) enum Row {
+    /// In a snapshot: the version of the last change that it contains.
+    Version(Version),
+    /// A key's state as JSON. `None` deletes it.
+    State {
+        key: Arc<str>,
+        state: Option<Arc<str>>,
+    },
+    /// A key's timer. `None` cancels it.
+    Timer {
+        key: Arc<str>,
+        timer: Option<TimerRow>,
+    },
+    Reply(ReplyRow),
+    /// In a snapshot: the replies of this kind that are at least this old may be missing.
+    RepliesDropped {
+        is_generated: bool,
+        age_ms: u64,
+    },
+    /// A message that waits to be published. `None` deletes it.
+    Message {
+        id: MessageId,
+        message: Option<PendingMessage>,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct TimerRow {
+    pub(in crate::state) remaining_ms: u64,
+    /// The change that set the timer, which identifies it.
+    pub(in crate::state) set_by: Version,
+}
+
+/// The outcome of the call with a request ID.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct ReplyRow {
+    pub(in crate::state) id: RequestId,
+    /// A hash of the request, to detect an ID that is reused for another.
+    pub(in crate::state) fingerprint: u64,
+    pub(in crate::state) age_ms: u64,
+    /// How much longer the reply is retained.
+    pub(in crate::state) remaining_ms: u64,
+    pub(in crate::state) outcome: Outcome,
+}
+
+/// Orders the messages of a partition: by the change that added them, then by their order in the turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(in crate::state) struct MessageId {
+    pub(in crate::state) version: Version,
+    pub(in crate::state) index: u32,
+}
+
+impl fmt::Display for MessageId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.version, self.index)
+    }
+}
+
+/// A message that a turn publishes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OutgoingMessage {
+    pub(crate) subject: String,
+    pub(crate) headers: Vec<(String, String)>,
+    pub(crate) body: Bytes,
+}
+
+/// A committed message that no stream has stored yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct PendingMessage {
+    /// The key whose turn published it.
+    pub(in crate::state) key: Arc<str>,
+    pub(in crate::state) content: OutgoingMessage,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::state) enum RowError {
+    #[error("the data is not a stateful service's, or was written in a newer format")]
+    UnknownFormat,
+    #[error("cannot encode or decode a row of state: {0}")]
+    Malformed(#[from] postcard::Error),
+}
+
+/// Rounds up, so that no timer fires and no reply expires early.
+pub(in crate::state) fn remaining_ms(remaining: Duration) -> u64 {
+    u64::try_from(remaining.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+/// Rounds down, so that no reply appears older than it is.
+pub(in crate::state) fn age_ms(age: Duration) -> u64 {
+    u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The start of a change or chunk.
+pub(in crate::state) fn begin() -> Vec<u8> {
+    const TYPICAL_CHANGE_BYTES: usize = 128;
+
+    let mut buffer = Vec::with_capacity(TYPICAL_CHANGE_BYTES);
+    buffer.push(FORMAT);
+
+    buffer
+}
+
+pub(in crate::state) fn append(buffer: &mut Vec<u8>, row: &Row) -> Result<(), RowError> {
+    postcard::to_io(row, buffer)?;
+    Ok(())
+}
+
+pub(in crate::state) fn encode(rows: &[Row]) -> Result<Bytes, RowError> {
+    let mut buffer = begin();
+    for row in rows {
+        append(&mut buffer, row)?;
+    }
+
+    Ok(buffer.into())
+}
+
+/// Decodes all rows or none, so that a damaged change is not partly applied.
+pub(in crate::state) fn decode(bytes: &[u8]) -> Result<Vec<Row>, RowError> {
+    let Some((&FORMAT, mut rest)) = bytes.split_first() else { return Err(RowError::UnknownFormat) };
+
+    let mut rows = Vec::new();
+    while !rest.is_empty() {
+        let (row, after) = postcard::take_from_bytes(rest)?;
+        rows.push(row);
+        rest = after;
+    }
+
+    Ok(rows)
+}

@@ -1,0 +1,170 @@
+//! Writes a partition as chunks of rows, while its changes continue between the chunks.
+
+use std::ops::Bound::{self, Excluded, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::partition::PartitionState;
+use super::rows::{self, MessageId, Row, RowError, TimerRow, age_ms, remaining_ms};
+use crate::types::Time;
+
+/// The partition is locked while a chunk is written, so chunks are larger only if one row is.
+const CHUNK_TARGET_BYTES: usize = 256 * 1024;
+
+/// A chunk that is being filled.
+struct ChunkWriter {
+    buffer: Vec<u8>,
+    target_bytes: usize,
+    has_data: bool,
+}
+
+impl ChunkWriter {
+    /// Adds all of the rows, or none if they belong in the next chunk.
+    fn try_add(&mut self, added: impl IntoIterator<Item = Row>) -> Result<bool, RowError> {
+        let start = self.buffer.len();
+        for row in added {
+            rows::append(&mut self.buffer, &row)?;
+        }
+
+        if self.has_data && self.buffer.len() > self.target_bytes {
+            self.buffer.truncate(start);
+            return Ok(false);
+        }
+
+        self.has_data = true;
+        Ok(true)
+    }
+}
+
+/// The part of the partition that a snapshot writes next.
+#[derive(Debug)]
+pub(in crate::state) enum SnapshotCursor {
+    Keys(Bound<Arc<str>>),
+    Messages(Bound<MessageId>),
+    /// Later replies than `end` are in the changes that follow the snapshot.
+    Replies {
+        is_generated: bool,
+        next: u64,
+        end: u64,
+    },
+    Done,
+}
+
+impl SnapshotCursor {
+    pub(in crate::state) const START: Self = Self::Keys(Unbounded);
+
+    /// Writes the next chunk, or returns `None` after the last.
+    pub(in crate::state) fn next_chunk(
+        &mut self,
+        state: &PartitionState,
+        max_bytes: usize,
+        now: Time,
+    ) -> Result<Option<Bytes>, RowError> {
+        if matches!(self, Self::Done) {
+            return Ok(None);
+        }
+
+        let target_bytes = max_bytes.min(CHUNK_TARGET_BYTES);
+        let mut chunk = ChunkWriter { buffer: rows::begin(), target_bytes, has_data: false };
+        rows::append(&mut chunk.buffer, &Row::Version(state.version()))?;
+
+        while !matches!(self, Self::Done) && self.write_part(state, &mut chunk, now)? {
+            *self = self.following_part(state);
+        }
+
+        Ok(Some(chunk.buffer.into()))
+    }
+
+    fn following_part(&self, state: &PartitionState) -> Self {
+        let replies = |is_generated| Self::Replies {
+            is_generated,
+            next: 0,
+            end: state.replies.window(is_generated).end_position(),
+        };
+
+        match self {
+            Self::Keys(_) => Self::Messages(Unbounded),
+            Self::Messages(_) => replies(false),
+            Self::Replies { is_generated: false, .. } => replies(true),
+            Self::Replies { is_generated: true, .. } | Self::Done => Self::Done,
+        }
+    }
+
+    /// Returns whether the rest of the current part fitted in the chunk.
+    fn write_part(&mut self, state: &PartitionState, chunk: &mut ChunkWriter, now: Time) -> Result<bool, RowError> {
+        match self {
+            Self::Keys(start) => write_keys(start, state, chunk, now),
+            Self::Messages(start) => write_messages(start, state, chunk),
+            Self::Replies { is_generated, next, end } => write_replies(*is_generated, next, *end, state, chunk, now),
+            Self::Done => Ok(true),
+        }
+    }
+}
+
+fn write_keys(
+    start: &mut Bound<Arc<str>>,
+    state: &PartitionState,
+    chunk: &mut ChunkWriter,
+    now: Time,
+) -> Result<bool, RowError> {
+    for (key, entry) in state.keys().range((start.clone(), Unbounded)) {
+        let state_row = entry.state.clone().map(|state| Row::State { key: Arc::clone(key), state: Some(state) });
+        let timer_row = entry.timer.map(|timer| {
+            let timer = TimerRow { remaining_ms: remaining_ms(timer.due_at.since(now)), set_by: timer.set_by };
+            Row::Timer { key: Arc::clone(key), timer: Some(timer) }
+        });
+
+        if !chunk.try_add(state_row.into_iter().chain(timer_row))? {
+            return Ok(false);
+        }
+
+        *start = Excluded(Arc::clone(key));
+    }
+
+    Ok(true)
+}
+
+fn write_messages(
+    start: &mut Bound<MessageId>,
+    state: &PartitionState,
+    chunk: &mut ChunkWriter,
+) -> Result<bool, RowError> {
+    for (id, message) in state.outbox().range((*start, Unbounded)) {
+        if !chunk.try_add([Row::Message { id: *id, message: Some(message.clone()) }])? {
+            return Ok(false);
+        }
+
+        *start = Excluded(*id);
+    }
+
+    Ok(true)
+}
+
+fn write_replies(
+    is_generated: bool,
+    next: &mut u64,
+    end: u64,
+    state: &PartitionState,
+    chunk: &mut ChunkWriter,
+    now: Time,
+) -> Result<bool, RowError> {
+    let window = state.replies.window(is_generated);
+
+    for (position, reply) in window.rows_from(*next, now).take_while(|(position, _)| *position < end) {
+        if !chunk.try_add([Row::Reply(reply)])? {
+            return Ok(false);
+        }
+
+        *next = position + 1;
+    }
+
+    // Written last, so that it also covers the replies that were dropped during the snapshot.
+    let dropped =
+        window.dropped_until().map(|until| Row::RepliesDropped { is_generated, age_ms: age_ms(now.since(until)) });
+    if dropped.is_none() {
+        return Ok(true);
+    }
+
+    chunk.try_add(dropped)
+}

@@ -1,0 +1,104 @@
+//! When a change counts as committed: every in-sync replica has it, and the ring's consistency level is only their
+//! minimum number. A ring of one node therefore works at the default level.
+
+use std::time::Duration;
+
+use crate::service::{Grant, NotCommitted, Preparation, ReplicationState, ServiceError};
+use crate::types::{ErrorCode, PartitionId, Version, lazy_timeout};
+
+/// What the replicas must have done with a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommitRule {
+    /// Applied it, and written it to their logs if they have any.
+    Replicated,
+    /// Also synced their logs to disk, if they have any.
+    Synced,
+}
+
+/// Rejects a request as not executed if its change could not be committed at present.
+pub(super) fn check_replicas(grant: &Grant, rule: CommitRule) -> Result<(), ServiceError> {
+    let Some(log) = grant.log() else { return Ok(()) };
+
+    let replicas = log.copies();
+    if !replicas.suffice_for(replicas.consistency) {
+        let shortage = describe_shortage(grant.partition, replicas);
+        let message = format!("not executed: {shortage}; retry when more nodes are available");
+        return Err(ServiceError::new(ErrorCode::NotEnoughReplicas, message));
+    }
+
+    if rule == CommitRule::Synced
+        && let Some(problem) = log.durability_problem()
+    {
+        return Err(ServiceError::new(ErrorCode::Unavailable, format!("not executed: {problem}; safe to retry")));
+    }
+
+    Ok(())
+}
+
+/// Like `check_replicas`, after waiting for lagging replicas for up to half of the request's `remaining` time.
+pub(super) async fn admit_write(
+    grant: &Grant,
+    rule: CommitRule,
+    bytes: usize,
+    remaining: Duration,
+) -> Result<(), ServiceError> {
+    if let Some(caught_up) = grant.log().and_then(|log| log.before_write(bytes))
+        && lazy_timeout(remaining / 2, caught_up).await.is_none()
+    {
+        let message = format!(
+            "not executed: the replicas of partition {} cannot keep up with the changes; retry later, and check the \
+             network between the nodes and NATS",
+            grant.partition
+        );
+
+        return Err(ServiceError::new(ErrorCode::Overloaded, message));
+    }
+
+    check_replicas(grant, rule)
+}
+
+/// The wait until all changes up to `version` are committed, or `None` if they are. The caller limits it. If it fails,
+/// a read was not executed and anything else has an unknown outcome.
+pub(super) fn commit_wait(grant: &Grant, rule: CommitRule, version: Version, is_read: bool) -> Option<Preparation> {
+    let log = grant.log()?;
+    let partition = grant.partition;
+
+    let synced = if rule == CommitRule::Synced { log.durable() } else { None };
+    let is_replicated = log.committed_now(version).is_some_and(|replicas| replicas.suffice_for(replicas.consistency));
+    if is_replicated && synced.is_none() {
+        return None;
+    }
+
+    let replicated = log.committed(version);
+    let ownership_ended = move |error: NotCommitted| uncommitted_error(is_read, &error.to_string());
+
+    Some(Box::pin(async move {
+        if let Some(synced) = synced {
+            synced.await.map_err(ownership_ended)?;
+        }
+
+        // Replicas may have left the in-sync set during the wait.
+        let replicas = replicated.await.map_err(ownership_ended)?;
+        if !replicas.suffice_for(replicas.consistency) {
+            return Err(uncommitted_error(is_read, &describe_shortage(partition, replicas)));
+        }
+
+        Ok(())
+    }))
+}
+
+fn uncommitted_error(is_read: bool, reason: &str) -> ServiceError {
+    match is_read {
+        true => ServiceError::new(ErrorCode::NotEnoughReplicas, format!("not executed: {reason}; safe to retry")),
+        false => {
+            ServiceError::new(ErrorCode::Unknown, format!("outcome unknown: {reason}; retry with the same request ID"))
+        }
+    }
+}
+
+fn describe_shortage(partition: PartitionId, replicas: ReplicationState) -> String {
+    let ReplicationState { in_sync, factor, consistency } = replicas;
+    let needed = consistency.replicas_needed(factor);
+
+    format!("{consistency} needs {needed} in-sync replicas of partition {partition}, but it has {in_sync} of {factor}")
+}

@@ -1,0 +1,296 @@
+//! Runs one turn at the key's owner. The ring passes the requests of a key here one at a time.
+//!
+//! 1. A retry of an executed call gets the recorded outcome.
+//! 2. Otherwise the handler runs on a copy of the state.
+//! 3. Its result is applied and appended to the replication log as one change. The key's next turn can then start.
+//! 4. The response waits until the replicas have every change that the turn has seen or made.
+//!
+//! The next handler may therefore see uncommitted state, but a caller never does. Start at `TurnExecutor::execute`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
+use super::data::partition::KeyEntry;
+use super::data::replies::{CallIdentity, GENERATED_RETENTION};
+use super::data::rows::{ReplyRow, remaining_ms};
+use super::durability::{self, CommitRule};
+use super::handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
+use super::inspection::{self, DELETE_OPERATION, GET_OPERATION, LIST_OPERATION, time_to_timer};
+use super::stats::Counters;
+use super::store::StateStore;
+use super::subjects::PublishRules;
+use super::turn::{TurnEffects, Update};
+use crate::rpc::FINAL_REJECTION_SUFFIX;
+use crate::service::{Form, Grant, Request, ServiceError};
+use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Version};
+
+/// Fires the key's timer if it is due, and otherwise does nothing.
+pub(super) const TIMER_OPERATION: &str = "$timer";
+const KEY_MAX_BYTES: usize = 1024;
+
+/// An outcome that may be shown once all changes up to `version` are committed.
+pub(super) struct UncommittedOutcome {
+    pub(super) outcome: Result<Bytes, ServiceError>,
+    pub(super) version: Version,
+}
+
+/// How a call begins.
+enum CallStart {
+    Replay(UncommittedOutcome),
+    Run(KeyEntry),
+}
+
+pub(super) struct TurnExecutor {
+    pub(super) store: Arc<StateStore>,
+    pub(super) handler: Arc<dyn RawHandler>,
+    pub(super) publish_rules: PublishRules,
+    pub(super) commit_rule: CommitRule,
+    /// How long the reply to a caller's request ID is retained.
+    pub(super) dedup_window: Duration,
+    pub(super) rng: RandomSource,
+    pub(super) counters: Counters,
+}
+
+impl TurnExecutor {
+    pub(super) fn is_read(&self, operation: &str) -> bool {
+        matches!(operation, GET_OPERATION | LIST_OPERATION) || self.handler.is_read(operation)
+    }
+
+    /// Runs steps 1 to 3.
+    ///
+    /// # Errors
+    /// The request changed and recorded nothing.
+    pub(super) async fn execute(&self, grant: &Grant, request: Request) -> Result<UncommittedOutcome, ServiceError> {
+        let key = parse_key(&request.key)?;
+
+        match (request.operation.as_str(), request.form) {
+            (GET_OPERATION | LIST_OPERATION, Form::Native) => self.inspect(grant, &key, &request),
+            (DELETE_OPERATION, Form::Native) => self.delete(grant, key, &request),
+            (TIMER_OPERATION, Form::Native) => self.fire_timer(grant, key, request.remaining).await,
+            (operation, _) if self.handler.is_read(operation) => self.read(grant, key, request).await,
+            _ => self.call(grant, key, request).await,
+        }
+    }
+
+    async fn call(&self, grant: &Grant, key: Arc<str>, request: Request) -> Result<UncommittedOutcome, ServiceError> {
+        let identity = CallIdentity::of(&request);
+        let is_ring_retry = request.form == Form::Native && identity.is_some_and(|call| call.dedup.again);
+
+        // A recorded outcome comes before every check, so that an executed call is never reported as not executed.
+        let mut finished = match self.begin_call(grant, &key, identity.as_ref())? {
+            CallStart::Replay(recorded) => recorded,
+            CallStart::Run(entry) => {
+                self.handler.check_operation(&request.operation)?;
+
+                let change_bytes = request.payload.len() + entry.state.as_deref().map_or(0, str::len);
+                durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
+
+                let id = identity.map_or_else(|| RequestId::generate(&self.rng), |call| call.dedup.id);
+                let result = self.handler.run(self.input(&key, id, entry, TurnEvent::Call(request))).await;
+
+                self.finish_call(grant, key, identity, result)?
+            }
+        };
+
+        // The router need not wait for its unanswered attempts, because they would get the same rejection.
+        if is_ring_retry && let Err(rejection) = &mut finished.outcome {
+            rejection.message.push_str(FINAL_REJECTION_SUFFIX);
+        }
+
+        Ok(finished)
+    }
+
+    fn begin_call(&self, grant: &Grant, key: &str, identity: Option<&CallIdentity>) -> Result<CallStart, ServiceError> {
+        let held = self.store.owned(grant)?;
+        let recorded = identity.map(|call| held.data.replies.look_up(call)).transpose()?.flatten();
+        let Some(recorded) = recorded else { return Ok(CallStart::Run(held.data.entry(key))) };
+
+        self.counters.replays.fetch_add(1, Ordering::Relaxed);
+        let outcome = recorded.clone().map(Bytes::from).map_err(|rejection| *rejection);
+
+        Ok(CallStart::Replay(UncommittedOutcome { outcome, version: held.data.version() }))
+    }
+
+    /// Commits the effects of a call, with its reply or rejection.
+    fn finish_call(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        identity: Option<CallIdentity>,
+        result: Result<TurnOutput, ServiceError>,
+    ) -> Result<UncommittedOutcome, ServiceError> {
+        let (outcome, effects) = match result {
+            Ok(output) => {
+                self.check_output(&output)?;
+                (Ok(output.reply), output.effects)
+            }
+            Err(error) if is_rejection(&error) => (Err(error), TurnEffects::default()),
+            Err(failure) => return Err(failure),
+        };
+
+        let reply = identity.map(|call| self.reply_row(call, &outcome));
+        let version = self.store.commit(grant, FinishedTurn { key, effects, reply })?;
+        self.counters.calls.fetch_add(1, Ordering::Relaxed);
+
+        Ok(UncommittedOutcome { outcome, version })
+    }
+
+    fn reply_row(&self, call: CallIdentity, outcome: &Result<Bytes, ServiceError>) -> ReplyRow {
+        let id = call.dedup.id;
+        let retention = if id.is_generated() { GENERATED_RETENTION } else { self.dedup_window };
+        let outcome = outcome.as_deref().map(Box::from).map_err(|rejection| Box::new(rejection.clone()));
+
+        ReplyRow { id, fingerprint: call.fingerprint, age_ms: 0, remaining_ms: remaining_ms(retention), outcome }
+    }
+
+    /// Runs an operation that is declared as a read. It records nothing.
+    async fn read(&self, grant: &Grant, key: Arc<str>, request: Request) -> Result<UncommittedOutcome, ServiceError> {
+        let (entry, version) = self.current_entry(grant, &key)?;
+        let operation = request.operation.clone();
+        let state = entry.state.clone();
+
+        let id = RequestId::generate(&self.rng);
+        let result = self.handler.run(self.input(&key, id, entry, TurnEvent::Call(request))).await;
+
+        if let Ok(output) = &result {
+            self.check_output(output)?;
+
+            if has_effect(&output.effects, state.as_deref()) {
+                return Err(ServiceError::internal(format!(
+                    "nothing was changed: '{operation}' is declared as a read, but tried to change the state or timer, \
+                     or to publish"
+                )));
+            }
+        }
+
+        self.counters.calls.fetch_add(1, Ordering::Relaxed);
+        Ok(UncommittedOutcome { outcome: result.map(|output| output.reply), version })
+    }
+
+    async fn fire_timer(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        remaining: Duration,
+    ) -> Result<UncommittedOutcome, ServiceError> {
+        // A turn that was ahead in the key's queue may have cancelled or replaced the timer.
+        let (mut entry, version) = self.current_entry(grant, &key)?;
+        let Some(timer) = entry.timer.take().filter(|timer| timer.due_at <= self.store.clock.now()) else {
+            return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version });
+        };
+
+        durability::admit_write(grant, self.commit_rule, entry.state.as_deref().map_or(0, str::len), remaining).await?;
+
+        let name = format!("{}/{}/{}", grant.token.ring, grant.partition, timer.set_by);
+        let id = RequestId::from_u128(xxh3_128(name.as_bytes()));
+        let output = self.handler.run(self.input(&key, id, entry, TurnEvent::Timer)).await?;
+        self.check_output(&output)?;
+
+        let mut effects = output.effects;
+        if effects.timer == Update::Keep {
+            effects.timer = Update::Clear;
+        }
+
+        let version = self.store.commit(grant, FinishedTurn { key, effects, reply: None })?;
+        self.counters.timers_fired.fetch_add(1, Ordering::Relaxed);
+
+        Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
+    }
+
+    fn inspect(&self, grant: &Grant, key: &str, request: &Request) -> Result<UncommittedOutcome, ServiceError> {
+        let now = self.store.clock.now();
+        let held = self.store.owned(grant)?;
+
+        let response = if request.operation == GET_OPERATION {
+            inspection::encode(&inspection::get(&held.data, key, now))?
+        } else {
+            let listing = inspection::decode(&request.payload)?;
+            inspection::encode(&inspection::list(&held.data, &listing, self.store.change_max_bytes, now))?
+        };
+
+        Ok(UncommittedOutcome { outcome: Ok(response), version: held.data.version() })
+    }
+
+    /// An operator's deletion is deduplicated like a call, because a late duplicate would delete newer state.
+    fn delete(&self, grant: &Grant, key: Arc<str>, request: &Request) -> Result<UncommittedOutcome, ServiceError> {
+        let discards_messages: bool = inspection::decode(&request.payload)?;
+        let identity = CallIdentity::of(request);
+
+        let entry = match self.begin_call(grant, &key, identity.as_ref())? {
+            CallStart::Replay(recorded) => return Ok(recorded),
+            CallStart::Run(entry) => entry,
+        };
+
+        durability::check_replicas(grant, self.commit_rule)?;
+
+        let has_messages = discards_messages && self.store.owned(grant)?.data.messages_of(&key).next().is_some();
+        let reply = inspection::encode(&(!entry.is_empty() || has_messages))?;
+        let effects =
+            TurnEffects { state: Update::Clear, timer: Update::Clear, messages: Vec::new(), discards_messages };
+
+        self.finish_call(grant, key, identity, Ok(TurnOutput { reply, effects }))
+    }
+
+    /// The key's entry, and the version that it depends on.
+    fn current_entry(&self, grant: &Grant, key: &str) -> Result<(KeyEntry, Version), ServiceError> {
+        let held = self.store.owned(grant)?;
+        Ok((held.data.entry(key), held.data.version()))
+    }
+
+    fn input(&self, key: &Arc<str>, id: RequestId, entry: KeyEntry, event: TurnEvent) -> TurnInput {
+        let timer = entry.timer.and_then(|_| time_to_timer(&entry, self.store.clock.now()));
+        TurnInput { key: Arc::clone(key), id, state: entry.state, timer, event }
+    }
+
+    fn check_output(&self, output: &TurnOutput) -> Result<(), ServiceError> {
+        let max_bytes = self.store.change_max_bytes;
+        if output.reply.len() > max_bytes {
+            let size = output.reply.len();
+            let message =
+                format!("nothing was changed: the reply has {size} bytes, over the limit of {max_bytes} bytes");
+            return Err(ServiceError::new(ErrorCode::TooLarge, message));
+        }
+
+        if matches!(output.effects.timer, Update::Set(delay) if delay > TIMER_DELAY_MAX) {
+            return Err(ServiceError::internal("nothing was changed: the timer is more than ten years from now"));
+        }
+
+        for message in &output.effects.messages {
+            let checked = self.publish_rules.check(message);
+            checked.map_err(|reason| ServiceError::internal(format!("nothing was changed: {reason}")))?;
+        }
+
+        Ok(())
+    }
+}
+
+fn parse_key(key: &[u8]) -> Result<Arc<str>, ServiceError> {
+    let invalid = || ServiceError::bad_request(format!("a key must be UTF-8 text of 1 to {KEY_MAX_BYTES} bytes"));
+
+    if !(1..=KEY_MAX_BYTES).contains(&key.len()) {
+        return Err(invalid());
+    }
+
+    str::from_utf8(key).map(Arc::from).map_err(|_| invalid())
+}
+
+/// Whether the error is the handler's decision on the call, as opposed to a failure that a retry might not meet.
+fn is_rejection(error: &ServiceError) -> bool {
+    ErrorCode::named(&error.code).is_none_or(|code| code.executed() == Executed::No)
+}
+
+/// Whether the effects would change a key that has this state.
+fn has_effect(effects: &TurnEffects, state: Option<&str>) -> bool {
+    let changes_state = match &effects.state {
+        Update::Keep => false,
+        Update::Set(new_state) => Some(&**new_state) != state,
+        Update::Clear => state.is_some(),
+    };
+
+    changes_state || effects.timer != Update::Keep || !effects.messages.is_empty()
+}

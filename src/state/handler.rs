@@ -1,0 +1,127 @@
+//! The code that decides a turn: an application's [`StateHandler`], or any other handler over raw JSON.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::turn::{Turn, TurnEffects};
+use crate::service::{Request, ServiceError};
+use crate::types::RequestId;
+
+/// Handles the events of keys whose state the ring keeps. See the [module's example](crate::state).
+///
+/// For one key, the methods are called one at a time, in the order in which the events reach its owner. Different keys
+/// run concurrently. A method that takes longer than [`NodeBuilder::call_timeout`](crate::NodeBuilder::call_timeout) is
+/// cancelled. If it fails, panics or is cancelled, nothing changes.
+#[async_trait]
+pub trait StateHandler: Send + Sync + 'static {
+    /// The state of one key. It is stored as JSON, which the previous and the next version of your program must be able
+    /// to read. A state that cannot be decoded fails the key's turns, and is never reset.
+    type State: Serialize + DeserializeOwned + Send;
+
+    /// Handles a call, and returns its reply.
+    ///
+    /// # Errors
+    /// The caller receives the error. A rejection, such as `bad_request`, `precondition_failed` or a code of your own,
+    /// is recorded like a reply: a retry with the same request ID gets it again. After `internal`, `unknown` or a
+    /// [retryable](ServiceError::is_retryable) code, a retry runs the handler again.
+    async fn call(&self, turn: &mut Turn<Self::State>, request: Request) -> Result<Bytes, ServiceError>;
+
+    /// Handles the timer that [`Turn::set_timer`] has set. It is never called early.
+    ///
+    /// # Errors
+    /// The timer is retried with backoff until it succeeds or is cancelled. The default always fails.
+    async fn timer(&self, turn: &mut Turn<Self::State>) -> Result<(), ServiceError> {
+        let _ = turn;
+        Err(ServiceError::internal("a timer has fired, but the handler does not implement StateHandler::timer"))
+    }
+}
+
+/// What causes a turn.
+pub(crate) enum TurnEvent {
+    Call(Request),
+    Timer,
+}
+
+pub(crate) struct TurnInput {
+    pub(crate) key: Arc<str>,
+    /// The same for every attempt.
+    pub(crate) id: RequestId,
+    /// As JSON.
+    pub(crate) state: Option<Arc<str>>,
+    /// The time until the key's timer fires.
+    pub(crate) timer: Option<Duration>,
+    pub(crate) event: TurnEvent,
+}
+
+pub(crate) struct TurnOutput {
+    pub(crate) reply: Bytes,
+    pub(crate) effects: TurnEffects,
+}
+
+/// A handler whose states are JSON text.
+#[async_trait]
+pub(crate) trait RawHandler: Send + Sync + 'static {
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError>;
+
+    /// The operations for plain clients.
+    fn operations(&self) -> Vec<&'static str>;
+
+    /// Fails if the handler lacks the operation.
+    fn check_operation(&self, operation: &str) -> Result<(), ServiceError>;
+
+    /// Whether the operation is declared not to change anything.
+    fn is_read(&self, operation: &str) -> bool;
+
+    /// Why other nodes should own this node's partitions for now.
+    fn unable_to_serve(&self) -> Option<String> {
+        None
+    }
+}
+
+/// Decodes and encodes the states of a [`StateHandler`].
+pub(super) struct TypedHandler<H> {
+    pub(super) handler: H,
+    /// Including the reads. If there are none, any operation is accepted.
+    pub(super) operations: Vec<&'static str>,
+    pub(super) reads: Vec<&'static str>,
+}
+
+#[async_trait]
+impl<H: StateHandler> RawHandler for TypedHandler<H> {
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
+        let TurnInput { key, id, state, timer, event } = input;
+        let state = state.as_deref().map(serde_json::from_str).transpose().map_err(|error| {
+            ServiceError::internal(format!("nothing was changed: cannot decode the state of key '{key:.64}': {error}"))
+        })?;
+
+        let mut turn = Turn::new(key, id, state, timer);
+        let reply = match event {
+            TurnEvent::Call(request) => self.handler.call(&mut turn, request).await?,
+            TurnEvent::Timer => self.handler.timer(&mut turn).await.map(|()| Bytes::new())?,
+        };
+
+        Ok(TurnOutput { reply, effects: turn.into_effects()? })
+    }
+
+    fn operations(&self) -> Vec<&'static str> {
+        self.operations.clone()
+    }
+
+    fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
+        if self.operations.is_empty() || self.operations.contains(&operation) {
+            return Ok(());
+        }
+
+        let offered = self.operations.join(", ");
+        Err(ServiceError::bad_request(format!("unknown operation '{operation:.64}'; expected one of: {offered}")))
+    }
+
+    fn is_read(&self, operation: &str) -> bool {
+        self.reads.contains(&operation)
+    }
+}

@@ -1,0 +1,132 @@
+//! The internal operations with which operators read, list and delete state, and their messages. They are encoded with
+//! postcard, so fields can only be appended.
+
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::data::partition::{KeyEntry, PartitionState};
+use crate::service::ServiceError;
+use crate::types::Time;
+
+/// Returns an `Option<KeyState>`.
+pub(super) const GET_OPERATION: &str = "$get";
+/// Takes a `ListRequest` for the partition of the call's key, and returns a `KeyPage`.
+pub(super) const LIST_OPERATION: &str = "$list";
+/// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
+pub(super) const DELETE_OPERATION: &str = "$delete";
+
+/// The size of a listed key apart from its name.
+const SUMMARY_OVERHEAD_BYTES: usize = 32;
+
+/// Everything that the ring holds for one key. See [`StateClient`](super::StateClient) for an example.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyState {
+    /// The state as JSON text. `None` if the key has only a timer or messages.
+    pub state: Option<String>,
+    /// The time until the key's timer fires, which is zero if it is overdue.
+    pub timer: Option<Duration>,
+    /// The number of committed messages that no stream has stored yet.
+    pub pending_messages: u64,
+}
+
+/// One key of a listing. See [`StateClient`](super::StateClient) for an example.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeySummary {
+    /// The key.
+    pub key: String,
+    /// The size of its state as JSON text. Zero if the key has only a timer.
+    pub state_bytes: u64,
+    /// The time until its timer fires, which is zero if it is overdue.
+    pub timer: Option<Duration>,
+}
+
+/// A part of a listing. See [`StateClient`](super::StateClient) for an example.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyPage {
+    /// In ascending order of their bytes.
+    pub keys: Vec<KeySummary>,
+    /// Whether more keys follow the last one.
+    pub has_more: bool,
+}
+
+impl KeyPage {
+    /// Adds the page of another partition. Keeps at most `limit` keys, and none beyond a gap.
+    pub(super) fn merge(&mut self, other: Self, limit: usize) {
+        let last_before_gap =
+            |page: &Self| if page.has_more { page.keys.last().map(|last| last.key.clone()) } else { None };
+        let end = last_before_gap(self).into_iter().chain(last_before_gap(&other)).min();
+
+        self.keys.extend(other.keys);
+        self.keys.retain(|summary| end.as_ref().is_none_or(|end| summary.key <= *end));
+        self.keys.sort_by(|left, right| left.key.cmp(&right.key));
+
+        self.has_more = end.is_some() || self.keys.len() > limit;
+        self.keys.truncate(limit);
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ListRequest {
+    pub(super) prefix: String,
+    pub(super) after: Option<String>,
+    pub(super) limit: usize,
+}
+
+pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {
+    postcard::to_stdvec(message).map(Bytes::from).map_err(ServiceError::internal)
+}
+
+pub(super) fn decode<T: DeserializeOwned>(message: &[u8]) -> Result<T, ServiceError> {
+    postcard::from_bytes(message)
+        .map_err(|error| ServiceError::bad_request(format!("not a message of a stateful ring: {error}")))
+}
+
+pub(super) fn time_to_timer(entry: &KeyEntry, now: Time) -> Option<Duration> {
+    entry.timer.map(|timer| timer.due_at.since(now))
+}
+
+pub(super) fn get(partition: &PartitionState, key: &str, now: Time) -> Option<KeyState> {
+    let entry = partition.entry(key);
+    let pending_messages = partition.messages_of(key).count() as u64;
+
+    if entry.is_empty() && pending_messages == 0 {
+        return None;
+    }
+
+    let state = entry.state.as_deref().map(str::to_owned);
+    Some(KeyState { state, timer: time_to_timer(&entry, now), pending_messages })
+}
+
+/// Lists at least one key, if there is one, and otherwise about `max_bytes` of them at most.
+pub(super) fn list(partition: &PartitionState, request: &ListRequest, max_bytes: usize, now: Time) -> KeyPage {
+    let prefix = request.prefix.as_str();
+    let start = match request.after.as_deref() {
+        Some(after) if after >= prefix => Excluded(after),
+        _ => Included(prefix),
+    };
+
+    let entries = partition.keys().range::<str, _>((start, Unbounded));
+    let mut page = KeyPage::default();
+    let mut bytes = 0;
+
+    for (key, entry) in entries.take_while(|(key, _)| key.starts_with(prefix)) {
+        bytes += SUMMARY_OVERHEAD_BYTES + key.len();
+
+        if !page.keys.is_empty() && (page.keys.len() >= request.limit || bytes > max_bytes) {
+            page.has_more = true;
+            break;
+        }
+
+        let state_bytes = entry.state.as_deref().map_or(0, str::len) as u64;
+        page.keys.push(KeySummary { key: key.to_string(), state_bytes, timer: time_to_timer(entry, now) });
+    }
+
+    page
+}

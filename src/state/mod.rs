@@ -1,0 +1,82 @@
+//! Sharded state that survives crashes: you write a function from a key's state and an event to its new state, and the
+//! ring stores, replicates and moves that state.
+//!
+//! A *turn* passes one key's state and one event, a call or a timer, to a [`StateHandler`]. The turns of a key run one
+//! at a time. A turn's new state, reply, timer and outgoing messages commit together, on all in-sync replicas, before
+//! the caller gets the reply. The handler may run again for an event whose turn did not commit, so its effects outside
+//! the [`Turn`] must be idempotent.
+//!
+//! ```no_run
+//! use nats_ring::state::{StateHandler, Stateful, Turn};
+//! use nats_ring::{Bytes, ConnectOptions, NodeBuilder, NodeName, Request, RingName, ServiceError, async_trait, json};
+//!
+//! struct Counter;
+//!
+//! #[async_trait]
+//! impl StateHandler for Counter {
+//!     type State = i64;
+//!
+//!     async fn call(&self, turn: &mut Turn<i64>, request: Request) -> Result<Bytes, ServiceError> {
+//!         let count = turn.state().copied().unwrap_or(0) + request.json::<i64>()?;
+//!         turn.set(count);
+//!
+//!         json(&count)
+//!     }
+//! }
+//!
+//! # async fn example() -> Result<(), nats_ring::BoxError> {
+//! let nats = ConnectOptions::new(["nats://localhost:4222"]);
+//! let node = NodeBuilder::new(nats, RingName::new("counters")?, NodeName::new("node-1")?);
+//! let ring = Stateful::new(Counter).start(node).await?;
+//!
+//! // `once` retries the call until it has an outcome, and it takes effect at most once.
+//! let count: i64 = ring.call("visits", "add", "2").once().await?.json()?;
+//! # Ok(()) }
+//! ```
+//!
+//! # Layout
+//! - The API: `builder` starts a node, `handler` and `turn` are what an application implements and uses, and `client`
+//!   reads, lists and deletes state with the messages in `inspection`.
+//! - `data` has a partition's contents and their format.
+//! - Execution: `store` holds the partitions and commits changes, `executor` runs a turn, and `durability` says when
+//!   its outcome may be shown. `service` connects them to the ring, and `stats` reports on them.
+//! - Background work: `timer_task` fires timers, and `publisher` sends messages to the `subjects` that are allowed.
+//!
+//! Every turn, also that of a timer, is a call through the ring. The ring therefore serialises the turns of a key, and
+//! waits for them before a handoff.
+
+mod builder;
+mod client;
+mod data;
+mod durability;
+mod executor;
+mod handler;
+#[cfg(feature = "testing")]
+mod in_memory;
+mod inspection;
+mod publisher;
+mod service;
+mod stats;
+mod store;
+mod subjects;
+mod timer_task;
+mod turn;
+
+#[cfg(feature = "cli")]
+pub(crate) use builder::StateSettings;
+pub use builder::Stateful;
+pub use client::StateClient;
+pub use data::replies::request_id;
+#[cfg(feature = "cli")]
+pub(crate) use data::rows::OutgoingMessage;
+pub use handler::StateHandler;
+#[cfg(feature = "cli")]
+pub(crate) use handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
+pub use inspection::{KeyPage, KeyState, KeySummary};
+#[cfg(feature = "cli")]
+pub(crate) use service::{STATE_KIND, StateService};
+#[cfg(feature = "cli")]
+pub(crate) use stats::StateStats;
+pub use turn::Turn;
+#[cfg(feature = "cli")]
+pub(crate) use turn::{TurnEffects, Update};

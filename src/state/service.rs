@@ -1,0 +1,166 @@
+//! Implements the ring's `Service`: connects requests to the executor, and replication and persistence to the store.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+
+use super::durability::{CommitRule, commit_wait};
+use super::executor::{TurnExecutor, UncommittedOutcome};
+use super::stats::StateStats;
+use crate::health::Vitals;
+use crate::service::{
+    BoxError, Chunks, CopyChunks, Grant, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
+};
+use crate::types::{NodeName, PartitionId, Version};
+
+/// The kind of a stateful ring, which no other service may join.
+pub(crate) const STATE_KIND: &str = "state";
+/// Followed by the member's quota in bytes.
+const QUOTA_LABEL: &str = "state-quota-";
+/// How long a handoff waits for the disk on behalf of replies that are still pending.
+const RELEASE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// The replication logs may take this fraction (1/n) of the node's memory.
+const LOG_MEMORY_DIVISOR: u64 = 8;
+
+pub(crate) struct StateService {
+    pub(super) executor: TurnExecutor,
+    pub(super) memory_bytes: u64,
+    /// This node's setting. The quota in force is the smallest of all members.
+    pub(super) own_quota_bytes: u64,
+}
+
+impl StateService {
+    pub(crate) fn stats(&self) -> StateStats {
+        StateStats::collect(&self.executor.store, &self.executor.counters)
+    }
+}
+
+#[async_trait]
+impl Service for StateService {
+    async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
+        grants.iter().for_each(|grant| self.executor.store.own(grant));
+        Ok(())
+    }
+
+    async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+        grants.iter().for_each(|grant| self.executor.store.release(grant.partition));
+
+        if reason == Release::Handoff && self.executor.commit_rule == CommitRule::Synced {
+            let syncs = grants.iter().filter_map(|grant| grant.log()?.durable());
+            let _ = tokio::time::timeout(RELEASE_SYNC_TIMEOUT, join_all(syncs)).await;
+        }
+
+        Ok(())
+    }
+
+    fn calls_per_key(&self) -> Option<NonZeroUsize> {
+        Some(NonZeroUsize::MIN)
+    }
+
+    async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
+        let is_read = self.executor.is_read(&request.operation);
+
+        match self.executor.execute(grant, request).await {
+            Ok(UncommittedOutcome { outcome, version }) => {
+                (outcome, commit_wait(grant, self.executor.commit_rule, version, is_read))
+            }
+            Err(failure) => (Err(failure), None),
+        }
+    }
+
+    async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
+        let (outcome, committed) = self.perform(grant, request).await;
+
+        if let Some(committed) = committed {
+            committed.await?;
+        }
+
+        outcome
+    }
+
+    fn operations(&self) -> Vec<&'static str> {
+        self.executor.handler.operations()
+    }
+
+    fn only_reads(&self, operation: &str) -> bool {
+        self.executor.is_read(operation)
+    }
+
+    fn exclusive_kind(&self) -> Option<&'static str> {
+        Some(STATE_KIND)
+    }
+
+    fn labels(&self) -> Vec<String> {
+        vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)]
+    }
+
+    /// Any member may come to hold any partition, so the smallest quota applies.
+    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
+        let quotas = labels.keys().filter_map(|label| label.strip_prefix(QUOTA_LABEL)?.parse().ok());
+        self.executor.store.set_quota_bytes(quotas.fold(self.own_quota_bytes, u64::min));
+    }
+
+    fn replicates(&self) -> bool {
+        true
+    }
+
+    fn clear(&self, partition: PartitionId) {
+        self.executor.store.clear(partition);
+    }
+
+    async fn discard(&self, partition: PartitionId) {
+        self.clear(partition);
+    }
+
+    fn follow(&self, partition: PartitionId) {
+        self.executor.store.release(partition);
+    }
+
+    async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        Ok(futures::stream::iter(self.executor.store.snapshot(grant.partition, max_bytes)).boxed())
+    }
+
+    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
+        let store = &self.executor.store;
+        let encoded_at = store.clock.now() - waited;
+        store.clear(grant.partition);
+
+        for chunk in chunks {
+            store.apply_encoded(grant.partition, &chunk, Version::default(), encoded_at)?;
+            tokio::task::yield_now().await;
+        }
+
+        Ok(())
+    }
+
+    fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
+        let store = &self.executor.store;
+        changes.iter().try_for_each(|change| store.apply_encoded(partition, &change.body, change.version, change.made))
+    }
+
+    fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
+        let store = &self.executor.store;
+        store.apply_encoded(partition, &chunk, Version::default(), store.clock.now() - age)
+    }
+
+    fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
+        Some(Box::new(self.executor.store.snapshot(partition, chunk_bytes)))
+    }
+
+    fn held_bytes(&self, partition: PartitionId) -> Option<u64> {
+        Some(self.executor.store.slot(partition).lock().data.bytes())
+    }
+
+    fn share_memory(&self, _retained_bytes: u64) -> Option<u64> {
+        Some(self.memory_bytes / LOG_MEMORY_DIVISOR)
+    }
+
+    fn vitals(&self) -> Vitals {
+        self.stats().into_vitals(self.executor.handler.unable_to_serve())
+    }
+}

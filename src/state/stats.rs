@@ -1,0 +1,120 @@
+//! What a node reports about its state, for metrics, alerts and the web UI.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::Serialize;
+
+use super::store::StateStore;
+use crate::health::Vitals;
+
+/// A partition that uses this percentage of its quota raises an alert.
+const QUOTA_ALERT_PERCENT: u64 = 80;
+
+/// Events since the process started.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) calls: AtomicU64,
+    pub(super) replays: AtomicU64,
+    pub(super) timers_fired: AtomicU64,
+    pub(super) timer_failures: AtomicU64,
+    pub(super) messages_published: AtomicU64,
+    pub(super) publish_failures: AtomicU64,
+}
+
+/// The state on one node. Unless a field says otherwise, it covers the partitions that the node owns, so the values of
+/// all nodes add up to those of the ring.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct StateStats {
+    pub(crate) keys: u64,
+    pub(crate) timers: u64,
+    pub(crate) pending_messages: u64,
+    /// Recorded replies to request IDs of either kind.
+    pub(crate) replies: u64,
+    /// Including replicas.
+    pub(crate) held_keys: u64,
+    /// Including replicas.
+    pub(crate) held_bytes: u64,
+    /// The quota of each partition.
+    pub(crate) quota_bytes: u64,
+    /// The part of its quota that the fullest partition uses.
+    pub(crate) fullest_partition_bytes: u64,
+    /// Calls that the handler has decided.
+    pub(crate) calls: u64,
+    /// Retries that got a recorded outcome.
+    pub(crate) replays: u64,
+    pub(crate) timers_fired: u64,
+    pub(crate) timer_failures: u64,
+    pub(crate) messages_published: u64,
+    pub(crate) publish_failures: u64,
+    #[serde(skip)]
+    held_partitions: u64,
+    #[serde(skip)]
+    quota_pressure: Option<String>,
+    #[serde(skip)]
+    stall: Option<String>,
+}
+
+impl StateStats {
+    pub(super) fn collect(store: &StateStore, counters: &Counters) -> Self {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let mut stats = Self {
+            quota_bytes: store.quota_bytes(),
+            calls: read(&counters.calls),
+            replays: read(&counters.replays),
+            timers_fired: read(&counters.timers_fired),
+            timer_failures: read(&counters.timer_failures),
+            messages_published: read(&counters.messages_published),
+            publish_failures: read(&counters.publish_failures),
+            ..Self::default()
+        };
+
+        for (partition, slot) in store.slots() {
+            let held = slot.lock();
+            let data = &held.data;
+
+            stats.held_keys += data.keys().len() as u64;
+            stats.held_bytes += data.bytes();
+            stats.held_partitions += u64::from(held.grant.is_some() || data.bytes() > 0);
+
+            if held.grant.is_none() {
+                continue;
+            }
+
+            stats.keys += data.keys().len() as u64;
+            stats.timers += data.timers.len() as u64;
+            stats.pending_messages += data.outbox().len() as u64;
+            stats.replies += (data.replies.window(true).len() + data.replies.window(false).len()) as u64;
+
+            if stats.stall.is_none() {
+                stats.stall = held.publish_failure.clone().or_else(|| data.timers.describe_failure());
+            }
+
+            let usage = data.usage();
+            if usage.total_bytes() <= stats.fullest_partition_bytes {
+                continue;
+            }
+
+            stats.fullest_partition_bytes = usage.total_bytes();
+
+            if usage.total_bytes() >= stats.quota_bytes / 100 * QUOTA_ALERT_PERCENT {
+                stats.quota_pressure =
+                    Some(format!("partition {partition} uses {}", usage.describe(stats.quota_bytes)));
+            }
+        }
+
+        stats
+    }
+
+    pub(super) fn into_vitals(self, unable_to_serve: Option<String>) -> Vitals {
+        Vitals {
+            entries: self.held_keys,
+            bytes: self.held_bytes,
+            owned_entries: self.keys,
+            capacity_bytes: Some(self.quota_bytes.saturating_mul(self.held_partitions)),
+            unable_to_serve,
+            quota_pressure: self.quota_pressure,
+            state_stall: self.stall,
+            ..Vitals::default()
+        }
+    }
+}

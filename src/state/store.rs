@@ -1,0 +1,291 @@
+//! The partitions of one node, owned or replicated. An owner's change is checked, applied and appended to the
+//! replication log under its partition's lock. Start at `StateStore::commit`.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::data::change::{FinishedTurn, PlannedChange};
+use super::data::partition::PartitionState;
+use super::data::rows::{self, MessageId, Row};
+use super::data::snapshot::SnapshotCursor;
+use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
+use crate::types::{Clock, ErrorCode, PartitionCount, PartitionId, Time, Version};
+
+/// The replies to generated request IDs may take this fraction (1/n) of the quota, in addition to it.
+const GENERATED_REPLIES_DIVISOR: u64 = 4;
+/// Freeing more keys than this would stall the caller for milliseconds.
+const KEYS_FREED_INLINE_MAX: usize = 10_000;
+
+/// One partition on this node.
+#[derive(Default)]
+pub(super) struct HeldPartition {
+    pub(super) data: PartitionState,
+    /// The grant under which changes may be appended.
+    pub(super) grant: Option<Grant>,
+    /// Why the owner cannot publish some of the messages.
+    pub(super) publish_failure: Option<String>,
+    /// How often the data has been dropped, which invalidates a snapshot in progress.
+    resets: u64,
+}
+
+impl HeldPartition {
+    /// The grant, if timers may fire and messages be published. Until a partition has started, its previous owner can
+    /// resume with the state that it handed off.
+    pub(super) fn active_grant(&self) -> Option<&Grant> {
+        self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current())
+    }
+
+    fn next_version(&self, grant: &Grant) -> Version {
+        let last = self.data.version();
+        if last.epoch == grant.epoch() { last.next() } else { Version::first_of(grant.epoch()) }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct PartitionSlot {
+    held: Mutex<HeldPartition>,
+    /// Notified when there may be new messages to publish.
+    pub(super) has_messages: Notify,
+}
+
+impl PartitionSlot {
+    pub(super) fn lock(&self) -> MutexGuard<'_, HeldPartition> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The earliest time at which any partition may have a timer to fire.
+pub(super) struct TimerAlarm {
+    at_nanos: AtomicU64,
+    /// Notified when the time is brought forward.
+    pub(super) changed: Notify,
+}
+
+impl TimerAlarm {
+    pub(super) fn time(&self) -> Time {
+        Time::from_nanos(self.at_nanos.load(Ordering::SeqCst))
+    }
+
+    pub(super) fn bring_forward(&self, time: Time) {
+        if self.at_nanos.fetch_min(time.as_nanos(), Ordering::SeqCst) > time.as_nanos() {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Call this before looking at the partitions, so that a timer that is set meanwhile is not missed.
+    pub(super) fn reset(&self) {
+        self.at_nanos.store(u64::MAX, Ordering::SeqCst);
+    }
+}
+
+pub(super) struct StateStore {
+    partitions: PartitionCount,
+    slots: Vec<PartitionSlot>,
+    pub(super) clock: Arc<dyn Clock>,
+    /// The smallest quota that any member has.
+    quota_bytes: AtomicU64,
+    /// A change must fit in one message.
+    pub(super) change_max_bytes: usize,
+    pub(super) alarm: TimerAlarm,
+}
+
+impl StateStore {
+    pub(super) fn new(
+        partitions: PartitionCount,
+        clock: Arc<dyn Clock>,
+        quota_bytes: u64,
+        change_max_bytes: usize,
+    ) -> Self {
+        Self {
+            partitions,
+            slots: partitions.ids().map(|_| PartitionSlot::default()).collect(),
+            clock,
+            quota_bytes: AtomicU64::new(quota_bytes),
+            change_max_bytes,
+            alarm: TimerAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() },
+        }
+    }
+
+    pub(super) fn slots(&self) -> impl Iterator<Item = (PartitionId, &PartitionSlot)> + Clone {
+        (0..self.partitions.get()).map(PartitionId::new).zip(&self.slots)
+    }
+
+    /// The ring calls a service only with its own partitions, whose number the node has checked.
+    pub(super) fn slot(&self, partition: PartitionId) -> &PartitionSlot {
+        &self.slots[partition.index()]
+    }
+
+    pub(super) fn quota_bytes(&self) -> u64 {
+        self.quota_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_quota_bytes(&self, bytes: u64) {
+        self.quota_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    fn generated_replies_max_bytes(&self) -> u64 {
+        self.quota_bytes() / GENERATED_REPLIES_DIVISOR
+    }
+
+    pub(super) fn own(&self, grant: &Grant) {
+        let slot = self.slot(grant.partition);
+        slot.lock().grant = Some(grant.clone());
+
+        slot.has_messages.notify_one();
+        self.alarm.bring_forward(self.clock.now());
+    }
+
+    /// Keeps the data, but allows no further change by this node.
+    pub(super) fn release(&self, partition: PartitionId) {
+        let mut held = self.slot(partition).lock();
+
+        held.grant = None;
+        held.publish_failure = None;
+        held.data.timers.reset();
+    }
+
+    /// Drops the data and ends ownership.
+    pub(super) fn clear(&self, partition: PartitionId) {
+        let mut held = self.slot(partition).lock();
+        let empty = HeldPartition { resets: held.resets + 1, ..HeldPartition::default() };
+        let dropped = std::mem::replace(&mut *held, empty);
+        drop(held);
+
+        if dropped.data.keys().len() > KEYS_FREED_INLINE_MAX
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn_blocking(move || drop(dropped));
+        }
+    }
+
+    /// Locks the partition, provided that this node still owns it under `grant`.
+    pub(super) fn owned(&self, grant: &Grant) -> Result<MutexGuard<'_, HeldPartition>, ServiceError> {
+        let held = self.slot(grant.partition).lock();
+        let is_same_grant = held.grant.as_ref().is_some_and(|current| current.token == grant.token);
+
+        if !is_same_grant || grant.is_revoked() {
+            let message = "not executed: this node no longer owns the partition; safe to retry";
+            return Err(ServiceError::new(ErrorCode::Unavailable, message));
+        }
+
+        Ok(held)
+    }
+
+    /// Applies a turn and starts its replication. Returns the version that must be committed before the turn's outcome
+    /// is shown.
+    ///
+    /// # Errors
+    /// Nothing was changed: ownership has ended, or the change is too large for a message or for the quota.
+    pub(super) fn commit(&self, grant: &Grant, turn: FinishedTurn) -> Result<Version, ServiceError> {
+        let has_messages = !turn.effects.messages.is_empty();
+
+        let mut held = self.owned(grant)?;
+        let change = PlannedChange::of(turn, &held.data, held.next_version(grant));
+        if change.rows.is_empty() {
+            return Ok(held.data.version());
+        }
+
+        let body = self.encode(&change.rows)?;
+        change.check_quota(grant.partition, &held.data, self.quota_bytes())?;
+
+        let version = self.append(&mut held, grant, change.rows, body);
+        let next_timer_at = held.data.timers.next_attempt_at();
+        drop(held);
+
+        if let Some(time) = next_timer_at {
+            self.alarm.bring_forward(time);
+        }
+
+        if has_messages {
+            self.slot(grant.partition).has_messages.notify_one();
+        }
+
+        Ok(version)
+    }
+
+    /// Deletes messages that a stream has stored.
+    pub(super) fn remove_messages(&self, grant: &Grant, ids: &[MessageId]) -> Result<(), ServiceError> {
+        let rows: Vec<Row> = ids.iter().map(|id| Row::Message { id: *id, message: None }).collect();
+        let body = self.encode(&rows)?;
+
+        let mut held = self.owned(grant)?;
+        self.append(&mut held, grant, rows, body);
+
+        Ok(())
+    }
+
+    fn encode(&self, change: &[Row]) -> Result<Bytes, ServiceError> {
+        let body = rows::encode(change).map_err(ServiceError::internal)?;
+
+        if body.len() > self.change_max_bytes {
+            let message = format!(
+                "nothing was changed: the turn's state, reply and messages have {} bytes together, over the limit of \
+                 {} bytes",
+                body.len(),
+                self.change_max_bytes
+            );
+
+            return Err(ServiceError::new(ErrorCode::TooLarge, message));
+        }
+
+        Ok(body)
+    }
+
+    fn append(&self, held: &mut HeldPartition, grant: &Grant, change: Vec<Row>, body: Bytes) -> Version {
+        let version = held.next_version(grant);
+        let made = self.clock.now();
+        held.data.apply(change, version, made, self.generated_replies_max_bytes());
+
+        if let Some(log) = grant.log() {
+            log.append(ReplicatedChange { version, made, body });
+        }
+
+        version
+    }
+
+    /// Applies another node's change, or with the default `version` a chunk of its snapshot.
+    pub(super) fn apply_encoded(
+        &self,
+        partition: PartitionId,
+        body: &[u8],
+        version: Version,
+        encoded_at: Time,
+    ) -> Result<(), BoxError> {
+        let decoded = rows::decode(body)?;
+        self.slot(partition).lock().data.apply(decoded, version, encoded_at, self.generated_replies_max_bytes());
+
+        Ok(())
+    }
+
+    /// A snapshot that locks the partition only while it writes a chunk.
+    pub(super) fn snapshot(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        max_bytes: usize,
+    ) -> impl Iterator<Item = Result<Bytes, BoxError>> + Send + use<> {
+        let store = Arc::clone(self);
+        let resets = self.slot(partition).lock().resets;
+        let mut cursor = SnapshotCursor::START;
+
+        std::iter::from_fn(move || {
+            let held = store.slot(partition).lock();
+
+            if held.resets != resets && !matches!(cursor, SnapshotCursor::Done) {
+                cursor = SnapshotCursor::Done;
+                return Some(Err(format!("partition {partition} was dropped during its snapshot").into()));
+            }
+
+            cursor.next_chunk(&held.data, max_bytes, store.clock.now()).map_err(BoxError::from).transpose()
+        })
+    }
+
+    /// Drops the replies whose retention has ended.
+    pub(super) fn expire_replies(&self) {
+        for slot in &self.slots {
+            slot.lock().data.replies.expire(self.clock.now());
+        }
+    }
+}

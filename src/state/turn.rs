@@ -1,0 +1,143 @@
+//! One turn of a key: the state that a handler reads, and the effects that it asks for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::data::rows::OutgoingMessage;
+use crate::service::ServiceError;
+use crate::types::RequestId;
+
+/// What a turn does to a key's state or timer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Update<T> {
+    #[default]
+    Keep,
+    Set(T),
+    Clear,
+}
+
+/// Everything that commits with a turn's reply.
+#[derive(Debug, Default)]
+pub(crate) struct TurnEffects {
+    /// As JSON.
+    pub(crate) state: Update<Arc<str>>,
+    /// The delay from the end of the turn.
+    pub(crate) timer: Update<Duration>,
+    pub(crate) messages: Vec<OutgoingMessage>,
+    /// Drops the key's earlier messages that are still unpublished. Only an operator does this.
+    pub(crate) discards_messages: bool,
+}
+
+/// The state of one key during a call or a timer.
+///
+/// The changes take effect together when the handler returns `Ok`, and not at all otherwise. See the
+/// [module's example](crate::state).
+#[derive(Debug)]
+pub struct Turn<S> {
+    key: Arc<str>,
+    id: RequestId,
+    state: Option<S>,
+    is_state_changed: bool,
+    timer: Option<Duration>,
+    effects: TurnEffects,
+}
+
+impl<S> Turn<S> {
+    pub(super) fn new(key: Arc<str>, id: RequestId, state: Option<S>, timer: Option<Duration>) -> Self {
+        Self { key, id, state, is_state_changed: false, timer, effects: TurnEffects::default() }
+    }
+
+    /// The key that the call or timer is for.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Identifies the event. It is the same if the handler runs again for a timer, or for a call with a request ID, so
+    /// it can serve as the idempotency key of an external effect.
+    pub fn id(&self) -> RequestId {
+        self.id
+    }
+
+    /// The key's state, including this turn's changes. `None` if it has none.
+    pub fn state(&self) -> Option<&S> {
+        self.state.as_ref()
+    }
+
+    /// The key's state, to change it in place. A key without state gets the default.
+    pub fn state_or_default(&mut self) -> &mut S
+    where
+        S: Default,
+    {
+        self.is_state_changed = true;
+        self.state.get_or_insert_default()
+    }
+
+    /// Replaces the state.
+    pub fn set(&mut self, state: S) {
+        self.is_state_changed = true;
+        self.state = Some(state);
+    }
+
+    /// Deletes the state. A timer stays, unless it is [cancelled](Self::cancel_timer).
+    pub fn delete(&mut self) {
+        self.is_state_changed = true;
+        self.state = None;
+    }
+
+    /// The time until the key's timer fires, which is zero if it is overdue. `None` if there is no timer, as in the
+    /// timer's own turn.
+    pub fn timer(&self) -> Option<Duration> {
+        self.timer
+    }
+
+    /// Calls [`StateHandler::timer`](super::StateHandler::timer) for this key once, after `delay` of up to ten years.
+    /// A key has one timer, so this replaces any other.
+    pub fn set_timer(&mut self, delay: Duration) {
+        self.timer = Some(delay);
+        self.effects.timer = Update::Set(delay);
+    }
+
+    /// Cancels the key's timer, if it has one.
+    pub fn cancel_timer(&mut self) {
+        self.timer = None;
+        self.effects.timer = Update::Clear;
+    }
+
+    /// Publishes a message to a JetStream stream after the turn has committed. The messages of a key keep their order.
+    /// The turn fails unless [`Stateful::publish`](super::Stateful::publish) allows the subject.
+    pub fn publish(&mut self, subject: impl Into<String>, body: impl Into<Bytes>) {
+        self.publish_with_headers(subject, Vec::new(), body);
+    }
+
+    /// Like [`Turn::publish`], with headers. The turn fails if a name starts with `Nats-`.
+    pub fn publish_with_headers(
+        &mut self,
+        subject: impl Into<String>,
+        headers: Vec<(String, String)>,
+        body: impl Into<Bytes>,
+    ) {
+        self.effects.messages.push(OutgoingMessage { subject: subject.into(), headers, body: body.into() });
+    }
+
+    pub(super) fn into_effects(self) -> Result<TurnEffects, ServiceError>
+    where
+        S: Serialize,
+    {
+        let state = match &self.state {
+            _ if !self.is_state_changed => Update::Keep,
+            None => Update::Clear,
+            Some(state) => Update::Set(encode_state(state)?),
+        };
+
+        Ok(TurnEffects { state, ..self.effects })
+    }
+}
+
+fn encode_state(state: &impl Serialize) -> Result<Arc<str>, ServiceError> {
+    serde_json::to_string(state)
+        .map(Arc::from)
+        .map_err(|error| ServiceError::internal(format!("nothing was changed: cannot encode the new state: {error}")))
+}

@@ -103,7 +103,8 @@ pub trait ChangeLog: fmt::Debug + Send + Sync {
     }
 
     /// Like `synced`, but never completes successfully on the strength of a log that is paused, or of a replica that
-    /// could not be recovered from disk. Concurrent calls share their syncs.
+    /// could not be recovered from disk. Concurrent calls share their syncs. If the changes were committed when the
+    /// grant ended, the wait continues for a limited time.
     #[doc(hidden)]
     fn durable(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
         self.synced()

@@ -326,9 +326,7 @@ impl Executor {
         let leader = self.replicas.leader(partition, epoch);
         self.spawn_input(async move {
             let result = match leader {
-                Some(leader) => {
-                    stop.run_until_cancelled(leader.wait_until_replicated()).await.unwrap_or(Err(NotCommitted))
-                }
+                Some(leader) => stop.run_until_cancelled(leader.prepare_handoff()).await.unwrap_or(Err(NotCommitted)),
                 None => Err(NotCommitted),
             };
 

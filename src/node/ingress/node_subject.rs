@@ -34,7 +34,7 @@ use crate::rpc::{
     ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
 };
 use crate::service::{Form, Request};
-use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, Time};
+use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, PartitionId, Time, Version};
 
 /// How long to wait for the routing table to reach the epochs in a leave notification. The leaving node stops waiting
 /// after the same time.
@@ -287,6 +287,7 @@ impl Ingress {
             Ok(ReplicationMessage::Group(appends)) => {
                 encode_group_response(&self.replica_manager.handle_group(appends))
             }
+            Ok(ReplicationMessage::Durability(versions)) => return self.confirm_durability(subject, versions),
             Ok(ReplicationMessage::Single(partition, request)) => {
                 let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
                 wants_disk_sync = is_disk_sync_request(&request);
@@ -318,6 +319,19 @@ impl Ingress {
 
             // If the response is lost, the owner sends the request again.
             let _ = bus.reply(response).await;
+        });
+    }
+
+    /// Responds in a separate task, because the response waits for the disk.
+    fn confirm_durability(&self, subject: String, versions: Vec<(PartitionId, Version)>) {
+        let replicas = Arc::clone(&self.replica_manager);
+        let bus = Arc::clone(&self.bus);
+
+        self.tasks.spawn(async move {
+            if let Some(payload) = replicas.handle_durability_request(&versions).await {
+                // If the response is lost, the owner sends the request again.
+                let _ = bus.reply(Message { subject, payload, ..Message::default() }).await;
+            }
         });
     }
 

@@ -21,6 +21,8 @@ use crate::types::{Epoch, PartitionId, Version};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest interval between fsyncs, which bounds the writes lost in a power failure.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest interval between attempts to replace outdated files while they hold up writes.
+const REPAIR_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Writes the queued records, and periodically syncs the log and saves the usage record. None of these waits for
 /// another, or for checkpoints.
@@ -52,9 +54,18 @@ pub(in crate::node) async fn write_checkpoints(
     interval: Duration,
 ) -> Result<(), String> {
     let mut next_full_round_at = parts.clock.now() + interval;
+    let mut next_repair_at = parts.clock.now();
+    let mut repair_delay = CHECK_INTERVAL;
+
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let is_full_round = parts.clock.now() >= next_full_round_at || wal.needs_full_round();
+        let _ = tokio::time::timeout(CHECK_INTERVAL, wal.checkpoint_wanted.notified()).await;
+
+        if !wal.state().is_outdated {
+            repair_delay = CHECK_INTERVAL;
+        }
+
+        let is_repair = parts.clock.now() >= next_repair_at && wal.take_repair_request();
+        let is_full_round = is_repair || parts.clock.now() >= next_full_round_at || wal.needs_full_round();
         let wal = Arc::clone(&wal);
         let position = position.clone();
         let task_parts = Arc::clone(&parts);
@@ -74,6 +85,11 @@ pub(in crate::node) async fn write_checkpoints(
 
         if is_full_round {
             next_full_round_at = parts.clock.now() + interval;
+        }
+
+        if is_repair {
+            next_repair_at = parts.clock.now() + repair_delay;
+            repair_delay = (repair_delay * 2).min(REPAIR_DELAY_MAX);
         }
     }
 }
@@ -220,14 +236,27 @@ impl CheckpointRound<'_> {
             }
         }
 
-        if checkpoints.written.values().any(|bytes| *bytes > 0)
-            && let Err(error) = self.wal.dir.sync()
-        {
+        if let Err(error) = self.sync_directory(&checkpoints) {
             self.report(&error);
             checkpoints.failed.extend(std::mem::take(&mut checkpoints.written).into_keys());
         }
 
+        let mut state = self.wal.state();
+        state.durability.is_checkpoint_failing =
+            !checkpoints.failed.is_subset(&state.recoverable) || !state.durability.unsynced_checkpoints.is_empty();
+
         checkpoints
+    }
+
+    /// Makes the names of the new checkpoints durable, and those for which an earlier round failed to.
+    fn sync_directory(&self, checkpoints: &Checkpoints) -> std::io::Result<()> {
+        let has_unsynced = !self.wal.state().durability.unsynced_checkpoints.is_empty();
+        if has_unsynced || checkpoints.written.values().any(|bytes| *bytes > 0) {
+            self.wal.dir.sync()?;
+            self.wal.state().durability.unsynced_checkpoints.clear();
+        }
+
+        Ok(())
     }
 
     /// Checkpoints one partition and returns the bytes written. Returns `None` if there is no complete replica or the
@@ -253,7 +282,8 @@ impl CheckpointRound<'_> {
         let staged = writer.stage(partition, &SnapshotMeta { promised, at, replay_from: Some(replay_from) }, None);
 
         // The file may contain parts of writes made meanwhile, so those must be durable in the log first. A follower
-        // applies a write before it logs it, under the lock that `position` waits for.
+        // applies a write before it logs it, under the lock that `position` waits for. An owner does both under the
+        // service's lock, which the snapshot has waited for.
         (self.position)(partition);
         if !self.wal.ensure_synced() {
             return Ok(None);
@@ -273,7 +303,10 @@ impl CheckpointRound<'_> {
             return Ok(None);
         }
 
-        state.recoverable.insert(partition);
+        if state.recoverable.insert(partition) {
+            state.durability.unsynced_checkpoints.insert(partition);
+        }
+
         Ok(Some(bytes))
     }
 

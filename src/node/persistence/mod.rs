@@ -9,6 +9,7 @@ mod alert;
 mod archive;
 mod checkpoint;
 pub(super) mod data_dir;
+mod durability;
 mod files;
 mod freshness;
 pub(super) mod last_write;

@@ -45,6 +45,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::PersistenceAlert;
+use super::durability::DurabilityState;
 use super::files::{DataDir, FileKind, at, create_private};
 use super::snapshot::{boot_id, since_boot_ms, wall_clock_ms};
 use super::stamp::{Stamp, WalPosition};
@@ -146,6 +147,8 @@ pub(in crate::node) struct Wal {
     on_release: Notify,
     /// Wakes the task that calls `sync` before its interval has passed.
     pub(super) sync_wanted: Notify,
+    /// Wakes the task that writes checkpoints before its interval has passed.
+    pub(super) checkpoint_wanted: Notify,
     /// The last ticket that `sync` has covered.
     synced_ticket: AtomicU64,
     on_sync: Notify,
@@ -189,6 +192,7 @@ pub(super) struct WalState {
     pub(super) recoverable: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
     pub(super) checkpointing: Option<PartitionId>,
+    pub(super) durability: DurabilityState,
 }
 
 impl WalState {
@@ -505,6 +509,7 @@ impl Wal {
             is_outdated: false,
             recoverable,
             checkpointing: None,
+            durability: DurabilityState::default(),
         };
 
         Ok(Self {
@@ -516,6 +521,7 @@ impl Wal {
             released: AtomicU64::new(0),
             on_release: Notify::new(),
             sync_wanted: Notify::new(),
+            checkpoint_wanted: Notify::new(),
             synced_ticket: AtomicU64::new(0),
             on_sync: Notify::new(),
             flushing: Mutex::default(),
@@ -564,6 +570,7 @@ impl Wal {
         let current_file = state.file.clone();
         let end = state.end;
         let ticket = state.ticket;
+        let was_outdated = state.is_outdated;
         drop(state);
 
         self.flush();
@@ -577,9 +584,16 @@ impl Wal {
 
         let is_logging = current_file.is_some() && state.file.is_some();
         drop(state);
-        self.write_stamp();
 
-        let _ = self.dir.lock_file().sync_data();
+        let is_stamp_saved = self.write_stamp() && self.dir.lock_file().sync_data().is_ok();
+
+        let mut state = self.state();
+        state.durability.is_stamp_failing = !is_stamp_saved;
+        if is_stamp_saved && !was_outdated && !state.is_outdated {
+            state.durability.durable_ticket = ticket;
+        }
+        drop(state);
+
         self.synced_ticket.fetch_max(ticket, Ordering::SeqCst);
         self.on_sync.notify_waiters();
 
@@ -626,7 +640,8 @@ impl Wal {
         self.write_stamp();
     }
 
-    pub(super) fn write_stamp(&self) {
+    /// Returns whether the write succeeded.
+    pub(super) fn write_stamp(&self) -> bool {
         let _stamping = lock(&self.stamping);
         let state = self.state();
         let stamp = if state.is_outdated { state.stamp.outdated() } else { state.stamp };
@@ -634,7 +649,7 @@ impl Wal {
 
         // If this write fails, the stamp falls behind the lease, so the next process does not trust the files to be
         // complete (see `freshness`).
-        let _ = stamp.write(&self.dir.lock_file());
+        stamp.write(&self.dir.lock_file()).is_ok()
     }
 }
 

@@ -16,7 +16,8 @@ use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::step_queue::StepQueue;
 use super::traces::HEADERS_MAX_BYTES;
 use super::wire::{
-    WireResponse, decode_group_response, decode_response, disk_sync_request, encode_group, encode_request,
+    DurabilityResponse, WireResponse, decode_durability_response, decode_group_response, decode_response,
+    disk_sync_request, encode_durability, encode_group, encode_request,
 };
 use crate::node::events::EventSender;
 use crate::replica::{ReplicationFailure, ReplicationRequest, ReplicationResponse};
@@ -25,7 +26,7 @@ use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, Headers};
 use crate::service::Service;
-use crate::types::{Clock, Epoch, NodeId, PartitionId, RingName, Time};
+use crate::types::{Clock, Epoch, NodeId, PartitionId, RingName, Time, Version};
 
 /// How long a follower may take to sync its write-ahead log before the request is repeated.
 pub(in crate::node) const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -124,6 +125,19 @@ impl ReplicationContext {
 
             tokio::time::sleep(self.silent_after / 2).await;
         }
+    }
+
+    /// Asks a follower to make its replicas durable up to `versions`. Returns `None` if it does not respond.
+    pub(super) async fn request_durability(
+        &self,
+        to: &NodeId,
+        versions: &[(PartitionId, Version)],
+        timeout: Duration,
+    ) -> Option<DurabilityResponse> {
+        let message = encode_durability(versions).ok()?;
+        let reply = self.bus.request(&self.subject_of(to), Headers::new(), message, timeout).await.ok()?;
+
+        decode_durability_response(&reply.payload).ok()
     }
 
     /// Like `request`, but waits for a silent node too, until the request is known to be lost.

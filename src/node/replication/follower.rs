@@ -4,15 +4,18 @@
 
 use std::sync::PoisonError;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 
+use super::context::DISK_SYNC_TIMEOUT;
+use super::disk_sync::NO_LOG;
 use super::manager::{ReplicaManager, ReplicaSlot};
 use super::progress::MemoryShortage;
-use super::wire::{WireResponse, changes_in};
+use super::wire::{DurabilityResponse, WireResponse, changes_in, encode_durability};
 use crate::node::base::catch_panic_sync;
 use crate::replica::{Apply, ReplicationRequest, ReplicationResponse};
 use crate::service::{BoxError, Memory};
-use crate::types::{PartitionId, Time};
+use crate::types::{PartitionId, Time, Version};
 
 impl ReplicaManager {
     /// Records the size of a replication message, which shows how busy the other nodes' links are.
@@ -61,6 +64,34 @@ impl ReplicaManager {
     pub(in crate::node) fn synced(&self) -> Option<BoxFuture<'static, ()>> {
         let wal = self.wal.clone()?;
         Some(Box::pin(async move { wal.synced().await }))
+    }
+
+    /// Makes the replicas durable up to `versions`, and returns the encoded response. `None` if the disk is stalled.
+    pub(in crate::node) async fn handle_durability_request(
+        &self,
+        versions: &[(PartitionId, Version)],
+    ) -> Option<Bytes> {
+        let response = tokio::time::timeout(DISK_SYNC_TIMEOUT, self.make_durable(versions)).await.ok()?;
+        encode_durability(&response).ok()
+    }
+
+    async fn make_durable(&self, versions: &[(PartitionId, Version)]) -> DurabilityResponse {
+        let Some((wal, disk_syncs)) = self.wal.as_ref().zip(self.disk_syncs.as_ref()) else {
+            return Err(NO_LOG.to_owned());
+        };
+
+        disk_syncs.mark_in_use();
+
+        // The epoch is not checked. The versions are committed, so they remain valid after a handoff.
+        let has_version = |(partition, version): &(PartitionId, Version)| {
+            self.position(*partition).is_some_and(|(_, at)| at >= *version)
+        };
+        let is_logged = Vec::from_iter(versions.iter().map(has_version));
+
+        let partitions = Vec::from_iter(versions.iter().map(|(partition, _)| *partition));
+        let is_saved = wal.make_durable(&partitions).await?;
+
+        Ok(is_logged.into_iter().zip(is_saved).map(|(is_logged, is_saved)| is_logged && is_saved).collect())
     }
 
     /// Records the eviction count at the start of a full sync. A duplicate `CopyBegin` does not reset it.

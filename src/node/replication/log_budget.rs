@@ -237,6 +237,7 @@ mod tests {
         let handle = LeaderHandle::new(
             Grant::new(PartitionId::new(partition), token, Validity::new(gate)),
             leader,
+            None,
             Arc::default(),
             Arc::default(),
         );

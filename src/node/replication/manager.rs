@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 
 use super::context::ReplicationContext;
+use super::disk_sync::{DiskSyncs, DurableLog};
 use super::flow::peers::ReplicationLinks;
 use super::leader::LeaderHandle;
 use super::log_budget::LogBudget;
@@ -77,6 +78,8 @@ pub(in crate::node) struct ReplicaManager {
     pub(super) inherited: Mutex<BTreeSet<PartitionId>>,
     /// The write-ahead log, if enabled.
     pub(super) wal: Option<Arc<Wal>>,
+    /// Present if `wal` is.
+    pub(super) disk_syncs: Option<Arc<DiskSyncs>>,
     pub(super) facts: Arc<RingFacts>,
 }
 
@@ -130,6 +133,10 @@ impl ReplicaManager {
         let facts = Arc::<RingFacts>::default();
         Replicator::spawn(Arc::clone(&context), &supervisor, Arc::clone(&facts), bounds.batch_max_bytes);
 
+        let disk_syncs = wal
+            .clone()
+            .map(|wal| DiskSyncs::new(me.clone(), wal, Arc::clone(&context), Arc::clone(&facts), supervisor.clone()));
+
         let restored = if retained.is_from_files() { retained.partitions() } else { BTreeSet::new() };
         let inherited = Mutex::new(retained.partitions());
         let mut followers = retained.followers;
@@ -151,6 +158,7 @@ impl ReplicaManager {
             restored: Mutex::new(restored),
             inherited,
             wal,
+            disk_syncs,
             facts,
         })
     }
@@ -252,9 +260,11 @@ impl ReplicaManager {
             },
         };
 
+        let durable_log = self.disk_syncs.clone().map(|syncs| DurableLog::new(syncs, partition, epoch, leader.tail()));
         let handle = LeaderHandle::new(
             grant.clone(),
             leader,
+            durable_log,
             Arc::clone(&self.context.steps),
             Arc::clone(&self.context.backlog),
         );

@@ -13,6 +13,7 @@
 //! version of the leader's last write.
 
 mod context;
+mod disk_sync;
 mod flow;
 mod follower;
 mod full_sync;

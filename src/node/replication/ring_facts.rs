@@ -15,6 +15,7 @@ pub(in crate::node) struct RingFacts {
     lacking: Mutex<BTreeMap<Capability, NodeName>>,
     /// The members that take the appends of several partitions in one message.
     grouping_peers: Mutex<BTreeSet<NodeId>>,
+    members_without_log: Mutex<BTreeSet<NodeId>>,
     /// The members of the plan.
     live_members: Mutex<Vec<NodeId>>,
     /// A majority of the configured replicas.
@@ -39,6 +40,8 @@ impl RingFacts {
         let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
         let lacking: BTreeMap<_, _> = Capability::ALL.into_iter().filter_map(lacking_member).collect();
         self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
+        *self.members_without_log.lock().unwrap_or_else(PoisonError::into_inner) =
+            machine.members_without_log().collect();
 
         let (default_ttl, is_sliding) = machine.default_ttl();
 
@@ -64,6 +67,10 @@ impl RingFacts {
 
     pub(super) fn is_live(&self, node: &NodeId) -> bool {
         self.live_members.lock().unwrap_or_else(PoisonError::into_inner).contains(node)
+    }
+
+    pub(super) fn lacks_write_ahead_log(&self, node: &NodeId) -> bool {
+        self.members_without_log.lock().unwrap_or_else(PoisonError::into_inner).contains(node)
     }
 
     pub(super) fn majority(&self) -> usize {

@@ -117,6 +117,7 @@ fn node_with(
         restored: Mutex::default(),
         inherited: Mutex::default(),
         wal: None,
+        disk_syncs: None,
         facts: Arc::default(),
     };
 
@@ -667,6 +668,7 @@ impl LinkFixture {
             let appends = match decode_message(&message.payload, Time::ZERO).unwrap() {
                 ReplicationMessage::Single(partition, request) => vec![(partition, request)],
                 ReplicationMessage::Group(appends) => appends,
+                ReplicationMessage::Durability(_) => panic!("expected appends"),
             };
 
             let last_version = |(partition, request): (PartitionId, _)| match request {

@@ -21,6 +21,8 @@ const OVERHEAD_BYTES_HINT: usize = 32;
 
 /// The partition in the header of a group and of its reply. No ring has that many partitions.
 const GROUP: PartitionId = PartitionId::new(u16::MAX);
+/// The partition in the header of a durability request and of its reply.
+const DURABILITY: PartitionId = PartitionId::new(u16::MAX - 2);
 /// Upper bound on the bytes of an append apart from its changes, and on those of its response.
 const APPEND_OVERHEAD_BYTES: usize = 192;
 
@@ -29,7 +31,12 @@ const APPEND_OVERHEAD_BYTES: usize = 192;
 pub(in crate::node) enum ReplicationMessage {
     Single(PartitionId, ReplicationRequest),
     Group(Vec<(PartitionId, ReplicationRequest)>),
+    /// Asks the receiver to make its replicas durable up to these versions.
+    Durability(Vec<(PartitionId, Version)>),
 }
+
+/// Whether each requested version is durable, or why the node can make none durable.
+pub(super) type DurabilityResponse = Result<Vec<bool>, String>;
 
 /// One append in a group.
 #[derive(Serialize, Deserialize)]
@@ -151,6 +158,16 @@ pub(super) fn decode_group_response(message: &Bytes, count: usize) -> Result<Vec
     Ok(responses)
 }
 
+/// Encodes a durability request or its response.
+pub(super) fn encode_durability<T: Serialize + ?Sized>(content: &T) -> Result<Bytes, EnvelopeError> {
+    seal(&ReplicationHeader { partition: DURABILITY }, &postcard::to_stdvec(content).map_err(malformed)?)
+}
+
+pub(super) fn decode_durability_response(message: &Bytes) -> Result<DurabilityResponse, EnvelopeError> {
+    let (ReplicationHeader { .. }, payload) = open(message)?;
+    Ok(postcard::take_from_bytes(&payload).map_err(malformed)?.0)
+}
+
 fn not_an_append() -> EnvelopeError {
     EnvelopeError::Malformed("a group may contain only appends".to_owned())
 }
@@ -214,6 +231,10 @@ pub(in crate::node) fn decode_message(message: &Bytes, now: Time) -> Result<Repl
     let (ReplicationHeader { partition }, payload) = open(message)?;
     if partition == GROUP {
         return decode_group(&payload, now).map(ReplicationMessage::Group);
+    }
+
+    if partition == DURABILITY {
+        return Ok(ReplicationMessage::Durability(postcard::take_from_bytes(&payload).map_err(malformed)?.0));
     }
 
     let (WireBody { mut content, ages_ms }, rest) = decode_body::<ReplicationRequest>(&payload)?;

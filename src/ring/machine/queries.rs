@@ -220,6 +220,12 @@ impl Machine {
         members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
+    /// The members that have no write-ahead log.
+    pub(crate) fn members_without_log(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.state.view.members.iter().filter(|(_, seen)| !seen.record.has_write_ahead_log());
+        members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
+    }
+
     /// The members of the plan.
     pub(crate) fn planned_members(&self) -> impl Iterator<Item = &NodeId> {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)

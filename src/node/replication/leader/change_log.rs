@@ -8,6 +8,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, join, ready};
 
 use super::LeaderHandle;
+use crate::node::replication::disk_sync::NO_LOG;
 use crate::replica::ReplicatedChange;
 use crate::service::{ChangeLog, NotCommitted, ReplicationState};
 use crate::types::{Capability, NodeName, Version};
@@ -23,6 +24,12 @@ impl LeaderChangeLog {
 
     fn delays_acknowledgement(&self) -> bool {
         self.is_lagging() || self.0.backlog.delays_acknowledgement()
+    }
+
+    fn record_rejected_change(&self) {
+        if let Some(log) = &self.0.durable_log {
+            log.record_rejected();
+        }
     }
 
     /// Waits until all writes so far are replicated. See `ReplicaLag`.
@@ -46,13 +53,14 @@ impl ChangeLog for LeaderChangeLog {
         let mut guard = self.0.state();
         let state = &mut *guard;
         // Ownership has ended. A request that is still running has lost its grant, and its response is withheld.
-        let Some(leader) = &mut state.leader else { return };
+        let Some(leader) = &mut state.leader else { return self.record_rejected_change() };
 
         let bytes = change.weight();
         state.unreported_bytes += bytes;
         if let Err(error) = leader.append_copy(&change) {
             // A gap would propagate to every replica, so stop leading.
             state.fatal_error.get_or_insert_with(|| format!("partition {}: {error}", self.0.partition()));
+            self.record_rejected_change();
             return self.0.stop(state);
         }
 
@@ -79,8 +87,13 @@ impl ChangeLog for LeaderChangeLog {
 
         // The service serialises writes to a partition, so the log order is correct even outside the lock.
         if let Some(wal) = self.0.wal.get() {
+            let sequence = change.version.sequence;
             let ticket = wal.log_changes(self.0.partition(), &[change]);
             self.0.wal_ticket.store(ticket, Ordering::SeqCst);
+
+            if let Some(log) = &self.0.durable_log {
+                log.record_logged(sequence);
+            }
         }
     }
 
@@ -100,6 +113,21 @@ impl ChangeLog for LeaderChangeLog {
             let synced = handle.ended.run_until_cancelled(join(wal.synced(), handle.sync_members())).await;
             synced.ok_or(NotCommitted)?.1
         }))
+    }
+
+    fn durable(&self) -> Option<BoxFuture<'static, Result<(), NotCommitted>>> {
+        let log = self.0.durable_log.clone()?;
+        let version = log.last_logged();
+        let handle = Arc::clone(&self.0);
+
+        Some(Box::pin(async move { handle.wait_durable(&log, version.ok_or(NotCommitted)?).await }))
+    }
+
+    fn durability_problem(&self) -> Option<String> {
+        match &self.0.durable_log {
+            Some(log) => log.problem(),
+            None => Some(format!("the partition's owner cannot save writes to disk: {NO_LOG}")),
+        }
     }
 
     fn copies(&self) -> ReplicationState {

@@ -20,6 +20,8 @@ use futures::future::{BoxFuture, join_all, ready};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::context::DISK_SYNC_TIMEOUT;
+use super::disk_sync::DurableLog;
 use super::flow::backlog::ReplicationBacklog;
 use super::flow::peers::ReplicationLinks;
 use super::progress::{FullSyncProgress, MemoryShortage};
@@ -42,6 +44,9 @@ pub(in crate::node) use change_log::LeaderChangeLog;
 const MAX_LAG: Duration = Duration::from_secs(1);
 /// A change in a log's size is reported to the budget once it reaches the log's normal bound divided by this.
 const LOG_CHANGE_DIVISOR: usize = 8;
+/// How long a handoff waits for the members' disks. Shorter than the timeout of a move, so that a partition can leave a
+/// stalled disk.
+const HANDOFF_SYNC_LIMIT: Duration = Duration::from_secs(2);
 
 /// The result of one step of a leader.
 pub(super) struct LeaderStep {
@@ -100,6 +105,8 @@ struct LeaderState {
     awaiting_catch_up: BTreeSet<NodeId>,
     /// Set with `ended`, and cheaper to read.
     is_stopped: bool,
+    /// The last committed version when the leader was stopped.
+    committed_at_stop: Option<Version>,
     /// Whether the leader is in the step queue.
     is_scheduled: bool,
     /// The usage that the log budget knows, and the weight of the writes since.
@@ -192,6 +199,8 @@ pub(in crate::node) struct LeaderHandle {
     wal_ticket: AtomicU64,
     /// Set together with `wal`.
     sync_follower: OnceLock<SyncFollower>,
+    /// Present if the node has a write-ahead log.
+    durable_log: Option<Arc<DurableLog>>,
     /// Ring-wide settings, readable without locking the state machine.
     facts: OnceLock<Arc<RingFacts>>,
     pub(super) traces: WriteTraces,
@@ -210,6 +219,7 @@ impl LeaderHandle {
     pub(super) fn new(
         grant: Grant,
         leader: Leader,
+        durable_log: Option<Arc<DurableLog>>,
         steps: Arc<StepQueue<Self>>,
         backlog: Arc<ReplicationBacklog>,
     ) -> Arc<Self> {
@@ -224,6 +234,7 @@ impl LeaderHandle {
                 pending_reports: Vec::new(),
                 awaiting_catch_up: BTreeSet::new(),
                 is_stopped: false,
+                committed_at_stop: None,
                 is_scheduled: false,
                 reported_usage: LogUsage::default(),
                 unreported_bytes: log_change_bytes,
@@ -246,6 +257,7 @@ impl LeaderHandle {
             wal: OnceLock::new(),
             wal_ticket: AtomicU64::new(0),
             sync_follower: OnceLock::new(),
+            durable_log,
             facts: OnceLock::new(),
             traces: WriteTraces::default(),
         })
@@ -286,6 +298,44 @@ impl LeaderHandle {
         if self.ended.is_cancelled() { Err(NotCommitted) } else { Ok(()) }
     }
 
+    /// Waits until `version` is committed, and durable on every member. Once it is committed, the members can still
+    /// confirm it for a while after ownership has ended.
+    async fn wait_durable(&self, log: &Arc<DurableLog>, version: Version) -> Result<(), NotCommitted> {
+        log.begin_own_sync(version);
+
+        let is_committed =
+            self.wait_committed(version).await.is_ok() || self.state().committed_at_stop >= Some(version);
+        if !is_committed {
+            return Err(NotCommitted);
+        }
+
+        let give_up = async {
+            self.ended.cancelled().await;
+
+            if log.problem().is_none() {
+                tokio::time::sleep(DISK_SYNC_TIMEOUT).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            () = log.confirmed(version) => Ok(()),
+            () = give_up => Err(NotCommitted),
+        }
+    }
+
+    /// Waits until all members have every write. If the service relies on durable writes, they must also be on the
+    /// members' disks, because this node may drop its replica or exit after the handoff.
+    pub(in crate::node) async fn prepare_handoff(&self) -> Result<Version, NotCommitted> {
+        let tail = self.wait_until_replicated().await?;
+
+        if let Some(log) = self.durable_log.as_ref().filter(|log| log.is_in_use() && log.problem().is_none()) {
+            let _ = tokio::time::timeout(HANDOFF_SYNC_LIMIT, log.confirmed(tail)).await;
+        }
+
+        Ok(tail)
+    }
+
     async fn member_removed(&self, node: &NodeId) {
         loop {
             let changed = self.members_changed.notified();
@@ -320,6 +370,7 @@ impl LeaderHandle {
     /// Fails all waits, and has the replicator forget this leader.
     fn stop(&self, state: &mut LeaderState) {
         self.ended.cancel();
+        state.committed_at_stop = state.committed_at_stop.or(state.leader.as_ref().map(Leader::committed));
         state.is_stopped = true;
         state.commit_waiters = Waiters::default();
         state.confirm_waiters = Waiters::default();
@@ -384,6 +435,10 @@ impl LeaderHandle {
             }
 
             leader.set_members(members);
+
+            if let Some(log) = &self.durable_log {
+                log.set_followers(&members.in_sync.iter().chain(members.pending.iter().flatten()).collect());
+            }
         }
 
         state.release_waiters();
@@ -632,7 +687,7 @@ impl LeaderHandle {
     }
 
     /// Waits until all members have every write so far. Fails if ownership ends first.
-    pub(in crate::node) async fn wait_until_replicated(&self) -> Result<Version, NotCommitted> {
+    async fn wait_until_replicated(&self) -> Result<Version, NotCommitted> {
         let tail = self.tail().ok_or(NotCommitted)?;
         self.wait_committed(tail).await.map(|_| tail)
     }

@@ -17,7 +17,9 @@ use futures::stream::BoxStream;
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use crate::coord::nats::bucket_name;
-use crate::coord::{ApprovedDrains, Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream};
+use crate::coord::{
+    ApprovedDrains, Entry, LeaseState, Revision, Store, WatchItem, WatchScope, WatchStream, exclusive_kind_in,
+};
 use crate::types::{NodeName, RingName};
 
 /// The merged items of the ring watch and the lease watch.
@@ -47,6 +49,13 @@ impl RingBucket {
     pub(super) async fn read(&self) -> Result<BucketView, AdminError> {
         let (view, _) = self.read_and_watch().await?;
         Ok(view)
+    }
+
+    pub(super) async fn read_exclusive_kind(&self) -> Result<Option<String>, AdminError> {
+        let read = async { self.store.meta().await.map_err(|error| AdminError::Store(error.to_string())) };
+        let entry = self.run_with_timeout("reading the ring's metadata", read).await?;
+
+        Ok(entry.and_then(|entry| exclusive_kind_in(&entry.value?)))
     }
 
     pub(super) async fn read_approved_drains(&self) -> Result<ApprovedDrains, AdminError> {

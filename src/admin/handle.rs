@@ -78,6 +78,15 @@ impl Admin {
         &self.bucket.ring
     }
 
+    /// The kind of service for which the ring is reserved, such as `state`. `None` for any other ring.
+    ///
+    /// # Errors
+    /// [`AdminError`] if the ring's metadata cannot be read.
+    #[doc(hidden)]
+    pub async fn exclusive_kind(&self) -> Result<Option<String>, AdminError> {
+        self.bucket.read_exclusive_kind().await
+    }
+
     /// Returns the current state of the ring.
     ///
     /// If `observe` is non-zero, watches the leases for up to that long, or until all have been renewed. Nodes that do

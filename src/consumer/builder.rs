@@ -123,7 +123,9 @@ impl Consumer {
         let node = node.key_hash(KeyHash::Nats).extend_hook_limit(service.stop_timeout()).with_default_queries();
 
         let ring = node.start(service.clone()).await.map_err(|error| match error {
-            StartError::Node(NodeError::Meta(MetaError::Disagrees { what, ring, node, .. })) => {
+            StartError::Node(NodeError::Meta(MetaError::Disagrees { what, ring, node, .. }))
+                if what != MetaError::SERVICE_KIND =>
+            {
                 ConsumerError::unsuitable(
                     format!("this ring was created with {what} = {ring}, but the stream needs {what} = {node}"),
                     "start a new ring with another --platform",

@@ -16,6 +16,7 @@ mod record_watcher;
 mod records;
 mod revoke;
 mod ring_config;
+mod service_kind;
 mod store;
 
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
@@ -30,6 +31,7 @@ pub use revoke::end_lease;
 #[cfg(feature = "cli")]
 pub(crate) use revoke::revoke_lease;
 pub use ring_config::RingConfig;
+pub(crate) use service_kind::{encode_key_hash, exclusive_kind_in};
 pub use store::{
     AnsweringStream, CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
     WatchStream,

@@ -74,6 +74,7 @@ pub struct Meta {
     /// Number of partitions.
     pub partitions: PartitionCount,
     /// The hash that maps keys to partitions.
+    #[serde(deserialize_with = "super::service_kind::deserialize_key_hash")]
     pub key_hash: KeyHash,
 }
 

@@ -19,6 +19,7 @@ mod common;
 #[path = "../campaign/history.rs"]
 #[allow(dead_code, unreachable_pub, clippy::disallowed_methods)]
 mod history;
+mod ledger;
 #[path = "../common/one_node.rs"]
 mod one_node;
 #[path = "../campaign/planted_violations.rs"]
@@ -37,6 +38,7 @@ mod campaign_checker;
 mod catch_up;
 mod costs;
 mod determinism;
+mod durability;
 mod eviction;
 mod failures;
 mod front_ends;
@@ -57,6 +59,7 @@ mod refused_snapshot;
 mod replica_reads;
 mod request_fields;
 mod rest;
+mod service_kinds;
 mod sliding;
 mod slow_drain;
 mod takeover;

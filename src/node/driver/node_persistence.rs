@@ -288,7 +288,8 @@ impl NodePersistence {
         let RingShape { nonce, generation, partitions, key_hash } = agreed.shape;
         let meta = Meta { nonce, generation, partitions, key_hash };
         let highest_revision = agreed.position.get();
-        let file = RingFile { meta, highest_revision, previous_membership, backup };
+        let exclusive_kind = self.parts.service.exclusive_kind().map(str::to_owned);
+        let file = RingFile { meta, exclusive_kind, highest_revision, previous_membership, backup };
         let guard = Arc::clone(&self.ring_file_lock).lock_owned().await;
 
         let write = move || {

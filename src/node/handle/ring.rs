@@ -158,7 +158,7 @@ impl Ring {
         let (ended_sender, ended) = watch::channel(None);
         let queries = Arc::new(QueryContext::default());
         let withdrawal = Withdrawal::default();
-        let identity = RingIdentity::new(shape.clone());
+        let identity = RingIdentity::new(shape.clone(), parts.service.exclusive_kind());
         let identity_task =
             parts.process.spawn(identity.clone().serve(Arc::clone(&parts.bus), parts.ring.clone(), view.clone()));
 
@@ -333,7 +333,7 @@ impl Ring {
     /// with one name are detected.
     pub(super) async fn announce(&self) {
         let RingInner { parts, shape, .. } = &*self.inner;
-        RingIdentity::new(shape.clone()).announce(&*parts.bus, &parts.ring).await;
+        RingIdentity::new(shape.clone(), parts.service.exclusive_kind()).announce(&*parts.bus, &parts.ring).await;
     }
 
     /// The node's current or last incarnation, or `None` before its first lease. It identifies the lease that a

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use super::replaced_ring;
 use super::view::IncarnationView;
-use crate::coord::{GenerationStart, Key, Meta, Record};
+use crate::coord::{GenerationStart, Key, Meta, Record, exclusive_kind_in};
 use crate::node::base::RingShape;
 use crate::rpc::{Bus, Headers, Message, RequestError, subject};
 use crate::types::{BootClock, Clock, RingName, Throttle};
@@ -38,11 +38,21 @@ const RESUBSCRIBE_DELAY: Duration = Duration::from_millis(500);
 
 /// This node's current view of the ring's identity. Clones share the value.
 #[derive(Debug, Clone)]
-pub(in crate::node) struct RingIdentity(Arc<Mutex<RingShape>>);
+pub(in crate::node) struct RingIdentity {
+    shape: Arc<Mutex<RingShape>>,
+    exclusive_kind: Option<&'static str>,
+}
+
+/// A running node's response to an identity request.
+pub(super) struct RunningRing {
+    pub(super) shape: RingShape,
+    pub(super) exclusive_kind: Option<String>,
+    pub(super) longest_lease: Duration,
+}
 
 impl RingIdentity {
-    pub(in crate::node) fn new(shape: RingShape) -> Self {
-        Self(Arc::new(Mutex::new(shape)))
+    pub(in crate::node) fn new(shape: RingShape, exclusive_kind: Option<&'static str>) -> Self {
+        Self { shape: Arc::new(Mutex::new(shape)), exclusive_kind }
     }
 
     pub(in crate::node) fn set(&self, shape: RingShape) {
@@ -50,12 +60,14 @@ impl RingIdentity {
     }
 
     fn shape(&self) -> MutexGuard<'_, RingShape> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shape.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn encode_meta(&self, next_start: GenerationStart) -> Bytes {
         let RingShape { nonce, generation, partitions, key_hash } = self.shape().clone();
-        replaced_ring::encode_meta(&Meta { nonce, generation, partitions, key_hash }, next_start, &[])
+        let meta = Meta { nonce, generation, partitions, key_hash };
+
+        replaced_ring::encode_meta(&meta, self.exclusive_kind, next_start, &[])
     }
 
     /// Announces the identity to every reachable node that uses the same ring name.
@@ -130,15 +142,18 @@ fn is_from_other_domain(bus: &dyn Bus, message: &Message) -> bool {
 
 /// Returns the ring's identity and longest lease from the first node that responds, or `None` if there is none. Waits
 /// up to `max_wait` for nodes that are subscribed but silent, because they may be paused and resume serving later.
-pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<(RingShape, Duration)> {
+pub(super) async fn query(bus: &dyn Bus, ring: &RingName, max_wait: Duration) -> Option<RunningRing> {
     let subject = subject::identity(ring);
     for attempt in 1..=MIN_ATTEMPTS.max(max_wait.as_millis().div_ceil(RESPONSE_TIMEOUT.as_millis())) {
         let response = bus.request(&subject, domain_header(bus), Bytes::new(), RESPONSE_TIMEOUT).await;
         match &response {
             Ok(response) => match Record::decode(&Key::Meta, &response.payload) {
                 Ok(Record::Meta(Meta { nonce, generation, partitions, key_hash })) => {
-                    let longest_lease = GenerationStart::decode(&response.payload).previous_lease();
-                    return Some((RingShape { nonce, generation, partitions, key_hash }, longest_lease));
+                    return Some(RunningRing {
+                        shape: RingShape { nonce, generation, partitions, key_hash },
+                        exclusive_kind: exclusive_kind_in(&response.payload),
+                        longest_lease: GenerationStart::decode(&response.payload).previous_lease(),
+                    });
                 }
                 _ if response.payload.is_empty() => {}
                 _ => tracing::warn!("cannot decode the response from another node of this ring"),

@@ -1,5 +1,5 @@
 //! Creates or validates the ring's `meta` record, and starts a new generation after metadata loss. The record holds the
-//! ring's random ID (`nonce`), generation, partition count and key hash.
+//! ring's random ID (`nonce`), generation, partition count, key hash and any exclusive kind of service.
 //!
 //! To *agree* on `meta` is to read it, or write it by compare-and-set and read it back, until the store holds one that
 //! this node accepts. All nodes therefore end up with the same one. Start at `agree`.
@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{identity, initial_config, replaced_ring};
 use crate::coord::{
     CasError, GenerationStart, Key, Lease, LeaseState, Meta, Position, ReadMetaError, Revision, RingConfig,
-    StoreIdentity, WatchScope, read_leases, read_meta_value, read_records,
+    StoreIdentity, WatchScope, exclusive_kind_in, read_leases, read_meta_value, read_records,
 };
 use crate::node::base::{NodeParts, RingShape};
 use crate::node::persistence::{RingFile, last_ring};
@@ -18,6 +18,10 @@ use crate::types::{Generation, NodeId, Time};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+const OTHER_KIND_HINT: &str = "stateful workers (--state) cannot share a ring with any other service; start this node \
+     like the others, or choose another ring with --platform";
+const OTHER_KIND_IN_FILES_HINT: &str = "the data directory is from that ring, and stateful workers (--state) cannot \
+     share files with any other service; start this node as before, or choose another --data-dir";
 
 /// The ring and store that a node has agreed to join.
 pub(in crate::node) struct AgreedMeta {
@@ -49,7 +53,7 @@ pub enum MetaError {
     /// The ring was created with a different setting.
     #[error("this ring was created with {what} = {ring}, this node is set to {what} = {node}: {hint}")]
     Disagrees {
-        /// The setting: `partitions` or `key hash`.
+        /// The setting: `partitions`, `key hash` or `service kind`.
         what: &'static str,
         /// The ring's value.
         ring: String,
@@ -67,6 +71,11 @@ pub enum MetaError {
     /// The store rejected the operation permanently.
     #[error("cannot use the ring's bucket: {0}")]
     Refused(String),
+}
+
+impl MetaError {
+    /// The setting that [`MetaError::Disagrees`] names if the ring is for another kind of service.
+    pub(crate) const SERVICE_KIND: &str = "service kind";
 }
 
 impl From<ReadMetaError> for MetaError {
@@ -98,6 +107,8 @@ pub(in crate::node) async fn agree_at_startup(
     ring_file: Option<&RingFile>,
 ) -> Result<AgreedMeta, MetaError> {
     let Some(ring_file) = ring_file else { return agree(parts, None).await };
+
+    check_kind(parts, ring_file.exclusive_kind.as_deref(), OTHER_KIND_IN_FILES_HINT)?;
 
     let config = ring_file.backup.config.clone();
     let known = KnownRing {
@@ -157,12 +168,21 @@ async fn agree_voiding(
     loop {
         let store = &*parts.store;
         let stored = read_meta_value(store).await?;
+        let stored_kind = stored.as_ref().and_then(|(_, _, value)| exclusive_kind_in(value));
+
+        // Not even an older ring may replace one of an exclusive kind, whose state exists nowhere else.
+        if stored_kind.is_some() {
+            check_kind(parts, stored_kind.as_deref(), OTHER_KIND_HINT)?;
+        }
+
         let (proposed, mut start) = match &stored {
             Some((revision, meta, value)) => match known {
                 Some(known) if should_restore(parts, known, meta).await? => {
                     next_generation(&known.shape, known.longest_lease)
                 }
                 _ => {
+                    check_kind(parts, stored_kind.as_deref(), OTHER_KIND_HINT)?;
+
                     let shape = check_settings(parts, meta)?;
                     let identity = store.identity().await.map_err(|error| MetaError::Store(error.to_string()))?;
                     let position = Position::default();
@@ -207,7 +227,7 @@ async fn agree_voiding(
         // retry early, unless records must be voided, which needs the acknowledgement.
         let timeout = if stored.is_some() && !has_void_records { parts.timing.beat().min(TIMEOUT) } else { TIMEOUT };
         let expected = stored.map_or(Revision::NONE, |(revision, ..)| revision);
-        let value = replaced_ring::encode_meta(&proposed, start, voided);
+        let value = replaced_ring::encode_meta(&proposed, parts.service.exclusive_kind(), start, voided);
         match store.cas(&Key::Meta.text(), expected, value, timeout).await {
             // Always read `meta` back, because another node may have written first.
             Ok(_) => replaced_ring::void(store, replaced_records).await,
@@ -276,13 +296,14 @@ fn next_generation(shape: &RingShape, longest_lease: Duration) -> (Meta, Generat
 /// Chooses `meta` for an empty store: the next generation of the ring known to running nodes or to this node's files,
 /// or else a new ring.
 async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Result<(Meta, GenerationStart), MetaError> {
-    if let Some((shape, longest_lease)) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await
-    {
+    if let Some(running) = identity::query(&*parts.bus, &parts.ring, parts.timing.set_ends_after()).await {
+        check_kind(parts, running.exclusive_kind.as_deref(), OTHER_KIND_HINT)?;
+
         tracing::warn!(
             "NATS has no metadata for this ring, but its nodes are running; resuming under the next generation"
         );
 
-        return Ok(next_generation(&shape, longest_lease));
+        return Ok(next_generation(&running.shape, running.longest_lease));
     }
 
     let from_files = match from_files {
@@ -311,6 +332,17 @@ async fn initial_meta(parts: &NodeParts, from_files: Option<&KnownRing>) -> Resu
     };
 
     Ok((meta, GenerationStart::default()))
+}
+
+/// Checks that this node's service has the ring's exclusive kind, or that neither has one.
+fn check_kind(parts: &NodeParts, ring_kind: Option<&str>, hint: &'static str) -> Result<(), MetaError> {
+    let node_kind = parts.service.exclusive_kind();
+    if ring_kind == node_kind {
+        return Ok(());
+    }
+
+    let name = |kind: Option<&str>| kind.unwrap_or("ordinary").to_owned();
+    Err(MetaError::Disagrees { what: MetaError::SERVICE_KIND, ring: name(ring_kind), node: name(node_kind), hint })
 }
 
 /// Checks that the ring has this node's partition count and key hash.

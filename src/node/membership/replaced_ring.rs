@@ -12,12 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use crate::coord::{
     Claim, ClaimState, FORMAT, GenerationStart, Key, Lease, Meta, PlanRecord, ReadMetaError, Record, Store, Update,
-    WatchScope, read_records,
+    WatchScope, encode_key_hash, read_records,
 };
-use crate::types::{Epoch, Generation, NodeId, NodeName};
+use crate::types::{Epoch, Generation, NodeId, NodeName, PartitionCount};
 
 const CONCURRENCY: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,8 +31,10 @@ pub(super) async fn records(store: &dyn Store) -> Result<Vec<Update>, ReadMetaEr
 #[derive(Serialize)]
 struct StoredMeta<'a> {
     format: u32,
-    #[serde(flatten)]
-    meta: &'a Meta,
+    nonce: Uuid,
+    generation: Generation,
+    partitions: PartitionCount,
+    key_hash: String,
     #[serde(flatten)]
     start: GenerationStart,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
@@ -43,10 +46,14 @@ struct Voided {
     voided: Vec<NodeId>,
 }
 
-/// Encodes `meta` with the start of its generation and the incarnations whose data is void.
-pub(super) fn encode_meta(meta: &Meta, start: GenerationStart, voided: &[NodeId]) -> Bytes {
+/// Encodes `meta` with the ring's exclusive kind, the start of its generation and the incarnations whose data is void.
+pub(super) fn encode_meta(meta: &Meta, kind: Option<&str>, start: GenerationStart, voided: &[NodeId]) -> Bytes {
+    let Meta { nonce, generation, partitions, key_hash } = *meta;
+    let key_hash = encode_key_hash(key_hash, kind);
+    let stored = StoredMeta { format: FORMAT, nonce, generation, partitions, key_hash, start, voided };
+
     // Plain data with string keys: serialising it cannot fail.
-    serde_json::to_vec(&StoredMeta { format: FORMAT, meta, start, voided }).unwrap_or_default().into()
+    serde_json::to_vec(&stored).unwrap_or_default().into()
 }
 
 /// The incarnations that a stored `meta` lists as void.

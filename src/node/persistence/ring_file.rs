@@ -23,6 +23,9 @@ const MAGIC: [u8; 5] = *b"NRRG\x01";
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::node) struct RingFile {
     pub(in crate::node) meta: Meta,
+    /// The kind of service for which the ring is reserved.
+    #[serde(default, rename = "kind", skip_serializing_if = "Option::is_none")]
+    pub(in crate::node) exclusive_kind: Option<String>,
     /// Highest revision seen. A store of the same generation with a lower revision was rolled back.
     #[serde(rename = "reached")]
     pub(in crate::node) highest_revision: Revision,

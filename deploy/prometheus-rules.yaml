@@ -176,7 +176,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The node is out of the ring because its worker is down"
+          summary: "The node serves no calls because its worker is down"
           description: "Read the reason from /ready, then the worker's log"
       - alert: NatsRingConsumerLag
         expr: "nats_ring_alert_active{alert=\"consumer-lag\"} == 1"
@@ -193,6 +193,22 @@ groups:
           severity: critical
         annotations:
           summary: "A key or partition of the stream makes no progress"
+          description: "Read the cause from nats-ring alerts"
+      - alert: NatsRingStateQuota
+        expr: "nats_ring_alert_active{alert=\"state-quota\"} == 1"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A partition's state is near its quota"
+          description: "Delete state, or raise --memory or --state-quota"
+      - alert: NatsRingStateStalled
+        expr: "nats_ring_alert_active{alert=\"state-stalled\"} == 1"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Timers keep failing, or outgoing messages cannot be published"
           description: "Read the cause from nats-ring alerts"
       - alert: NatsRingNodeDegraded
         expr: "nats_ring_alert_active{alert=\"node-degraded\"} == 1"

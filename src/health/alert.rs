@@ -64,12 +64,16 @@ pub enum AlertKind {
     SelfProbeFailing,
     /// The service's `restore`, `on_own` or `snapshot` fails on a node.
     HookFailing,
-    /// A node has withdrawn from the ring because its service, such as a sidecar's worker, is down.
+    /// A node gives up its partitions because its service, such as a sidecar's worker, is down.
     ServiceDown,
     /// A partition of a consumed stream has too many messages that are not yet handled.
     ConsumerLag,
     /// A failing message blocks its key, or a partition of a consumed stream cannot be read.
     ConsumerStalled,
+    /// The state that stateful workers keep in a partition is near its quota.
+    StateQuota,
+    /// Timers of stateful workers keep failing, or their outgoing messages cannot be published.
+    StateStalled,
 }
 
 impl AlertKind {
@@ -94,6 +98,8 @@ impl AlertKind {
         Self::ServiceDown,
         Self::ConsumerLag,
         Self::ConsumerStalled,
+        Self::StateQuota,
+        Self::StateStalled,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -118,6 +124,8 @@ impl AlertKind {
             Self::ServiceDown => "service-down",
             Self::ConsumerLag => "consumer-lag",
             Self::ConsumerStalled => "consumer-stalled",
+            Self::StateQuota => "state-quota",
+            Self::StateStalled => "state-stalled",
         }
     }
 
@@ -140,7 +148,8 @@ impl AlertKind {
             Self::JournalFailing => 10,
             Self::SelfProbeFailing => 1,
             Self::HookFailing | Self::ServiceDown => 0,
-            Self::ConsumerLag | Self::ConsumerStalled => 10,
+            Self::ConsumerLag | Self::ConsumerStalled | Self::StateStalled => 10,
+            Self::StateQuota => 0,
         })
     }
 
@@ -168,9 +177,13 @@ impl AlertKind {
             Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
             Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
             Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",
-            Self::ServiceDown => "read the worker's log and restart it; the node rejoins when the worker is healthy",
+            Self::ServiceDown => {
+                "read the worker's log and restart it; the node serves again when the worker is healthy"
+            }
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
             Self::ConsumerStalled => "fix the cause, or use --dead-letter to skip messages that keep failing",
+            Self::StateQuota => "delete state, or raise --memory or --state-quota",
+            Self::StateStalled => "read the worker's log, and check that a stream stores the published subjects",
         }
     }
 }
@@ -266,6 +279,11 @@ impl AlertTracker {
                 Some(AlertChange::Raised(kind, detail))
             }
         }
+    }
+
+    /// The latest observation of an alert, if it is active.
+    pub(crate) fn active_detail(&self, kind: AlertKind) -> Option<&str> {
+        self.raised.get(&kind).filter(|alert| alert.is_active).map(|alert| alert.detail.as_str())
     }
 
     /// Lists the alerts as reported by `node`.

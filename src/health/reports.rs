@@ -73,6 +73,9 @@ pub(crate) struct HealthReport {
     pub(crate) alerts: Vec<Alert>,
     #[serde(default, rename = "withdrawn")]
     pub(crate) is_withdrawn: bool,
+    /// Why the node's service cannot execute requests, although the node is a member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unable_to_serve: Option<String>,
     /// `None` from version 0.2.
     pub(crate) activity: Option<NodeActivity>,
     /// Validity period. If no newer report arrives within it, the node is down or isolated.
@@ -206,6 +209,18 @@ impl HealthBoard {
         let reports = self.reports();
         let loads = reports.values().filter_map(|entry| entry.fresh_load(now));
         loads.filter(|load| load.degraded.is_some()).map(|load| load.node.clone()).collect()
+    }
+
+    /// The nodes whose service cannot execute requests.
+    pub(crate) fn unable_to_serve(&self, now: Time) -> BTreeSet<NodeName> {
+        let reports = self.reports();
+        let unable = reports.values().filter(|entry| entry.report.unable_to_serve.is_some());
+        unable.filter_map(|entry| entry.fresh_load(now)).map(|load| load.node.clone()).collect()
+    }
+
+    /// Why the node's service cannot execute requests, according to its last report.
+    pub(crate) fn reason_for_not_serving(&self, node: &NodeName) -> Option<String> {
+        self.reports().get(node)?.report.unable_to_serve.clone()
     }
 
     /// Names a node that does not consume `stream`, and whose partitions therefore make no progress.

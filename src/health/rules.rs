@@ -158,9 +158,11 @@ impl AlertRules {
             AlertKind::JournalFailing => ring.journal_error.clone(),
             AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
             AlertKind::HookFailing => ring.hook_failures.clone(),
-            AlertKind::ServiceDown => ring.withdrawal_reason.clone(),
+            AlertKind::ServiceDown => ring.withdrawal_reason.clone().or_else(|| vitals.unable_to_serve.clone()),
             AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),
             AlertKind::ConsumerStalled => vitals.consumer.as_ref()?.stalled.clone(),
+            AlertKind::StateQuota => vitals.quota_pressure.clone(),
+            AlertKind::StateStalled => vitals.state_stall.clone(),
         };
 
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()

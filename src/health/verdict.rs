@@ -131,6 +131,11 @@ impl HealthEvidence<'_> {
         cut_off.retain(|node| self.serving.contains(node));
         reasons.extend(listed(cut_off).map(|nodes| format!("requests do not reach {nodes}")));
 
+        let down = self.active_alerts().remove(AlertKind::ServiceDown.name()).unwrap_or_default();
+        if !self.serving.is_empty() && self.serving.iter().all(|node| down.contains(node)) {
+            reasons.push("the service is down on every node".to_owned());
+        }
+
         reasons
     }
 
@@ -231,6 +236,18 @@ mod tests {
 
         evidence.serving.push(&node);
         assert_eq!(evidence.verdict().status, HealthStatus::Unavailable);
+    }
+
+    #[test]
+    fn the_ring_is_unavailable_only_if_the_service_is_down_on_every_member() {
+        let down = NodeName::new("a").unwrap();
+        let up = NodeName::new("b").unwrap();
+        let alerts = active_alert(AlertKind::ServiceDown, &down);
+        let mut evidence = HealthEvidence { alerts: &alerts, serving: vec![&down], ..HealthEvidence::default() };
+        assert_eq!(evidence.verdict().status, HealthStatus::Unavailable);
+
+        evidence.serving.push(&up);
+        assert_eq!(evidence.verdict().status, HealthStatus::Degraded);
     }
 
     #[test]

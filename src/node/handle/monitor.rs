@@ -2,6 +2,10 @@
 //!
 //! Reports travel over core NATS and expire. They influence where work is placed, but never who may act as an owner.
 
+#[cfg(all(test, feature = "testing"))]
+#[allow(clippy::unwrap_used)]
+mod tests;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +18,8 @@ use tokio::sync::broadcast::error::TryRecvError;
 use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use crate::health::{
-    ActivityReading, AlertChange, AlertRules, AlertTracker, ConsumerReport, Degradation, Health, HealthReport, Meter,
-    NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
+    ActivityReading, AlertChange, AlertKind, AlertRules, AlertTracker, ConsumerReport, Degradation, Health,
+    HealthReport, Meter, NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
 };
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
@@ -128,6 +132,8 @@ struct Monitor {
     hook_failures: HookFailures,
     rules: AlertRules,
     alerts: AlertTracker,
+    /// See [`Monitor::update_unable_to_serve`].
+    unable_to_serve: Option<String>,
     /// The reading for the last published report, and the activity in that report.
     reading: ActivityReading,
     activity: NodeActivity,
@@ -144,6 +150,7 @@ impl Monitor {
             hook_failures: HookFailures::new(ring.inner.parts.timing.backoff_max),
             rules: AlertRules::default(),
             alerts: AlertTracker::default(),
+            unable_to_serve: None,
             reading: ActivityReading { at: ring.inner.started, ..ActivityReading::default() },
             activity: NodeActivity::default(),
             next_reading_at: Time::ZERO,
@@ -171,6 +178,8 @@ impl Monitor {
                 AlertChange::Resolved(alert, after) => Event::AlertResolved { alert, after },
             });
         }
+
+        self.update_unable_to_serve(&vitals);
 
         // Other nodes show a suspension in their verdict, and the next regular report can be a minute away.
         let was_suspended = self.activity.lease_margin_seconds == Some(0.0);
@@ -202,6 +211,7 @@ impl Monitor {
             alerts: self.alerts.list(now, ring.name()),
             activity: Some(self.activity.clone()),
             is_withdrawn: signals.withdrawal_reason.is_some(),
+            unable_to_serve: self.unable_to_serve.clone(),
             valid_for_ms,
         };
         let health_table = ring.inner.router.health();
@@ -212,6 +222,7 @@ impl Monitor {
         }
         if let Some(machine) = ring.shared_machine() {
             machine.lock().set_degraded(health_table.degraded(now));
+            machine.lock().set_unable_to_serve(health_table.unable_to_serve(now));
         }
         if now < self.next_report_at {
             return None;
@@ -221,6 +232,14 @@ impl Monitor {
         report.alerts.retain(|alert| alert.node.is_some());
         let payload = serde_json::to_vec(&report).ok()?.into();
         Some(Message { subject: subject::health(&ring.inner.parts.ring), payload, ..Message::default() })
+    }
+
+    /// The node stays unable to serve until its alert is resolved, so that partitions do not move back and forth while
+    /// a service keeps failing.
+    fn update_unable_to_serve(&mut self, vitals: &Vitals) {
+        if vitals.unable_to_serve.is_some() || self.unable_to_serve.is_some() {
+            self.unable_to_serve = self.alerts.active_detail(AlertKind::ServiceDown).map(str::to_owned);
+        }
     }
 
     /// The latest error since the previous check. Only local faults count, because NATS or database failures affect all

@@ -85,8 +85,10 @@ impl Ring {
         let mut status = self.serving_status();
         let is_drain_due = self.inner.shutting_down.is_cancelled() && status.phase == Phase::Active;
         let shutting_down = is_drain_due.then(|| SHUTTING_DOWN.to_owned());
+        let reason = self.inner.router.health().reason_for_not_serving(self.name());
+        let service_down = reason.map(|reason| format!("service down: {reason}"));
 
-        status.not_ready = shutting_down.or(status.not_ready).or_else(|| self.initial_sync_reason());
+        status.not_ready = shutting_down.or(status.not_ready).or(service_down).or_else(|| self.initial_sync_reason());
         status
     }
 
@@ -105,7 +107,8 @@ impl Ring {
         Some(format!("syncing replicas: {awaited} of {} partitions remain", self.inner.shape.partitions.get()))
     }
 
-    /// Like `status`, but the node counts as ready as soon as it can serve requests, even during its initial sync.
+    /// Like `status`, but the node counts as ready as soon as it can serve requests, even during its initial sync
+    /// or if it can only route them.
     pub(crate) fn serving_status(&self) -> Status {
         let inner = &self.inner;
         let view = inner.view.borrow().clone();

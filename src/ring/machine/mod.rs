@@ -142,6 +142,11 @@ impl Machine {
         planning::set_degraded(&mut self.state, degraded);
     }
 
+    /// Sets the nodes whose service cannot execute requests. They hand off their partitions, but keep their replicas.
+    pub(crate) fn set_unable_to_serve(&mut self, nodes: BTreeSet<NodeName>) {
+        planning::set_unable_to_serve(&mut self.state, nodes);
+    }
+
     /// See [`gc::begin_round`].
     pub(crate) fn begin_gc_round(&mut self, retention: Duration) -> GcRound {
         gc::begin_round(&mut self.state, retention)

@@ -127,7 +127,8 @@ export function renderWorkers(overview) {
   const consumes = members.some((member) => member.load?.consumer);
   const rows = members.map((member) => {
     const down = overview.alerts.find((alert) => alert.name === "service-down" && alert.node === member.node);
-    const worker = ["active", "draining"].includes(member.state)
+    const isUp = ["active", "draining"].includes(member.state) && !down;
+    const worker = isUp
       ? badge("good", "up")
       : h("div", { class: "note" }, down ? badge("bad", "down") : badge("warn", "unknown"), " ", down?.detail);
     return [name(member), worker, number(member.owned), ...(consumes ? progress(member.load?.consumer) : [])];

@@ -1,7 +1,8 @@
 //! Computes the plan and writes it if it differs from the stored one. Start at [`plan_if_needed`].
 //!
 //! The inputs of a plan that was found up to date are cached, so that most steps do not run the planner. Members that
-//! appear frozen or report themselves degraded get no new assignments.
+//! appear frozen or report themselves degraded get no new assignments. Members that are unable to serve
+//! hand off their partitions.
 //!
 //! A member is *frozen* if it has not renewed its lease for half its duration. A plan is *unconstrained* if it was
 //! computed with no member frozen. A plan's *rows* list each partition's replicas, planned owner first.
@@ -15,7 +16,7 @@ use crate::ring::event::Event;
 use crate::ring::io::Action;
 use crate::ring::machine::generation::fencing;
 use crate::ring::machine::state::{MachineState, PlanInputs, PlanWrite};
-use crate::ring::plan::{self, PlanConstraints, Planned};
+use crate::ring::plan::{self, OwnerSubstitution, PlanConstraints, Planned};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::{NodeId, NodeName};
@@ -165,8 +166,16 @@ fn plan_rows(
         )
     };
 
-    plan::plan_around_degraded(&state.coordination.degraded, members, constraints.config, claim, plan_with)
-        .map_err(|error| error.to_string())
+    let config = constraints.config;
+    let mut planned = plan::plan_around_degraded(&state.coordination.degraded, members, config, claim, plan_with)
+        .map_err(|error| error.to_string())?;
+
+    let frozen = members.iter().filter(|member| frozen(member)).map(|member| member.id.node.clone()).collect();
+    let substitution =
+        OwnerSubstitution { unable: &state.coordination.unable_to_serve, frozen: &frozen, members, config };
+    substitution.apply(&mut planned.rows, claim);
+
+    Ok(planned)
 }
 
 /// Whether the member has not renewed its lease for half its duration, and so may be suspended. It keeps its
@@ -197,6 +206,13 @@ pub(crate) fn set_degraded(state: &mut MachineState, mut degraded: BTreeSet<Node
 
     if state.coordination.degraded != degraded {
         state.coordination.degraded = degraded;
+        state.coordination.invalidate_plan();
+    }
+}
+
+pub(crate) fn set_unable_to_serve(state: &mut MachineState, nodes: BTreeSet<NodeName>) {
+    if state.coordination.unable_to_serve != nodes {
+        state.coordination.unable_to_serve = nodes;
         state.coordination.invalidate_plan();
     }
 }

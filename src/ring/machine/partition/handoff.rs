@@ -94,8 +94,9 @@ fn is_held_in_place(state: &MachineState, partition: PartitionId, revision: Revi
     let keeps_partitions = config.paused || config.cordoned.contains(&state.identity.node);
     let planned = state.view.planned_owner(partition);
     let pinned = planned.is_some() && config.pins.get(&partition) == planned;
+    let must_hand_off = state.is_draining() || state.coordination.unable_to_serve.contains(&state.identity.node);
 
-    keeps_partitions && !pinned && !state.is_draining() && revision > plan.revision
+    keeps_partitions && !pinned && !must_hand_off && revision > plan.revision
 }
 
 fn handoff_mut(slots: &mut Slots, partition: PartitionId) -> Option<&mut Handoff> {

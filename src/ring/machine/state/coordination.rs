@@ -42,6 +42,8 @@ pub(crate) struct Coordination {
     pub(crate) verified_inputs: Option<PlanInputs>,
     /// Degraded members, which get no new assignments.
     pub(crate) degraded: BTreeSet<NodeName>,
+    /// Members whose service cannot execute requests. They own only what no other member can.
+    pub(crate) unable_to_serve: BTreeSet<NodeName>,
 }
 
 impl Coordination {

@@ -2,6 +2,7 @@
 //! own service.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -190,6 +191,10 @@ impl Service for ConsumerService {
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
         self.inner.handle(grant, request).await
+    }
+
+    fn calls_per_key(&self) -> Option<NonZeroUsize> {
+        self.inner.calls_per_key()
     }
 
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {

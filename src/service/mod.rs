@@ -247,7 +247,8 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 /// # Other methods
 /// All of these have defaults. In their names, `copy` means a replica.
 ///
-/// - **Request execution:** [`prepare`](Self::prepare), [`perform`](Self::perform), [`only_reads`](Self::only_reads).
+/// - **Request execution:** [`prepare`](Self::prepare), [`perform`](Self::perform), [`only_reads`](Self::only_reads),
+///   [`calls_per_key`](Self::calls_per_key).
 /// - **Plain NATS clients:** [`operations`](Self::operations), [`plain_key`](Self::plain_key),
 ///   [`check_headers`](Self::check_headers), [`keyed_payload`](Self::keyed_payload).
 /// - **Replication:** [`replicates`](Self::replicates), [`copy_snapshot`](Self::copy_snapshot),
@@ -303,10 +304,14 @@ pub trait Service: Send + Sync + 'static {
     /// The error is returned to the caller.
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError>;
 
-    /// The maximum number of requests for one key that execute at once. The default, `None`, sets no limit.
+    /// The maximum number of requests for one key that execute at once. The default, `None`, sets no limit. It is
+    /// read when the node joins.
     ///
     /// Further requests for that key wait in the order of their arrival. They do not count as running: if the partition
     /// moves, they continue on the new owner. A request stops counting when [`Service::perform`] returns.
+    ///
+    /// A request fails as `overloaded` if its key's queue is full, and as `unavailable` if it is still waiting shortly
+    /// before its deadline. One that waits for [`Service::prepare`] rejoins the queue at its end.
     fn calls_per_key(&self) -> Option<NonZeroUsize> {
         None
     }

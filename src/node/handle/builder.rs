@@ -119,6 +119,7 @@ pub struct NodeBuilder {
     initial_settings: InitialRingSettings,
     timing: Timing,
     clock: Arc<dyn Clock>,
+    limits: ServerLimits,
     staging_bytes: usize,
     full_sync_limits: FullSyncLimits,
     rejoin_settings: RejoinSettings,
@@ -149,6 +150,7 @@ impl NodeBuilder {
             initial_settings: InitialRingSettings::default(),
             timing: Timing::for_lease(DEFAULT_LEASE),
             clock: Arc::new(BootClock),
+            limits: ServerLimits::default(),
             staging_bytes: DEFAULT_STAGING_BYTES,
             full_sync_limits: FullSyncLimits::default(),
             rejoin_settings: RejoinSettings::default(),
@@ -221,6 +223,14 @@ impl NodeBuilder {
     #[must_use]
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
+        self
+    }
+
+    /// How long the service may execute one request; 10 s by default. The execution is then cancelled, and its outcome
+    /// is unknown. Each caller has a timeout of its own.
+    #[must_use]
+    pub fn call_timeout(mut self, timeout: Duration) -> Self {
+        self.limits.execution = timeout;
         self
     }
 
@@ -334,7 +344,7 @@ impl NodeBuilder {
             clock: self.clock,
             process: Process::real(),
             chance: RandomSource::real(),
-            limits: ServerLimits::default(),
+            limits: self.limits,
             staging_bytes: self.staging_bytes,
             copying: self.full_sync_limits,
             returning: self.rejoin_settings,
@@ -426,6 +436,10 @@ impl NodeBuilder {
 
         if self.weight == 0 {
             return invalid("weight", self.weight.to_string(), "1 or more");
+        }
+
+        if self.limits.execution.is_zero() {
+            return invalid("call_timeout", format!("{:?}", self.limits.execution), "more than zero");
         }
 
         if let Some(threshold) = self.degraded_above.filter(|threshold| !(f64::EPSILON..=1.0).contains(threshold)) {

@@ -17,7 +17,7 @@ use futures::future::BoxFuture;
 
 use super::confirm::{Confirmation, premature_confirmation, unconfirmed_error};
 use super::delay::CallDelay;
-use super::execution::{BorrowedExecution, Execution, LogWait, RoutedRequest, finished_within, panic_error};
+use super::execution::{BorrowedExecution, Execution, KeyPermit, LogWait, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
 use super::owner_span::OwnerSpan;
 use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget};
@@ -108,7 +108,7 @@ impl Server {
         let waited = head.sent_at.or(queued_at).map(|since| started.since(since));
         let remaining = Duration::from_millis(head.remaining_ms.into());
 
-        if head.plain || remaining <= waited.unwrap_or_default() {
+        if head.plain || self.calls_per_key.is_some() || remaining <= waited.unwrap_or_default() {
             return false;
         }
 
@@ -297,7 +297,7 @@ impl Server {
 
     /// Executes a job that counts as running. If the service declines the synchronous call, polls the execution once
     /// inline, and spawns a task only if it has to wait.
-    pub(super) fn run(self: &Arc<Self>, execution: Execution, mut job: Job) {
+    pub(super) fn run(self: &Arc<Self>, execution: Execution, permit: Option<Box<KeyPermit>>, mut job: Job) {
         let waiting_bytes = job.waiting_bytes();
         let started = self.parts.clock.now();
         let mut response = Vec::new();
@@ -308,6 +308,7 @@ impl Server {
         if started < job.deadline
             && let Some(step) = self.execute_now(execution.grant(), &job.request, &span, &mut response)
         {
+            drop(permit);
             let logged = if step.is_waiting() { None } else { execution.logged() };
 
             let Job { request: Request { operation, .. }, answer: target, deadline, .. } = job;
@@ -316,7 +317,7 @@ impl Server {
         }
 
         let mut rest =
-            with_trace_context(span.context(), Arc::clone(self).execute(execution, job, started, span)).boxed();
+            with_trace_context(span.context(), Arc::clone(self).execute(execution, permit, job, started, span)).boxed();
         if (&mut rest).now_or_never().is_none() {
             let memory = charge_waiting(waiting_bytes);
             self.spawn(async move {
@@ -328,20 +329,30 @@ impl Server {
 
     // Rare paths are boxed: this future is created and moved for each request, and is as large as the largest future
     // it awaits.
-    async fn execute(self: Arc<Self>, execution: Execution, job: Job, started: Time, span: OwnerSpan) {
+    async fn execute(
+        self: Arc<Self>,
+        execution: Execution,
+        permit: Option<Box<KeyPermit>>,
+        job: Job,
+        started: Time,
+        span: OwnerSpan,
+    ) {
         let remaining = job.deadline.since(started);
         if remaining.is_zero() {
+            drop(permit);
             drop(execution);
             return Box::pin(self.reject(job, Refusal::NotExecuted(DEADLINE_PASSED.into()))).await;
         }
 
         let prepare = AssertUnwindSafe(|| self.parts.service.prepare(execution.grant(), &job.request));
         let Some(preparation) = catch_unwind(prepare).ok() else {
+            drop(permit);
             drop(execution);
             return Box::pin(self.reject(job, panic_error())).await;
         };
 
         if let Some(preparation) = preparation {
+            drop(permit);
             drop(execution);
             return self.await_preparation(preparation, job, remaining, span);
         }
@@ -351,7 +362,12 @@ impl Server {
         let test_only_confirmation = premature_confirmation(execution.grant());
 
         let limit = self.parts.limits.execution;
-        let work = AssertUnwindSafe(self.parts.service.perform(execution.grant(), request)).catch_unwind();
+        let mut work = self.parts.service.perform(execution.grant(), request);
+        if let Some(permit) = permit {
+            work = permit.hold_during(work);
+        }
+
+        let work = AssertUnwindSafe(work).catch_unwind();
         let outcome = finished_within(limit, lazy_timeout(limit, work).await);
         let logged = execution.logged();
 

@@ -15,19 +15,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 
 use super::confirm::{Confirmation, await_confirmation};
-use super::job::is_admissible;
+use super::job::{Job, is_admissible};
 use super::notice::Notice;
 use super::response::Refusal;
 use super::waiting::until_swept;
 use super::{PartitionMode, RequestSlot, Server};
 use crate::service::{Grant, Preparation, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, PartitionId, Time, lazy_timeout};
+use crate::types::{Epoch, ErrorCode, PartitionId, Time, lazy_timeout};
 
 /// How long a suspended owner executes writes after its followers have responded, before it asks them again.
 const FOLLOWERS_REACHED_TTL: Duration = Duration::from_millis(250);
@@ -289,6 +290,50 @@ impl<S: Borrow<Arc<Server>>> Drop for Running<S> {
             && slot.running == 0
         {
             server.notify(Notice::Idle(self.partition, epoch));
+        }
+    }
+}
+
+/// One of a key's concurrent executions. It must not be dropped under the lock of the partition's slot.
+pub(super) struct KeyPermit {
+    server: Arc<Server>,
+    partition: PartitionId,
+    key: Bytes,
+}
+
+type Performing<'a> = BoxFuture<'a, (Result<Bytes, ServiceError>, Option<Preparation>)>;
+
+impl KeyPermit {
+    #[cold]
+    pub(super) fn acquire(server: &Arc<Server>, slot: &mut RequestSlot, job: &Job) -> Box<Self> {
+        let key = job.request.key.clone();
+        slot.keys.acquire(key.clone());
+
+        Box::new(Self { server: Arc::clone(server), partition: job.partition, key })
+    }
+
+    /// Holds the permit while `work` exists. Cancels `work` when the server has closed, because the server of the
+    /// node's next incarnation knows nothing of this permit.
+    pub(super) fn hold_during(self: Box<Self>, work: Performing<'_>) -> Performing<'_> {
+        Box::pin(async move {
+            let result = self.server.interrupt.run_until_cancelled(work).await;
+            drop(self);
+
+            result.unwrap_or_else(|| {
+                let reason = "the node left the ring during the execution; outcome unknown";
+                (Err(ServiceError::new(ErrorCode::Unknown, reason)), None)
+            })
+        })
+    }
+}
+
+impl Drop for KeyPermit {
+    fn drop(&mut self) {
+        let needs_task = self.server.slot(self.partition).is_some_and(|mut slot| slot.keys.release(&self.key));
+
+        // A separate task, so that requests that finish at once do not recurse.
+        if needs_task {
+            self.server.spawn(Arc::clone(&self.server).start_waiting(self.partition, self.key.clone()));
         }
     }
 }

@@ -15,6 +15,8 @@ use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, PartitionI
 const WAITING_JOB_BYTES: usize = 2048;
 /// The room that writes must leave. Reads rarely wait, so they are served while writes that wait fill the share.
 const READ_ROOM_BYTES: usize = 16 * 1024;
+/// How long before its deadline a waiting request is rejected: time for the expiry check and the response.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(200);
 
 /// A request awaiting execution, with its routing data.
 #[derive(Debug)]
@@ -35,6 +37,9 @@ pub struct Job {
     /// Where to send the response.
     pub answer: ResponseTarget,
 }
+
+/// A waiting request, with its part of the admission budget.
+pub(super) type ParkedJob = (Job, Option<BudgetPermit>);
 
 impl Job {
     /// Builds a job from a routed request received at `now`. `is_retry` means that it may already have been executed.
@@ -59,6 +64,11 @@ impl Job {
             ResponseTarget::Here(_) => None,
             _ => Some(waiting_bytes(&self.request.payload)),
         }
+    }
+
+    /// Whether a waiting request must be rejected now, for its caller to learn that it was not executed.
+    pub(super) fn is_about_to_expire(&self, now: Time) -> bool {
+        self.deadline.since(now) <= EXPIRY_MARGIN.min(self.request.remaining / 2)
     }
 
     /// Reserves the memory for a wait before the execution.

@@ -17,6 +17,7 @@ mod execute;
 mod execution;
 mod held;
 mod job;
+mod key_queue;
 mod notice;
 mod observer;
 mod owner_span;
@@ -26,14 +27,17 @@ mod waiting;
 mod work_queue;
 
 use std::collections::VecDeque;
+use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::rpc::routes::{PreparedRoute, Route};
@@ -43,13 +47,15 @@ use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
 use crate::service::{Grant, Service};
 use crate::types::guard::{self, Guard};
-use crate::types::{AdmissionBudget, BudgetPermit, BudgetShare, Epoch, NodeName, PartitionId, Time};
+use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeName, PartitionId, Time};
 
 pub(crate) use execute::CallScratch;
 pub(crate) use execution::{BorrowedExecution, Conclusion};
-use execution::{Denial, Execution, RoutedRequest};
+use execution::{Denial, Execution, KeyPermit, RoutedRequest};
 use held::{HoldOutcome, Obstacle};
 pub use job::Job;
+use job::ParkedJob;
+use key_queue::{KeyQueues, key_timeout};
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub(crate) use owner_span::OwnerSpan;
@@ -81,9 +87,6 @@ enum PartitionMode {
     Serving(Grant),
 }
 
-/// A parked request, with its part of the admission budget.
-type ParkedJob = (Job, Option<BudgetPermit>);
-
 /// The request state of one partition.
 #[derive(Debug, Default)]
 struct RequestSlot {
@@ -95,11 +98,25 @@ struct RequestSlot {
     resuming: Option<VecDeque<ParkedJob>>,
     /// When the followers last responded to a held write.
     followers_reached_at: Option<Time>,
+    keys: KeyQueues,
+}
+
+impl RequestSlot {
+    /// Changes the mode. The requests that wait for their keys are parked, ahead of all that came later.
+    fn set_mode(&mut self, mode: PartitionMode) {
+        self.mode = mode;
+
+        if self.keys.has_waiting() {
+            let mut parked = self.keys.take_if(|_| true);
+            parked.append(&mut self.parked);
+            self.parked = parked;
+        }
+    }
 }
 
 /// How a request is handled.
 enum DispatchDecision {
-    Run(Execution, Job),
+    Run(Execution, Option<Box<KeyPermit>>, Job),
     Forward(Job, Arc<PreparedRoute>, CallTiming),
     Hold(Job, Obstacle),
     Reject(Job, Refusal),
@@ -115,7 +132,11 @@ pub struct Server {
     running: AtomicUsize,
     /// The responses that wait, for each lane. The limit on running requests bounds them.
     waiting: Vec<Arc<WorkQueue<WaitingResponse>>>,
+    /// See [`Service::calls_per_key`].
+    calls_per_key: Option<NonZeroUsize>,
     closed: AtomicBool,
+    /// Cancels the executions that hold a `KeyPermit`.
+    interrupt: CancellationToken,
     /// Notified when a request is parked.
     request_parked: Notify,
     tasks: TaskTracker,
@@ -129,6 +150,7 @@ impl Server {
     /// Creates a server that initially forwards every request.
     pub fn new(parts: ServerParts) -> Arc<Self> {
         let slots = parts.partitions.ids().map(|_| Mutex::default()).collect();
+        let calls_per_key = parts.service.calls_per_key();
         let runtime = Handle::try_current().ok();
         let threads = runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers());
         let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };
@@ -138,7 +160,9 @@ impl Server {
             slots,
             running: AtomicUsize::new(0),
             waiting: (0..lanes).map(|_| WorkQueue::new()).collect(),
+            calls_per_key,
             closed: AtomicBool::new(false),
+            interrupt: CancellationToken::new(),
             request_parked: Notify::new(),
             tasks: TaskTracker::new(),
             runtime,
@@ -231,7 +255,7 @@ impl Server {
 
     fn act(self: &Arc<Self>, decision: DispatchDecision) -> Option<BoxFuture<'_, ()>> {
         match decision {
-            DispatchDecision::Run(execution, job) => self.run(execution, job),
+            DispatchDecision::Run(execution, permit, job) => self.run(execution, permit, job),
             DispatchDecision::Forward(job, route, timing) => {
                 return Some(Box::pin(async move { self.forward(job, &route.route, timing).await }));
             }
@@ -264,9 +288,9 @@ impl Server {
             return DispatchDecision::Reject(job, Refusal::NotExecuted(format!("there is no partition {partition}")));
         };
 
-        // A write must not overtake the earlier writes of its client.
+        // A write must not overtake the earlier writes of its client. With a limit per key, neither may a read.
         if let Some(resuming) = &mut slot.resuming
-            && !self.parts.service.only_reads(&job.request.operation)
+            && (self.calls_per_key.is_some() || !self.parts.service.only_reads(&job.request.operation))
         {
             return self.enqueue(resuming, job);
         }
@@ -281,10 +305,22 @@ impl Server {
     }
 
     fn decide_by_mode(self: &Arc<Self>, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
+        if self.must_wait_for_key(slot, &job) {
+            return self.wait_for_key(&mut slot.keys, job);
+        }
+
+        self.decide_admission(slot, job)
+    }
+
+    #[inline]
+    fn decide_admission(self: &Arc<Self>, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
         let request =
             RoutedRequest { epoch: job.epoch, operation: &job.request.operation, waiting_bytes: job.waiting_bytes() };
         let denial = match Execution::admit(self, slot, Some(request)) {
-            Ok(execution) => return DispatchDecision::Run(execution.into_owned(), job),
+            Ok(execution) => {
+                let permit = self.calls_per_key.map(|_| KeyPermit::acquire(self, slot, &job));
+                return DispatchDecision::Run(execution.into_owned(), permit, job);
+            }
             Err(denial) => denial,
         };
 
@@ -361,9 +397,10 @@ impl Server {
 
     /// Adds the job to one of a partition's queues, unless a limit forbids it.
     fn enqueue(&self, queue: &mut VecDeque<ParkedJob>, job: Job) -> DispatchDecision {
-        if self.closed.load(Ordering::SeqCst) {
-            return DispatchDecision::Reject(job, Refusal::NotExecuted("the node is not in the ring".to_owned()));
+        if let Err(rejection) = self.check_open() {
+            return DispatchDecision::Reject(job, rejection);
         }
+
         let limit = self.parts.limits.parked;
         if guard::holds(Guard::ParkedBound) && queue.len() >= limit {
             let reason = format!("{limit} requests are already waiting for partition {}", job.partition);
@@ -376,6 +413,61 @@ impl Server {
 
         self.request_parked.notify_one();
         DispatchDecision::Parked
+    }
+
+    fn check_open(&self) -> Result<(), Refusal> {
+        if self.closed.load(Ordering::SeqCst) {
+            return Err(Refusal::NotExecuted("the node is not in the ring".to_owned()));
+        }
+
+        Ok(())
+    }
+
+    /// Whether the job would be executed here, but must first wait for its key.
+    #[inline]
+    fn must_wait_for_key(&self, slot: &RequestSlot, job: &Job) -> bool {
+        let Some(limit) = self.calls_per_key else { return false };
+        let is_served = matches!(&slot.mode, PartitionMode::Serving(grant) if job.epoch <= grant.epoch());
+
+        is_served && slot.keys.is_busy(&job.request.key, limit)
+    }
+
+    /// Adds the job to the queue of its busy key, unless a limit forbids it.
+    fn wait_for_key(&self, queues: &mut KeyQueues, job: Job) -> DispatchDecision {
+        let reserved = self.check_open().and_then(|()| queues.check_room(&job, self.parts.limits.parked));
+        match reserved.and_then(|()| job.reserve_parked()) {
+            Ok(memory) => queues.push(job, memory),
+            Err(rejection) => return DispatchDecision::Reject(job, rejection),
+        }
+
+        self.request_parked.notify_one();
+        DispatchDecision::Parked
+    }
+
+    /// Starts the key's waiting requests until its limit is reached or none is left.
+    async fn start_waiting(self: Arc<Self>, partition: PartitionId, key: Bytes) {
+        self.dispatch_each(partition, || self.decide_next_waiting(partition, &key)).await;
+    }
+
+    fn decide_next_waiting(self: &Arc<Self>, partition: PartitionId, key: &[u8]) -> Option<DispatchDecision> {
+        let mut slot = self.slot(partition)?;
+        let job = slot.keys.take_next(key, self.calls_per_key?)?;
+
+        if job.is_about_to_expire(self.now()) {
+            return Some(DispatchDecision::Reject(job, key_timeout()));
+        }
+
+        match self.decide_admission(&mut slot, job) {
+            // The key's other requests must stay behind the held one.
+            DispatchDecision::Hold(job, _) => {
+                let mut held = slot.keys.take_if(|job| job.request.key == key);
+                held.push_front((job, None));
+                self.dispatch_in_order(partition, slot, held);
+
+                Some(DispatchDecision::Parked)
+            }
+            decision => Some(decision),
+        }
     }
 
     fn notify(&self, notice: Notice) {
@@ -434,7 +526,7 @@ impl Server {
     pub fn park_partition(&self, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
 
-        slot.mode = PartitionMode::Parked(epoch);
+        slot.set_mode(PartitionMode::Parked(epoch));
 
         if slot.running == 0 {
             self.notify(Notice::Idle(partition, epoch));
@@ -458,7 +550,7 @@ impl Server {
                 slot.parked.clear();
             }
 
-            slot.mode = mode;
+            slot.set_mode(mode);
             self.resume(partition, slot);
         }
     }
@@ -502,23 +594,30 @@ impl Server {
         }
 
         let server = Arc::clone(self);
-        self.spawn(async move {
-            while let Some(decision) = server.decide_next_resuming(partition) {
-                let dispatch = async {
-                    if let Some(send) = server.act(decision) {
-                        send.await;
-                    }
-                };
+        self.spawn(async move { server.dispatch_each(partition, || server.decide_next_resuming(partition)).await });
+    }
 
-                // If this task ended, the partition's writes would queue for ever.
-                if std::panic::AssertUnwindSafe(dispatch).catch_unwind().await.is_err() {
-                    tracing::error!(%partition, "the service panicked on a request that had been parked");
+    /// Works through one of the partition's queues, until `decide_next` returns `None`.
+    async fn dispatch_each(
+        self: &Arc<Self>,
+        partition: PartitionId,
+        mut decide_next: impl FnMut() -> Option<DispatchDecision>,
+    ) {
+        while let Some(decision) = decide_next() {
+            let dispatch = async {
+                if let Some(send) = self.act(decision) {
+                    send.await;
                 }
+            };
 
-                // New writes can keep the queue from emptying.
-                tokio::task::coop::consume_budget().await;
+            // If this task ended, requests would queue for ever.
+            if std::panic::AssertUnwindSafe(dispatch).catch_unwind().await.is_err() {
+                tracing::error!(%partition, "the service panicked on a request that had been parked");
             }
-        });
+
+            // New requests can keep the queue from emptying.
+            tokio::task::coop::consume_budget().await;
+        }
     }
 
     /// Takes the oldest request that waits to be dispatched again. If there is none, lets new writes pass.
@@ -544,9 +643,27 @@ impl Server {
         for partition in self.parts.partitions.ids() {
             for (job, _) in self.take_expired(partition, now) {
                 let reason = format!("partition {partition} had no serving owner before the deadline");
-                self.reject(job, Refusal::NotExecuted(reason)).await;
+                let rejection =
+                    if job.deadline <= now { Refusal::NotExecuted(reason) } else { Refusal::out_of_time(&reason) };
+
+                self.reject(job, rejection).await;
+            }
+
+            for (job, _) in self.take_expired_for_keys(partition, now) {
+                self.reject(job, key_timeout()).await;
             }
         }
+    }
+
+    fn take_expired_for_keys(&self, partition: PartitionId, now: Time) -> VecDeque<ParkedJob> {
+        let Some(mut slot) = self.slot(partition) else { return VecDeque::new() };
+        let expired = slot.keys.take_if(|job| job.is_about_to_expire(now));
+
+        if slot.keys.has_waiting() {
+            self.request_parked.notify_one();
+        }
+
+        expired
     }
 
     fn take_expired(&self, partition: PartitionId, now: Time) -> VecDeque<ParkedJob> {
@@ -554,8 +671,14 @@ impl Server {
         let Some(mut slot) = self.slot(partition) else { return all_expired };
         let RequestSlot { parked, resuming, .. } = &mut *slot;
 
+        // With a limit per key, a parked request may have spent most of its time waiting for its key.
+        let has_expired = |job: &Job| match self.calls_per_key {
+            Some(_) => job.is_about_to_expire(now),
+            None => job.deadline <= now,
+        };
+
         for queue in std::iter::once(parked).chain(resuming).filter(|queue| !queue.is_empty()) {
-            let (mut expired, waiting) = queue.drain(..).partition(|(job, _)| job.deadline <= now);
+            let (mut expired, waiting) = queue.drain(..).partition(|(job, _)| has_expired(job));
             all_expired.append(&mut expired);
             *queue = waiting;
 
@@ -609,14 +732,27 @@ impl Server {
         self.closed.store(true, Ordering::SeqCst);
 
         for partition in self.parts.partitions.ids() {
-            let parked = self.slot(partition).map(|mut slot| std::mem::take(&mut slot.parked)).unwrap_or_default();
-            for (job, _) in parked {
+            for (job, _) in self.take_waiting(partition) {
                 self.reject(job, Refusal::NotExecuted("the node is leaving the ring".into())).await;
             }
         }
 
         self.tasks.close();
         let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
+
+        if self.calls_per_key.is_some() {
+            self.interrupt.cancel();
+            let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
+        }
+    }
+
+    /// Takes the requests that are parked or wait for their keys.
+    fn take_waiting(&self, partition: PartitionId) -> VecDeque<ParkedJob> {
+        let Some(mut slot) = self.slot(partition) else { return VecDeque::new() };
+
+        let mut waiting = slot.keys.take_if(|_| true);
+        waiting.append(&mut slot.parked);
+        waiting
     }
 }
 

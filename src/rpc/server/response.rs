@@ -40,6 +40,12 @@ impl Refusal {
         Self::Overloaded("the node has no free memory for further requests".to_owned())
     }
 
+    /// Like `NotExecuted`, but ends the call. A router's retry would have no time for its response, and turn "not
+    /// executed" into "unknown".
+    pub(super) fn out_of_time(reason: &str) -> Self {
+        Self::Service(ServiceError::new(ErrorCode::Unavailable, format!("not executed: {reason}; safe to retry")))
+    }
+
     pub(crate) fn link_saturated() -> Self {
         Self::Overloaded("the node's network link is saturated".to_owned())
     }

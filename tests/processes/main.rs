@@ -69,6 +69,7 @@ mod secrets;
 mod selection;
 mod servers;
 mod sqlite_stores;
+mod stateful_members;
 mod streams;
 mod traces;
 mod unreadable;

@@ -13,6 +13,7 @@ const LONG: &[&str] = &[
     "faults::rolling_upgrade::",
     "faults::slow_links::",
     "faults::suspended::",
+    "processes::stateful_members::a_node_of_0_3",
     "processes::workers::exclusive::",
     "processes::workers::upgrade::",
 ];

@@ -212,6 +212,17 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("hook-timeout", Worker, Sidecar)
         .help("DURATION", "Time limit for one hook of the worker, such as own or snapshot, 1s to 1h")
         .default("30s"),
+    Setting::new("max-calls", Worker, Sidecar)
+        .help("COUNT", "Maximum number of calls that the worker handles at once")
+        .kind(Number)
+        .default("128"),
+    Setting::new("calls-per-key", Worker, Sidecar)
+        .help("COUNT", "Maximum number of calls for one key that run at once; 1 runs them in order")
+        .kind(Number)
+        .described_default("a quarter of --max-calls"),
+    Setting::new("call-timeout", Worker, Sidecar)
+        .help("DURATION", "Time limit for one call, 1s to 1h")
+        .described_default("10s, of which HTTP callers wait 5s"),
     Setting::new("consume", Worker, Sidecar)
         .help("STREAM", "Pass the messages of this JetStream stream to the workers, in order per key"),
     Setting::new("concurrency", Stream, Sidecar)

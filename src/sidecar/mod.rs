@@ -10,6 +10,7 @@ mod messages;
 mod pool;
 mod process;
 mod service;
+mod settings;
 mod supervisor;
 mod worker;
 
@@ -17,5 +18,6 @@ pub(crate) use contract::WorkerUrl;
 pub(crate) use messages::WorkerHandler;
 pub(crate) use process::{REAPER_ARGUMENT, WorkerProcess, reap};
 pub(crate) use service::WorkerService;
+pub(crate) use settings::CallLimits;
 pub(crate) use supervisor::WorkerSupervisor;
 pub(crate) use worker::{ProbeError, Worker};

@@ -1,6 +1,7 @@
 //! Implements the ring's `Service` with requests to the worker.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
 use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, with_grant};
+use super::settings::CallLimits;
 use super::worker::{ProbeError, Worker, not_executed};
 use crate::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
 use crate::types::{ErrorCode, PartitionId, lazy_timeout};
@@ -21,8 +23,6 @@ use crate::types::{ErrorCode, PartitionId, lazy_timeout};
 const SNAPSHOT_MAX_BYTES: usize = 64 * 1024 * 1024;
 const OPAQUE_TYPE: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const KEY_MAX_BYTES: usize = 1024;
-/// Each request in flight takes one connection to the worker.
-const CONCURRENT_REQUESTS: usize = 128;
 const CONCURRENT_DISCARDS: usize = 16;
 
 /// The worker's partitions, according to the hooks that it has received.
@@ -44,6 +44,7 @@ fn may_have_run(result: &Result<(), ServiceError>) -> bool {
 pub(crate) struct WorkerService {
     pub(super) worker: Worker,
     hook_timeout: Duration,
+    pub(crate) limits: CallLimits,
     pub(super) response_max_bytes: usize,
     request_permits: Semaphore,
     discard_permits: Semaphore,
@@ -51,12 +52,13 @@ pub(crate) struct WorkerService {
 }
 
 impl WorkerService {
-    pub(crate) fn new(worker: Worker, hook_timeout: Duration, response_max_bytes: usize) -> Self {
-        let request_permits = Semaphore::new(CONCURRENT_REQUESTS);
+    pub(crate) fn new(worker: Worker, hook_timeout: Duration, limits: CallLimits, response_max_bytes: usize) -> Self {
+        let request_permits = Semaphore::new(limits.max_calls);
         let discard_permits = Semaphore::new(CONCURRENT_DISCARDS);
         Self {
             worker,
             hook_timeout,
+            limits,
             response_max_bytes,
             request_permits,
             discard_permits,
@@ -230,6 +232,10 @@ impl Service for WorkerService {
         self.worker.instance().operations.clone()
     }
 
+    fn calls_per_key(&self) -> Option<NonZeroUsize> {
+        Some(self.limits.calls_per_key)
+    }
+
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
         let operation = &request.operation;
         self.check_operation(operation)?;
@@ -242,7 +248,7 @@ impl Service for WorkerService {
         let _permit =
             lazy_timeout(request.remaining / 2, pin!(self.request_permits.acquire())).await.ok_or_else(|| {
                 let message =
-                    format!("not executed: the worker is busy with {CONCURRENT_REQUESTS} requests; retry later");
+                    format!("not executed: the worker is busy with {} requests; retry later", self.limits.max_calls);
                 ServiceError::new(ErrorCode::Overloaded, message)
             })?;
 

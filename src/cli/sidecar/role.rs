@@ -53,7 +53,7 @@ impl SidecarRole {
 
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
         let worker = Worker::new(sidecar.worker.clone(), sidecar.worker_timeout, sidecar.consume.is_some());
-        let service = Arc::new(WorkerService::new(worker, sidecar.hook_timeout, body_max_bytes));
+        let service = Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, body_max_bytes));
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
 
         let mut supervisor = WorkerSupervisor {

@@ -1,16 +1,23 @@
 //! Validates a sidecar's own settings, and rejects those of a cache node.
 
+use std::num::NonZeroUsize;
 use std::str::FromStr;
 use std::time::Duration;
 
 use crate::cli::common::exit::{CliError, Code};
 use crate::config::{ResolvedSettings, SETTINGS, Setting, SettingGroup, SettingScope, parse};
-use crate::sidecar::WorkerUrl;
+use crate::rpc::WRITE_TIMEOUT;
+use crate::sidecar::{CallLimits, WorkerUrl};
+
+const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Each call takes a connection, and so a local port.
+const CALLS_MAX: usize = 10_000;
 
 pub(in crate::cli) struct SidecarConfig {
     pub(super) worker: WorkerUrl,
     pub(super) worker_timeout: Duration,
     pub(super) hook_timeout: Duration,
+    pub(super) calls: CallLimits,
     pub(super) consume: Option<ConsumeConfig>,
 }
 
@@ -34,6 +41,7 @@ impl SidecarConfig {
             worker,
             worker_timeout: settings.value("worker-timeout", timeout)?,
             hook_timeout: settings.value("hook-timeout", timeout)?,
+            calls: call_limits(settings)?,
             consume: settings.text("consume")?.map(|stream| ConsumeConfig::new(stream, settings)).transpose()?,
         };
 
@@ -76,6 +84,25 @@ impl ConsumeConfig {
             lag_alert: settings.value("lag-alert", count)?,
         })
     }
+}
+
+fn call_limits(settings: &ResolvedSettings) -> Result<CallLimits, CliError> {
+    let max_calls = settings.value("max-calls", call_count)?;
+    let quarter = NonZeroUsize::new(max_calls.get() / 4).unwrap_or(NonZeroUsize::MIN);
+    let call_timeout = settings.optional("call-timeout", timeout)?;
+
+    Ok(CallLimits {
+        max_calls: max_calls.get(),
+        calls_per_key: settings.optional("calls-per-key", call_count)?.unwrap_or(quarter),
+        timeout: call_timeout.unwrap_or(DEFAULT_CALL_TIMEOUT),
+        http_timeout: call_timeout.unwrap_or(WRITE_TIMEOUT),
+    })
+}
+
+fn call_count(text: &str) -> Result<NonZeroUsize, String> {
+    let count = text.parse::<NonZeroUsize>().ok().filter(|count| count.get() <= CALLS_MAX);
+
+    count.ok_or_else(|| format!("expected a number from 1 to {CALLS_MAX}"))
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {

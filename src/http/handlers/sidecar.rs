@@ -77,7 +77,8 @@ pub(in crate::http) async fn call(
         ));
     }
 
-    let reply = state.ring.call(&key, operation, body.bytes.clone()).await.map_err(ServiceError::from)?;
+    let call = state.ring.call(&key, operation, body.bytes.clone()).timeout(state.service.limits.http_timeout);
+    let reply = call.await.map_err(ServiceError::from)?;
     let is_json = serde_json::from_slice::<IgnoredAny>(&reply.payload).is_ok();
     let content_type = if is_json { "application/json" } else { "application/octet-stream" };
 

@@ -41,7 +41,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("cache_node", &["types", "rpc", "node", "cache"]),
     ("consumer", &["types", "connect", "service", "rpc::trace", "node", "health"]),
     ("state", &["types", "connect", "service", "rpc", "node", "health", "testing"]),
-    ("sidecar", &["types", "service", "rpc", "node", "consumer", "state"]),
+    ("sidecar", &["types", "host", "service", "rpc", "node", "consumer", "state"]),
     ("sql", &["types", "host", "service", "cache"]),
     ("admin", &["types", "connect", "coord", "ring::plan", "rpc"]),
     ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "sidecar"]),

@@ -60,6 +60,11 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
+    if arguments.get(1).is_some_and(|argument| argument == crate::sidecar::LAUNCHER_ARGUMENT) {
+        crate::sidecar::launch(&arguments[2..]);
+        return ExitCode::FAILURE;
+    }
+
     let result = match parse(&arguments) {
         Ok((cli, matches)) => match cli.into_command() {
             CliCommand::Serve(args) => serve::run(&arguments, *args, || variables::warnings(&Cli::command(), &matches)),

@@ -223,6 +223,18 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("call-timeout", Worker, Sidecar)
         .help("DURATION", "Time limit for one call, 1s to 1h")
         .described_default("10s, of which HTTP callers wait 5s"),
+    Setting::new("pass-status", Worker, Sidecar)
+        .help("BOOL", "Give callers the worker's status and body, instead of 200 or one of the ring's errors")
+        .kind(Boolean)
+        .default("false"),
+    Setting::new("pass-headers", Worker, Sidecar)
+        .help("NAMES", "Give callers these headers of the worker's responses")
+        .kind(List)
+        .described_default("none"),
+    Setting::new("content-types", Worker, Sidecar)
+        .help("BOOL", "Keep the content types of bodies; if false, the worker gets application/octet-stream")
+        .kind(Boolean)
+        .default("true"),
     Setting::new("consume", Worker, Sidecar)
         .help("STREAM", "Pass the messages of this JetStream stream to the workers, in order per key"),
     Setting::new("concurrency", Stream, Sidecar)

@@ -227,6 +227,18 @@ impl Service for ConsumerService {
         self.inner.keyed_payload(operation, key, payload, headers)
     }
 
+    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
+        self.inner.plain_operation(request, headers)
+    }
+
+    fn take_plain_headers(&self, response: &mut Bytes) -> Vec<(String, String)> {
+        self.inner.take_plain_headers(response)
+    }
+
+    fn labels(&self) -> Vec<String> {
+        self.inner.labels()
+    }
+
     fn memory(&self) -> Option<Memory> {
         self.inner.memory()
     }

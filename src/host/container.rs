@@ -1,4 +1,4 @@
-//! Container memory and CPU limits, and the limit on file descriptors.
+//! Container memory and CPU limits, the limit on file descriptors, and huge pages.
 //!
 //! Reads the Linux cgroups (v2 and v1) of the process. The effective limit is the lowest of its own cgroup and all
 //! ancestors. It is `None` if there is no limit, or on other systems.
@@ -23,6 +23,47 @@ pub(crate) fn descriptor_limit() -> Option<u64> {
     rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }
 
+/// The settings that a node changes for itself, and that its child processes would inherit.
+#[cfg(feature = "cli")]
+#[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
+pub(crate) struct InheritedSettings {
+    descriptor_limit: Option<u64>,
+    are_huge_pages_disabled: bool,
+}
+
+#[cfg(feature = "cli")]
+impl InheritedSettings {
+    /// The settings at the first call, which precedes any change.
+    pub(crate) fn at_startup() -> Self {
+        static AT_STARTUP: std::sync::OnceLock<InheritedSettings> = std::sync::OnceLock::new();
+
+        *AT_STARTUP.get_or_init(|| {
+            #[cfg(target_os = "linux")]
+            let are_huge_pages_disabled = rustix::thread::transparent_huge_pages_are_disabled().unwrap_or(false);
+            #[cfg(not(target_os = "linux"))]
+            let are_huge_pages_disabled = false;
+
+            Self { descriptor_limit: descriptor_limit(), are_huge_pages_disabled }
+        })
+    }
+
+    /// Applies the settings to this process. A failure leaves a setting unchanged.
+    pub(crate) fn restore(self) {
+        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: self.descriptor_limit, ..getrlimit(Resource::Nofile) });
+
+        #[cfg(target_os = "linux")]
+        let _ = rustix::thread::disable_transparent_huge_pages(self.are_huge_pages_disabled);
+    }
+}
+
+/// Disables transparent huge pages for this process, on Linux.
+#[cfg(feature = "cli")]
+pub(crate) fn disable_huge_pages() {
+    InheritedSettings { are_huge_pages_disabled: true, ..InheritedSettings::at_startup() }.restore();
+}
+
 /// Raises the soft limit on file descriptors to the hard limit. A failure leaves the limit unchanged.
 #[cfg(feature = "cli")]
 pub(crate) fn raise_descriptor_limit() {
@@ -31,7 +72,8 @@ pub(crate) fn raise_descriptor_limit() {
     /// The most that macOS accepts, even if the hard limit is higher.
     const MACOS_OPEN_MAX: u64 = 10_240;
 
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = InheritedSettings::at_startup().descriptor_limit;
+    let maximum = getrlimit(Resource::Nofile).maximum;
     let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
     if raise_to(maximum).is_err() && current.is_some_and(|current| current < MACOS_OPEN_MAX) {
         let _ = raise_to(Some(MACOS_OPEN_MAX));

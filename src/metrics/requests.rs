@@ -11,7 +11,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
 use super::labels::RequestOutcome;
-use crate::types::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS, RequestTotals, Striped};
+use crate::types::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS, RequestTotals, Striped, split_operation};
 
 /// Label for unregistered operations.
 const OTHER: &str = "other";
@@ -48,11 +48,9 @@ impl RequestMetrics {
     }
 
     pub(super) fn record(&self, operation: &str, outcome: RequestOutcome, elapsed: Duration, count: u64) {
-        let Some((_, counts)) =
-            self.by_operation.iter().find(|(name, _)| *name == operation).or(self.by_operation.last())
-        else {
-            return;
-        };
+        let named = |operation: &str| self.by_operation.iter().find(|(name, _)| *name == operation);
+        let found = named(operation).or_else(|| named(split_operation(operation).0));
+        let Some((_, counts)) = found.or(self.by_operation.last()) else { return };
 
         let counts = counts.local();
         let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);

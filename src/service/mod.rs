@@ -407,6 +407,18 @@ pub trait Service: Send + Sync + 'static {
         Ok(payload)
     }
 
+    /// Replaces the operation of a plain client's request, to give it a parameter that is derived from the headers.
+    #[doc(hidden)]
+    fn plain_operation(&self, _request: &Request, _headers: &[(String, String)]) -> Option<String> {
+        None
+    }
+
+    /// Removes the headers for a plain client from a successful response of `handle`, and returns them.
+    #[doc(hidden)]
+    fn take_plain_headers(&self, _response: &mut Bytes) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
     /// Exports a partition's state for a handoff, in chunks of at most `max_bytes`. Called after `on_release(Handoff)`.
     /// Returns no chunks by default.
     ///

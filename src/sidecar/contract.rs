@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use hyper::header::{CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{ACCEPT_ENCODING, CONTENT_LENGTH, HOST, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use hyper::http::request::Builder;
 use hyper::{HeaderMap, Method, Response, StatusCode, Uri};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
@@ -20,11 +20,12 @@ const EPOCH_HEADER: HeaderName = HeaderName::from_static("ring-epoch");
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("ring-token");
 pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("ring-key");
 /// Enough for any request, so that its header map never grows.
-const HEADERS_MAX: usize = 12;
+const HEADERS_MAX: usize = 16;
 const OPERATIONS_MAX: usize = 64;
 /// The ring uses these as the second token of its own subjects.
 const RESERVED_OPERATIONS: [&str; 8] = ["alerts", "journal", "key", "node", "owner", "p", "ring", "stats"];
 const ERROR_MAX_CHARS: usize = 500;
+const ERROR_PAGE_MAX_BYTES: usize = 16 * 1024;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':');
 
 /// The value of `--worker`.
@@ -46,7 +47,8 @@ impl WorkerUrl {
             *headers = HeaderMap::with_capacity(HEADERS_MAX);
         }
 
-        request.header(HOST, &self.authority)
+        // Without `Accept-Encoding`, a server may compress its response.
+        request.header(HOST, &self.authority).header(ACCEPT_ENCODING, HeaderValue::from_static("identity"))
     }
 }
 
@@ -180,11 +182,30 @@ pub(super) fn response_error(status: StatusCode, body: &[u8]) -> ServiceError {
         _ => ErrorCode::Internal,
     };
 
-    let text: String = String::from_utf8_lossy(body).trim().chars().take(ERROR_MAX_CHARS).collect();
+    let text = String::from_utf8_lossy(&body[..body.len().min(ERROR_PAGE_MAX_BYTES)]);
+    let page_text = html_text(&text);
+    let kind = if page_text.is_some() { " and an HTML page" } else { "" };
+
+    let text: String = page_text.as_deref().unwrap_or(&text).trim().chars().take(ERROR_MAX_CHARS).collect();
     let separator = if text.is_empty() { "" } else { ": " };
     let text = text.replace(char::is_control, " ");
 
-    ServiceError::new(code, format!("the worker responded with {}{separator}{text}", status.as_u16()))
+    ServiceError::new(code, format!("the worker responded with {}{kind}{separator}{text}", status.as_u16()))
+}
+
+/// The words of an HTML document, such as a framework's error page. `None` for any other text.
+fn html_text(text: &str) -> Option<String> {
+    let start = text.trim_start().chars().take(20).collect::<String>().to_ascii_lowercase();
+    if !start.starts_with("<!doctype html") && !start.starts_with("<html") {
+        return None;
+    }
+
+    let elements = text.split('<').filter_map(|element| element.split_once('>'));
+    let is_shown = |tag: &str| !["title", "style", "script"].iter().any(|hidden| tag.starts_with(hidden));
+    let shown = Vec::from_iter(elements.filter(|(tag, _)| is_shown(tag)).map(|(_, content)| content));
+    let words = shown.join(" ").replace("&nbsp;", " ");
+
+    Some(Vec::from_iter(words.split_whitespace()).join(" "))
 }
 
 #[cfg(test)]

@@ -12,7 +12,9 @@ use hyper::http::request::Builder;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::body_label::BodyLabel;
 use super::contract::{KEY_HEADER, WorkerHook, escape};
+use super::response::require_success;
 use super::service::WorkerService;
 use super::worker::{WorkerInstance, not_executed};
 use crate::consumer::{Handler, StreamMessage};
@@ -64,7 +66,7 @@ impl WorkerHandler {
     fn request(&self, grant: &Grant, message: &StreamMessage) -> Builder {
         let headers = message.headers.iter().map(|(name, value)| format!("{}={}", escape(name), escape(value)));
         self.service
-            .post_for(grant, WorkerHook::Message.path())
+            .post_for(grant, WorkerHook::Message.path(), BodyLabel::of_nats(&message.headers), &message.payload)
             .header(KEY_HEADER, escape(&message.key))
             .header("ring-subject", escape(&message.subject))
             .header("ring-sequence", message.sequence)
@@ -99,10 +101,11 @@ impl Handler for WorkerHandler {
         }
 
         let is_first_attempt = self.record_sending(id, &instance);
-        let sent = worker.send(self.request(grant, message), message.payload.clone(), self.service.response_max_bytes);
+        let sent =
+            self.service.send_work(grant, self.request(grant, message), message.payload.clone(), self.message_timeout);
         let timed_out =
             |_| Err(ServiceError::new(ErrorCode::Unknown, format!("no result within {:?}", self.message_timeout)));
-        let result = timeout(self.message_timeout, sent).await.unwrap_or_else(timed_out);
+        let result = timeout(self.message_timeout, sent).await.unwrap_or_else(timed_out).and_then(require_success);
 
         match &result {
             Err(error) if error.code == ErrorCode::Unknown.as_str() && !worker.is_alive(&instance).await => {

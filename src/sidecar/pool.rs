@@ -6,14 +6,15 @@
 use std::collections::VecDeque;
 use std::error::Error;
 use std::future::poll_fn;
+use std::io::{ErrorKind, Read};
+use std::net::Shutdown;
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::{Fuse, FusedFuture};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
 use hyper::{Request, Response, Uri};
@@ -27,6 +28,8 @@ use crate::types::{BootClock, Clock, Time};
 
 /// Shorter than the keep-alive timeout of common servers, so that no request meets a connection that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Beyond this, the oldest abandoned connection is closed.
+const ABANDONED_MAX: usize = 1024;
 
 /// A request that got no complete response.
 #[derive(Debug)]
@@ -51,9 +54,31 @@ fn root_cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
+/// Reads and writes a connection. Empty once that has ended.
+struct ConnectionDriver(Option<Box<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>>>);
+
+impl ConnectionDriver {
+    /// An error reaches the response or its body.
+    fn poll(&mut self, context: &mut Context<'_>) {
+        self.0.take_if(|connection| connection.poll_unpin(context).is_ready());
+    }
+
+    fn has_ended(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Closes the sending side. The worker sees a closed connection, but a response can still arrive.
+    fn half_close(self) -> Option<std::net::TcpStream> {
+        let stream = self.0?.into_parts().io.into_inner().into_std().ok()?;
+
+        stream.shutdown(Shutdown::Write).ok()?;
+        Some(stream)
+    }
+}
+
 struct WorkerConnection {
     sender: http1::SendRequest<Full<Bytes>>,
-    driver: Box<Fuse<http1::Connection<TokioIo<TcpStream>, Full<Bytes>>>>,
+    driver: ConnectionDriver,
     idle_since: Time,
 }
 
@@ -64,12 +89,18 @@ impl WorkerConnection {
 
         let (sender, driver) =
             http1::Builder::new().title_case_headers(true).handshake(connector.oneshot(url).await?).await?;
-        Ok(Self { sender, driver: Box::new(driver.fuse()), idle_since: Time::ZERO })
+        Ok(Self { sender, driver: ConnectionDriver(Some(Box::new(driver))), idle_since: Time::ZERO })
     }
 
     /// Nothing reads an idle connection, so this is where one that the worker has closed is noticed.
     fn is_reusable(&mut self) -> bool {
-        tokio::task::unconstrained(&mut self.driver).now_or_never().is_none() && self.sender.is_ready()
+        let poll_once = poll_fn(|context| {
+            self.driver.poll(context);
+            Poll::Ready(())
+        });
+
+        tokio::task::unconstrained(poll_once).now_or_never();
+        !self.driver.has_ended() && self.sender.is_ready()
     }
 
     async fn exchange(
@@ -101,8 +132,7 @@ impl WorkerConnection {
         });
 
         let response = poll_fn(|context| {
-            // The driver passes its errors to the response or its body.
-            let _ = self.driver.poll_unpin(context);
+            self.driver.poll(context);
             read.poll_unpin(context)
         })
         .await?;
@@ -120,10 +150,10 @@ impl WorkerConnection {
         poll_fn(|context| {
             // If a poll of the driver flushes the last bytes, only the next makes the sender ready, and nothing
             // causes that poll.
-            let _ = self.driver.poll_unpin(context);
-            let _ = self.driver.poll_unpin(context);
+            self.driver.poll(context);
+            self.driver.poll(context);
 
-            if self.driver.is_terminated() { Poll::Ready(()) } else { self.sender.poll_ready(context).map(drop) }
+            if self.driver.has_ended() { Poll::Ready(()) } else { self.sender.poll_ready(context).map(drop) }
         })
         .await;
     }
@@ -134,11 +164,32 @@ pub(super) struct ConnectionPool {
     url: Uri,
     /// The most recently used is last.
     idle: Mutex<VecDeque<WorkerConnection>>,
+    /// The connections of requests that `exchange_work` has given up, and that the worker may still be working on.
+    abandoned: Mutex<VecDeque<std::net::TcpStream>>,
+}
+
+/// Adds its connection to the abandoned ones if it is dropped while it has one.
+struct AbandonOnDrop<'a> {
+    pool: &'a ConnectionPool,
+    connection: Option<WorkerConnection>,
+}
+
+impl Drop for AbandonOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(stream) = self.connection.take().and_then(|connection| connection.driver.half_close()) else { return };
+        let mut abandoned = self.pool.abandoned();
+
+        if abandoned.len() >= ABANDONED_MAX {
+            abandoned.pop_front();
+        }
+
+        abandoned.push_back(stream);
+    }
 }
 
 impl ConnectionPool {
     pub(super) fn new(url: Uri) -> Self {
-        Self { url, idle: Mutex::default() }
+        Self { url, idle: Mutex::default(), abandoned: Mutex::default() }
     }
 
     fn idle(&self) -> MutexGuard<'_, VecDeque<WorkerConnection>> {
@@ -162,22 +213,74 @@ impl ConnectionPool {
         request: Request<Full<Bytes>>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
-        let mut connection = match self.take_idle() {
-            Some(connection) => connection,
-            None => Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
-                reason: format!("cannot connect to the worker: {}", root_cause(&*error)),
-                kind: ExchangeErrorKind::NotSent,
-            })?,
-        };
-
+        let mut connection = self.connection().await?;
         let response = connection.exchange(request, max_bytes).await?;
 
-        if !connection.driver.is_terminated() {
+        self.release(connection);
+        Ok(response)
+    }
+
+    /// Like `exchange`, but if the future is dropped, `take_late_responses` still notices the response. A server with
+    /// a queue works through it even after its clients have left, and shows no other sign of life meanwhile.
+    pub(super) async fn exchange_work(
+        &self,
+        request: Request<Full<Bytes>>,
+        max_bytes: usize,
+    ) -> Result<Response<Bytes>, ExchangeError> {
+        let mut guard = AbandonOnDrop { pool: self, connection: None };
+        let result = guard.connection.insert(self.connection().await?).exchange(request, max_bytes).await;
+
+        if let Some(connection) = guard.connection.take()
+            && result.is_ok()
+        {
+            self.release(connection);
+        }
+
+        result
+    }
+
+    async fn connection(&self) -> Result<WorkerConnection, ExchangeError> {
+        if let Some(connection) = self.take_idle() {
+            return Ok(connection);
+        }
+
+        Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
+            reason: format!("cannot connect to the worker: {}", root_cause(&*error)),
+            kind: ExchangeErrorKind::NotSent,
+        })
+    }
+
+    fn release(&self, mut connection: WorkerConnection) {
+        if !connection.driver.has_ended() {
             connection.idle_since = BootClock.now();
             self.idle().push_back(connection);
         }
+    }
 
-        Ok(response)
+    fn abandoned(&self) -> MutexGuard<'_, VecDeque<std::net::TcpStream>> {
+        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn has_abandoned(&self) -> bool {
+        !self.abandoned().is_empty()
+    }
+
+    pub(super) fn close_abandoned(&self) {
+        self.abandoned().clear();
+    }
+
+    /// Closes the abandoned connections that the worker has finished with. Returns whether it responded on any.
+    pub(super) fn take_late_responses(&self) -> bool {
+        let mut has_responded = false;
+
+        self.abandoned().retain_mut(|stream| {
+            let read = stream.read(&mut [0]);
+            has_responded |= matches!(read, Ok(1));
+
+            read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        });
+
+        has_responded
     }
 }
 

@@ -7,13 +7,14 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::contract::WorkerUrl;
+use super::launcher;
 
 /// With this as its only argument, the program calls [`reap`].
 pub(crate) const REAPER_ARGUMENT: &str = "--worker-reaper";
@@ -43,7 +44,7 @@ pub(crate) struct WorkerProcess {
 impl WorkerProcess {
     /// Starts the reaper, but not yet the worker.
     pub(crate) fn new(mut command: Command, url: WorkerUrl) -> io::Result<Self> {
-        command.env("PORT", url.port.to_string()).stdin(Stdio::null()).process_group(0);
+        command.env("PORT", url.port.to_string());
         let mut reaper = Command::new(std::env::current_exe()?);
         reaper.arg(REAPER_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
 
@@ -63,7 +64,8 @@ impl WorkerProcess {
         }
 
         let program = self.command.as_std().get_program().display().to_string();
-        let child = self.command.spawn().map_err(|error| format!("cannot start the worker '{program}': {error}"))?;
+        let spawned = launcher::spawn(self.command.as_std()).await;
+        let child = spawned.map_err(|error| format!("cannot start the worker '{program}': {error}"))?;
         tracing::info!(program, pid = child.id(), "worker started");
         self.running = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(|group| (child, group));
         self.update_reaper().await;
@@ -94,7 +96,17 @@ impl WorkerProcess {
     pub(super) async fn stop(&mut self) {
         if let Some((child, group)) = &mut self.running {
             let _ = kill_process_group(*group, Signal::TERM);
-            let _ = timeout(STOP_TIMEOUT, child.wait()).await;
+
+            // A wrapper such as `npm start` exits at once, while its child is still saving its work.
+            let group_has_exited = async {
+                let _ = child.wait().await;
+
+                while test_kill_process_group(*group).is_ok() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+
+            let _ = timeout(STOP_TIMEOUT, group_has_exited).await;
         }
 
         self.kill().await;

@@ -3,25 +3,37 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::pin::pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
+use futures::future::join_all;
+use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Builder;
+use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 
-use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, with_grant};
-use super::settings::CallLimits;
-use super::worker::{ProbeError, Worker, not_executed};
-use crate::service::{BoxError, Chunks, Grant, Release, Request, Service, ServiceError};
-use crate::types::{ErrorCode, PartitionId, lazy_timeout};
+use super::body_label::BodyLabel;
+use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, instance_id, with_grant};
+use super::rejections::{REJECTION_ADVICE, Rejections};
+use super::response::{CallResponse, require_success};
+use super::settings::{CallLimits, Passthrough};
+use super::worker::{PROBE_INTERVAL, ProbeError, ResponseLimits, Worker, not_executed, outcome_unknown};
+use crate::node::{Ring, WeakRing};
+use crate::rpc::Headers;
+use crate::service::{BoxError, Chunks, Form, Grant, Release, Request, Service, ServiceError};
+use crate::types::{BootClock, Clock, ErrorCode, PartitionId, lazy_timeout};
 
+/// Announced by a sidecar that reads a `BodyLabel` and responds with a `CallResponse`.
+pub(super) const LABELLED_BODIES: &str = "labelled-bodies";
+/// A hook that waits in the queue of a busy worker may take this many times its timeout.
+const BUSY_HOOK_TIMEOUTS: u32 = 3;
+/// Keeps the body of `own` and `release` within the 100 kB that `express.json()` accepts.
+const GRANTS_PER_HOOK: usize = 256;
 /// The ring moves four partitions at once, and a node buffers 256 MiB of incoming state.
 const SNAPSHOT_MAX_BYTES: usize = 64 * 1024 * 1024;
-const OPAQUE_TYPE: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const KEY_MAX_BYTES: usize = 1024;
 const CONCURRENT_DISCARDS: usize = 16;
 
@@ -36,6 +48,12 @@ struct WorkerPartitions {
     with_state: BTreeSet<PartitionId>,
 }
 
+impl WorkerPartitions {
+    fn owned_grant(&self, partition: PartitionId) -> Option<Grant> {
+        self.held.get(&partition).filter(|grant| grant.is_current() && self.owned.contains(&grant.partition)).cloned()
+    }
+}
+
 /// `adopt` repeats a `release` or `discard` that has certainly not run.
 fn may_have_run(result: &Result<(), ServiceError>) -> bool {
     !result.as_ref().is_err_and(ServiceError::is_retryable)
@@ -45,25 +63,45 @@ pub(crate) struct WorkerService {
     pub(super) worker: Worker,
     hook_timeout: Duration,
     pub(crate) limits: CallLimits,
-    pub(super) response_max_bytes: usize,
+    passthrough: Passthrough,
+    response_max_bytes: usize,
     request_permits: Semaphore,
     discard_permits: Semaphore,
+    /// Hooks share this lock, and the check for lost state excludes them.
+    hook_lock: RwLock<()>,
     partitions: Mutex<WorkerPartitions>,
+    ring: OnceLock<WeakRing>,
 }
 
 impl WorkerService {
-    pub(crate) fn new(worker: Worker, hook_timeout: Duration, limits: CallLimits, response_max_bytes: usize) -> Self {
-        let request_permits = Semaphore::new(limits.max_calls);
-        let discard_permits = Semaphore::new(CONCURRENT_DISCARDS);
+    pub(crate) fn new(
+        worker: Worker,
+        hook_timeout: Duration,
+        limits: CallLimits,
+        passthrough: Passthrough,
+        response_max_bytes: usize,
+    ) -> Self {
         Self {
             worker,
             hook_timeout,
             limits,
+            passthrough,
             response_max_bytes,
-            request_permits,
-            discard_permits,
+            request_permits: Semaphore::new(limits.max_calls),
+            discard_permits: Semaphore::new(CONCURRENT_DISCARDS),
+            hook_lock: RwLock::default(),
             partitions: Mutex::default(),
+            ring: OnceLock::new(),
         }
+    }
+
+    /// Lets the service see what the other members announce.
+    pub(crate) fn set_ring(&self, ring: &Ring) {
+        self.ring.get_or_init(|| ring.downgrade());
+    }
+
+    fn ring(&self) -> Option<Ring> {
+        self.ring.get()?.upgrade()
     }
 
     fn partitions(&self) -> MutexGuard<'_, WorkerPartitions> {
@@ -101,7 +139,7 @@ impl WorkerService {
                 tracing::warn!(%error, "the worker could not release its lost partitions");
             }
 
-            futures::future::join_all(held.iter().map(|grant| self.discard(grant.partition))).await;
+            join_all(held.iter().map(|grant| self.discard(grant.partition))).await;
             self.worker.instance().check().map_err(|error| ProbeError::Down(error.message))?;
         }
 
@@ -109,30 +147,102 @@ impl WorkerService {
         Ok(())
     }
 
+    /// Why the node cannot serve although its worker is healthy, if that is so.
+    pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        let instance = self.worker.instance();
+        let is_rejecting = instance.rejections().as_ref()?.are_persistent(BootClock.now());
+
+        (is_rejecting && instance.hooks.contains(&WorkerHook::Own)).then(|| {
+            format!(
+                "the worker responds to every request with 503, as if it had lost its partitions; {REJECTION_ADVICE}"
+            )
+        })
+    }
+
+    /// Waits until the worker has evidently lost its state without a new instance ID, and returns the reason.
+    pub(super) async fn wait_for_lost_state(&self) -> String {
+        let instance = self.worker.instance();
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let due = instance.rejections().as_mut().and_then(|rejections| rejections.take_due_check(BootClock.now()));
+
+            if let Some(partition) = due
+                && self.rejects_snapshot(partition).await
+                && self.worker.is_alive(&instance).await
+            {
+                return format!(
+                    "the worker has lost partition {partition}: it responds with 503 to requests and to POST /snapshot; \
+                     {REJECTION_ADVICE}"
+                );
+            }
+        }
+    }
+
+    /// A worker that rejects calls for a reason of its own can still export the partition's state.
+    async fn rejects_snapshot(&self, partition: PartitionId) -> bool {
+        let Ok(_no_hooks) = tokio::time::timeout(self.hook_timeout, self.hook_lock.write()).await else { return false };
+        let grant = self.partitions().owned_grant(partition);
+        let Some(grant) = grant else { return false };
+
+        let request = self.snapshot_request(&grant);
+        let response = self.send_hook(WorkerHook::Snapshot, request, Bytes::new()).await;
+
+        response.is_ok_and(|response| response.status() == StatusCode::SERVICE_UNAVAILABLE)
+    }
+
     /// Succeeds with an empty body if the worker does not offer the hook.
-    async fn call_hook(&self, hook: WorkerHook, request: Builder, body: Bytes) -> Result<Bytes, ServiceError> {
+    async fn call_hook(
+        &self,
+        hook: WorkerHook,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, ServiceError> {
+        let _shared = self.hook_lock.read().await;
+        let body_bytes = body.len();
+
+        self.send_hook(hook, request, body).await.and_then(require_success).map_err(|error| {
+            let mut message = format!("POST {}: {}", hook.path(), error.message);
+
+            if error.code == ErrorCode::TooLarge.as_str() {
+                message += &format!("; raise the worker's limit for request bodies above {body_bytes} bytes");
+            }
+
+            ServiceError::new(error.code, message)
+        })
+    }
+
+    async fn send_hook(
+        &self,
+        hook: WorkerHook,
+        request: Builder,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, ServiceError> {
         let instance = self.worker.instance();
         instance.check()?;
 
         if !instance.hooks.contains(&hook) {
-            return Ok(Bytes::new());
+            return Ok(Response::default());
         }
 
-        match tokio::time::timeout(self.hook_timeout, self.worker.send(request, body, SNAPSHOT_MAX_BYTES)).await {
-            Ok(result) => result
-                .map_err(|error| ServiceError::new(error.code, format!("POST {}: {}", hook.path(), error.message))),
-            Err(_) => {
-                let reason =
-                    format!("the worker did not respond to POST {} within {:?}", hook.path(), self.hook_timeout);
+        let limits = ResponseLimits { max_bytes: SNAPSHOT_MAX_BYTES, time: self.hook_timeout };
+        let mut sent = pin!(self.worker.send(request, body, limits));
 
-                // Any other hook changes state, and would overlap with the next one.
-                if hook != WorkerHook::Snapshot {
-                    instance.fail(&reason);
-                }
-
-                Err(ServiceError::new(ErrorCode::Unknown, reason))
+        for _ in 0..BUSY_HOOK_TIMEOUTS {
+            match tokio::time::timeout(self.hook_timeout, &mut sent).await {
+                Ok(result) => return result,
+                Err(_) if instance.is_busy() => {}
+                Err(_) => break,
             }
         }
+
+        let reason = format!("the worker did not respond to POST {} within {:?}", hook.path(), self.hook_timeout);
+
+        // Any other hook changes state, and would overlap with the next one.
+        if hook != WorkerHook::Snapshot {
+            instance.fail(&reason);
+        }
+
+        Err(ServiceError::new(ErrorCode::Unknown, reason))
     }
 
     async fn notify(&self, hook: WorkerHook, body: Value) -> Result<(), ServiceError> {
@@ -140,9 +250,61 @@ impl WorkerService {
         self.call_hook(hook, request, body.to_string().into()).await.map(drop)
     }
 
-    /// Begins a request whose body is opaque to the sidecar.
-    pub(super) fn post_for(&self, grant: &Grant, path: &str) -> Builder {
-        with_grant(self.worker.post(path), grant).header(CONTENT_TYPE, OPAQUE_TYPE)
+    async fn notify_release(&self, grants: &[Grant], reason: Release) -> Result<(), ServiceError> {
+        let reason = if reason == Release::Handoff { "handoff" } else { "lost" };
+        let body = json!({ "grants": Vec::from_iter(grants.iter().map(grant_json)), "reason": reason });
+        let result = self.notify(WorkerHook::Release, body).await;
+
+        if may_have_run(&result) {
+            grants.iter().for_each(|grant| _ = self.partitions().owned.remove(&grant.partition));
+        }
+
+        result
+    }
+
+    /// Begins a request for one partition, with the label of its body.
+    pub(super) fn post_for(&self, grant: &Grant, path: &str, label: BodyLabel, body: &[u8]) -> Builder {
+        self.passthrough.request_label(label).apply(with_grant(self.worker.post(path), grant), body)
+    }
+
+    fn snapshot_request(&self, grant: &Grant) -> Builder {
+        self.post_for(grant, WorkerHook::Snapshot.path(), BodyLabel::opaque(), &[])
+    }
+
+    /// Sends a call or a message. The caller limits the wait to `time`.
+    pub(super) async fn send_work(
+        &self,
+        grant: &Grant,
+        request: Builder,
+        body: Bytes,
+        time: Duration,
+    ) -> Result<Response<Bytes>, ServiceError> {
+        self.worker.check_backlog()?;
+
+        let instance = self.worker.instance();
+        let limits = ResponseLimits { max_bytes: self.response_max_bytes, time };
+        let response = self.worker.send(request, body, limits).await?;
+
+        if response.status().is_success() {
+            *instance.rejections() = None;
+        } else if response.status() == StatusCode::SERVICE_UNAVAILABLE && instance_id(response.headers()).is_some() {
+            let now = BootClock.now();
+            instance.rejections().get_or_insert(Rejections::new(grant.partition, now)).record(grant.partition, now);
+        }
+
+        Ok(response)
+    }
+}
+
+/// The response for a caller that gets no headers.
+fn bare_body(response: Response<Bytes>) -> Result<Bytes, ServiceError> {
+    let response = require_success(response)?;
+
+    match BodyLabel::of_http(response.headers()).encoding {
+        None => Ok(response.into_body()),
+        Some(encoding) => Err(outcome_unknown(&format!(
+            "the worker's response is encoded as {encoding}, despite Accept-Encoding: identity"
+        ))),
     }
 }
 
@@ -160,7 +322,12 @@ impl Service for WorkerService {
             entry
         };
 
-        Ok(self.notify(WorkerHook::Own, json!({ "grants": Vec::from_iter(grants.iter().map(record)) })).await?)
+        let notify = |grants: &[Grant]| {
+            self.notify(WorkerHook::Own, json!({ "grants": Vec::from_iter(grants.iter().map(record)) }))
+        };
+
+        let results = join_all(grants.chunks(GRANTS_PER_HOOK).map(notify)).await;
+        Ok(results.into_iter().collect::<Result<(), _>>()?)
     }
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
@@ -169,24 +336,22 @@ impl Service for WorkerService {
             return Ok(());
         }
 
-        let reason = if reason == Release::Handoff { "handoff" } else { "lost" };
-        let body = json!({ "grants": Vec::from_iter(grants.iter().map(grant_json)), "reason": reason });
-        let result = self.notify(WorkerHook::Release, body).await;
-
-        if may_have_run(&result) {
-            grants.iter().for_each(|grant| _ = self.partitions().owned.remove(&grant.partition));
-        }
-
-        Ok(result?)
+        let results = join_all(grants.chunks(GRANTS_PER_HOOK).map(|grants| self.notify_release(grants, reason))).await;
+        Ok(results.into_iter().collect::<Result<(), _>>()?)
     }
 
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        let hook = WorkerHook::Snapshot;
-        let mut state = self.call_hook(hook, self.post_for(grant, hook.path()), Bytes::new()).await?;
-        let chunks =
-            std::iter::from_fn(move || (!state.is_empty()).then(|| Ok(state.split_to(max_bytes.min(state.len())))));
+        let response = self.call_hook(WorkerHook::Snapshot, self.snapshot_request(grant), Bytes::new()).await?;
+        let label = self.passthrough.response_label(response.headers());
+        let mut state = response.into_body();
 
-        Ok(Box::pin(futures::stream::iter(chunks)))
+        // A sidecar of release 0.3 would take the label for a part of the state.
+        let can_label = self.ring().is_some_and(|ring| ring.all_members_announce(LABELLED_BODIES));
+        let label_chunk = (can_label && !state.is_empty() && !label.is_implied_by(&state)).then(|| label.to_chunk());
+        let chunks =
+            std::iter::from_fn(move || (!state.is_empty()).then(|| state.split_to(max_bytes.min(state.len()))));
+
+        Ok(Box::pin(futures::stream::iter(label_chunk.into_iter().chain(chunks).map(Ok))))
     }
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, _: Duration) -> Result<(), BoxError> {
@@ -195,8 +360,12 @@ impl Service for WorkerService {
             return Err(r#"the partition has state, but this worker does not list "restore" in its hooks"#.into());
         }
 
+        let label = chunks.first().and_then(|chunk| BodyLabel::from_chunk(chunk));
+        let state = Bytes::from(chunks[usize::from(label.is_some())..].concat());
+        let request = self.post_for(grant, hook.path(), label.unwrap_or_default(), &state);
+
         self.partitions().held.insert(grant.partition, grant.clone());
-        self.call_hook(hook, self.post_for(grant, hook.path()), chunks.concat().into()).await?;
+        self.call_hook(hook, request, state).await?;
         self.partitions().with_state.insert(grant.partition);
 
         Ok(())
@@ -232,12 +401,37 @@ impl Service for WorkerService {
         self.worker.instance().operations.clone()
     }
 
+    fn labels(&self) -> Vec<String> {
+        vec![LABELLED_BODIES.to_owned()]
+    }
+
+    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
+        let label = BodyLabel::of_nats(headers);
+        if label.is_implied_by(&request.payload) {
+            return None;
+        }
+
+        let ring = self.ring()?;
+        let is_understood = ring.owner_announces(&request.key, LABELLED_BODIES);
+
+        is_understood
+            .unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES))
+            .then(|| label.attach_to(&request.operation))
+    }
+
+    fn take_plain_headers(&self, response: &mut Bytes) -> Headers {
+        let Ok(CallResponse { head, body }) = CallResponse::decode(response) else { return Headers::new() };
+
+        *response = body;
+        head.into_nats_headers()
+    }
+
     fn calls_per_key(&self) -> Option<NonZeroUsize> {
         Some(self.limits.calls_per_key)
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-        let operation = &request.operation;
+        let (operation, label) = BodyLabel::detach_from(&request.operation);
         self.check_operation(operation)?;
 
         if !(1..=KEY_MAX_BYTES).contains(&request.key.len()) {
@@ -256,8 +450,16 @@ impl Service for WorkerService {
             return Err(not_executed("this node no longer owns the partition"));
         }
 
-        let call = self.post_for(grant, &["/call/", operation].concat()).header(KEY_HEADER, escape(&request.key));
+        let takes_headers = label.is_some() || request.form == Form::Plain;
+        let call = self.post_for(grant, &["/call/", operation].concat(), label.unwrap_or_default(), &request.payload);
+        let call = call.header(KEY_HEADER, escape(&request.key));
         let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
-        self.worker.send(call, request.payload, self.response_max_bytes).await
+        let response = self.send_work(grant, call, request.payload, self.limits.timeout).await?;
+
+        if takes_headers {
+            CallResponse::from_worker(response, &self.passthrough)?.encode()
+        } else {
+            bare_body(response)
+        }
     }
 }

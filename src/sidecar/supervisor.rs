@@ -54,6 +54,7 @@ impl WorkerSupervisor {
             let adopted_at = BootClock.now();
             let mut reason = tokio::select! {
                 reason = self.service.worker.watch() => reason,
+                reason = self.service.wait_for_lost_state() => reason,
                 reason = exited(&mut self.process) => reason,
             };
 

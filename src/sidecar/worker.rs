@@ -2,21 +2,25 @@
 //!
 //! An *instance* is one run of the worker, and names itself in every response. The node's partitions belong to the
 //! instance that the sidecar has *adopted*. Once that has failed, nothing more is sent until the next is adopted.
+//!
+//! A worker whose health check is late may be *busy*: its check waits in a queue, or a request blocks its only thread.
+//! It has failed only if it also responds to nothing else, for longer than its pending requests may take.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Builder;
-use hyper::{Method, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
 use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
+use super::rejections::Rejections;
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::types::{BootClock, Clock, ErrorCode};
@@ -43,6 +47,11 @@ pub(super) struct WorkerInstance {
     pub(super) hooks: Vec<WorkerHook>,
     /// Whether a request has had a response since the last health check.
     has_responded: AtomicBool,
+    /// Whether the last health check found it busy.
+    is_busy: AtomicBool,
+    /// The number of pending requests with each time limit.
+    pending: Mutex<BTreeMap<Duration, usize>>,
+    rejections: Mutex<Option<Rejections>>,
     failure: OnceLock<String>,
     failed: CancellationToken,
 }
@@ -64,13 +73,72 @@ impl WorkerInstance {
         self.failed.cancelled().await;
         self.failure.get().map_or("", String::as_str)
     }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn rejections(&self) -> MutexGuard<'_, Option<Rejections>> {
+        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<Duration, usize>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn longest_pending_limit(&self) -> Duration {
+        self.pending().iter().rfind(|(_, count)| **count > 0).map_or(Duration::ZERO, |(limit, _)| *limit)
+    }
+}
+
+/// Counts a request as pending until it is dropped.
+struct PendingRequest<'a> {
+    instance: &'a WorkerInstance,
+    time_limit: Duration,
+}
+
+impl<'a> PendingRequest<'a> {
+    fn new(instance: &'a WorkerInstance, time_limit: Duration) -> Self {
+        *instance.pending().entry(time_limit).or_default() += 1;
+        Self { instance, time_limit }
+    }
+}
+
+impl Drop for PendingRequest<'_> {
+    fn drop(&mut self) {
+        self.instance.pending().entry(self.time_limit).and_modify(|count| *count -= 1);
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ResponseLimits {
+    pub(super) max_bytes: usize,
+    /// How long the caller will wait. The worker may be silent for that long.
+    pub(super) time: Duration,
+}
+
+/// A health check that did not succeed.
+struct FailedProbe {
+    reason: String,
+    is_busy: bool,
+}
+
+/// The time since the last successful health check.
+#[derive(Default)]
+struct Outage {
+    /// Since the last response of any kind.
+    silent_for: Duration,
+    /// The time of the checks that failed for another reason than load.
+    unhealthy_for: Duration,
+    /// The longest time limit of the requests that may be keeping the worker busy.
+    grace: Duration,
 }
 
 pub(super) fn not_executed(reason: &str) -> ServiceError {
     ServiceError::new(ErrorCode::Unavailable, format!("not executed: {reason}; safe to retry"))
 }
 
-fn outcome_unknown(reason: &str) -> ServiceError {
+pub(super) fn outcome_unknown(reason: &str) -> ServiceError {
     ServiceError::new(
         ErrorCode::Unknown,
         format!("outcome unknown: {reason}; the worker may have executed the request"),
@@ -118,6 +186,7 @@ impl Worker {
         let operations = operations.into_iter().map(intern).collect();
         let instance = WorkerInstance { id, operations, hooks, ..WorkerInstance::default() };
 
+        self.pool.close_abandoned();
         *self.adopted.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(instance);
         Ok(is_same)
     }
@@ -132,48 +201,79 @@ impl Worker {
     }
 
     async fn probe_until_failed(&self, instance: &WorkerInstance) -> String {
-        // Counts each probe as at most its timeout, so that a pause of this process is not blamed on the worker.
-        let mut unhealthy_for = Duration::ZERO;
+        let mut outage = Outage::default();
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
             let started = BootClock.now();
             let result = self.probe().await;
-            let has_responded = instance.has_responded.swap(false, Ordering::Relaxed);
+            let has_responded = instance.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
 
-            match result {
-                Ok(response) if instance_id(response.headers()) == Some(&instance.id) => unhealthy_for = Duration::ZERO,
-                Ok(_) => return RESTARTED.to_owned(),
-                // In a server with few threads, the check waits behind the other requests.
-                Err(error) if has_responded && error.kind == ExchangeErrorKind::TimedOut => {
-                    unhealthy_for = Duration::ZERO;
-                }
-                Err(error) => {
-                    unhealthy_for += PROBE_INTERVAL + BootClock.now().since(started).min(self.timeout / 2);
+            instance.is_busy.store(result.as_ref().is_err_and(|failed| failed.is_busy), Ordering::Relaxed);
 
-                    if unhealthy_for >= self.timeout {
-                        return format!("the worker failed its health checks for {:?}: {}", self.timeout, error.reason);
-                    }
+            let failed = match result.as_ref().map(|response| instance_id(response.headers())) {
+                Ok(None) => return format!("GET /health: {NO_INSTANCE_HEADER}"),
+                Ok(Some(id)) if id != instance.id => return RESTARTED.to_owned(),
+                Ok(Some(_)) => {
+                    outage = Outage::default();
+                    self.pool.close_abandoned();
+                    continue;
                 }
+                Err(failed) => failed,
+            };
+
+            // A request that was sent after the silence began cannot be its cause.
+            if outage.silent_for.is_zero() {
+                outage.grace = outage.grace.max(instance.longest_pending_limit());
+            }
+
+            // Counts each probe as at most its timeout, so that a pause of this process is not blamed on the worker.
+            let elapsed = PROBE_INTERVAL + BootClock.now().since(started).min(self.timeout / 2);
+            outage.silent_for = if has_responded { Duration::ZERO } else { outage.silent_for + elapsed };
+
+            if !failed.is_busy {
+                outage.unhealthy_for += elapsed;
+            } else if has_responded {
+                outage.unhealthy_for = Duration::ZERO;
+            }
+
+            let limit = if outage.unhealthy_for >= self.timeout { self.timeout } else { self.timeout + outage.grace };
+            if outage.silent_for.max(outage.unhealthy_for) >= limit {
+                return format!("the worker failed its health checks for {limit:?}: {}", failed.reason);
             }
         }
     }
 
+    /// Fails with `overloaded` while the worker is still behind with requests that have timed out. More of them would
+    /// only lengthen its queue, until every call and hook times out.
+    pub(super) fn check_backlog(&self) -> Result<(), ServiceError> {
+        if self.instance().is_busy() && self.pool.has_abandoned() {
+            let message = "not executed: the worker is still busy with requests that have timed out; retry later";
+            return Err(ServiceError::new(ErrorCode::Overloaded, message));
+        }
+
+        Ok(())
+    }
+
     async fn get_health(&self) -> Result<Response<Bytes>, ExchangeError> {
-        let exchange = self.exchange(self.url.request(Method::GET, "/health"), Bytes::new(), PROBE_RESPONSE_MAX_BYTES);
+        let request = with_body(self.url.request(Method::GET, "/health"), Bytes::new())?;
+        let exchange = self.pool.exchange(request, PROBE_RESPONSE_MAX_BYTES);
         let timed_out = |_| ExchangeError { reason: "no response".to_owned(), kind: ExchangeErrorKind::TimedOut };
         tokio::time::timeout(self.timeout / 2, exchange).await.map_err(timed_out)?
     }
 
     /// Like `get_health`, but fails unless the status is 2xx.
-    async fn probe(&self) -> Result<Response<Bytes>, ExchangeError> {
-        let response = self.get_health().await?;
-        match response.status() {
-            status if status.is_success() => Ok(response),
-            status => Err(ExchangeError {
-                reason: response_error(status, response.body()).message,
-                kind: ExchangeErrorKind::BadResponse,
-            }),
+    async fn probe(&self) -> Result<Response<Bytes>, FailedProbe> {
+        let response = self.get_health().await.map_err(|error| FailedProbe {
+            reason: error.reason,
+            is_busy: error.kind == ExchangeErrorKind::TimedOut,
+        })?;
+
+        if response.status().is_success() {
+            return Ok(response);
         }
+
+        let reason = response_error(response.status(), response.body()).message;
+        Err(FailedProbe { reason, is_busy: is_server_at_its_limit(&response) })
     }
 
     /// Begins a request within the current trace.
@@ -182,16 +282,23 @@ impl Worker {
         current_trace().into_iter().fold(request, |request, trace| request.header(TRACE_HEADER, trace))
     }
 
-    /// Sends a request to the adopted instance, and returns the body of a 2xx response. The caller limits the wait.
-    pub(super) async fn send(&self, request: Builder, body: Bytes, max_bytes: usize) -> Result<Bytes, ServiceError> {
+    /// Sends a request to the adopted instance, and returns its response of any status. The caller limits the wait.
+    pub(super) async fn send(
+        &self,
+        request: Builder,
+        body: Bytes,
+        limits: ResponseLimits,
+    ) -> Result<Response<Bytes>, ServiceError> {
         let instance = self.instance();
         instance.check()?;
 
         // Without this header, some servers cannot tell that a body is empty.
         let request = request.header(CONTENT_LENGTH, body.len());
+        let request = with_body(request, body).map_err(|error| not_executed(&error.reason))?;
+        let _pending = PendingRequest::new(&instance, limits.time);
         let response = tokio::select! {
             biased;
-            response = self.exchange(request, body, max_bytes) => response,
+            response = self.pool.exchange_work(request, limits.max_bytes) => response,
             reason = instance.wait_for_failure() => return Err(outcome_unknown(reason)),
         };
 
@@ -200,19 +307,24 @@ impl Worker {
             ExchangeErrorKind::NotSent => not_executed(&reason),
         })?;
 
-        instance.has_responded.store(true, Ordering::Relaxed);
+        // A proxy sends 5xx for a worker that is down.
+        if instance_id(response.headers()).is_some() || !response.status().is_server_error() {
+            instance.has_responded.store(true, Ordering::Relaxed);
+        }
 
         match instance_id(response.headers()) {
             Some(id) if id != instance.id => Err(outcome_unknown(instance.fail(RESTARTED))),
             Some(_) if is_close_delimited(&response) && Box::pin(self.has_died(&instance)).await => {
                 Err(outcome_unknown("the worker failed, and its response may be incomplete"))
             }
-            Some(_) if response.status().is_success() => Ok(response.into_body()),
-            Some(_) => Err(response_error(response.status(), response.body())),
+            Some(_) => Ok(response),
             None if response.status().is_success() => Err(outcome_unknown(NO_INSTANCE_HEADER)),
+            None if Box::pin(self.has_died(&instance)).await => {
+                let reason = response_error(response.status(), response.body()).message;
+                Err(outcome_unknown(&format!("{reason}, and has restarted or is unhealthy")))
+            }
             // A framework's own error pages lack the header.
-            None if Box::pin(self.is_alive(&instance)).await => Err(response_error(response.status(), response.body())),
-            None => Err(outcome_unknown("the worker restarted or is unhealthy")),
+            None => Ok(response),
         }
     }
 
@@ -225,22 +337,27 @@ impl Worker {
     /// Unlike `is_alive`, accepts a worker that is unhealthy, or too busy to respond.
     async fn has_died(&self, instance: &WorkerInstance) -> bool {
         match self.get_health().await {
-            Ok(response) => instance_id(response.headers()) != Some(&instance.id),
+            Ok(response) => match instance_id(response.headers()) {
+                Some(id) => id != instance.id,
+                None => !is_server_at_its_limit(&response),
+            },
             Err(error) => error.kind != ExchangeErrorKind::TimedOut,
         }
     }
+}
 
-    async fn exchange(
-        &self,
-        request: Builder,
-        body: Bytes,
-        max_bytes: usize,
-    ) -> Result<Response<Bytes>, ExchangeError> {
-        let request = request.body(Full::new(body));
-        let request =
-            request.map_err(|error| ExchangeError { reason: error.to_string(), kind: ExchangeErrorKind::NotSent })?;
-        self.pool.exchange(request, max_bytes).await
-    }
+/// Whether the response sheds load, as `uvicorn --limit-concurrency` does before the request reaches the application.
+fn is_server_at_its_limit(response: &Response<Bytes>) -> bool {
+    let is_from_server = instance_id(response.headers()).is_none();
+
+    response.status() == StatusCode::TOO_MANY_REQUESTS
+        || (response.status() == StatusCode::SERVICE_UNAVAILABLE && is_from_server)
+}
+
+fn with_body(request: Builder, body: Bytes) -> Result<Request<Full<Bytes>>, ExchangeError> {
+    let request = request.body(Full::new(body));
+
+    request.map_err(|error| ExchangeError { reason: error.to_string(), kind: ExchangeErrorKind::NotSent })
 }
 
 #[cfg(test)]
@@ -268,8 +385,9 @@ mod tests {
         let worker = Worker::new(url, Duration::from_secs(60), false);
         worker.adopt().await.unwrap();
 
-        let snapshot = || worker.send(worker.post("/snapshot"), Bytes::new(), 100);
-        assert_eq!(snapshot().await.unwrap(), "1234");
+        let limits = ResponseLimits { max_bytes: 100, time: Duration::from_secs(60) };
+        let snapshot = || worker.send(worker.post("/snapshot"), Bytes::new(), limits);
+        assert_eq!(snapshot().await.unwrap().body(), "1234");
         assert_eq!(snapshot().await.unwrap_err().code, "unknown");
     }
 }

@@ -43,11 +43,15 @@ impl Capability {
 
     /// Whether the member that announced `version` has this capability.
     pub(crate) fn is_in(self, version: &str) -> bool {
-        match version.split_once('+') {
-            Some((_, names)) => names.split('.').any(|name| name == self.as_str()),
-            None => version.starts_with("0.2.") && Self::OF_RELEASE_0_2.contains(&self),
-        }
+        let is_release_0_2 = version.starts_with("0.2.") && !version.contains('+');
+
+        announces(version, self.as_str()) || (is_release_0_2 && Self::OF_RELEASE_0_2.contains(&self))
     }
+}
+
+/// Whether an announced version has a capability or service label of this name.
+pub(crate) fn announces(version: &str, name: &str) -> bool {
+    version.split_once('+').is_some_and(|(_, names)| names.split('.').any(|announced| announced == name))
 }
 
 /// The version that this build announces, with its capabilities.

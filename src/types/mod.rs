@@ -13,6 +13,7 @@ mod flow;
 pub mod guard;
 mod hash;
 mod ids;
+mod operation;
 mod process;
 mod random;
 mod read_from;
@@ -29,6 +30,8 @@ mod version;
 
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub use capability::Capability;
+#[cfg(feature = "cli")]
+pub(crate) use capability::announces;
 pub(crate) use capability::{announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
@@ -40,6 +43,9 @@ pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,
     PartitionId, RingName,
 };
+#[cfg(feature = "cli")]
+pub(crate) use operation::OPERATION_PARAMETER_SEPARATOR;
+pub(crate) use operation::split_operation;
 pub use process::Process;
 pub use random::RandomSource;
 pub use read_from::{ReadFrom, UnknownReadFrom};

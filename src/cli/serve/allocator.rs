@@ -9,7 +9,7 @@ use std::time::Duration;
 #[cfg(feature = "jemalloc")]
 use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
 
-use crate::host::container::resident_bytes;
+use crate::host::container::{disable_huge_pages, resident_bytes};
 
 /// The jemalloc options for freed pages. The process retains a *dirty* page, by default for ten seconds. The system may
 /// reclaim a *muzzy* page when it needs the memory.
@@ -39,8 +39,7 @@ pub fn configure_allocator() {
 
     // If huge pages are always on, each page in use pins 2 MiB. With many threads, that made the process exceed its
     // memory limit by a third.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    disable_huge_pages();
 }
 
 /// Lets jemalloc reuse freed pages, for a command that has no memory limit to keep.

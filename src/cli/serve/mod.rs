@@ -61,7 +61,10 @@ pub(super) fn run_node<R: NodeRole>(
 
     let runtime_error = |error| CliError::internal("cannot start the async runtime", error);
 
-    if extended.supervise && !supervisor::is_supervised() {
+    // Only the parent can collect a worker's orphans: the node's runtime must be the one to collect its own children.
+    let has_orphans = settings.origin("worker").is_some() && supervisor::adopts_orphans();
+
+    if (extended.supervise || has_orphans) && !supervisor::is_supervised() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(runtime_error)?;
         return runtime.block_on(supervisor::run(arguments, &config));
     }

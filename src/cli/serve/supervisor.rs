@@ -11,14 +11,14 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdStream;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{ExitCode, ExitStatus, Stdio};
+use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -30,6 +30,7 @@ use crate::config::Config;
 use crate::connect::{ConnectOptions, Connection};
 use crate::coord::end_lease;
 use crate::coord::nats::NatsStore;
+use crate::host::container::InheritedSettings;
 use crate::types::{NodeId, RingName};
 
 /// Set in the child's environment to mark it as the supervised node.
@@ -48,6 +49,16 @@ pub(super) fn is_supervised() -> bool {
     std::env::var_os(SUPERVISED_VARIABLE).is_some()
 }
 
+/// Whether orphaned descendants become children of this process, as they do of a container's first process.
+pub(super) fn adopts_orphans() -> bool {
+    #[cfg(target_os = "linux")]
+    if matches!(rustix::process::child_subreaper(), Ok(Some(_))) {
+        return true;
+    }
+
+    getpid().is_init()
+}
+
 /// Runs the node as a child process with the same arguments, forwards signals to it, and returns its exit code.
 ///
 /// # Errors
@@ -61,7 +72,9 @@ pub(super) async fn run(arguments: &[OsString], config: &Config) -> Result<ExitC
     let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
     command.args(arguments.iter().skip(1)).env(SUPERVISED_VARIABLE, "1").stdin(Stdio::from(OwnedFd::from(child_end)));
 
-    let child = command.spawn().map_err(spawn_error)?;
+    // The node tunes itself, and passes the original settings on to a worker.
+    InheritedSettings::at_startup().restore();
+    let child = Pid::from_child(&command.spawn().map_err(spawn_error)?);
 
     // `command` holds the child's end of the socket, which must close when the child exits.
     drop(command);
@@ -93,7 +106,7 @@ const NOTIFY_FAILED: &str = "node process died; cannot notify other nodes, which
 
 /// Waits for the node to exit. Returns its exit status and last incarnation, or no incarnation if it had left the ring.
 async fn wait_for_child(
-    mut child: Child,
+    child: Pid,
     from_node: UnixStream,
     signals: &mut Signals,
 ) -> io::Result<(ExitStatus, Option<NodeId>)> {
@@ -101,15 +114,18 @@ async fn wait_for_child(
     let mut incarnation = None;
     let mut socket_open = true;
 
+    let mut child_exits = signal(SignalKind::child())?;
+
     let status = loop {
+        if let Some(status) = collect_exited(child)? {
+            break status;
+        }
+
         tokio::select! {
-            status = child.wait() => break status?,
+            _ = child_exits.recv() => {}
             signal = signals.next() => {
-                let signal = if signal == "INT" { Signal::INT } else { Signal::TERM };
-                if let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-                    // The child may have just exited.
-                    let _ = kill_process(pid, signal);
-                }
+                // The child may have just exited.
+                let _ = kill_process(child, if signal == "INT" { Signal::INT } else { Signal::TERM });
             }
             line = lines.next_line(), if socket_open => match line {
                 Ok(Some(line)) => incarnation = serde_json::from_str(&line).unwrap_or_default(),
@@ -123,6 +139,17 @@ async fn wait_for_child(
     }
 
     Ok((status, incarnation))
+}
+
+/// Collects the children that have exited, adopted orphans included. Returns the status of `node` if it is one of them.
+fn collect_exited(node: Pid) -> io::Result<Option<ExitStatus>> {
+    while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
+        if pid == node {
+            return Ok(Some(ExitStatus::from_raw(status.as_raw())));
+        }
+    }
+
+    Ok(None)
 }
 
 /// Returns whether this call ended the lease; `false` if it had already ended or the ring does not exist.

@@ -53,7 +53,9 @@ impl SidecarRole {
 
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
         let worker = Worker::new(sidecar.worker.clone(), sidecar.worker_timeout, sidecar.consume.is_some());
-        let service = Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, body_max_bytes));
+        let passthrough = sidecar.passthrough.clone();
+        let service =
+            Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, passthrough, body_max_bytes));
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
 
         let mut supervisor = WorkerSupervisor {
@@ -74,6 +76,7 @@ impl SidecarRole {
             .initial_settings(InitialRingSettings { replicas: Factor::new(1).ok(), ..InitialRingSettings::default() })
             // The ring's limit covers `discard`, `restore` and `own` in a row, and would stop the node.
             .extend_hook_limit(sidecar.hook_timeout * 3)
+            .call_timeout(sidecar.calls.timeout)
             .queries(SidecarQueries::NAMES.into());
 
         let ring = match sidecar.consume {
@@ -81,6 +84,7 @@ impl SidecarRole {
             None => node.start(service).await?,
         };
 
+        supervisor.service.set_ring(&ring);
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
         Ok(Self { ring, supervisor, metrics, body_max_bytes })

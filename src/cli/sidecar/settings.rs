@@ -4,20 +4,35 @@ use std::num::NonZeroUsize;
 use std::str::FromStr;
 use std::time::Duration;
 
+use hyper::header::HeaderName;
+
 use crate::cli::common::exit::{CliError, Code};
 use crate::config::{ResolvedSettings, SETTINGS, Setting, SettingGroup, SettingScope, parse};
 use crate::rpc::WRITE_TIMEOUT;
-use crate::sidecar::{CallLimits, WorkerUrl};
+use crate::sidecar::{CallLimits, Passthrough, WorkerUrl};
 
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each call takes a connection, and so a local port.
 const CALLS_MAX: usize = 10_000;
+/// Headers that the sidecar sets itself, or that describe only the connection to the worker.
+const UNPASSABLE_HEADERS: [&str; 9] = [
+    "connection",
+    "content-encoding",
+    "content-length",
+    "content-type",
+    "keep-alive",
+    "ring-status",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
 pub(in crate::cli) struct SidecarConfig {
     pub(super) worker: WorkerUrl,
     pub(super) worker_timeout: Duration,
     pub(super) hook_timeout: Duration,
     pub(super) calls: CallLimits,
+    pub(super) passthrough: Passthrough,
     pub(super) consume: Option<ConsumeConfig>,
 }
 
@@ -42,6 +57,11 @@ impl SidecarConfig {
             worker_timeout: settings.value("worker-timeout", timeout)?,
             hook_timeout: settings.value("hook-timeout", timeout)?,
             calls: call_limits(settings)?,
+            passthrough: Passthrough {
+                status: settings.value("pass-status", parse::boolean)?,
+                headers: settings.optional("pass-headers", header_names)?.unwrap_or_default(),
+                content_types: settings.value("content-types", parse::boolean)?,
+            },
             consume: settings.text("consume")?.map(|stream| ConsumeConfig::new(stream, settings)).transpose()?,
         };
 
@@ -103,6 +123,16 @@ fn call_count(text: &str) -> Result<NonZeroUsize, String> {
     let count = text.parse::<NonZeroUsize>().ok().filter(|count| count.get() <= CALLS_MAX);
 
     count.ok_or_else(|| format!("expected a number from 1 to {CALLS_MAX}"))
+}
+
+fn header_names(text: &str) -> Result<Vec<String>, String> {
+    let check = |name: &str| match HeaderName::from_str(name) {
+        Err(_) => Err("expected header names, such as ETag,Location".to_owned()),
+        Ok(parsed) if UNPASSABLE_HEADERS.contains(&parsed.as_str()) => Err(format!("the sidecar sets {name} itself")),
+        Ok(_) => Ok(name.to_owned()),
+    };
+
+    text.split(',').map(str::trim).map(check).collect()
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {

@@ -49,7 +49,7 @@ pub(in crate::http) fn sidecar_document() -> Value {
     let mut call =
         json_operation("call", "Call the worker that owns the key in the query or the JSON body", parameters, &codes);
 
-    call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {} } });
+    call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {}, "*/*": {} } });
     call["responses"]["200"]["content"] = call["requestBody"]["content"].clone();
 
     let parameters = json!([required("partition", "query", "integer"), required("token", "query", "string")]);

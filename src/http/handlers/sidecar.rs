@@ -5,10 +5,9 @@ use std::sync::Arc;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, Uri};
-use axum::response::{IntoResponse, Response};
-use serde::de::IgnoredAny;
+use axum::response::Response;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +19,7 @@ use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::service::{Service, ServiceError};
-use crate::sidecar::WorkerService;
+use crate::sidecar::{BodyLabel, CallResponse, HttpCall, WorkerService};
 use crate::types::{AdmissionBudget, PartitionId};
 
 pub(in crate::http) const CALL_PREFIX: &str = "/v1/call/";
@@ -43,8 +42,9 @@ impl SidecarState {
         let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
         body_reader.budget = Arc::clone(AdmissionBudget::process());
 
-        let status =
-            StatusState { view: Arc::new(SidecarView { ring: ring.clone(), metrics }), service: "sidecar", shutdown };
+        let view = SidecarView { ring: ring.clone(), metrics, service: Some(Arc::clone(&service)) };
+        let status = StatusState { view: Arc::new(view), service: "sidecar", shutdown };
+
         Self { ring, service, body_reader, status }
     }
 }
@@ -77,12 +77,15 @@ pub(in crate::http) async fn call(
         ));
     }
 
-    let call = state.ring.call(&key, operation, body.bytes.clone()).timeout(state.service.limits.http_timeout);
-    let reply = call.await.map_err(ServiceError::from)?;
-    let is_json = serde_json::from_slice::<IgnoredAny>(&reply.payload).is_ok();
-    let content_type = if is_json { "application/json" } else { "application/octet-stream" };
+    let call = HttpCall { key: &key, operation, label: BodyLabel::of_http(&headers), body: body.bytes.clone() };
+    let CallResponse { head, body } = call.send(&state.ring, &state.service).await?;
 
-    Ok(([(CONTENT_TYPE, content_type), (X_CONTENT_TYPE_OPTIONS, "nosniff")], reply.payload).into_response())
+    // A worker's HTML must not run scripts with the origin of the web UI.
+    let response =
+        Response::builder().header(X_CONTENT_TYPE_OPTIONS, "nosniff").header(CONTENT_SECURITY_POLICY, "sandbox");
+    let response = head.headers.into_iter().fold(response, |response, (name, value)| response.header(name, value));
+
+    Ok(response.status(head.status).body(body.into()).map_err(ServiceError::internal)?)
 }
 
 /// `GET /v1/grant?partition=&token=`.

@@ -16,11 +16,14 @@ use crate::metrics::Metrics;
 use crate::node::{LaterAnswer, Queries, Ring, Status};
 use crate::rpc::Message;
 use crate::service::ServiceError;
+use crate::sidecar::WorkerService;
 use crate::types::NodeName;
 
 pub(in crate::http) struct SidecarView {
     pub(in crate::http) ring: Ring,
     pub(in crate::http) metrics: Arc<Metrics>,
+    /// Set if the view decides the node's readiness.
+    pub(in crate::http) service: Option<Arc<WorkerService>>,
 }
 
 impl NodeView for SidecarView {
@@ -29,7 +32,10 @@ impl NodeView for SidecarView {
     }
 
     fn status(&self) -> Status {
-        self.ring.status()
+        let mut status = self.ring.status();
+
+        status.not_ready = status.not_ready.or_else(|| self.service.as_ref()?.not_ready_reason());
+        status
     }
 
     fn owner(&self, key: &[u8]) -> OwnerView {
@@ -69,7 +75,9 @@ impl SidecarQueries {
 
 impl Queries for SidecarQueries {
     fn answer(&self, ring: &Ring, query: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
-        answer_query(&SidecarView { ring: ring.clone(), metrics: Arc::clone(&self.0) }, &Self::NAMES, query, payload)
+        let view = SidecarView { ring: ring.clone(), metrics: Arc::clone(&self.0), service: None };
+
+        answer_query(&view, &Self::NAMES, query, payload)
     }
 
     fn answer_later(&self, ring: &Ring, query: &str, message: &Message) -> Option<LaterAnswer> {

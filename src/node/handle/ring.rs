@@ -488,6 +488,20 @@ impl Ring {
         machine.map(|machine| machine.lock().take_stale(retention)).unwrap_or_default()
     }
 
+    /// Whether the key's owner announces a [label](crate::Service::labels). `None` if the owner is not known.
+    #[cfg(feature = "cli")]
+    pub(crate) fn owner_announces(&self, key: &[u8], label: &str) -> Option<bool> {
+        let owner = self.node_for(key)?;
+
+        self.shared_machine()?.lock().announces(&owner, label)
+    }
+
+    /// Whether every member announces a [label](crate::Service::labels).
+    #[cfg(feature = "cli")]
+    pub(crate) fn all_members_announce(&self, label: &str) -> bool {
+        self.shared_machine().is_some_and(|machine| machine.lock().all_members_announce(label))
+    }
+
     /// The state machine of the current or last incarnation.
     pub(super) fn shared_machine(&self) -> Option<SharedMachine> {
         self.inner.view.borrow().machine.clone()

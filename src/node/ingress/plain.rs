@@ -280,13 +280,20 @@ impl Ingress {
         let now = self.clock.now();
         let first_sent = now - retry_age.unwrap_or_default() - arrival.delay();
         let dedup = id.map(|id| DedupInfo { id, first_sent, again: retry_age.is_some() });
+        let mut request = Request { operation, key, payload, form: Form::Plain, remaining, once: dedup };
+
+        if !message.headers.is_empty()
+            && let Some(operation) = self.service.plain_operation(&request, &message.headers)
+        {
+            request.operation = operation;
+        }
 
         Job {
-            partition: self.key_hash.partition(&key, self.partitions),
+            partition: self.key_hash.partition(&request.key, self.partitions),
             epoch: Epoch::ZERO,
             hops: 0,
             trace: header(&message, TRACE_HEADER).and_then(parse_traceparent),
-            request: Request { operation, key, payload, form: Form::Plain, remaining, once: dedup },
+            request,
             deadline: now + remaining,
             answer: message.reply.map_or(ResponseTarget::Nobody, ResponseTarget::Plain),
         }

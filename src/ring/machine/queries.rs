@@ -250,6 +250,23 @@ impl Machine {
         (!members.is_empty()).then(|| owned.collect())
     }
 
+    /// Whether the member announces `label`. `None` if this incarnation of it is not known.
+    #[cfg(feature = "cli")]
+    pub(crate) fn announces(&self, id: &NodeId, label: &str) -> Option<bool> {
+        let record = &self.state.view.members.get(&id.node)?.record;
+
+        (record.incarnation == id.incarnation).then(|| crate::types::announces(&record.version, label))
+    }
+
+    /// Whether every member that has not left announces `label`.
+    #[cfg(feature = "cli")]
+    pub(crate) fn all_members_announce(&self, label: &str) -> bool {
+        let records = self.state.view.members.values().map(|seen| &seen.record);
+        let mut present = records.filter(|record| record.state != MemberState::Left);
+
+        present.all(|record| crate::types::announces(&record.version, label))
+    }
+
     /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.state.view.config_in_force().consistency

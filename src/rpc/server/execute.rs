@@ -20,7 +20,7 @@ use super::delay::CallDelay;
 use super::execution::{BorrowedExecution, Execution, KeyPermit, LogWait, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
 use super::owner_span::OwnerSpan;
-use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget};
+use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget, respond_plain};
 use super::waiting::drive_responses;
 use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
@@ -414,7 +414,13 @@ impl Server {
         }
 
         let is_read = || self.parts.service.only_reads(&operation);
-        target.send(&*self.parts.bus, &self.parts.me, partition, epoch, result, is_read).await;
+        match (target, result) {
+            (ResponseTarget::Plain(subject), Ok(mut payload)) => {
+                let headers = self.parts.service.take_plain_headers(&mut payload);
+                respond_plain(&*self.parts.bus, Message { subject, reply: None, headers, payload }, is_read).await;
+            }
+            (target, result) => target.send(&*self.parts.bus, &self.parts.me, partition, epoch, result, is_read).await,
+        }
     }
 
     /// Continues apart from the execution, so that the request's memory counts as parked and not as executing.

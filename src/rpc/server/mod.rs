@@ -47,7 +47,7 @@ use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{Message, Reply, reply_relay};
 use crate::service::{Grant, Service};
 use crate::types::guard::{self, Guard};
-use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeName, PartitionId, Time};
+use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeName, PartitionId, Time, split_operation};
 
 pub(crate) use execute::CallScratch;
 pub(crate) use execution::{BorrowedExecution, Conclusion};
@@ -198,7 +198,7 @@ impl Server {
         self.observe_rejection(operation, partition, rejection, elapsed);
 
         if let (ResponseTarget::Plain(_), Some(micro)) = (target, self.micro.get()) {
-            micro.record_error(operation, rejection.message());
+            micro.record_error(split_operation(operation).0, rejection.message());
         }
     }
 

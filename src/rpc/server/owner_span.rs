@@ -4,7 +4,7 @@ use futures::FutureExt;
 
 use crate::rpc::trace::{Span, SpanRole, in_trace_context, with_trace_context};
 use crate::service::{Grant, Preparation};
-use crate::types::http_status_of;
+use crate::types::{http_status_of, split_operation};
 
 /// Ends when it is dropped. Costs nothing for a request without a trace.
 pub(crate) struct OwnerSpan(Option<Box<TracedRequest>>);
@@ -54,6 +54,7 @@ impl OwnerSpan {
 
 impl TracedRequest {
     fn begin(trace: &str, operation: &str, grant: &Grant) -> Box<Self> {
+        let (operation, _) = split_operation(operation);
         let span = Span::child_of(Some(trace), SpanRole::Internal, || format!("{operation:.64} at owner"));
         span.set_number("nats_ring.partition", grant.partition.get().into());
         span.set_text("nats_ring.epoch", &grant.epoch());

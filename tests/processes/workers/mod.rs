@@ -6,6 +6,8 @@ mod examples;
 mod exclusive;
 mod fake_worker;
 mod fixture;
+mod frameworks;
 mod prepare;
 mod sidecar;
 mod upgrade;
+mod worker_process;

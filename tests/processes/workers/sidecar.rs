@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::fake_worker::{FakeWorker, Fault};
 use super::fixture::{LIMIT, WorkerRing, add, drain, get, settled, shows, until};
 use crate::common::cluster::Cluster;
+use crate::common::eventually::eventually;
 use crate::common::http::{Http, query};
 use crate::common::nats_server::NatsServer;
 use crate::common::node::NodeProcess;
@@ -246,6 +247,10 @@ async fn bad_settings_are_rejected_with_their_cause() {
         (good, "--memory 1GiB", 2, "--memory applies only to cache nodes"),
         (good, "--data-dir data", 2, "--data-dir applies only to cache nodes"),
         (good, "--worker-timeout 0s", 2, "from 1s to 1h"),
+        (good, "--max-calls 0", 2, "from 1 to 10000"),
+        (good, "--calls-per-key 0", 2, "from 1 to 10000"),
+        (good, "--pass-headers ETag,Content-Length", 2, "sets Content-Length itself"),
+        (good, "--pass-headers a:b", 2, "expected header names"),
         (good, "--dead-letter dead", 2, "--consume"),
         (good, "--platform cache-platform", 7, "is a cache"),
         (good, "-- true", 2, "another process listens at"),
@@ -383,4 +388,60 @@ async fn a_discard_that_did_not_run_is_repeated_when_the_worker_recovers() {
     shows(&pair.cluster.nodes[0], "/ready", "withdrawn").await;
     pair.workers[0].state().faults.clear();
     until("the discard is repeated", || pair.workers[0].received("/discard").len() == 2).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_is_restored_with_its_content_type() {
+    for (flags, call_type, restore_type) in [
+        ("", "application/json", "text/plain; charset=utf-8"),
+        ("--content-types false", "application/octet-stream", "application/octet-stream"),
+    ] {
+        let pair = SidecarPair::start(flags).await;
+        pair.billing.run("move 0 w2 --wait 60s", 0).await;
+        assert_eq!(pair.count().await, 7);
+
+        assert_eq!(pair.workers[0].received("/call/add")[0].headers["content-type"], call_type);
+        assert_eq!(pair.workers[1].received("/restore")[0].headers["content-type"], restore_type);
+    }
+}
+
+#[tokio::test]
+async fn a_message_has_its_own_content_type_or_that_of_its_body() {
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    let worker = FakeWorker::start().await;
+    let mut headers = async_nats::HeaderMap::new();
+
+    headers.insert("Content-Type", "text/csv");
+    billing.add_orders(1, json!({})).await;
+    billing.publish("orders.k", "{}").await;
+    billing.publish("orders.k", "a,b").await;
+    billing.jetstream.publish_with_headers("orders.k", headers, "a,b".into()).await.unwrap().await.unwrap();
+
+    let _node = billing.sidecar("w1", &worker.url, &format!("{ONE_PARTITION} --consume ORDERS"));
+    until("all are handled", || worker.received("/message").len() == 3).await;
+
+    let types = Vec::from_iter(worker.received("/message").iter().map(|sent| sent.headers["content-type"].clone()));
+    assert_eq!(types, ["application/json", "application/octet-stream", "text/csv"]);
+}
+
+#[tokio::test]
+async fn a_worker_that_rejects_every_call_but_has_its_state_keeps_it_and_is_not_ready() {
+    let pair = SidecarPair::start("").await;
+    let node = &pair.cluster.nodes[0];
+    pair.workers[0].state().faults.insert("/call/add", Fault::Status(503));
+
+    eventually(LIMIT, "the rejections are reported", || async {
+        add(node, "k", 1).await;
+        let ready = get(node, "/ready").await;
+        (ready.status == 503 && ready.text().contains("responds to every request with 503"))
+            .then_some(())
+            .ok_or("ready")
+    })
+    .await;
+
+    until("the state is checked", || pair.workers[0].received("/snapshot").len() == 1).await;
+    pair.workers[0].state().faults.clear();
+    assert_eq!(pair.count().await, 7);
+    assert_eq!(get(node, "/ready").await.status, 200);
 }

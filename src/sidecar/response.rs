@@ -1,0 +1,106 @@
+//! What a caller receives of the worker's response, and its encoding between the owner and the caller's sidecar.
+
+use bytes::Bytes;
+use hyper::header::LOCATION;
+use hyper::{Response, StatusCode};
+use serde::{Deserialize, Serialize};
+
+use super::body_label::BodyLabel;
+use super::contract::{instance_id, response_error};
+use super::settings::Passthrough;
+use super::worker::outcome_unknown;
+use crate::rpc::{Headers, envelope};
+use crate::service::ServiceError;
+use crate::types::ErrorCode;
+
+/// Tells a status that is the worker's from one that is the ring's.
+const STATUS_HEADER: &str = "Ring-Status";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ResponseHead {
+    pub(crate) status: u16,
+    pub(crate) headers: Headers,
+}
+
+#[derive(Debug)]
+pub(crate) struct CallResponse {
+    pub(crate) head: ResponseHead,
+    pub(crate) body: Bytes,
+}
+
+impl CallResponse {
+    /// A success with no other headers than the label's.
+    pub(super) fn new(label: &BodyLabel, body: Bytes) -> Self {
+        let headers = label.headers(&body).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+
+        Self { head: ResponseHead { status: StatusCode::OK.as_u16(), headers }, body }
+    }
+
+    pub(super) fn from_worker(response: Response<Bytes>, passthrough: &Passthrough) -> Result<Self, ServiceError> {
+        let response = if passthrough.status { response } else { require_success(response)? };
+        let (parts, body) = response.into_parts();
+        let mut passed = Self::new(&passthrough.response_label(&parts.headers), body);
+
+        if passthrough.status {
+            passed.head.status = parts.status.as_u16();
+            passed.head.headers.push((STATUS_HEADER.to_owned(), parts.status.as_str().to_owned()));
+        }
+
+        for name in &passthrough.headers {
+            let values = parts.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+            passed.head.headers.extend(values.map(|value| (name.clone(), value.to_owned())));
+        }
+
+        Ok(passed)
+    }
+
+    pub(super) fn encode(&self) -> Result<Bytes, ServiceError> {
+        envelope::seal(&self.head, &self.body)
+            .map_err(|error| outcome_unknown(&format!("cannot pass the worker's headers on: {error}")))
+    }
+
+    pub(super) fn decode(message: &Bytes) -> Result<Self, ServiceError> {
+        let (head, body) = envelope::open(message)
+            .map_err(|error| outcome_unknown(&format!("cannot read the owner's response: {error}")))?;
+
+        Ok(Self { head, body })
+    }
+}
+
+impl ResponseHead {
+    /// The headers for a plain NATS client, whose library recognises a failure by those of the service API.
+    pub(super) fn into_nats_headers(mut self) -> Headers {
+        if !(200..300).contains(&self.status) {
+            self.headers.push(("Nats-Service-Error".to_owned(), format!("the worker responded with {}", self.status)));
+            self.headers.push(("Nats-Service-Error-Code".to_owned(), self.status.to_string()));
+        }
+
+        self.headers
+    }
+}
+
+/// Converts a response other than 2xx to an error that says who produced it, and why.
+pub(super) fn require_success(response: Response<Bytes>) -> Result<Response<Bytes>, ServiceError> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+
+    let is_readable = BodyLabel::of_http(response.headers()).encoding.is_none();
+    let mut error = response_error(status, if is_readable { response.body() } else { b"(a compressed body)" });
+    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+
+    if status.is_redirection() {
+        let target = location.unwrap_or("another address");
+        error.message += &format!("; the sidecar does not follow this redirect to {target:.200}: serve the exact path");
+    } else if instance_id(response.headers()).is_none() {
+        error.message += "; the response has no Ring-Instance header, so it comes from the worker's framework";
+
+        // A caller would take `not_found` as a fact about its key, and `bad_request` as its own fault.
+        if matches!(status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) {
+            error = ServiceError::new(ErrorCode::Internal, error.message + ", which has no POST route for this path");
+        }
+    }
+
+    Err(error)
+}

@@ -1,0 +1,49 @@
+"""A counter as a FastAPI user would write it."""
+
+import uuid
+
+from fastapi import FastAPI, Header
+from pydantic import BaseModel
+
+app = FastAPI()
+INSTANCE = uuid.uuid4().hex
+partitions = {}
+
+
+class Add(BaseModel):
+    key: str
+    by: int
+
+
+@app.middleware("http")
+async def name_the_instance(request, call_next):
+    response = await call_next(request)
+    response.headers["Ring-Instance"] = INSTANCE
+    return response
+
+
+@app.get("/health")
+async def health():
+    return {"operations": ["add"], "hooks": ["own", "snapshot", "restore"]}
+
+
+@app.post("/own")
+async def own(body: dict):
+    partitions.update({grant["partition"]: {} for grant in body["grants"] if grant["fresh"]})
+
+
+@app.post("/snapshot")
+async def snapshot(ring_partition: int = Header()):
+    return partitions[ring_partition]
+
+
+@app.post("/restore")
+async def restore(counts: dict[str, int], ring_partition: int = Header()):
+    partitions[ring_partition] = counts
+
+
+@app.post("/call/add")
+async def add(body: Add, ring_partition: int = Header()):
+    counts = partitions[ring_partition]
+    counts[body.key] = counts.get(body.key, 0) + body.by
+    return {"count": counts[body.key]}

@@ -16,7 +16,7 @@ use super::loaded::{LoadedFiles, doubtful_incarnations};
 use super::replay::replay;
 use super::retained::RetainedReplicas;
 use super::ring_file::RingFile;
-use super::snapshot::{SnapshotMeta, SnapshotReader, SnapshotWriter};
+use super::snapshot::{SnapshotMeta, SnapshotReader, SnapshotWriter, boot_clock};
 use super::stamp::{Stamp, WalPosition};
 use super::usage_file;
 use super::wal::{Wal, WalStart};
@@ -69,7 +69,7 @@ pub(in crate::node) fn load(
     let files = dir.list()?;
     let stamp = Stamp::read(&dir.lock_file()).map_err(at(&dir.path("lock")))?.unwrap_or_default();
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
-    let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds };
+    let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds, boot_clock: boot_clock(parts) };
     let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;
     let archived = archive(dir, parts, &files, stamp, &recovery, &options)?;
 

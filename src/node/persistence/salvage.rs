@@ -15,7 +15,7 @@ use super::stamp::{Stamp, WalPosition};
 use crate::node::base::replica_bounds;
 use crate::ring::Timing;
 use crate::service::Service;
-use crate::types::{PartitionCount, PartitionId};
+use crate::types::{BootClock, PartitionCount, PartitionId};
 
 /// One node's files, of any ring and age. They are only read. All methods block.
 pub(crate) struct UnusedFiles {
@@ -107,7 +107,7 @@ impl UnusedFiles {
         // The bounds matter only for replication, so any will do.
         let bounds =
             replica_bounds(&Timing::for_lease(Duration::from_secs(1)), Duration::ZERO, 0, PartitionCount::DEFAULT);
-        let reader = SnapshotReader { service, shape: None, bounds };
+        let reader = SnapshotReader { service, shape: None, bounds, boot_clock: &BootClock };
         let is_wanted = |file: &&DataFile| {
             file.kind == FileKind::Snapshot && file.partition().is_some_and(|partition| partitions.contains(&partition))
         };

@@ -201,7 +201,8 @@ impl SnapshotWriter<'_> {
 
         let RingShape { nonce: ring, generation, .. } = *self.shape;
         let head = SnapshotHeader { ring, generation, partition, promised, at, written_ms: wall_clock_ms() };
-        let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms: since_boot_ms() };
+        let since_boot_ms = reading_ms(boot_clock(self.parts));
+        let origin = SnapshotOrigin { incarnation: self.incarnation, boot: boot_id(), since_boot_ms };
         let encoded = postcard::to_stdvec(&head).and_then(|head| postcard::to_extend(&origin, head));
 
         let encoded = encoded.and_then(|head| match replay_from {
@@ -297,6 +298,8 @@ pub(super) struct SnapshotReader<'a> {
     /// The ring that the files must belong to. `None` accepts any.
     pub(super) shape: Option<&'a RingShape>,
     pub(super) bounds: Bounds,
+    /// Measures the age of a file that was written since the last boot.
+    pub(super) boot_clock: &'a dyn Clock,
 }
 
 impl SnapshotReader<'_> {
@@ -341,7 +344,7 @@ impl SnapshotReader<'_> {
             return Err(FileError::Foreign);
         }
 
-        let age = snapshot_age(&head, origin.as_ref());
+        let age = snapshot_age(&head, origin.as_ref(), self.boot_clock);
         self.service.clear(partition);
 
         loop {
@@ -397,11 +400,11 @@ pub(super) fn replay_start(checkpoint: &DataFile) -> Option<WalPosition> {
 }
 
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.
-fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>) -> Duration {
+fn snapshot_age(head: &SnapshotHeader, origin: Option<&SnapshotOrigin>, boot_clock: &dyn Clock) -> Duration {
     let boot = boot_id();
     let same_boot = origin.filter(|origin| !boot.is_empty() && origin.boot == boot);
     Duration::from_millis(match same_boot {
-        Some(origin) => since_boot_ms().saturating_sub(origin.since_boot_ms),
+        Some(origin) => reading_ms(boot_clock).saturating_sub(origin.since_boot_ms),
         None => wall_clock_ms().saturating_sub(head.written_ms),
     })
 }
@@ -415,7 +418,16 @@ pub(super) fn boot_id() -> String {
 
 /// Milliseconds on the boot clock, which is never stepped but restarts at each boot.
 pub(super) fn since_boot_ms() -> u64 {
-    BootClock.now().as_nanos() / 1_000_000
+    reading_ms(&BootClock)
+}
+
+/// The boot clock of the node's machine. A simulated machine has the node's own clock, so that its runs repeat.
+pub(super) fn boot_clock(parts: &NodeParts) -> &dyn Clock {
+    if parts.process.is_simulated() { &*parts.clock } else { &BootClock }
+}
+
+fn reading_ms(clock: &dyn Clock) -> u64 {
+    clock.now().as_nanos() / 1_000_000
 }
 
 #[allow(clippy::disallowed_methods)] // No other clock spans a reboot. The value only affects remaining TTLs.
@@ -517,7 +529,8 @@ mod tests {
         let staged = writer.stage(PARTITION, &meta, None)?.unwrap();
         let bounds = replica_bounds(&parts.timing, Duration::ZERO, 65_536, parts.partitions);
 
-        SnapshotReader { service: &*service, shape: Some(&current), bounds }.read(staged.file.reopen()?, PARTITION)?;
+        let reader = SnapshotReader { service: &*service, shape: Some(&current), bounds, boot_clock: &BootClock };
+        reader.read(staged.file.reopen()?, PARTITION)?;
         Ok(service.0.lock().unwrap().clone())
     }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
-use super::data::partition::KeyEntry;
+use super::data::partition::{KeyEntry, Timer};
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
 use super::data::rows::{ReplyRow, remaining_ms};
 use super::durability::{self, CommitRule};
@@ -27,6 +27,7 @@ use super::subjects::PublishRules;
 use super::turn::{TurnEffects, Update};
 use crate::rpc::FINAL_REJECTION_SUFFIX;
 use crate::service::{Form, Grant, Request, ServiceError};
+use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Version};
 
 /// Fires the key's timer if it is due, and otherwise does nothing.
@@ -68,6 +69,12 @@ impl TurnExecutor {
     pub(super) async fn execute(&self, grant: &Grant, request: Request) -> Result<UncommittedOutcome, ServiceError> {
         let key = parse_key(&request.key)?;
 
+        // A key whose queue is always full would starve its timer. `timer_task` retries and reports a failure.
+        let is_timer_crowded_out = self.store.owned(grant)?.data.timers.take_crowded_out(&key);
+        if is_timer_crowded_out && request.operation != TIMER_OPERATION {
+            let _ = Box::pin(self.fire_timer(grant, Arc::clone(&key), request.remaining)).await;
+        }
+
         match (request.operation.as_str(), request.form) {
             (GET_OPERATION | LIST_OPERATION, Form::Native) => self.inspect(grant, &key, &request),
             (DELETE_OPERATION, Form::Native) => self.delete(grant, key, &request),
@@ -107,7 +114,11 @@ impl TurnExecutor {
 
     fn begin_call(&self, grant: &Grant, key: &str, identity: Option<&CallIdentity>) -> Result<CallStart, ServiceError> {
         let held = self.store.owned(grant)?;
-        let recorded = identity.map(|call| held.data.replies.look_up(call)).transpose()?.flatten();
+        let recorded = match identity {
+            Some(call) if guard::holds(Guard::ReplayReplies) => held.data.replies.look_up(call)?,
+            _ => None,
+        };
+
         let Some(recorded) = recorded else { return Ok(CallStart::Run(held.data.entry(key))) };
 
         self.counters.replays.fetch_add(1, Ordering::Relaxed);
@@ -180,7 +191,8 @@ impl TurnExecutor {
     ) -> Result<UncommittedOutcome, ServiceError> {
         // A turn that was ahead in the key's queue may have cancelled or replaced the timer.
         let (mut entry, version) = self.current_entry(grant, &key)?;
-        let Some(timer) = entry.timer.take().filter(|timer| timer.due_at <= self.store.clock.now()) else {
+        let is_due = |timer: &Timer| timer.due_at <= self.store.clock.now() || !guard::holds(Guard::TimerRecheck);
+        let Some(timer) = entry.timer.take().filter(is_due) else {
             return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version });
         };
 

@@ -113,6 +113,10 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
     }
 
     fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
+        if operation.starts_with('$') {
+            return Err(ServiceError::bad_request(format!("invalid operation '{operation:.64}': '$' is reserved")));
+        }
+
         if self.operations.is_empty() || self.operations.contains(&operation) {
             return Ok(());
         }

@@ -20,6 +20,7 @@ use super::executor::TurnExecutor;
 use super::store::PartitionSlot;
 use crate::connect::StreamClient;
 use crate::service::Grant;
+use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Time};
 
 const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
@@ -54,15 +55,24 @@ struct Pass {
     epoch: Epoch,
     next: Bound<MessageId>,
     blocked: BTreeSet<Arc<str>>,
-    /// When the next pass starts. `None` unless something has failed.
-    retry_at: Option<Time>,
+    /// `None` unless something has failed.
+    retry: Option<Retry>,
     /// The delay after a failure in this pass.
     retry_delay: Duration,
 }
 
+/// When the next pass starts.
+#[derive(Clone, Copy)]
+struct Retry {
+    at: Time,
+    /// The last message at the time of the failure. This pass gets that far, so that failing keys do not starve those
+    /// behind them. It need not get further, so that new messages do not prevent the retry.
+    after: MessageId,
+}
+
 impl Pass {
     fn new(epoch: Epoch, retry_delay: Duration) -> Self {
-        Self { epoch, next: Unbounded, blocked: BTreeSet::new(), retry_at: None, retry_delay }
+        Self { epoch, next: Unbounded, blocked: BTreeSet::new(), retry: None, retry_delay }
     }
 }
 
@@ -122,12 +132,8 @@ impl<'a> Publisher<'a> {
             *pass = Pass::new(grant.epoch(), RETRY_DELAY_MIN);
         }
 
-        // Keys that keep failing must not starve those behind them, and new messages must not prevent a retry.
-        let is_at_end = held.data.outbox().range((pass.next, Unbounded)).next().is_none();
-        let is_retry_due = pass.retry_at.is_some_and(|retry_at| retry_at <= now);
-        let is_retry_overdue = pass.retry_at.is_some_and(|retry_at| retry_at + RETRY_DELAY_MAX <= now);
-
-        if (is_retry_due && is_at_end) || is_retry_overdue {
+        let next_message = held.data.outbox().range((pass.next, Unbounded)).next();
+        if pass.retry.is_some_and(|retry| retry.at <= now && next_message.is_none_or(|(id, _)| *id > retry.after)) {
             *pass = Pass::new(pass.epoch, (pass.retry_delay * 2).min(RETRY_DELAY_MAX));
         }
 
@@ -148,12 +154,12 @@ impl<'a> Publisher<'a> {
             return NextStep::Publish(grant, batch);
         }
 
-        if pass.retry_at.is_none() {
+        if pass.retry.is_none() {
             pass.retry_delay = RETRY_DELAY_MIN;
             held.publish_failure = None;
         }
 
-        NextStep::Wait(pass.retry_at.map(|retry_at| retry_at.since(now)))
+        NextStep::Wait(pass.retry.map(|retry| retry.at.since(now)))
     }
 
     async fn publish_batch(&self, grant: &Grant, batch: Vec<(MessageId, PendingMessage)>, pass: &mut Pass) {
@@ -232,18 +238,23 @@ impl<'a> Publisher<'a> {
             return;
         }
 
-        if let Some(failure) = last_failure {
-            pass.retry_at.get_or_insert(store.clock.now() + pass.retry_delay);
+        if let Some(failure) = last_failure
+            && let Ok(mut held) = store.owned(grant)
+        {
+            let after = held.data.outbox().last_key_value().map(|(id, _)| *id).unwrap_or_default();
 
-            if let Ok(mut held) = store.owned(grant) {
-                held.publish_failure = Some(failure);
-            }
+            pass.retry.get_or_insert(Retry { at: store.clock.now() + pass.retry_delay, after });
+            held.publish_failure = Some(failure);
         }
     }
 }
 
 /// A published message cannot be taken back, so its turn must survive even a power failure.
 async fn wait_until_committed(grant: &Grant, id: MessageId) -> Result<(), String> {
+    if !guard::holds(Guard::PublishAfterCommit) {
+        return Ok(());
+    }
+
     let Some(committed) = commit_wait(grant, CommitRule::Synced, id.version, false) else { return Ok(()) };
 
     match tokio::time::timeout(COMMIT_TIMEOUT, committed).await {

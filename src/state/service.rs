@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,6 +17,7 @@ use crate::health::Vitals;
 use crate::service::{
     BoxError, Chunks, CopyChunks, Grant, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
 };
+use crate::types::guard::{self, Guard};
 use crate::types::{NodeName, PartitionId, Version};
 
 /// The kind of a stateful ring, which no other service may join.
@@ -66,6 +68,7 @@ impl Service for StateService {
         let is_read = self.executor.is_read(&request.operation);
 
         match self.executor.execute(grant, request).await {
+            Ok(UncommittedOutcome { outcome, .. }) if !guard::holds(Guard::ReplyAfterCommit) => (outcome, None),
             Ok(UncommittedOutcome { outcome, version }) => {
                 (outcome, commit_wait(grant, self.executor.commit_rule, version, is_read))
             }
@@ -122,20 +125,16 @@ impl Service for StateService {
     }
 
     async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        Ok(futures::stream::iter(self.executor.store.snapshot(grant.partition, max_bytes)).boxed())
+        let store = &self.executor.store;
+        let clock = Arc::clone(&store.clock);
+        let chunks = store.snapshot(grant.partition, max_bytes, move || clock.now());
+
+        Ok(futures::stream::iter(chunks).boxed())
     }
 
     async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
         let store = &self.executor.store;
-        let encoded_at = store.clock.now() - waited;
-        store.clear(grant.partition);
-
-        for chunk in chunks {
-            store.apply_encoded(grant.partition, &chunk, Version::default(), encoded_at)?;
-            tokio::task::yield_now().await;
-        }
-
-        Ok(())
+        store.restore(grant, chunks, store.clock.now() - waited).await
     }
 
     fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
@@ -149,7 +148,11 @@ impl Service for StateService {
     }
 
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
-        Some(Box::new(self.executor.store.snapshot(partition, chunk_bytes)))
+        let store = &self.executor.store;
+
+        // All chunks of a file get the age of its header. Timers that counted from a later time would fire early.
+        let started_at = store.clock.now();
+        Some(Box::new(store.snapshot(partition, chunk_bytes, move || started_at)))
     }
 
     fn held_bytes(&self, partition: PartitionId) -> Option<u64> {

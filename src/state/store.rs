@@ -260,12 +260,35 @@ impl StateStore {
         Ok(())
     }
 
-    /// A snapshot that locks the partition only while it writes a chunk.
-    pub(super) fn snapshot(
+    /// Replaces the partition's data with the snapshot of its previous owner, in one step.
+    pub(super) async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, encoded_at: Time) -> Result<(), BoxError> {
+        let slot = self.slot(grant.partition);
+        let resets = slot.lock().resets;
+        let mut data = PartitionState::default();
+
+        for chunk in chunks {
+            data.apply(rows::decode(&chunk)?, Version::default(), encoded_at, self.generated_replies_max_bytes());
+            tokio::task::yield_now().await;
+        }
+
+        // The ring does not wait for this hook before it starts a replica of a later owner here.
+        let mut held = slot.lock();
+        if held.resets != resets || grant.is_revoked() {
+            return Err(format!("partition {} changed owner while it was being restored", grant.partition).into());
+        }
+
+        *held = HeldPartition { data, resets: resets + 1, ..HeldPartition::default() };
+        Ok(())
+    }
+
+    /// A snapshot that locks the partition only while it writes a chunk. `time_base` returns the time from which the
+    /// next chunk's durations count.
+    pub(super) fn snapshot<F: Fn() -> Time + Send>(
         self: &Arc<Self>,
         partition: PartitionId,
         max_bytes: usize,
-    ) -> impl Iterator<Item = Result<Bytes, BoxError>> + Send + use<> {
+        time_base: F,
+    ) -> impl Iterator<Item = Result<Bytes, BoxError>> + Send + use<F> {
         let store = Arc::clone(self);
         let resets = self.slot(partition).lock().resets;
         let mut cursor = SnapshotCursor::START;
@@ -278,7 +301,7 @@ impl StateStore {
                 return Some(Err(format!("partition {partition} was dropped during its snapshot").into()));
             }
 
-            cursor.next_chunk(&held.data, max_bytes, store.clock.now()).map_err(BoxError::from).transpose()
+            cursor.next_chunk(&held.data, max_bytes, time_base()).map_err(BoxError::from).transpose()
         })
     }
 

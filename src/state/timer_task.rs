@@ -8,8 +8,10 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
+use super::data::timers::AttemptFailure;
 use super::executor::{TIMER_OPERATION, TurnExecutor};
 use crate::node::WeakRing;
+use crate::rpc::CallError;
 use crate::types::{PartitionId, Time};
 
 /// How soon a due timer is looked at again while its partition or the handler cannot serve.
@@ -113,16 +115,19 @@ impl TimerTask<'_> {
         let Some(ring) = self.ring.upgrade() else { return };
 
         let result = ring.call(timer.key.as_bytes(), TIMER_OPERATION, Bytes::new()).timeout(self.timeout).await;
-        let error = result.err().map(|error| error.to_string());
+        let failure = result.err().map(|error| AttemptFailure {
+            reason: error.to_string(),
+            is_crowded_out: matches!(error, CallError::Overloaded { .. } | CallError::Unavailable { .. }),
+        });
 
-        if let Some(error) = &error {
-            tracing::debug!(key = &*timer.key, error, "a timer failed; it will be retried");
+        if let Some(failure) = &failure {
+            tracing::debug!(key = &*timer.key, error = failure.reason, "a timer failed; it will be retried");
             self.executor.counters.timer_failures.fetch_add(1, Ordering::Relaxed);
         }
 
         let store = &self.executor.store;
         let now = store.clock.now();
-        let retry_at = store.slot(timer.partition).lock().data.timers.finish_attempt(timer.key, error, now);
+        let retry_at = store.slot(timer.partition).lock().data.timers.finish_attempt(timer.key, failure, now);
 
         if let Some(retry_at) = retry_at {
             store.alarm.bring_forward(retry_at);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::data::rows::OutgoingMessage;
 use crate::service::ServiceError;
@@ -124,7 +125,7 @@ impl<S> Turn<S> {
 
     pub(super) fn into_effects(self) -> Result<TurnEffects, ServiceError>
     where
-        S: Serialize,
+        S: Serialize + DeserializeOwned,
     {
         let state = match &self.state {
             _ if !self.is_state_changed => Update::Keep,
@@ -136,8 +137,13 @@ impl<S> Turn<S> {
     }
 }
 
-fn encode_state(state: &impl Serialize) -> Result<Arc<str>, ServiceError> {
-    serde_json::to_string(state)
-        .map(Arc::from)
-        .map_err(|error| ServiceError::internal(format!("nothing was changed: cannot encode the new state: {error}")))
+/// Also decodes the result, because a state that cannot be read back would fail every later turn of its key. A NaN, for
+/// example, is written as `null`.
+fn encode_state<S: Serialize + DeserializeOwned>(state: &S) -> Result<Arc<str>, ServiceError> {
+    let failure = |problem, error| ServiceError::internal(format!("nothing was changed: {problem}: {error}"));
+
+    let text = serde_json::to_string(state).map_err(|error| failure("cannot encode the new state", error))?;
+    serde_json::from_str::<S>(&text).map_err(|error| failure("the new state cannot be read back from JSON", error))?;
+
+    Ok(text.into())
 }

@@ -339,6 +339,22 @@ guards! {
     ///
     /// Without it: a write whose caller has given up arrives late, and replaces a newer value.
     WriteDeadline = "write-deadline",
+    /// The outcome of a turn is shown only once all in-sync replicas have its change (`state::service`).
+    ///
+    /// Without it: an acknowledged call is lost with its owner.
+    ReplyAfterCommit = "reply-after-commit",
+    /// A repeated request ID gets the recorded outcome (`state::executor`).
+    ///
+    /// Without it: a retried call takes effect twice.
+    ReplayReplies = "replay-replies",
+    /// A turn's messages are published only once it has committed (`state::publisher`).
+    ///
+    /// Without it: a stream has a message of a turn that was lost.
+    PublishAfterCommit = "publish-after-commit",
+    /// A timer's time is checked again when its turn starts (`state::executor`).
+    ///
+    /// Without it: a timer that replaced a due one fires early.
+    TimerRecheck = "timer-recheck",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -63,6 +63,7 @@ mod rest;
 mod service_kinds;
 mod sliding;
 mod slow_drain;
+mod state;
 mod takeover;
 mod testing_faults;
 mod testing_kit;

@@ -55,7 +55,7 @@ impl PlannedChange {
         }
 
         if effects.discards_messages {
-            rows.extend(partition.messages_of(&key).map(|id| Row::Message { id, message: None }));
+            rows.push(Row::MessagesDiscarded { key: Arc::clone(&key) });
         }
 
         for (index, content) in (0..).zip(effects.messages) {

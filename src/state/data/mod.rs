@@ -8,4 +8,4 @@ pub(super) mod partition;
 pub(super) mod replies;
 pub(super) mod rows;
 pub(super) mod snapshot;
-mod timers;
+pub(super) mod timers;

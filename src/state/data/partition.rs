@@ -156,6 +156,10 @@ impl PartitionState {
                     self.replies.mark_dropped_until(is_generated, encoded_at - Duration::from_millis(age_ms));
                 }
                 Row::Message { id, message } => self.replace_message(id, message),
+                Row::MessagesDiscarded { key } => {
+                    let ids: Vec<MessageId> = self.messages_of(&key).collect();
+                    ids.into_iter().for_each(|id| self.replace_message(id, None));
+                }
             }
         }
     }

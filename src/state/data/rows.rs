@@ -47,6 +47,10 @@ pub(in crate::state) enum Row {
         id: MessageId,
         message: Option<PendingMessage>,
     },
+    /// Deletes all messages of a key. A row for each of them might not fit in one change.
+    MessagesDiscarded {
+        key: Arc<str>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +73,7 @@ pub(in crate::state) struct ReplyRow {
 }
 
 /// Orders the messages of a partition: by the change that added them, then by their order in the turn.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(in crate::state) struct MessageId {
     pub(in crate::state) version: Version,
     pub(in crate::state) index: u32,

@@ -19,6 +19,15 @@ struct Postponement {
     due_at: Time,
     until: Time,
     failures: u32,
+    /// Whether the key's next call should fire the timer first.
+    is_crowded_out: bool,
+}
+
+/// Why an attempt to fire a timer has failed.
+pub(in crate::state) struct AttemptFailure {
+    pub(in crate::state) reason: String,
+    /// The ring started no turn, as when the key's queue is full.
+    pub(in crate::state) is_crowded_out: bool,
 }
 
 #[derive(Debug, Default)]
@@ -56,8 +65,8 @@ impl TimerIndex {
         }
 
         let (due_at, key) = self.queue.pop_first()?;
-        let postponement =
-            self.postponed.entry(Arc::clone(&key)).or_insert(Postponement { due_at, until, failures: 0 });
+        let first_attempt = Postponement { due_at, until, failures: 0, is_crowded_out: false };
+        let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(first_attempt);
         postponement.until = until;
         self.queue.insert((until, Arc::clone(&key)));
 
@@ -65,22 +74,33 @@ impl TimerIndex {
     }
 
     /// Schedules a retry with backoff, if the attempt has left the timer as it was. Returns the time of the retry.
-    pub(in crate::state) fn finish_attempt(&mut self, key: Arc<str>, error: Option<String>, now: Time) -> Option<Time> {
+    pub(in crate::state) fn finish_attempt(
+        &mut self,
+        key: Arc<str>,
+        failure: Option<AttemptFailure>,
+        now: Time,
+    ) -> Option<Time> {
         let postponement = self.postponed.get_mut(&key)?;
         self.queue.remove(&(postponement.until, Arc::clone(&key)));
 
         let delay = RETRY_DELAY_MIN.saturating_mul(1 << postponement.failures.min(16)).min(RETRY_DELAY_MAX);
         postponement.until = now + delay;
         postponement.failures += 1;
+        postponement.is_crowded_out = failure.as_ref().is_some_and(|failure| failure.is_crowded_out);
         self.queue.insert((postponement.until, Arc::clone(&key)));
 
         if postponement.failures >= FAILURES_TO_REPORT
-            && let Some(error) = error
+            && let Some(failure) = failure
         {
-            self.last_failure = Some((key, error));
+            self.last_failure = Some((key, failure.reason));
         }
 
         Some(postponement.until)
+    }
+
+    /// Whether the key's timer was crowded out. Returns true once per such attempt, which keeps the backoff.
+    pub(in crate::state) fn take_crowded_out(&mut self, key: &str) -> bool {
+        self.postponed.get_mut(key).is_some_and(|postponement| std::mem::take(&mut postponement.is_crowded_out))
     }
 
     /// Returns all timers to their original times, because ownership has ended.

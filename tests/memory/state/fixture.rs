@@ -1,0 +1,299 @@
+//! A stateful ring whose handler follows a script in each request, and records its runs.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
+use nats_ring::health::{Alert, Usage};
+use nats_ring::node::RejoinSettings;
+use nats_ring::state::{StateClient, StateHandler, Stateful, Turn, request_id};
+use nats_ring::testing::{TestRing, TestRingBuilder};
+use nats_ring::types::{Clock, Consistency, Factor, RequestId, Time};
+use nats_ring::{Bytes, CallError, Request, Ring, ServiceError, async_trait};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+pub const SECOND: Duration = Duration::from_secs(1);
+pub const MILLISECOND: Duration = Duration::from_millis(1);
+pub const THREE: [&str; 3] = ["a", "b", "c"];
+/// The label of a timer's run.
+pub const TIMER: &str = "timer";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Account {
+    pub count: i64,
+    pub timers_fired: u32,
+    padding: String,
+    ratio: f64,
+}
+
+/// What a call does, in the order of the fields. Its reply is the count.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Script {
+    label: String,
+    sleep_ms: u64,
+    add: Option<i64>,
+    padding_bytes: Option<usize>,
+    stores_nan: bool,
+    deletes: bool,
+    timer_ms: Option<u64>,
+    cancels_timer: bool,
+    /// Subjects and bodies.
+    publish: Vec<(String, String)>,
+    headers: Vec<(String, String)>,
+    /// The code of an error, whose message is the count.
+    fails: Option<String>,
+    panics: bool,
+    reply_padding_bytes: usize,
+}
+
+/// One start of the handler.
+#[derive(Debug, Clone)]
+pub struct Run {
+    pub key: String,
+    pub label: String,
+    pub id: RequestId,
+    pub at: Time,
+}
+
+/// The handler. All nodes share its records.
+#[derive(Clone)]
+pub struct Scripted {
+    clock: Arc<dyn Clock>,
+    runs: Arc<Mutex<Vec<Run>>>,
+    fails_timers: Arc<AtomicBool>,
+}
+
+impl Scripted {
+    pub fn runs(&self, label: &str) -> Vec<Run> {
+        self.runs.lock().unwrap().iter().filter(|run| run.label == label).cloned().collect()
+    }
+
+    pub fn set_fails_timers(&self, fails: bool) {
+        self.fails_timers.store(fails, Ordering::SeqCst);
+    }
+
+    fn record(&self, turn: &Turn<Account>, label: &str) {
+        let run = Run { key: turn.key().to_owned(), label: label.to_owned(), id: turn.id(), at: self.clock.now() };
+        self.runs.lock().unwrap().push(run);
+    }
+}
+
+#[async_trait]
+impl StateHandler for Scripted {
+    type State = Account;
+
+    async fn call(&self, turn: &mut Turn<Account>, request: Request) -> Result<Bytes, ServiceError> {
+        let script: Script = request.json()?;
+        self.record(turn, &script.label);
+
+        if script.sleep_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(script.sleep_ms)).await;
+        }
+
+        change_state(turn, &script);
+        add_effects(turn, &script);
+
+        let count = turn.state().map_or(0, |account| account.count);
+        if let Some(code) = script.fails {
+            return Err(ServiceError::new(code, format!("the count is {count}")));
+        }
+
+        assert!(!script.panics, "the script panics");
+        Ok(format!("{count}{}", " ".repeat(script.reply_padding_bytes)).into())
+    }
+
+    async fn timer(&self, turn: &mut Turn<Account>) -> Result<(), ServiceError> {
+        self.record(turn, TIMER);
+        turn.state_or_default().timers_fired += 1;
+
+        match self.fails_timers.load(Ordering::SeqCst) {
+            true => Err(ServiceError::internal("the mail server is down")),
+            false => Ok(()),
+        }
+    }
+}
+
+fn change_state(turn: &mut Turn<Account>, script: &Script) {
+    if let Some(amount) = script.add {
+        turn.state_or_default().count += amount;
+    }
+
+    if let Some(bytes) = script.padding_bytes {
+        turn.state_or_default().padding = "x".repeat(bytes);
+    }
+
+    if script.stores_nan {
+        turn.state_or_default().ratio = f64::NAN;
+    }
+
+    if script.deletes {
+        turn.delete();
+    }
+}
+
+fn add_effects(turn: &mut Turn<Account>, script: &Script) {
+    if let Some(delay_ms) = script.timer_ms {
+        turn.set_timer(Duration::from_millis(delay_ms));
+    }
+
+    if script.cancels_timer {
+        turn.cancel_timer();
+    }
+
+    for (subject, body) in &script.publish {
+        turn.publish_with_headers(subject, script.headers.clone(), body.clone());
+    }
+}
+
+pub struct Fixture {
+    pub ring: TestRing,
+    pub handler: Scripted,
+    _data_dir: Option<tempfile::TempDir>,
+}
+
+impl Fixture {
+    /// A ring without nodes.
+    pub fn with(builder: TestRingBuilder) -> Self {
+        let ring = builder.build();
+        let handler = Scripted { clock: ring.clock(), runs: Arc::default(), fails_timers: Arc::default() };
+
+        Self { ring, handler, _data_dir: None }
+    }
+
+    /// A ring without nodes.
+    pub fn new(partitions: u16) -> Self {
+        Self::with(TestRing::builder().partitions(partitions))
+    }
+
+    /// A ring without nodes, which will have write-ahead logs.
+    pub fn with_data_dir(partitions: u16) -> Self {
+        // Prefer tmpfs, because files are synced every simulated second.
+        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
+        let builder = TestRing::builder().partitions(partitions).rejoin_settings(rejoin).keep_every(Some(SECOND * 20));
+
+        Self { _data_dir: Some(folder), ..Self::with(builder) }
+    }
+
+    /// Three nodes with one partition.
+    pub async fn three_nodes() -> Self {
+        let fixture = Self::new(1);
+        fixture.start(&THREE).await;
+
+        fixture
+    }
+
+    /// Call this before the first node starts.
+    pub async fn configure(&self, replicas: u8, consistency: Consistency) {
+        let mut config = RingConfig::default();
+        config.replicas = Some(Factor::new(replicas).unwrap());
+        config.consistency = consistency;
+        config.on_loss = OnLoss::Wait;
+
+        let record = Record::Config(Ok(config)).encode();
+        self.ring.store().cas(&Key::Config.text(), Revision::NONE, record, SECOND).await.unwrap();
+    }
+
+    pub fn service(&self) -> Stateful<Scripted> {
+        Stateful::new(self.handler.clone()).operations(["run"]).reads(["read"]).publish(["events.>", "unstored.*"])
+    }
+
+    pub async fn start(&self, names: &[&str]) {
+        self.start_with(names, |service| service).await;
+    }
+
+    pub async fn start_with(&self, names: &[&str], adjust: impl Fn(Stateful<Scripted>) -> Stateful<Scripted>) {
+        for name in names {
+            let node = adjust(self.service()).start_in(&self.ring, *name).await.unwrap();
+            node.monitor_by(|_| Usage { cpu: 0.0, memory: 0.0 });
+        }
+
+        self.ring.settled().await;
+    }
+
+    pub fn any_node(&self) -> Ring {
+        self.ring.node(self.ring.participating_nodes()[0].as_str())
+    }
+
+    pub fn owner(&self, key: &str) -> String {
+        self.any_node().node_for(key).unwrap().node.to_string()
+    }
+
+    /// The running nodes that do not own the key.
+    pub fn others(&self, key: &str) -> Vec<String> {
+        let owner = self.owner(key);
+        self.ring.nodes().iter().map(ToString::to_string).filter(|name| *name != owner).collect()
+    }
+
+    pub async fn crash_owner(&self, key: &str) {
+        self.ring.crash(&self.owner(key)).await;
+        self.ring.settled().await;
+    }
+
+    pub async fn drain_owner(&self, key: &str) {
+        self.ring.leave(&self.owner(key)).await.unwrap();
+        self.ring.settled().await;
+    }
+
+    pub async fn crash_all(&self) {
+        for name in self.ring.nodes() {
+            self.ring.crash(name.as_str()).await;
+        }
+    }
+
+    pub fn client(&self) -> StateClient {
+        StateClient::new(Arc::new(self.any_node()))
+    }
+
+    /// Runs a script with a generated request ID.
+    pub async fn run(&self, key: &str, script: Value) -> Result<i64, CallError> {
+        run_on(&self.any_node(), key, script).await
+    }
+
+    /// Runs a script with a caller's request ID.
+    pub async fn run_as(&self, name: &str, key: &str, script: Value) -> Result<i64, CallError> {
+        let id = request_id(name, "run", key).unwrap();
+        self.any_node().call(key, "run", script.to_string()).once_as(id).await?.json()
+    }
+
+    pub async fn add(&self, key: &str) -> i64 {
+        self.run(key, json!({"add": 1})).await.unwrap()
+    }
+
+    /// The stored state, or the default if there is none.
+    pub async fn account(&self, key: &str) -> Account {
+        let state = self.client().get(key).await.unwrap().and_then(|held| held.state);
+        state.map(|text| serde_json::from_str(&text).unwrap()).unwrap_or_default()
+    }
+
+    /// Waits for up to five simulated minutes.
+    pub async fn until(&self, what: &str, holds: impl Fn() -> bool) {
+        let deadline = self.ring.elapsed() + SECOND * 300;
+
+        while !holds() {
+            assert!(self.ring.elapsed() < deadline, "timed out: {what}");
+            self.ring.advance(MILLISECOND * 50).await;
+        }
+    }
+
+    /// Whether an active alert contains `text`.
+    pub fn has_alert(&self, text: &str) -> bool {
+        let mentions_text = |alert: &Alert| alert.is_active() && format!("{alert:?}").contains(text);
+        self.any_node().health().alerts.iter().any(mentions_text)
+    }
+}
+
+pub async fn run_on(node: &Ring, key: &str, script: Value) -> Result<i64, CallError> {
+    node.call(key, "run", script.to_string()).once().await?.json()
+}
+
+#[track_caller]
+pub fn assert_fails<T: std::fmt::Debug>(result: Result<T, CallError>, code: &str, text: &str) {
+    let error = result.unwrap_err();
+
+    assert_eq!(error.code(), code, "{error}");
+    assert!(error.to_string().contains(text), "{error}");
+}

@@ -19,7 +19,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-ui bench-overload lint test-long pgo
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
@@ -152,6 +152,9 @@ else
 	SIM_SEEDS='$(SEEDS)' $(CARGO) test --release --locked --test sim campaign -- --exact --nocapture
 endif
 
+sim-state: ### simulate stateful rings; SEEDS=0..1000
+	SIM_STATE_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+
 MODEL_TEST = cache_on_$(or $(DATABASE),sqlite)
 model: ## check the cache against its model; SEEDS=1..1001 DATABASE=postgres WITHOUT=crashes, SEED=n prints one history
 	MODEL_SEEDS='$(if $(SEED),$(SEED)..$(shell expr $(SEED) + 1),$(or $(SEEDS),1..1001))' MODEL_WITHOUT='$(WITHOUT)' \
@@ -204,7 +207,7 @@ build-checks: build-tests
 	$(TEST_CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
-# and 120 that vary how a command reaches its owner.
+# and 120 that vary how a command reaches its owner. Then 60 stateful rings.
 # Seeds below 501 never read from replicas.
 sim-short:
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
@@ -212,6 +215,7 @@ sim-short:
 	SIM_SEEDS=4000000000..4000000090 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=5000000000..5000000150 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=6000000000..6000000120 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
+	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install

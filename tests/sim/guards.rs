@@ -33,18 +33,22 @@ enum Shown {
     ByMachine,
     /// A seed of the replica model: see its `CAUGHT`.
     ByCopies,
+    /// A seed of the stateful service's simulation: see its `CAUGHT`.
+    ByState,
     /// A server unit test, which explains why a whole ring never reaches the case.
     ByServer,
     /// A dedicated test, because no seed reached the case.
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByMachine, ByServer, ByTest, With};
+use Shown::{By, ByCopies, ByMachine, ByServer, ByState, ByTest, With};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
 /// Source of the replica model's guard tests.
 const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
+/// Source of the stateful service's guard tests.
+const STATE: &str = include_str!("state/mod.rs");
 /// Source of the server's unit tests.
 const SERVERS: &str = include_str!("../../src/rpc/server/tests.rs");
 
@@ -124,6 +128,10 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::MajorityStays, By(5_000_001_022)),
     (Guard::SlowNodeYields, By(5_000_000_291)),
     (Guard::WriteDeadline, By(5_000_000_005)),
+    (Guard::ReplyAfterCommit, ByState),
+    (Guard::ReplayReplies, ByState),
+    (Guard::PublishAfterCommit, ByState),
+    (Guard::TimerRecheck, ByState),
 ];
 
 /// A seed that fails without the guards and passes with them.
@@ -211,7 +219,7 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByTest => continue,
+                ByMachine | ByCopies | ByServer | ByState | ByTest => continue,
             };
 
             match shows_with(*guard, others, seed) {
@@ -250,6 +258,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             With(others, seed) => format!("| {seed}, with `{}`: ", names(others)),
             ByMachine => in_world(*guard, MACHINES, "ring model"),
             ByCopies => in_world(*guard, COPIES, "replica model"),
+            ByState => in_world(*guard, STATE, "stateful ring"),
             ByServer => {
                 assert!(SERVERS.contains(&format!("without(&[Guard::{guard:?}])")), "{}", guard.name());
                 "| server test: ".to_owned()

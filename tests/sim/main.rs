@@ -6,6 +6,7 @@
 //! - `make sim SEEDS=a..b` runs a campaign (`SIM_SEEDS=a..b`).
 //! - `make sim` resumes the last campaign (`SIM_SEEDS=`).
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
+//! - `make sim-state SEEDS=a..b` simulates the stateful service (`SIM_STATE_SEEDS=a..b`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod availability;
@@ -30,6 +31,7 @@ mod regressions;
 mod run;
 mod schedule;
 mod service;
+mod state;
 mod values;
 mod ways;
 mod world;

@@ -1,0 +1,197 @@
+//! The faults of a run. Each ends by itself, and none may lose an acknowledged turn: a node loses its data only while
+//! other replicas have it.
+
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use nats_ring::testing::{BusFaults, Link, LinkShape};
+
+use super::invariants::Verdict;
+use super::world::{KEYS, LEASE, Storage, World};
+
+const NODES_MIN: usize = 3;
+const NODES_MAX: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Fault {
+    Crash,
+    /// A crash after the node's last changes have reached no replica.
+    CrashUnheard,
+    CrashOnSlowLink,
+    CrashWhileDraining,
+    Freeze,
+    Cut(Link),
+    Join,
+    Drain,
+    JetStreamOutage,
+    NatsOutage,
+    MetadataLoss,
+    KillAll,
+    DrainAll,
+}
+
+/// A fault that is listed several times is more likely.
+const WITH_ANY_STORAGE: [Fault; 16] = [
+    Fault::Crash,
+    Fault::CrashUnheard,
+    Fault::CrashUnheard,
+    Fault::CrashUnheard,
+    Fault::CrashOnSlowLink,
+    Fault::CrashWhileDraining,
+    Fault::Freeze,
+    Fault::Cut(Link::Down),
+    Fault::Cut(Link::Silent),
+    Fault::Cut(Link::Mute),
+    Fault::Cut(Link::Deaf),
+    Fault::Join,
+    Fault::Drain,
+    Fault::JetStreamOutage,
+    Fault::NatsOutage,
+    Fault::MetadataLoss,
+];
+const WITH_DATA_DIRS: [Fault; 3] = [Fault::KillAll, Fault::KillAll, Fault::DrainAll];
+
+/// Injects a random fault, half of the time on an unreliable network, and waits until the ring has recovered.
+pub(super) async fn inject_one(world: &World) -> Verdict {
+    let restarts = if world.storage == Storage::Memory { &[][..] } else { &WITH_DATA_DIRS };
+    let fault = world.choose(&[&WITH_ANY_STORAGE, restarts].concat()).unwrap();
+    let network = if world.rng.hits(0.5) { unreliable_network(world) } else { BusFaults::default() };
+
+    world.ring.set_bus_faults(network);
+    world.wait_up_to(LEASE).await;
+
+    let victim = choose_victim(world);
+    let description = format!("{:?}: {fault:?} of {victim} with {network:?}", world.ring.clock().now());
+    world.recorder.history().faults.push(description);
+
+    inject(world, fault, &victim).await?;
+    world.wait_up_to(LEASE).await;
+
+    world.ring.set_bus_faults(BusFaults::default());
+    world.settle().await
+}
+
+fn unreliable_network(world: &World) -> BusFaults {
+    BusFaults {
+        delay: Duration::from_millis(world.rng.up_to(60)),
+        loss: world.rng.up_to(8) as f64 / 100.0,
+        duplicate: world.rng.up_to(8) as f64 / 100.0,
+        ..BusFaults::default()
+    }
+}
+
+/// Usually an owner.
+fn choose_victim(world: &World) -> String {
+    let names = world.names();
+    let owner = world.ring.node(&names[0]).node_for(world.choose(&KEYS).unwrap());
+
+    match owner {
+        Some(owner) if world.rng.hits(0.75) => owner.node.to_string(),
+        _ => world.choose(&names).unwrap(),
+    }
+}
+
+async fn inject(world: &World, fault: Fault, victim: &str) -> Verdict {
+    let ring = &world.ring;
+
+    match fault {
+        Fault::Crash => crash_and_replace(world, victim).await,
+        Fault::CrashUnheard => crash_unheard(world, victim).await,
+        Fault::CrashOnSlowLink => {
+            let latency = Duration::from_millis(world.rng.up_to(400));
+            let shape = LinkShape::default().latency(latency).bandwidth(100_000);
+
+            ring.set_link_shape(victim, shape, shape);
+            world.wait_up_to(LEASE * 3).await;
+            crash_and_replace(world, victim).await;
+        }
+        Fault::CrashWhileDraining => {
+            ring.node(victim).drain();
+            world.wait_up_to(Duration::from_millis(60)).await;
+            crash_and_replace(world, victim).await;
+        }
+        Fault::Freeze => {
+            ring.pause(victim);
+            world.wait_up_to(LEASE * 3).await;
+            ring.resume(victim);
+        }
+        Fault::Cut(link) => {
+            ring.set_link(victim, link);
+            world.wait_up_to(LEASE * 3).await;
+            ring.heal(victim);
+        }
+        Fault::Join if world.names().len() < NODES_MAX => world.join().await,
+        Fault::Join | Fault::Drain => {
+            world.drain(victim).await?;
+            replace(world, victim).await;
+        }
+        Fault::JetStreamOutage => {
+            ring.set_jetstream_silent(true);
+            world.is_stream_silent.set(true);
+            world.wait_up_to(LEASE * 4).await;
+
+            ring.set_jetstream_silent(false);
+            world.is_stream_silent.set(false);
+        }
+        Fault::NatsOutage => {
+            ring.set_nats_outage(Link::Down);
+            world.wait_up_to(LEASE * 3).await;
+            ring.set_nats_outage(Link::Up);
+        }
+        Fault::MetadataLoss => {
+            ring.recreate_store();
+            ring.advance(LEASE * 2).await;
+        }
+        Fault::KillAll => {
+            let names = world.names();
+            join_all(names.iter().map(|name| world.crash(name))).await;
+            restart(world, &names).await;
+        }
+        Fault::DrainAll => {
+            let names = world.names();
+            try_join_all(names.iter().map(|name| world.drain(name))).await?;
+            restart(world, &names).await;
+        }
+    }
+
+    Ok(())
+}
+
+async fn crash_unheard(world: &World, victim: &str) {
+    let mut others = world.names();
+    others.retain(|name| name != victim);
+
+    others.iter().for_each(|name| world.ring.set_data_link(name, Link::Deaf));
+    world.ring.advance(LEASE / 8).await;
+    world.wait_up_to(LEASE / 8).await;
+    world.crash(victim).await;
+
+    others.iter().for_each(|name| world.ring.set_data_link(name, Link::Up));
+    replace(world, victim).await;
+}
+
+async fn crash_and_replace(world: &World, victim: &str) {
+    world.crash(victim).await;
+    replace(world, victim).await;
+}
+
+/// Restarts a node that has ended, starts another, or leaves it at that if enough remain.
+async fn replace(world: &World, name: &str) {
+    world.wait_up_to(LEASE * 2).await;
+
+    if world.rng.hits(0.5) {
+        world.start(name).await;
+    } else if world.names().len() < NODES_MIN {
+        world.join().await;
+    }
+}
+
+/// Starts the nodes in a random order.
+async fn restart(world: &World, names: &[String]) {
+    let start = async |name: &String| {
+        world.wait_up_to(LEASE * 2).await;
+        world.start(name).await;
+    };
+
+    join_all(names.iter().map(start)).await;
+}

@@ -1,0 +1,182 @@
+//! Simulates the stateful service. In each seed, callers (`load`) use a ring (`world`) through a series of `faults`.
+//! The `invariants` are then checked on the `history`, and each node is killed in turn to compare the replicas.
+//!
+//! `SIM_STATE_SEEDS=a..b` selects the seeds.
+
+mod faults;
+mod history;
+mod invariants;
+mod load;
+mod world;
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::future::join_all;
+use nats_ring::types::guard::{Guard, without};
+
+use history::{CallOutcome, Counter, History};
+use invariants::{Verdict, ensure};
+use load::Call;
+use world::{KEYS, World};
+
+/// The seeds that run by default: each kind of storage at both consistency levels.
+const FEW: Range<u64> = 0..6;
+const CALLERS: usize = 4;
+const FAULTS: usize = 5;
+/// A run with fewer replies has shown too little.
+const REPLIES_MIN: usize = 50;
+/// Longer than a lost message's timeout and the longest backoff after it.
+const PUBLISH_TIME_MAX: Duration = Duration::from_secs(16);
+
+/// For each guard, a seed that fails without it, and the invariant that it then breaks.
+const CAUGHT: [(Guard, u64, &str); 4] = [
+    (Guard::ReplyAfterCommit, 0, "an acknowledged turn is never lost"),
+    (Guard::ReplayReplies, 0, "a request counts at most once"),
+    (Guard::PublishAfterCommit, 0, "only committed messages are published"),
+    (Guard::TimerRecheck, 0, "a timer never fires early"),
+];
+/// How many seeds are tried, from the recorded one on, if a change of timing has made that one pass.
+const GUARD_SEEDS_MAX: u64 = 100;
+
+struct Outcome {
+    verdict: Verdict,
+    history: History,
+}
+
+fn run_seed(seed: u64) -> Outcome {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+
+    runtime.block_on(async {
+        let world = World::new(seed).await;
+        let verdict = tokio::select! {
+            biased;
+            () = world.run_stream() => unreachable!(),
+            verdict = run(&world) => verdict,
+        };
+
+        Outcome { verdict, history: world.recorder.history().clone() }
+    })
+}
+
+async fn run(world: &World) -> Verdict {
+    for _ in 0..3 + world.rng.up_to(1) {
+        world.join().await;
+    }
+
+    world.settle().await?;
+    call_through_faults(world).await?;
+    world.ring.advance(load::TIMER_MAX + PUBLISH_TIME_MAX).await;
+
+    let states = read_all(world).await?;
+    check_history(world, &states)?;
+
+    compare_replicas(world, &states).await?;
+    check_history(world, &states)
+}
+
+async fn call_through_faults(world: &World) -> Verdict {
+    let is_over = Cell::new(false);
+    let callers = join_all((0..CALLERS).map(|_| load::run_caller(world, &is_over)));
+
+    let inject_all = async {
+        let verdict = inject_faults(world).await;
+        is_over.set(true);
+
+        verdict
+    };
+
+    futures::join!(callers, inject_all).1
+}
+
+async fn inject_faults(world: &World) -> Verdict {
+    for _ in 0..FAULTS {
+        faults::inject_one(world).await?;
+    }
+
+    Ok(())
+}
+
+async fn read_all(world: &World) -> Result<Vec<Counter>, String> {
+    let mut states = Vec::new();
+
+    for key in KEYS {
+        match load::send(world, key, Call::Read).await {
+            CallOutcome::Replied(state) => states.push(state),
+            failure => return Err(format!("a healed ring serves every key: {key}: {failure:?}")),
+        }
+    }
+
+    Ok(states)
+}
+
+fn check_history(world: &World, states: &[Counter]) -> Verdict {
+    let history = world.recorder.history();
+
+    for (key, state) in KEYS.iter().zip(states) {
+        invariants::check(&history, key, *state)?;
+    }
+
+    let replies = history.calls.iter().filter(|call| matches!(call.outcome, CallOutcome::Replied(_))).count();
+    ensure(replies >= REPLIES_MIN, "calls succeed between faults", || format!("{replies} replies"))
+}
+
+/// Makes other replicas the owners. One that still had an old timer or message would show it in the history.
+async fn compare_replicas(world: &World, states: &[Counter]) -> Verdict {
+    for name in world.names() {
+        world.crash(&name).await;
+        world.join().await;
+        world.settle().await?;
+
+        let found = read_all(world).await?;
+        ensure(found == states, "all replicas are equal", || format!("{found:?} without {name}, not {states:?}"))?;
+    }
+
+    Ok(())
+}
+
+fn selected_seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("SIM_STATE_SEEDS") else { return FEW };
+    let (first, end) = text.split_once("..").expect("SIM_STATE_SEEDS is a..b");
+
+    first.parse().expect("a seed")..end.parse().expect("a seed")
+}
+
+#[test]
+fn stateful_rings_keep_their_invariants() {
+    let seeds = selected_seeds();
+    let mut failed = Vec::new();
+
+    for seed in seeds.clone() {
+        let Outcome { verdict, history } = run_seed(seed);
+
+        if let Err(violation) = verdict {
+            println!("seed {seed}: {violation}\n  {}", history.faults.join("\n  "));
+            failed.push(seed);
+        }
+    }
+
+    assert!(failed.is_empty(), "{failed:?} of {seeds:?} failed; replay one with: make sim-state SEEDS=a..b");
+}
+
+#[test]
+fn the_same_seed_produces_the_same_history() {
+    assert!(run_seed(1).history == run_seed(1).history);
+}
+
+#[test]
+fn each_guard_of_the_service_has_a_seed_that_fails_without_it() {
+    for (guard, recorded, invariant) in CAUGHT {
+        let breaks_invariant = |seed: &u64| {
+            let _off = without(&[guard]);
+            run_seed(*seed).verdict.is_err_and(|violation| violation.starts_with(invariant))
+        };
+
+        let seed = (recorded..recorded + GUARD_SEEDS_MAX).find(breaks_invariant);
+        let seed = seed.unwrap_or_else(|| panic!("no seed fails without {}", guard.name()));
+
+        println!("{:24} seed {seed}", guard.name());
+        assert_eq!(run_seed(seed).verdict, Ok(()), "seed {seed} with {}", guard.name());
+    }
+}

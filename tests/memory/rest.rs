@@ -497,3 +497,35 @@ proptest! {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(run(steps));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_with_a_slow_upload_and_slow_commands_still_returns_its_results() {
+    let (fake, _) = fake().await;
+    let permits = Arc::new(tokio::sync::Semaphore::new(0));
+    fake.becomes(one_node::Behaviour::Waits(Arc::clone(&permits)));
+
+    // Commands on one key run one after the other, and each takes 2 s.
+    let slow_owner = async {
+        tokio::time::sleep(Duration::from_secs(8)).await;
+
+        loop {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            permits.add_permits(1);
+        }
+    };
+
+    let upload = futures::stream::once(async {
+        tokio::time::sleep(Duration::from_secs(8)).await;
+        Ok::<_, std::io::Error>(json!(vec![json!({ "command": "incr", "key": "a" }); 10]).to_string())
+    });
+
+    let answer = tokio::select! {
+        answer = ask(&fake, "POST /v1/batch", &["content-type: application/json"], Body::from_stream(upload)) => answer,
+        () = slow_owner => unreachable!(),
+    };
+
+    answer.status_is(200);
+    let results: Value = serde_json::from_slice(&answer.body).unwrap();
+    assert_eq!(results["answers"][0]["value"], 1, "{results}");
+    assert_eq!(results["answers"][9]["error"]["code"], "unavailable", "{results}");
+}

@@ -102,14 +102,9 @@ pub(crate) async fn run(client: &CacheClient, body: &[u8], response_max_bytes: u
     Ok(response)
 }
 
-/// Like [`run`], for HTTP and within `budget`. Also returns the permit for the response's memory.
-pub(crate) async fn run_within(
-    budget: &Arc<AdmissionBudget>,
-    client: &CacheClient,
-    body: &[u8],
-    response_max_bytes: usize,
-) -> Result<(Bytes, BudgetPermit), ServiceError> {
-    run_until(budget, client, body, response_max_bytes, now() + HTTP_TIME_LIMIT).await
+/// The deadline of an HTTP batch that begins to arrive now. The front end's own limit includes the upload.
+pub(crate) fn http_deadline() -> Instant {
+    now() + HTTP_TIME_LIMIT
 }
 
 // The front ends measure their limits on this clock.
@@ -118,8 +113,9 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// Runs a batch. Commands that have not started by `deadline` fail without being executed.
-pub(in crate::cache) async fn run_until(
+/// Runs a batch within `budget`, and also returns the permit for the response's memory. Commands that have not started
+/// by `deadline` fail without being executed.
+pub(crate) async fn run_until(
     budget: &Arc<AdmissionBudget>,
     client: &CacheClient,
     body: &[u8],

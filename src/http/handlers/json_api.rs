@@ -163,13 +163,14 @@ pub(in crate::http) async fn batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
+    let deadline = cache::batch::http_deadline();
     let body = state.body_reader.read(&headers, body).await?;
     explain_encoded(&headers, &body.bytes)?;
     reject_misplaced("batch", &uri, &headers, b"")?;
 
     let cache = state.writer(&uri, &headers, &BodyOptions::default())?;
     let (responses, permit) =
-        cache::batch::run_within(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES).await?;
+        cache::batch::run_until(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES, deadline).await?;
     Ok(with_permit((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response(), Some(permit)))
 }
 

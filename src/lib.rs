@@ -138,3 +138,8 @@ struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!("../docs/guides/own-service.md")]
 struct Embedding;
+
+/// Compiles the example of the guide to stateful workers.
+#[cfg(doctest)]
+#[doc = include_str!("../docs/guides/stateful-workers.md")]
+struct StatefulWorkers;

@@ -44,12 +44,12 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("sidecar", &["types", "host", "service", "rpc", "node", "consumer", "state"]),
     ("sql", &["types", "host", "service", "cache"]),
     ("admin", &["types", "connect", "coord", "ring::plan", "rpc"]),
-    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "sidecar"]),
+    ("http", &["types", "host", "metrics", "service", "rpc", "node", "cache", "health", "journal", "sidecar", "state"]),
     (
         "cli",
         &[
             "types", "host", "metrics", "config", "connect", "coord", "service", "ring", "rpc", "client", "node",
-            "cache", "admin", "http", "sql", "health", "journal", "consumer", "sidecar",
+            "cache", "admin", "http", "sql", "health", "journal", "consumer", "sidecar", "state",
         ],
     ),
     ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),

@@ -5,9 +5,10 @@
 //! - `bare respond NATS NUMBER` responds on one subject.
 //! - `bare ask NATS IN_FLIGHT SECONDS` sends requests to three responders in turn, and prints results like
 //!   `nats-ring bench --json`.
-//! - `bare workers …` runs the programs that `workers` describes.
+//! - `bare workers …` and `bare state …` run the programs that those modules describe.
 #![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
+mod state;
 mod workers;
 
 use std::net::SocketAddr;
@@ -38,6 +39,7 @@ fn main() -> Done {
             let asking = ask(nats, in_flight.parse()?, Duration::from_secs(seconds.parse()?));
             Builder::new_current_thread().enable_all().build()?.block_on(asking)
         }
+        ["state", ref rest @ ..] => state::run(rest),
         ["workers", ref rest @ ..] => workers::run(rest),
         _ => Err("run by make table".into()),
     }

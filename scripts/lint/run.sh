@@ -32,16 +32,18 @@ files '*.sh' | xargs shellcheck
 # ruff would take the folder nats/ for the Python package.
 files '*.py' | xargs ruff check --no-cache --line-length 120 --select E,F,W,B,I,UP --target-version py310 \
     --config 'lint.isort.known-third-party = ["nats"]'
-files '*.py' ':!tests' | MYPYPATH="$clients/python" xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
+files '*.py' ':!tests' | MYPYPATH="$clients/python:$clients/frameworks" xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
 files '*.js' '*.mjs' '*.cjs' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
 tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
 # An import resolves only from the folder that has the package.
 cp examples/clients/client.mjs "$clients/javascript"
+cp examples/workers/stateful_express.cjs "$clients/express"
 "${tsc[@]}" --module nodenext --typeRoots "$tools/node_modules/@types" --types node \
-    examples/workers/*.js "$clients/javascript/client.mjs"
+    examples/workers/*.js "$clients/javascript/client.mjs" "$clients/express/stateful_express.cjs"
 "${tsc[@]}" --module es2022 --moduleResolution bundler src/http/ui/assets/*.js
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
+go vet examples/workers/stateful.go
 go -C "$clients/go" vet "$PWD/examples/clients/client.go"
 go -C benches/table/pcgroups vet
 go -C benches/table/plain vet

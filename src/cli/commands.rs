@@ -12,7 +12,7 @@ use super::admin::{
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
 use super::common::{logging, runtime};
-use super::data::{batch, entry, keyspace};
+use super::data::{batch, entry, keyspace, state};
 use super::{bench, completion};
 
 #[derive(Subcommand)]
@@ -49,6 +49,9 @@ pub(super) enum ClientCommand {
     /// List the most requested keys
     #[command(after_help = keyspace::TOP_EXAMPLES)]
     Top(keyspace::TopArgs),
+    /// List, read and delete the state of stateful workers
+    #[command(after_help = state::EXAMPLES)]
+    State(state::StateArgs),
     /// Measure throughput and latency
     #[command(after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
@@ -155,6 +158,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::Count(args) => keyspace::count(args).await,
         ClientCommand::Invalidate(args) => keyspace::invalidate(args).await,
         ClientCommand::Top(args) => keyspace::top(args).await,
+        ClientCommand::State(args) => state::run(args).await,
         ClientCommand::Bench(args) => bench::bench(args).await,
         ClientCommand::Store(args) => store::store(args).await,
         ClientCommand::PrepareStream(args) => prepare_stream::run(args).await,

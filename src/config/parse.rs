@@ -221,6 +221,11 @@ pub(super) fn memory(text: &str) -> Parsed<u64> {
     size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 16MiB, such as 1GiB or 512MB".to_owned())
 }
 
+pub(crate) fn state_quota(text: &str) -> Parsed<u64> {
+    let size = text.parse::<ByteSize>().ok().filter(|size| *size >= ByteSize::kib(4) && size.as_u64() < u64::MAX);
+    size.map(|size| size.as_u64()).ok_or_else(|| "expected at least 4KiB, such as 16MiB".to_owned())
+}
+
 pub(super) fn replicas(text: &str) -> Parsed<Factor> {
     text.parse().map_err(|_| format!("expected a number from 1 to {}, including the owner's replica", Factor::MAX))
 }

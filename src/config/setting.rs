@@ -12,6 +12,7 @@ pub(crate) enum SettingGroup {
     Persistence,
     Observability,
     Worker,
+    State,
     Stream,
 }
 
@@ -21,6 +22,8 @@ pub(crate) enum SettingScope {
     /// Nodes, and the commands that connect to a ring.
     Everywhere,
     AnyNode,
+    /// Cache nodes, and sidecars with `--state`.
+    ReplicatingNode,
     CacheNode,
     Sidecar,
 }

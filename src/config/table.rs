@@ -1,8 +1,8 @@
 //! The table of all settings. Flags, variables, the keys of the settings file, help and defaults come from here.
 
 use super::setting::Setting;
-use super::setting::SettingGroup::{Http, Memory, Nats, Observability, Persistence, Ring, Stream, Worker};
-use super::setting::SettingScope::{AnyNode, CacheNode, Everywhere, Sidecar};
+use super::setting::SettingGroup::{Http, Memory, Nats, Observability, Persistence, Ring, State, Stream, Worker};
+use super::setting::SettingScope::{AnyNode, CacheNode, Everywhere, ReplicatingNode, Sidecar};
 use super::setting::ValueKind::{Boolean, List, Number};
 
 /// Default NATS server URL.
@@ -91,7 +91,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("key-hash", Ring, AnyNode)
         .help("HASH", "Key hash, fixed at ring creation: xxh3, or nats to match NATS subject mappings")
         .default("xxh3"),
-    Setting::new("replicas", Ring, CacheNode)
+    Setting::new("replicas", Ring, ReplicatingNode)
         .help(
             "COUNT",
             "Replicas per partition in a new ring, including the owner's: 1 to 7. Change later with `nats-ring \
@@ -99,14 +99,14 @@ pub(crate) const SETTINGS: &[Setting] = &[
         )
         .kind(Number)
         .default("3"),
-    Setting::new("consistency", Ring, CacheNode)
+    Setting::new("consistency", Ring, ReplicatingNode)
         .help(
             "LEVEL",
             "Default consistency of a new ring: eventual, quorum or strong. Change later with `nats-ring \
              consistency`",
         )
         .default("eventual"),
-    Setting::new("on-loss", Ring, CacheNode)
+    Setting::new("on-loss", Ring, ReplicatingNode)
         .help(
             "POLICY",
             "Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait. \
@@ -123,33 +123,33 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("lease", Ring, AnyNode)
         .help("DURATION", "How long other nodes wait for a heartbeat before taking over, 1s to 60s")
         .default("3s"),
-    Setting::new("copy-parallel", Ring, CacheNode)
+    Setting::new("copy-parallel", Ring, ReplicatingNode)
         .help("COUNT", "Maximum concurrent full syncs sent by this node, 1 to 64")
         .kind(Number)
         .default("4"),
-    Setting::new("copy-rate", Ring, CacheNode)
+    Setting::new("copy-rate", Ring, ReplicatingNode)
         .help("SIZE", "Total bandwidth limit for those full syncs, in bytes per second")
         .kind(Number)
         .default("100MB"),
-    Setting::new("return-delay", Ring, CacheNode)
+    Setting::new("return-delay", Ring, ReplicatingNode)
         .help(
             "DURATION",
             "A node that returns within this time receives only the writes it missed instead of a full sync; 0s \
              disables this",
         )
         .default("30s"),
-    Setting::new("evicted-delay", Ring, CacheNode)
+    Setting::new("evicted-delay", Ring, ReplicatingNode)
         .help(
             "DURATION",
             "If this node is evicted from the ring (frozen or partitioned), wait this long before reassigning \
              its replicas",
         )
         .default("0s"),
-    Setting::new("data-dir", Persistence, CacheNode)
+    Setting::new("data-dir", Persistence, ReplicatingNode)
         .help("DIR", "Save this node's replicas here on shutdown (unencrypted) and load them at startup")
         .formerly("keep")
         .described_default("none"),
-    Setting::new("snapshot-interval", Persistence, CacheNode)
+    Setting::new("snapshot-interval", Persistence, ReplicatingNode)
         .help(
             "DURATION",
             "Survive crashes: keep a write-ahead log in --data-dir and take a snapshot this often, 10s to 1h",
@@ -168,7 +168,7 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("life-file", Ring, AnyNode)
         .help("FILE", "File that records the node's current incarnation, for `nats-ring ended`")
         .described_default("none"),
-    Setting::new("memory", Memory, CacheNode)
+    Setting::new("memory", Memory, ReplicatingNode)
         .help("SIZE", "Memory limit for entries and replicas; the process may use 20% or 64 MiB more")
         .kind(Number)
         .default("1GiB")
@@ -235,6 +235,25 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .help("BOOL", "Keep the content types of bodies; if false, the worker gets application/octet-stream")
         .kind(Boolean)
         .default("true"),
+    Setting::new("state", Worker, Sidecar)
+        .help("BOOL", "Keep each key's state in the ring, and pass it to the worker with every call")
+        .kind(Boolean)
+        .default("false"),
+    Setting::new("state-quota", State, Sidecar)
+        .help("SIZE", "Limit for the state of each partition; calls that would exceed it are rejected")
+        .kind(Number)
+        .described_default("half of --memory, divided by the partitions"),
+    Setting::new("dedup-window", State, Sidecar)
+        .help("DURATION", "How long a retry with the same request ID gets the same reply, 10s to 7d")
+        .default("10m"),
+    Setting::new("publish", State, Sidecar)
+        .help("SUBJECTS", "Let the worker publish to these subjects of JetStream streams, such as events.>")
+        .kind(List)
+        .described_default("none"),
+    Setting::new("sync", State, Sidecar)
+        .help("BOOL", "Reply only when all in-sync replicas have synced their logs; requires --data-dir")
+        .kind(Boolean)
+        .default("false"),
     Setting::new("consume", Worker, Sidecar)
         .help("STREAM", "Pass the messages of this JetStream stream to the workers, in order per key"),
     Setting::new("concurrency", Stream, Sidecar)

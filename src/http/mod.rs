@@ -26,10 +26,14 @@ mod ui;
 
 #[cfg(feature = "cli")]
 pub(crate) use handlers::sidecar::SidecarState;
+#[cfg(feature = "cli")]
+pub(crate) use handlers::stateful::StatefulState;
 pub use handlers::{AppState, WatchHub};
 #[cfg(feature = "cli")]
 pub(crate) use introspection::sidecar::SidecarQueries;
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
+#[cfg(feature = "cli")]
+pub(crate) use protocol::state_json;
 pub use protocol::{ApiError, RequestLimits};
 #[cfg(feature = "cli")]
 pub(crate) use router::{Access, App, AppSlot};

@@ -126,15 +126,10 @@ impl WorkerDescription {
         parsed.operations.sort();
         parsed.operations.dedup();
 
-        // Like a ring's name, an operation is a token of NATS subjects.
-        let is_invalid = |name: &&String| RingName::new(name).is_err() || RESERVED_OPERATIONS.contains(&name.as_str());
+        check_operations(&parsed.operations)?;
+
         let has = |hook| parsed.hooks.contains(&hook);
-        Err(if let Some(name) = parsed.operations.iter().find(is_invalid) {
-            let reserved = RESERVED_OPERATIONS.join(", ");
-            format!("invalid operation '{name:.70}': use up to 64 letters, digits, '-' and '_', and none of {reserved}")
-        } else if parsed.operations.len() > OPERATIONS_MAX {
-            format!("it lists more than {OPERATIONS_MAX} operations")
-        } else if has(WorkerHook::Snapshot) != has(WorkerHook::Restore) {
+        Err(if has(WorkerHook::Snapshot) != has(WorkerHook::Restore) {
             r#""hooks" must list both "snapshot" and "restore", or neither"#.to_owned()
         } else if consumes && !has(WorkerHook::Message) {
             r#"--consume needs "message" in "hooks""#.to_owned()
@@ -142,6 +137,25 @@ impl WorkerDescription {
             return Ok(parsed);
         })
     }
+}
+
+/// Checks the operations that a worker lists.
+pub(super) fn check_operations(operations: &[String]) -> Result<(), String> {
+    // Like a ring's name, an operation is a token of NATS subjects.
+    let is_invalid = |name: &&String| RingName::new(name).is_err() || RESERVED_OPERATIONS.contains(&name.as_str());
+
+    if let Some(name) = operations.iter().find(is_invalid) {
+        let reserved = RESERVED_OPERATIONS.join(", ");
+        return Err(format!(
+            "invalid operation '{name:.70}': use up to 64 letters, digits, '-' and '_', and none of {reserved}"
+        ));
+    }
+
+    if operations.len() > OPERATIONS_MAX {
+        return Err(format!("it lists more than {OPERATIONS_MAX} operations"));
+    }
+
+    Ok(())
 }
 
 pub(super) fn instance_id(response: &HeaderMap) -> Option<&[u8]> {

@@ -5,6 +5,8 @@
 //! implements `Service`, and `messages` the consumer's `Handler`. `caller` routes an HTTP call to its owner, with a
 //! `body_label`, and gets a `response`. `supervisor` withdraws the node while the worker is down, and restarts it
 //! through `process` and `launcher` if the sidecar started it.
+//!
+//! `stateful` is the alternative for a worker whose state the ring keeps.
 
 mod body_label;
 mod caller;
@@ -17,6 +19,7 @@ mod rejections;
 mod response;
 mod service;
 mod settings;
+mod stateful;
 mod supervisor;
 mod worker;
 
@@ -29,5 +32,6 @@ pub(crate) use process::{REAPER_ARGUMENT, WorkerProcess, reap};
 pub(crate) use response::CallResponse;
 pub(crate) use service::WorkerService;
 pub(crate) use settings::{CallLimits, Passthrough};
+pub(crate) use stateful::{StatefulSupervisor, StatefulWorker};
 pub(crate) use supervisor::WorkerSupervisor;
 pub(crate) use worker::{ProbeError, Worker};

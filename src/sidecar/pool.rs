@@ -45,6 +45,8 @@ pub(super) enum ExchangeErrorKind {
     NotSent,
     /// The request may have arrived, but the connection broke or the response was unusable.
     BadResponse,
+    /// The worker responded, with a body over the limit.
+    TooLarge,
     /// The request may have arrived, and the worker may merely be busy.
     TimedOut,
 }
@@ -121,14 +123,18 @@ impl WorkerConnection {
                     },
                 })?
                 .into_parts();
-            let reason = match Limited::new(body, max_bytes).collect().await {
-                Ok(body) => return Ok(Response::from_parts(head, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => {
-                    format!("the worker's response is over the limit of {max_bytes} bytes")
-                }
-                Err(error) => format!("the worker's response is incomplete: {}", root_cause(&*error)),
-            };
-            Err(ExchangeError { reason, kind: ExchangeErrorKind::BadResponse })
+
+            match Limited::new(body, max_bytes).collect().await {
+                Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+                Err(error) if error.is::<LengthLimitError>() => Err(ExchangeError {
+                    reason: format!("the worker's response is over the limit of {max_bytes} bytes"),
+                    kind: ExchangeErrorKind::TooLarge,
+                }),
+                Err(error) => Err(ExchangeError {
+                    reason: format!("the worker's response is incomplete: {}", root_cause(&*error)),
+                    kind: ExchangeErrorKind::BadResponse,
+                }),
+            }
         });
 
         let response = poll_fn(|context| {

@@ -96,7 +96,7 @@ impl WorkerSupervisor {
     }
 }
 
-async fn exited(process: &mut Option<WorkerProcess>) -> String {
+pub(super) async fn exited(process: &mut Option<WorkerProcess>) -> String {
     match process {
         Some(process) => process.exited().await,
         None => std::future::pending().await,

@@ -26,7 +26,7 @@ use crate::service::ServiceError;
 use crate::types::{BootClock, Clock, ErrorCode};
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(200);
-const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
+pub(super) const PROBE_RESPONSE_MAX_BYTES: usize = 64 * 1024;
 const NO_INSTANCE_HEADER: &str = "the response has no Ring-Instance header";
 const RESTARTED: &str = "the worker restarted: its Ring-Instance changed";
 
@@ -146,7 +146,7 @@ pub(super) fn outcome_unknown(reason: &str) -> ServiceError {
 }
 
 /// `Service::operations` needs static names. Each distinct name is leaked once, however often the worker restarts.
-fn intern(name: String) -> &'static str {
+pub(super) fn intern(name: String) -> &'static str {
     static NAMES: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
@@ -303,8 +303,8 @@ impl Worker {
         };
 
         let response = response.map_err(|ExchangeError { reason, kind }| match kind {
-            ExchangeErrorKind::BadResponse | ExchangeErrorKind::TimedOut => outcome_unknown(&reason),
             ExchangeErrorKind::NotSent => not_executed(&reason),
+            _ => outcome_unknown(&reason),
         })?;
 
         // A proxy sends 5xx for a worker that is down.

@@ -20,7 +20,8 @@ use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_p
 const DEFAULT_MEMORY_BYTES: u64 = 1024 * 1024 * 1024;
 const QUOTA_MIN_BYTES: u64 = 4096;
 const DEFAULT_DEDUP_WINDOW: Duration = Duration::from_secs(600);
-const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
+pub(crate) const DEDUP_WINDOWS: std::ops::RangeInclusive<Duration> =
+    Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3600);
 const DEFAULT_TIMER_CONCURRENCY: usize = 64;
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -34,12 +35,19 @@ const CONCURRENT_PARTITIONS: usize = 16;
 #[derive(Clone)]
 pub struct StateClient {
     caller: Arc<dyn Caller>,
+    timeout: Duration,
 }
 
 impl StateClient {
     /// Creates a client that calls through a [`Ring`](crate::Ring) or a [`RingClient`](crate::RingClient).
     pub fn new(caller: Arc<dyn Caller>) -> Self {
-        Self { caller }
+        Self { caller, timeout: WRITE_TIMEOUT }
+    }
+
+    /// How long each request may take, including retries; 5 s by default.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Returns what the ring holds for the key, or `None` if it holds nothing. Runs in order with the key's turns.
@@ -120,7 +128,7 @@ impl StateClient {
         payload: Bytes,
         resend: Resend,
     ) -> Result<T, CallError> {
-        let options = CallOptions { timeout: WRITE_TIMEOUT, resend };
+        let options = CallOptions { timeout: self.timeout, resend };
         let reply = self.caller.call_with(Bytes::copy_from_slice(key.as_bytes()), operation, payload, options).await?;
 
         Ok(inspection::decode(&reply.payload)?)

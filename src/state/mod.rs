@@ -62,9 +62,9 @@ mod subjects;
 mod timer_task;
 mod turn;
 
-#[cfg(feature = "cli")]
-pub(crate) use builder::StateSettings;
 pub use builder::Stateful;
+#[cfg(feature = "cli")]
+pub(crate) use builder::{DEDUP_WINDOWS, StateSettings};
 pub use client::StateClient;
 pub use data::replies::request_id;
 #[cfg(feature = "cli")]
@@ -77,6 +77,8 @@ pub use inspection::{KeyPage, KeyState, KeySummary};
 pub(crate) use service::{STATE_KIND, StateService};
 #[cfg(feature = "cli")]
 pub(crate) use stats::StateStats;
+#[cfg(feature = "cli")]
+pub(crate) use subjects::is_pattern as is_subject_pattern;
 pub use turn::Turn;
 #[cfg(feature = "cli")]
 pub(crate) use turn::{TurnEffects, Update};

@@ -13,7 +13,7 @@ fn is_literal_token(token: &str) -> bool {
 }
 
 /// Whether this is a NATS subject, with or without wildcards.
-pub(super) fn is_pattern(pattern: &str) -> bool {
+pub(crate) fn is_pattern(pattern: &str) -> bool {
     let prefix = if pattern == ">" { "*" } else { pattern.strip_suffix(".>").unwrap_or(pattern) };
     prefix.split('.').all(|token| token == "*" || is_literal_token(token))
 }

@@ -15,6 +15,7 @@ const LONG: &[&str] = &[
     "faults::suspended::",
     "processes::stateful_members::a_node_of_0_3",
     "processes::workers::exclusive::",
+    "processes::workers::stateful::faults::",
     "processes::workers::upgrade::",
 ];
 
@@ -29,6 +30,7 @@ const EXCLUSIVE: &[&str] = &[
     "processes::admission::",
     "processes::node_memory::",
     "processes::workers::exclusive::",
+    "processes::workers::stateful::faults::",
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

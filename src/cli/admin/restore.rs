@@ -14,7 +14,6 @@ use crate::cache::{
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
-use crate::client::{ClientError, RingClient};
 use crate::node::UnusedFiles;
 use crate::rpc::CallError;
 use crate::service::Service;
@@ -66,11 +65,7 @@ struct RestoreReport {
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let read_error = |error| CliError::new(Code::Usage, format!("cannot read the files to restore: {error}"));
     let files = Arc::new(UnusedFiles::open(&args.directory, args.all).map_err(read_error)?);
-    let ring = RingClient::connect(args.client.connect_options()?, args.client.platform.clone()).await;
-    let ring = ring.map_err(|error| match error {
-        ClientError::Connect(error) => error.into(),
-        error => CliError::new(Code::NoRing, error.to_string()),
-    })?;
+    let ring = args.client.ring_client().await?;
     let timeout = args.client.timeout();
     let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };
     let client = CacheClient::new(Arc::new(ring), limits).with_timeouts(timeout, timeout);

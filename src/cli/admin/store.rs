@@ -18,7 +18,6 @@ use crate::cli::common::output::{CommandResult, Output, Table, TableCell, printa
 use crate::cli::common::response::{display_text, field, field_is};
 use crate::cli::data::batch;
 use crate::cli::serve::stores::{self, ResolvedStore};
-use crate::client::{ClientError, RingClient};
 use crate::config::{StoreConfig, StoreMode};
 use crate::rpc::CallError;
 use crate::sql::{RefusedRow, RejectedWrite, RowWriter};
@@ -221,11 +220,7 @@ struct Retrier {
 impl Retrier {
     async fn connect(args: &ClientArgs) -> Result<Self, CliError> {
         let ring = args.admin().await?.ring_id().await?;
-        let client = RingClient::connect(args.connect_options()?, args.platform.clone()).await;
-        let client = client.map_err(|error| match error {
-            ClientError::Connect(error) => error.into(),
-            error => CliError::new(Code::NoRing, error.to_string()),
-        })?;
+        let client = args.ring_client().await?;
 
         let timeout = args.timeout();
         let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };

@@ -17,7 +17,6 @@ use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::http_client::NodeHttpClient;
-use crate::client::{ClientError, RingClient};
 use crate::rpc::{Bus, subject};
 use crate::types::{Consistency, RingName};
 
@@ -68,11 +67,7 @@ impl BenchClient {
     ) -> Result<Self, CliError> {
         Ok(match kind {
             BenchClientKind::Library => {
-                let ring = RingClient::connect(client.connect_options()?, client.platform.clone()).await;
-                let ring = ring.map_err(|error| match error {
-                    ClientError::Connect(error) => error.into(),
-                    error => CliError::new(Code::NoRing, error.to_string()),
-                })?;
+                let ring = client.ring_client().await?;
 
                 let cache =
                     CacheClient::new(Arc::new(ring), Limits::default()).with_timeouts(REQUEST_TIMEOUT, REQUEST_TIMEOUT);

@@ -25,11 +25,14 @@ use super::setting_flags::{SettingArgs, connection_flags, described_flags};
 use super::status_text::while_suspended;
 use crate::admin::Admin;
 use crate::cache::table::find;
+use crate::client::{ClientError, RingClient};
 use crate::config::{ConfigError, NatsConfig, ResolvedSettings, parse, resolve_for_command};
 use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
-use crate::rpc::{Bus, BusError, Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, RequestError, error_cause, subject};
+use crate::rpc::{
+    Bus, BusError, CallError, Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, RequestError, error_cause, subject,
+};
 use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
 
 /// Default for `--timeout`.
@@ -129,6 +132,14 @@ impl ClientArgs {
     pub(in crate::cli) async fn admin(&self) -> Result<Admin, CliError> {
         let admin = Admin::open(&self.connect().await?, &self.platform).await?;
         Ok(admin.with_timeout(self.timeout()))
+    }
+
+    /// Connects a client that sends each call directly to the key's owner.
+    pub(in crate::cli) async fn ring_client(&self) -> Result<RingClient, CliError> {
+        RingClient::connect(self.connect_options()?, self.platform.clone()).await.map_err(|error| match error {
+            ClientError::Connect(error) => error.into(),
+            error => CliError::new(Code::NoRing, error.to_string()),
+        })
     }
 
     /// Opens a core NATS bus.
@@ -359,6 +370,10 @@ fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, C
     serde_json::from_slice(&response.payload).map_err(|error| {
         CliError::internal("the response is not JSON (another service may be using the ring's subjects)", error)
     })
+}
+
+pub(in crate::cli) fn call_failure(error: CallError) -> CliError {
+    failure_from_error("", &ErrorText { code: error.code().to_owned(), message: error.to_string() })
 }
 
 /// The error's code decides the exit code. A verdict and advice are added only if the message has none.

@@ -6,4 +6,5 @@ pub(in crate::cli) const RING: &str = "Ring options";
 pub(in crate::cli) const MEMORY: &str = "Memory options";
 pub(in crate::cli) const PERSISTENCE: &str = "Persistence options";
 pub(in crate::cli) const OBSERVABILITY: &str = "Observability options";
+pub(in crate::cli) const STATE: &str = "Options with --state";
 pub(in crate::cli) const STREAM: &str = "Stream options";

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
 
-use super::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, PERSISTENCE, RING, STREAM};
+use super::help_headings::{HTTP, MEMORY, NATS, OBSERVABILITY, PERSISTENCE, RING, STATE, STREAM};
 use crate::config::{SETTINGS, Setting, SettingGroup, SettingScope, SettingSources, ValueKind, variable_name};
 
 /// Tells settings from a command's own options of the same name, such as `--consistency` and `--wait`.
@@ -105,6 +105,7 @@ fn heading(group: SettingGroup) -> Option<&'static str> {
         SettingGroup::Memory => Some(MEMORY),
         SettingGroup::Persistence => Some(PERSISTENCE),
         SettingGroup::Observability => Some(OBSERVABILITY),
+        SettingGroup::State => Some(STATE),
         SettingGroup::Stream => Some(STREAM),
         SettingGroup::Worker => None,
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::builder::Resettable;
 use clap::{Arg, Args, Subcommand};
 
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::setting_flags::{SettingArgs, described_flags, setting_flags};
 use crate::types::{Consistency, Factor, OnLoss};
 
@@ -22,6 +23,8 @@ Examples:
   nats-ring dev                                     # NATS and three nodes on :8081 to :8083
   nats-ring dev --nodes 5 --zones 2 -- --lease 1s   # flags after -- are passed to each node
   nats-ring dev --replicas 2 --consistency quorum   # two replicas; both acknowledge each write
+  nats-ring dev --state -- python3 app.py           # three sidecars, each with a stateful worker
+  nats-ring dev --state -- --lease 1s -- ./worker   # flags for the sidecars come first
   nats-ring dev --nats nats://localhost:4222        # use an existing NATS server
   nats-ring dev kill node-2                         # add --nats if NATS is not on :4222
   nats-ring dev status --json
@@ -92,12 +95,43 @@ pub(super) struct RunArgs {
     /// If a partition loses all replicas: accept (restart it empty) or wait (new rings only)
     #[arg(long, value_name = "POLICY")]
     on_loss: Option<OnLoss>,
+    /// Run stateful sidecars instead of cache nodes. The command after -- starts a worker, which must listen on PORT
+    #[arg(long)]
+    state: bool,
     /// Extra flags to pass to each node
     #[arg(last = true, value_name = "NODE_FLAGS")]
     node_flags: Vec<String>,
 }
 
 impl RunArgs {
+    /// The command that starts a worker, or `None` for cache nodes.
+    pub(super) fn worker_command(&self) -> Result<Option<Vec<String>>, CliError> {
+        if !self.state {
+            return Ok(None);
+        }
+
+        match self.split_trailing_words().1 {
+            [] => {
+                let message = "--state needs the command that starts a worker: nats-ring dev --state -- python3 app.py";
+                Err(CliError::new(Code::Usage, message))
+            }
+            command => Ok(Some(command.to_vec())),
+        }
+    }
+
+    /// The words after `--`: flags for the nodes, and the worker's command. A second `--` separates them.
+    fn split_trailing_words(&self) -> (&[String], &[String]) {
+        let words = self.node_flags.as_slice();
+        let starts_with_flag = words.first().is_some_and(|word| word.starts_with('-'));
+
+        match words.iter().position(|word| word == "--") {
+            _ if !self.state => (words, &[]),
+            _ if !starts_with_flag => (&[], words),
+            Some(separator) => (&words[..separator], &words[separator + 1..]),
+            None => (words, &[]),
+        }
+    }
+
     /// Flags passed to every node.
     pub(super) fn flags(&self) -> Vec<String> {
         let SettingArgs(sources) = &self.target.settings;
@@ -112,7 +146,7 @@ impl RunArgs {
         ];
         let ring_flags =
             ring_settings.into_iter().filter_map(|(flag, value)| Some([flag.to_owned(), value?])).flatten();
-        ring_flags.chain(credentials).chain(self.node_flags.iter().cloned()).collect()
+        ring_flags.chain(credentials).chain(self.split_trailing_words().0.iter().cloned()).collect()
     }
 }
 

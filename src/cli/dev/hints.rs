@@ -14,9 +14,18 @@ pub(super) struct HintContext<'a> {
     pub(super) nodes: &'a [(&'a str, SocketAddr)],
 }
 
+impl HintContext<'_> {
+    /// Each example uses a different node. With too few nodes, the last one is reused.
+    fn port(&self, index: usize) -> u16 {
+        let (_, address) = self.nodes[index.min(self.nodes.len() - 1)];
+        address.port()
+    }
+}
+
 const DEFAULT_PORT: &str = ":4222";
 const DEFAULT_RING: &str = "cache-platform";
 const EXAMPLE_ENTRY: &str = r#"{"key":"user:1","value":"Alice"}"#;
+const EXAMPLE_CALL: &str = r#"{"key":"visits","by":1}"#;
 /// Commands are padded to this width so that their comments line up.
 const COMMAND_COLUMNS: usize = 38;
 
@@ -24,17 +33,11 @@ const COMMAND_COLUMNS: usize = 38;
 pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
     let Some((first_node, _)) = context.nodes.first() else { return Vec::new() };
 
-    // Each example uses a different node. With too few nodes, the last one is reused.
-    let port = |index: usize| {
-        let (_, address) = context.nodes[index.min(context.nodes.len() - 1)];
-        address.port()
-    };
-
+    let port = |index| context.port(index);
     let ring = context.ring;
     let ring_flags = flags(context);
     let server = if is_default_url(context.nats) { String::new() } else { format!(" -s {}", context.nats) };
     let program = quoted(context.program);
-    let with_comment = |command: String, comment: &str| format!("{command:<COMMAND_COLUMNS$}  # {comment}");
 
     let mut lines = vec![
         format!("curl localhost:{}/set -H 'content-type: application/json' -d '{EXAMPLE_ENTRY}'", port(0)),
@@ -55,6 +58,27 @@ pub(super) fn lines(context: &HintContext<'_>) -> Vec<String> {
 
     lines.push(with_comment(format!("{program} dev add{ring_flags}"), "add a node; see 'dev --help' for more"));
     lines
+}
+
+/// Like `lines`, for stateful sidecars. The calls go to another node than the one that is killed.
+pub(super) fn state_lines(context: &HintContext<'_>) -> Vec<String> {
+    let Some((first_node, _)) = context.nodes.first() else { return Vec::new() };
+
+    let ring_flags = flags(context);
+    let program = quoted(context.program);
+    let port = context.port(1);
+
+    vec![
+        with_comment(format!("curl localhost:{port}/v1/call/add -d '{EXAMPLE_CALL}'"), "or an operation of your own"),
+        with_comment(format!("{program} state get visits{ring_flags}"), "read the key's state"),
+        with_comment(format!("{program} owner visits{ring_flags}"), "find the key's owner"),
+        with_comment(format!("{program} dev kill {first_node}{ring_flags}"), "crash any node, and call again"),
+        with_comment(format!("{program} dev add{ring_flags}"), "add a node; see 'dev --help' for more"),
+    ]
+}
+
+fn with_comment(command: String, comment: &str) -> String {
+    format!("{command:<COMMAND_COLUMNS$}  # {comment}")
 }
 
 /// A path as one shell word.

@@ -15,12 +15,21 @@ pub(super) struct PolledStatus {
     pub(super) not_ready: Option<String>,
     /// `joining`, `active`, `suspended`, `draining`, `left`.
     pub(super) phase: String,
+    /// The ring's replication factor.
+    pub(super) replicas: usize,
     pub(super) partitions: Vec<PolledPartition>,
     pub(super) moves: Vec<PolledMove>,
     /// Present only while the node is suspended.
     pub(super) suspended: Option<Suspended>,
     /// Requests executed or rejected since the node started.
     pub(super) requests: u64,
+}
+
+impl PolledStatus {
+    /// Whether every partition has as many in-sync replicas as a ring of this many nodes can give it.
+    pub(super) fn is_replicated(&self, nodes: usize) -> bool {
+        self.partitions.iter().all(|partition| partition.in_sync.len() >= self.replicas.min(nodes))
+    }
 }
 
 /// One partition, as that node sees it.
@@ -30,6 +39,9 @@ pub(super) struct PolledPartition {
     pub(super) epoch: u64,
     /// `unowned`, `starting`, `serving`, `moving` or `orphaned`.
     pub(super) state: String,
+    /// Including the owner.
+    #[serde(default)]
+    pub(super) in_sync: Vec<String>,
     /// Replicas that are catching up. Reported only by the owner.
     #[serde(default)]
     pub(super) learners: Vec<LearnerStatus>,
@@ -66,18 +78,20 @@ struct PolledRingStats {
 /// The fields of `/ring` that `dev` uses.
 #[derive(Deserialize)]
 struct PolledRing {
+    #[serde(default)]
+    replicas: usize,
     partitions: Vec<PolledPartition>,
 }
 
 /// Polls a node once.
 pub(super) async fn poll(http: &NodeHttpClient, node: SocketAddr) -> Result<PolledStatus, String> {
     let PolledStats { node: node_stats, ring } = parse(&http.get(node, "/stats").await?)?;
-    let PolledRing { partitions } = parse(&http.get(node, "/ring").await?)?;
+    let PolledRing { replicas, partitions } = parse(&http.get(node, "/ring").await?)?;
     let metrics = http.get(node, "/metrics").await?;
     let requests = str::from_utf8(&metrics.body).map_or(0, count_requests);
     let PolledNodeStats { phase, not_ready, suspended } = node_stats;
 
-    Ok(PolledStatus { not_ready, phase, partitions, moves: ring.moves, suspended, requests })
+    Ok(PolledStatus { not_ready, phase, replicas, partitions, moves: ring.moves, suspended, requests })
 }
 
 fn parse<'a, T: Deserialize<'a>>(response: &'a HttpResponse) -> Result<T, String> {

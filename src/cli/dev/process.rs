@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 use std::fs::OpenOptions;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -51,6 +51,8 @@ pub(super) struct LaunchConfig {
     /// Environment variables that the node must not inherit.
     pub(super) env_to_remove: Vec<OsString>,
     pub(super) flags: Vec<String>,
+    /// If set, the node is a stateful sidecar that starts its worker with this command.
+    pub(super) worker_command: Option<Vec<String>>,
 }
 
 /// A running node process. Dropping it kills the process.
@@ -112,11 +114,17 @@ impl DevNodeProcess {
 fn command(launch: &LaunchConfig, node: &str, zone: &str, port: u16, log: &Path) -> std::io::Result<Command> {
     let output = OpenOptions::new().create(true).append(true).open(log)?;
     let mut command = Command::new(&launch.program);
-    command.args(["serve", "--node", node, "--zone", zone, "--http", &format!(":{port}")]);
+    command.arg(if launch.worker_command.is_some() { "sidecar" } else { "serve" });
+    command.args(["--node", node, "--zone", zone, "--http", &format!(":{port}")]);
 
     // A development ring has no token, so a web page must not reach it by DNS rebinding.
     command.args(["--default-allowed-host", "localhost"]);
     command.args(["--nats", &launch.nats, "--platform", &launch.ring]).args(&launch.flags);
+
+    if let Some(worker_command) = &launch.worker_command {
+        let worker_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        command.args(["--state", "--worker", &format!("http://{worker_address}"), "--"]).args(worker_command);
+    }
 
     for variable in &launch.env_to_remove {
         command.env_remove(variable);

@@ -41,6 +41,8 @@ const ZONES_DEFAULT: u16 = 3;
 /// State of a running `dev`.
 struct Dev {
     ring: String,
+    /// Whether the nodes are stateful sidecars.
+    is_stateful: bool,
     nats: String,
     logs: String,
     fleet: Fleet,
@@ -110,6 +112,8 @@ fn check_ports(args: &RunArgs) -> Result<(), CliError> {
 
 /// Starts or connects to NATS, and subscribes to control commands. Starts no nodes.
 async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: CleanupProcess) -> Result<Dev, CliError> {
+    let worker_command = args.worker_command()?;
+    let is_stateful = worker_command.is_some();
     let flags = args.flags();
     if let Some(flag) = flags.iter().find(|flag| flag.starts_with("--http-")) {
         let message =
@@ -144,12 +148,14 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
         ring: ring.clone(),
         env_to_remove,
         flags,
+        worker_command,
     };
 
     let zones = args.zones.unwrap_or_else(|| args.nodes.min(ZONES_DEFAULT));
     let config = FleetConfig { launch, zones: zones.into(), http_from: args.http_from, logs: workspace.logs.clone() };
     Ok(Dev {
         ring,
+        is_stateful,
         nats,
         logs: workspace.logs.display().to_string(),
         fleet: Fleet::new(config, cleanup),
@@ -225,6 +231,14 @@ impl Dev {
         lines.into_iter().for_each(|line| self.log(line));
     }
 
+    /// The hints for a stateful ring suggest killing a node, which must not take the only copy of a state with it.
+    fn survives_a_kill(&self) -> bool {
+        let members = &self.fleet.members;
+        let mut statuses = members.iter().filter_map(|member| member.polled.as_ref());
+
+        !self.is_stateful || statuses.all(|status| status.is_replicated(members.len()))
+    }
+
     /// Tracks startup: fails if a node exits unexpectedly, or time runs out, before all nodes are first ready.
     fn check_start(&mut self) -> Result<(), CliError> {
         if self.startup_complete {
@@ -237,7 +251,9 @@ impl Dev {
             return Err(CliError::new(Code::Internal, format!("{} did not start ({reason})", failed.name)));
         }
 
-        if members.iter().all(|member| member.state == DevNodeState::Ready) && self.ring_state.is_complete() {
+        let is_ready = members.iter().all(|member| member.state == DevNodeState::Ready);
+
+        if is_ready && self.ring_state.is_complete() && self.survives_a_kill() {
             self.startup_complete = true;
             self.print_hints();
         } else if self.uptime() > START_TIMEOUT {
@@ -282,13 +298,10 @@ impl Dev {
         let nats_cli = find_nats_cli();
         let program = std::env::args().next().unwrap_or_else(|| "nats-ring".to_owned());
 
-        hints::lines(&hints::HintContext {
-            ring: &self.ring,
-            nats: &self.nats,
-            program: &program,
-            nats_cli,
-            nodes: &nodes,
-        })
+        let context =
+            hints::HintContext { ring: &self.ring, nats: &self.nats, program: &program, nats_cli, nodes: &nodes };
+
+        if self.is_stateful { hints::state_lines(&context) } else { hints::lines(&context) }
     }
 
     fn draw(&mut self) -> Result<(), CliError> {

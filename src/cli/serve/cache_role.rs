@@ -15,11 +15,9 @@ use crate::config::{Config, ExtendedConfig, StoreConfig};
 use crate::http::front::{CacheNodeView, CacheQueries, count_events, queries};
 use crate::http::{Access, App, AppState, BrowserPolicy, RequestLimits, WatchHub};
 use crate::metrics::Metrics;
-use crate::node::{FullSyncLimits, InitialRingSettings, RejoinSettings, Ring};
+use crate::node::Ring;
 use crate::types::BootClock;
 
-/// Minimum size of the buffer for partitions that this node is receiving in handoffs.
-const STAGING_BYTES_MIN: u64 = 32 * 1024 * 1024;
 /// Divisor for the share of `--memory` (1/16) that is reserved for requests and heap fragmentation.
 const OVERHEAD_DIVISOR: u64 = 16;
 
@@ -54,27 +52,8 @@ impl CacheRole {
 
         let (backing, change_channels) = stores::open(&extended.stores).await?;
         let cache = Arc::new(CacheService::new(cache_config, Arc::new(BootClock)).backed_by(backing));
-        let ring = startup::node_builder(nats, config, &extended, address, &metrics)
-            .initial_settings(InitialRingSettings {
-                replicas: config.replicas,
-                consistency: config.consistency,
-                on_loss: config.on_loss,
-            })
-            .full_sync_limits(FullSyncLimits {
-                parallel: config.copy_parallel,
-                bytes_per_second: config.copy_bytes_per_second,
-            })
-            .rejoin_settings(RejoinSettings {
-                delay: config.return_delay,
-                keep: config.keep.clone(),
-                evicted_delay: config.evicted_delay,
-                ..RejoinSettings::default()
-            })
-            .keep_every(extended.snapshot_interval)
-            .staging_bytes(staging_bytes(config.memory_bytes))
-            .queries(queries())
-            .start(cache.clone())
-            .await?;
+        let node = startup::node_builder(nats, config, &extended, address, &metrics);
+        let ring = startup::with_replication(node, config, &extended).queries(queries()).start(cache.clone()).await?;
 
         let ExtendedConfig { stores, near_cache, .. } = extended;
         let mut node = Self {
@@ -175,12 +154,4 @@ fn lost_writes_message(writes: u64) -> String {
         "{writes} writes are lost: the backing database did not accept them before the last node holding them stopped; \
          see the log for the cause, and use --data-dir to preserve pending writes across restarts"
     )
-}
-
-/// Size of the buffer for partitions that this node is receiving in handoffs.
-///
-/// It matches the eighth of `--memory` that replication logs may take. A handoff uses the buffer only when the
-/// partition has no other replicas, and such a partition needs no log. It is not subtracted from the cache's limit.
-fn staging_bytes(memory_bytes: u64) -> usize {
-    usize::try_from((memory_bytes / 8).max(STAGING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

@@ -15,9 +15,11 @@ use crate::connect::{ConnectOptions, Connections};
 use crate::http::front::RequestCounter;
 use crate::http::{self, BindError};
 use crate::metrics::Metrics;
-use crate::node::NodeBuilder;
+use crate::node::{FullSyncLimits, InitialRingSettings, NodeBuilder, RejoinSettings};
 use crate::ring::Timing;
 
+/// Minimum size of the buffer for partitions that this node is receiving in handoffs.
+const STAGING_BYTES_MIN: u64 = 32 * 1024 * 1024;
 /// How long to wait for a port that is in use.
 const PORT_WAIT: Duration = Duration::from_secs(3);
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -69,4 +71,30 @@ pub(in crate::cli) fn node_builder(
         .journal(extended.journal)
         .degraded_above(extended.degraded_above_percent.map(|percent| f64::from(percent) / 100.0))
         .observer(Arc::new(RequestCounter(Arc::clone(metrics))))
+}
+
+/// Adds the settings of a service that replicates.
+pub(in crate::cli) fn with_replication(node: NodeBuilder, config: &Config, extended: &ExtendedConfig) -> NodeBuilder {
+    node.initial_settings(InitialRingSettings {
+        replicas: config.replicas,
+        consistency: config.consistency,
+        on_loss: config.on_loss,
+    })
+    .full_sync_limits(FullSyncLimits { parallel: config.copy_parallel, bytes_per_second: config.copy_bytes_per_second })
+    .rejoin_settings(RejoinSettings {
+        delay: config.return_delay,
+        keep: config.keep.clone(),
+        evicted_delay: config.evicted_delay,
+        ..RejoinSettings::default()
+    })
+    .keep_every(extended.snapshot_interval)
+    .staging_bytes(staging_bytes(config.memory_bytes))
+}
+
+/// Size of the buffer for partitions that this node is receiving in handoffs.
+///
+/// It matches the eighth of `--memory` that replication logs may take. A handoff uses the buffer only when the
+/// partition has no other replicas, and such a partition needs no log. It is not subtracted from the cache's limit.
+fn staging_bytes(memory_bytes: u64) -> usize {
+    usize::try_from((memory_bytes / 8).max(STAGING_BYTES_MIN)).unwrap_or(usize::MAX)
 }

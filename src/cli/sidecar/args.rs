@@ -4,15 +4,18 @@ use std::ffi::OsString;
 
 use clap::{Arg, Args};
 
+use crate::cli::common::help_headings::STATE;
 use crate::cli::common::setting_flags::setting_flags;
 use crate::cli::serve::ServeArgs;
 use crate::config::{SettingScope, find_setting};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 The worker is an HTTP server in any language. The sidecar calls it when partitions move, for each
-request to a key that it owns and, with --consume, for each message of a stream.
+request to a key that it owns and, with --consume, for each message of a stream. With --state, the
+ring keeps each key's state, and the worker only computes the next one.
 
 Examples:
+  nats-ring sidecar --state --worker http://127.0.0.1:9000 --platform carts --node w1 -- python3 app.py
   nats-ring sidecar --worker http://127.0.0.1:9000 --platform orders --node w1
   nats-ring sidecar --worker http://127.0.0.1:9000 --platform orders --node w1 -- python3 worker.py
   nats-ring sidecar --worker http://127.0.0.1:9000 --platform billing --node w1 --consume ORDERS";
@@ -34,7 +37,14 @@ fn adapt_node_flag(flag: Arg) -> Arg {
         "key-hash" => {
             flag.help("Key hash, fixed at ring creation: xxh3 or nats [default: xxh3, or nats with --consume]")
         }
-        name if find_setting(name).is_some_and(|setting| setting.scope == SettingScope::CacheNode) => flag.hide(true),
-        _ => flag,
+        "memory" => flag.help("Memory limit for state and its replicas [default: 1GiB, or less to fit a container]").help_heading(STATE),
+        "data-dir" => flag.help("Keep a write-ahead log and snapshots here (unencrypted), so that state survives a restart of all nodes").help_heading(STATE),
+        "snapshot-interval" => flag.help("How often to take a snapshot in --data-dir, 10s to 1h [default: 1m]").help_heading(STATE),
+        "on-loss" => flag.help("Policy of a new ring when a partition loses all replicas: accept (restart it empty) or wait [default: accept, or wait with --data-dir]").help_heading(STATE),
+        name => match find_setting(name).map(|setting| setting.scope) {
+            Some(SettingScope::CacheNode) => flag.hide(true),
+            Some(SettingScope::ReplicatingNode) => flag.help_heading(STATE),
+            _ => flag,
+        },
     }
 }

@@ -1,9 +1,11 @@
 //! `nats-ring sidecar`: runs a node on behalf of a worker. `args` has the flags, `settings` validates them, and
-//! `role` assembles the node.
+//! `role` assembles the node, or with `--state`, `stateful_role`. Both start the worker through `launch`.
 
 mod args;
+mod launch;
 mod role;
 mod settings;
+mod stateful_role;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -20,7 +22,13 @@ pub(super) fn run(
     variable_warnings: impl FnOnce() -> Vec<String>,
 ) -> Result<ExitCode, CliError> {
     let settings = args.node.resolve()?;
-    let sidecar = SidecarConfig::new(&settings)?;
+    let mut sidecar = SidecarConfig::new(&settings)?;
+
+    if let Some(state) = sidecar.state.take() {
+        return serve::run_node(arguments, &settings, variable_warnings, async |config, extended, address| {
+            stateful_role::StatefulRole::start(sidecar, state, &args.command, config, &extended, address).await
+        });
+    }
 
     serve::run_node(arguments, &settings, variable_warnings, async |config, extended, address| {
         role::SidecarRole::start(sidecar, &args.command, config, &extended, address).await

@@ -1,19 +1,19 @@
 //! Assembles a sidecar node: its worker, the ring and, with `--consume`, the stream consumer.
 
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::Value;
-use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
+use super::launch::{own_url, start_error, worker_process};
 use super::settings::{ConsumeConfig, SidecarConfig};
 use crate::cache::Limits;
 use crate::cli::common::exit::{CliError, Code};
-use crate::cli::serve::{NodeRole, SUPERVISED_VARIABLE, retain_freed_pages, startup};
+use crate::cli::serve::{NodeRole, retain_freed_pages, startup};
 use crate::config::{Config, ExtendedConfig};
 use crate::connect::Connections;
 use crate::consumer::Consumer;
@@ -25,7 +25,7 @@ use crate::node::{InitialRingSettings, Ring};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, subject};
 use crate::service::Service;
-use crate::sidecar::{ProbeError, Worker, WorkerHandler, WorkerProcess, WorkerService, WorkerSupervisor};
+use crate::sidecar::{Worker, WorkerHandler, WorkerService, WorkerSupervisor};
 use crate::types::{Factor, RingName};
 
 const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,10 +66,7 @@ impl SidecarRole {
         };
 
         tracing::info!(worker = %sidecar.worker, "waiting for the worker");
-        supervisor.start().await.map_err(|error| match error {
-            ProbeError::Misconfigured(reason) => CliError::new(Code::Usage, reason),
-            ProbeError::Down(reason) => CliError::new(Code::GaveUp, format!("{reason}: check the worker and --worker")),
-        })?;
+        supervisor.start().await.map_err(start_error)?;
 
         let metrics = Arc::new(Metrics::new(&service.operations()).with_open_operations());
         let node = startup::node_builder(nats, config, extended, address, &metrics)
@@ -140,29 +137,6 @@ async fn reject_cache_ring(nats: &Connections, ring: &RingName) -> Result<(), Cl
     }
 
     Ok(())
-}
-
-/// The URL at which a worker on this machine reaches the sidecar.
-fn own_url(mut address: SocketAddr, extended: &ExtendedConfig) -> String {
-    if address.ip().is_unspecified() {
-        address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
-    }
-
-    format!("{}://{address}", if extended.http_tls.is_some() { "https" } else { "http" })
-}
-
-fn worker_process(
-    sidecar: &SidecarConfig,
-    words: &[OsString],
-    sidecar_url: &str,
-) -> Result<Option<WorkerProcess>, CliError> {
-    let Some((program, arguments)) = words.split_first() else { return Ok(None) };
-
-    let mut command = Command::new(program);
-    command.args(arguments).env("SIDECAR_URL", sidecar_url).env_remove(SUPERVISED_VARIABLE);
-    WorkerProcess::new(command, sidecar.worker.clone())
-        .map(Some)
-        .map_err(|error| CliError::internal("cannot supervise the worker", error))
 }
 
 fn consumer(consume: ConsumeConfig, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {

@@ -10,6 +10,7 @@ use crate::cli::common::exit::{CliError, Code};
 use crate::config::{ResolvedSettings, SETTINGS, Setting, SettingGroup, SettingScope, parse};
 use crate::rpc::WRITE_TIMEOUT;
 use crate::sidecar::{CallLimits, Passthrough, WorkerUrl};
+use crate::state::{DEDUP_WINDOWS, StateSettings, is_subject_pattern};
 
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each call takes a connection, and so a local port.
@@ -27,6 +28,10 @@ const UNPASSABLE_HEADERS: [&str; 9] = [
     "upgrade",
 ];
 
+/// Settings that apply only to a worker that keeps its own state.
+const PLAIN_SETTINGS: [&str; 6] =
+    ["calls-per-key", "consume", "content-types", "hook-timeout", "pass-headers", "pass-status"];
+
 pub(in crate::cli) struct SidecarConfig {
     pub(super) worker: WorkerUrl,
     pub(super) worker_timeout: Duration,
@@ -34,6 +39,7 @@ pub(in crate::cli) struct SidecarConfig {
     pub(super) calls: CallLimits,
     pub(super) passthrough: Passthrough,
     pub(super) consume: Option<ConsumeConfig>,
+    pub(super) state: Option<StateSettings>,
 }
 
 pub(super) struct ConsumeConfig {
@@ -52,17 +58,21 @@ impl SidecarConfig {
             return Err(CliError::new(Code::Usage, "a sidecar needs the address of its worker: add --worker URL"));
         };
 
+        let calls = call_limits(settings)?;
+        let keeps_state = settings.value("state", parse::boolean)?;
+
         let config = Self {
             worker,
             worker_timeout: settings.value("worker-timeout", timeout)?,
             hook_timeout: settings.value("hook-timeout", timeout)?,
-            calls: call_limits(settings)?,
+            calls,
             passthrough: Passthrough {
                 status: settings.value("pass-status", parse::boolean)?,
                 headers: settings.optional("pass-headers", header_names)?.unwrap_or_default(),
                 content_types: settings.value("content-types", parse::boolean)?,
             },
             consume: settings.text("consume")?.map(|stream| ConsumeConfig::new(stream, settings)).transpose()?,
+            state: keeps_state.then(|| state_settings(settings, calls)).transpose()?,
         };
 
         config.check(settings)?;
@@ -76,6 +86,17 @@ impl SidecarConfig {
 
         let message = if let Some(setting) = given(|setting| setting.scope == SettingScope::CacheNode) {
             format!("--{} applies only to cache nodes: remove it", setting.name)
+        } else if let (None, Some(setting)) =
+            (&self.state, given(|setting| setting.scope == SettingScope::ReplicatingNode))
+        {
+            format!("--{} applies only to cache nodes and to sidecars with --state: remove it", setting.name)
+        } else if let (None, Some(setting)) = (&self.state, given(|setting| setting.group == SettingGroup::State)) {
+            format!("--{} requires --state", setting.name)
+        } else if let (Some(_), Some(setting)) = (&self.state, given(|setting| PLAIN_SETTINGS.contains(&setting.name)))
+        {
+            format!("--{} cannot be used with --state: remove it", setting.name)
+        } else if self.state.as_ref().is_some_and(|state| state.sync) && settings.origin("data-dir").is_none() {
+            "--sync requires --data-dir".to_owned()
         } else if !settings.stores.is_empty() {
             "[store] applies only to cache nodes: remove it from the settings file".to_owned()
         } else if let (None, Some(setting)) = (&self.consume, given(|setting| setting.group == SettingGroup::Stream)) {
@@ -103,6 +124,33 @@ impl ConsumeConfig {
             dead_letter: settings.text("dead-letter")?,
             lag_alert: settings.value("lag-alert", count)?,
         })
+    }
+}
+
+fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<StateSettings, CliError> {
+    let defaults = StateSettings::default();
+
+    Ok(StateSettings {
+        quota_bytes: settings.optional("state-quota", parse::state_quota)?,
+        dedup_window: settings.value("dedup-window", dedup_window)?,
+        publish: settings.optional("publish", subject_patterns)?.unwrap_or_default(),
+        sync: settings.value("sync", parse::boolean)?,
+        // A backlog of timers must leave the worker free for calls.
+        timer_concurrency: (calls.max_calls / 2).clamp(1, defaults.timer_concurrency),
+        ..defaults
+    })
+}
+
+fn dedup_window(text: &str) -> Result<Duration, String> {
+    parse::duration(text, "expected a duration from 10s to 7d", |window| DEDUP_WINDOWS.contains(window))
+}
+
+fn subject_patterns(text: &str) -> Result<Vec<String>, String> {
+    let patterns = Vec::from_iter(text.split(',').map(|pattern| pattern.trim().to_owned()));
+
+    match patterns.iter().all(|pattern| is_subject_pattern(pattern)) {
+        true => Ok(patterns),
+        false => Err("expected subjects, such as events.>,orders.*.paid".to_owned()),
     }
 }
 

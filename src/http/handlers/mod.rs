@@ -6,7 +6,7 @@
 //! - `rest`, `actions`: one entry at `/v1/keys/{key}`, and the commands that are posted to it.
 //! - `json_api`: the endpoints that use the JSON of the NATS API.
 //! - `read_window`: the limit on concurrent fetches of values.
-//! - `sidecar`: the calls that a sidecar serves in place of the cache.
+//! - `sidecar`, `stateful`: what a sidecar serves in place of the cache, without and with `--state`.
 //! - `status`: probes and introspection.
 //! - `watch`, `watch_hub`: changes to entries, as server-sent events.
 //! - `openapi`, `overview_schemas`: the description of the endpoints.
@@ -20,6 +20,8 @@ pub(super) mod rest;
 #[cfg(feature = "cli")]
 pub(super) mod sidecar;
 mod state;
+#[cfg(feature = "cli")]
+pub(super) mod stateful;
 pub(super) mod status;
 pub(super) mod watch;
 mod watch_hub;

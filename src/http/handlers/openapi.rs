@@ -42,25 +42,67 @@ pub(in crate::http) fn document() -> Value {
 
 #[cfg(feature = "cli")]
 pub(in crate::http) fn sidecar_document() -> Value {
-    let required =
-        |name, place, kind| json!({ "name": name, "in": place, "required": true, "schema": { "type": kind } });
-    let parameters = json!([required("operation", "path", "string"), query("key", schema("Key"))]);
-    let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound, ErrorCode::PreconditionFailed]].concat();
-    let mut call =
-        json_operation("call", "Call the worker that owns the key in the query or the JSON body", parameters, &codes);
-
+    let mut call = worker_call(&[]);
     call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {}, "*/*": {} } });
     call["responses"]["200"]["content"] = call["requestBody"]["content"].clone();
 
     let parameters = json!([required("partition", "query", "integer"), required("token", "query", "string")]);
     let grant = json_operation("grant", "Check whether a grant of this node's worker is current", parameters, &[]);
-    let mut paths = json_paths();
 
-    paths.retain(|path, _| path == "/owner");
-    paths.insert("/v1/call/{operation}".to_owned(), json!({ "post": call }));
+    let mut paths = sidecar_paths(&call);
     paths.insert("/v1/grant".to_owned(), json!({ "get": grant }));
 
     document_with("A ring of workers on NATS. Any sidecar accepts calls for any key.", paths)
+}
+
+#[cfg(feature = "cli")]
+pub(in crate::http) fn stateful_document() -> Value {
+    let text = || json!({ "type": "string" });
+    let mut call = worker_call(&[header("Idempotency-Key", text()), query("request_id", text())]);
+    call["requestBody"] = json!({ "content": { "application/json": {}, "application/octet-stream": {} } });
+
+    let limit = query("limit", json!({ "type": "integer", "minimum": 1, "maximum": 1000 }));
+    let parameters = json!([query("prefix", text()), limit, query("cursor", text())]);
+    let list = json_operation("list_state", "List keys in order, page by page", parameters, &INPUT_ERRORS);
+
+    let key = required("key", "path", "string");
+    let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound]].concat();
+    let get = json_operation("get_state", "Read a key's state and timer", json!([key]), &codes);
+
+    let parameters = json!([key, query("purge", json!({ "type": "boolean" }))]);
+    let mut delete = json_operation("delete_state", "Delete a key's state and timer", parameters, &codes);
+    delete["responses"] = errors(&[&COMMON_ERRORS[..], &codes].concat());
+    delete["responses"]["204"] = json!({ "description": "Deleted" });
+
+    let mut paths = sidecar_paths(&call);
+    paths.insert("/v1/state".to_owned(), json!({ "get": list }));
+    paths.insert("/v1/state/{key}".to_owned(), json!({ "get": get, "delete": delete }));
+
+    document_with("A ring of stateful workers on NATS. Any sidecar accepts calls for any key.", paths)
+}
+
+#[cfg(feature = "cli")]
+fn required(name: &str, place: &str, kind: &str) -> Value {
+    json!({ "name": name, "in": place, "required": true, "schema": { "type": kind } })
+}
+
+#[cfg(feature = "cli")]
+fn worker_call(further_parameters: &[Value]) -> Value {
+    let parameters = [&[required("operation", "path", "string"), query("key", schema("Key"))], further_parameters];
+    let codes = [&INPUT_ERRORS[..], &[ErrorCode::NotFound, ErrorCode::PreconditionFailed]].concat();
+    let summary = "Call the worker that owns the key in the query or the JSON body";
+
+    json_operation("call", summary, parameters.concat().into(), &codes)
+}
+
+/// The paths that every sidecar has, apart from those of every node.
+#[cfg(feature = "cli")]
+fn sidecar_paths(call: &Value) -> Map<String, Value> {
+    let mut paths = json_paths();
+    paths.retain(|path, _| path == "/owner");
+    paths.insert("/v1/call/{operation}".to_owned(), json!({ "post": call }));
+
+    paths
 }
 
 /// Adds the paths that every node has.

@@ -26,7 +26,7 @@ pub(super) fn overview() -> Value {
     }));
 
     object(json!({
-        "ring": "string", "node": "string", "service": { "enum": ["cache", "sidecar"] },
+        "ring": "string", "node": "string", "service": { "enum": ["cache", "sidecar", "state"] },
         "health": object(json!({ "status": { "enum": ["healthy", "degraded", "unavailable"] }, "reasons": strings })),
         "stale": ["string", "null"], "replicas": "integer", "consistency": "string", "on_loss": "string",
         "default_ttl": ["number", "null"], "sliding": "boolean",

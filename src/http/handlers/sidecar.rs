@@ -1,6 +1,7 @@
 //! A sidecar's endpoints: calls to the worker that owns a key, and the check of a grant.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::status::StatusState;
 use crate::cache::check_key;
-use crate::http::introspection::sidecar::SidecarView;
+use crate::http::introspection::sidecar::{SidecarService, SidecarView};
 use crate::http::protocol::parameters::{parameter, reject_unknown};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::metrics::Metrics;
@@ -42,10 +43,15 @@ impl SidecarState {
         let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
         body_reader.budget = Arc::clone(AdmissionBudget::process());
 
-        let view = SidecarView { ring: ring.clone(), metrics, service: Some(Arc::clone(&service)) };
+        let view =
+            SidecarView { ring: ring.clone(), metrics, service: Some(SidecarService::Plain(Arc::clone(&service))) };
         let status = StatusState { view: Arc::new(view), service: "sidecar", shutdown };
 
         Self { ring, service, body_reader, status }
+    }
+
+    pub(in crate::http) fn call_timeout(&self) -> Duration {
+        self.service.limits.http_timeout
     }
 }
 

@@ -29,10 +29,16 @@ pub(super) fn owner_view(ring: &Ring, key: &[u8]) -> OwnerView {
     OwnerView { partition, owner, epoch, replicas, waits, suspended }
 }
 
-pub(super) fn metrics_text(ring: &Ring, metrics: &Metrics, of_cache: Vec<SampledMetric>) -> String {
+pub(super) fn metrics_text(
+    ring: &Ring,
+    metrics: &Metrics,
+    of_cache: Vec<SampledMetric>,
+    of_service: Vec<SampledMetric>,
+) -> String {
     let status = ring.status();
     let mut extra = health_metrics(&ring.health(), &status);
     extra.extend(ring.consumer_report().iter().flat_map(consumer_metrics));
+    extra.extend(of_service);
 
     metrics.encode_with(&node_gauges(&status, ring.dropped_messages(), ring.resends(), of_cache), &extra)
 }

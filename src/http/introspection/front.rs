@@ -137,7 +137,7 @@ impl NodeView for CacheNodeView {
         sampled.extend(database_metrics(&self.cache));
         sampled.extend(self.cache.near_stats().iter().flat_map(near_cache_metrics));
 
-        metrics_text(&self.ring, &self.metrics, sampled)
+        metrics_text(&self.ring, &self.metrics, sampled, Vec::new())
     }
 }
 

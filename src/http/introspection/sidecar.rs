@@ -12,18 +12,24 @@ use super::any_service::{ALERTS, JOURNAL, answer_query, journal, metrics_text, o
 use super::view::{NodeView, OwnerView};
 use crate::health::Health;
 use crate::journal::{JournalPage, JournalQuery};
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, SampledMetric};
 use crate::node::{LaterAnswer, Queries, Ring, Status};
 use crate::rpc::Message;
 use crate::service::ServiceError;
 use crate::sidecar::WorkerService;
+use crate::state::{StateService, StateStats};
 use crate::types::NodeName;
 
 pub(in crate::http) struct SidecarView {
     pub(in crate::http) ring: Ring,
     pub(in crate::http) metrics: Arc<Metrics>,
-    /// Set if the view decides the node's readiness.
-    pub(in crate::http) service: Option<Arc<WorkerService>>,
+    /// Set if the view serves the node's readiness and metrics.
+    pub(in crate::http) service: Option<SidecarService>,
+}
+
+pub(in crate::http) enum SidecarService {
+    Plain(Arc<WorkerService>),
+    Stateful(Arc<StateService>),
 }
 
 impl NodeView for SidecarView {
@@ -34,7 +40,10 @@ impl NodeView for SidecarView {
     fn status(&self) -> Status {
         let mut status = self.ring.status();
 
-        status.not_ready = status.not_ready.or_else(|| self.service.as_ref()?.not_ready_reason());
+        if let Some(SidecarService::Plain(service)) = &self.service {
+            status.not_ready = status.not_ready.or_else(|| service.not_ready_reason());
+        }
+
         status
     }
 
@@ -51,7 +60,12 @@ impl NodeView for SidecarView {
     }
 
     fn metrics_text(&self) -> String {
-        metrics_text(&self.ring, &self.metrics, Vec::new())
+        let of_service = match &self.service {
+            Some(SidecarService::Stateful(service)) => state_metrics(&service.stats()),
+            _ => Vec::new(),
+        };
+
+        metrics_text(&self.ring, &self.metrics, Vec::new(), of_service)
     }
 
     fn ring_handle(&self) -> Option<&Ring> {
@@ -65,6 +79,34 @@ impl NodeView for SidecarView {
     fn journal<'a>(&'a self, query: &'a JournalQuery) -> BoxFuture<'a, Result<JournalPage, ServiceError>> {
         self.ring.journal(query).boxed()
     }
+}
+
+fn state_metrics(stats: &StateStats) -> Vec<SampledMetric> {
+    let gauge = |name, help, value: u64| SampledMetric::gauge(name, help, value as f64);
+
+    vec![
+        gauge("state_keys", "Keys with a state or a timer in owned partitions", stats.keys),
+        gauge("state_timers", "Timers in owned partitions", stats.timers),
+        gauge("state_pending_messages", "Committed messages that are not published yet", stats.pending_messages),
+        gauge("state_replies", "Replies that are recorded for retries", stats.replies),
+        gauge("state_bytes", "Memory used by state in bytes, including replicas", stats.held_bytes),
+        gauge("state_quota_bytes", "The quota of each partition in bytes", stats.quota_bytes),
+        gauge(
+            "state_fullest_partition_bytes",
+            "Quota used by the fullest owned partition",
+            stats.fullest_partition_bytes,
+        ),
+        SampledMetric::counter("state_calls", "Calls that the worker has decided", stats.calls),
+        SampledMetric::counter("state_replays", "Retries that got a recorded reply", stats.replays),
+        SampledMetric::counter("state_timers_fired", "Timers that were handled successfully", stats.timers_fired),
+        SampledMetric::counter("state_timer_failures", "Failed attempts to handle a timer", stats.timer_failures),
+        SampledMetric::counter(
+            "state_messages_published",
+            "Messages that a stream has stored",
+            stats.messages_published,
+        ),
+        SampledMetric::counter("state_publish_failures", "Failed attempts to publish", stats.publish_failures),
+    ]
 }
 
 pub(crate) struct SidecarQueries(pub(crate) Arc<Metrics>);

@@ -11,6 +11,8 @@ mod invalidation_body;
 mod limits;
 pub(super) mod parameters;
 pub(super) mod response;
+#[cfg(feature = "cli")]
+pub(crate) mod state_json;
 
 pub(super) use body::{BodyReader, RequestBody};
 pub use error::ApiError;

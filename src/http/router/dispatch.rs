@@ -17,9 +17,9 @@ use super::browser::{BrowserDecision, BrowserPolicy};
 #[cfg(feature = "cli")]
 use super::fast_path::FastPath;
 #[cfg(feature = "cli")]
-use super::routes::{sidecar_routes, unprotected_app};
+use super::routes::{sidecar_routes, stateful_routes, unprotected_app};
 #[cfg(feature = "cli")]
-use crate::http::handlers::{AppState, sidecar::SidecarState};
+use crate::http::handlers::{AppState, sidecar::SidecarState, stateful::StatefulState};
 use crate::http::protocol::RequestBody;
 #[cfg(feature = "cli")]
 use crate::types::AdmissionBudget;
@@ -58,7 +58,22 @@ impl App {
     /// Like `new`, for a sidecar.
     #[cfg(feature = "cli")]
     pub(crate) fn for_sidecar(state: SidecarState, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
-        let routes = access.into_iter().fold(sidecar_routes(state), require_auth);
+        Self::without_fast_path(sidecar_routes(state), access, browser_policy)
+    }
+
+    /// Like `new`, for a sidecar with `--state`.
+    #[cfg(feature = "cli")]
+    pub(crate) fn for_stateful_sidecar(
+        state: StatefulState,
+        access: Option<Access>,
+        browser_policy: BrowserPolicy,
+    ) -> Self {
+        Self::without_fast_path(stateful_routes(state), access, browser_policy)
+    }
+
+    #[cfg(feature = "cli")]
+    fn without_fast_path(routes: Router, access: Option<Access>, browser_policy: BrowserPolicy) -> Self {
+        let routes = access.into_iter().fold(routes, require_auth);
         Self { routes, fast_path: None, browser_policy: Some(Arc::new(browser_policy)), serves_ui: false }
     }
 

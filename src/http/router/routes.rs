@@ -1,6 +1,8 @@
 //! The route table, and the responses to unknown paths and methods.
 
 use std::sync::Arc;
+#[cfg(feature = "cli")]
+use std::time::Duration;
 
 use axum::http::{Method, Uri};
 use axum::middleware::from_fn;
@@ -16,7 +18,11 @@ use crate::http::handlers::{AppState, json_api, openapi, rest, status, watch};
 use crate::http::protocol::ApiError;
 use crate::types::{ErrorCode, nearest_name};
 #[cfg(feature = "cli")]
-use crate::{http::handlers::sidecar, http::protocol::RequestLimits, types::AdmissionBudget};
+use crate::{
+    http::handlers::{sidecar, stateful},
+    http::protocol::RequestLimits,
+    types::AdmissionBudget,
+};
 
 /// The cache's endpoints other than [`actions`], listed in 404 and 405 responses.
 const ENDPOINTS: [&str; 14] = [
@@ -34,6 +40,15 @@ const ENDPOINTS: [&str; 14] = [
     "GET /v1/watch?key=&prefix=&tag=",
     "DELETE /v1/keys?prefix=&tag=&all=",
     "GET /hot?limit=",
+];
+#[cfg(feature = "cli")]
+const SIDECAR_ENDPOINTS: [&str; 2] = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
+#[cfg(feature = "cli")]
+const STATEFUL_ENDPOINTS: [&str; 4] = [
+    "POST /v1/call/{operation}?key=&request_id=",
+    "GET /v1/state?prefix=&limit=&cursor=",
+    "GET /v1/state/{key}",
+    "DELETE /v1/state/{key}?purge=",
 ];
 /// The endpoints that every node has.
 const STATUS_ENDPOINTS: [&str; 11] = [
@@ -107,23 +122,44 @@ pub(super) fn unprotected_app(state: AppState) -> Router {
 /// The routes of a sidecar, for a caller that applies a `BrowserPolicy`.
 #[cfg(feature = "cli")]
 pub(super) fn sidecar_routes(state: sidecar::SidecarState) -> Router {
-    let timeout = RequestLimits::default().request_timeout;
-    let budget = AdmissionBudget::process();
-    let endpoints = || {
-        let own = ["POST /v1/call/{operation}?key=", "GET /v1/grant?partition=&token="];
-        Vec::from_iter(own.into_iter().chain(STATUS_ENDPOINTS).map(str::to_owned))
-    };
-
-    Router::new()
+    let routes = Router::new()
         .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(sidecar::call))
         .route("/v1/grant", get(sidecar::grant))
-        .merge(status_routes(state.status.clone()))
         .route("/openapi.json", get(|| std::future::ready(Json(openapi::sidecar_document()))))
+        .merge(status_routes(state.status.clone()));
+
+    let call_timeout = state.call_timeout();
+    finish_sidecar_routes(routes.with_state(Arc::new(state)), &SIDECAR_ENDPOINTS, call_timeout)
+}
+
+/// Like `sidecar_routes`, with `--state`.
+#[cfg(feature = "cli")]
+pub(super) fn stateful_routes(state: stateful::StatefulState) -> Router {
+    let key_methods = || get(stateful::get).delete(stateful::delete);
+    let routes = Router::new()
+        .route(&format!("{}{{operation}}", sidecar::CALL_PREFIX), post(stateful::call))
+        .route("/v1/state", get(stateful::list))
+        .route(stateful::STATE_PREFIX, key_methods())
+        .route(&format!("{}{{*key}}", stateful::STATE_PREFIX), key_methods())
+        .route("/openapi.json", get(|| std::future::ready(Json(openapi::stateful_document()))))
+        .merge(status_routes(state.status.clone()));
+
+    let call_timeout = state.call_timeout;
+    finish_sidecar_routes(routes.with_state(Arc::new(state)), &STATEFUL_ENDPOINTS, call_timeout)
+}
+
+/// Adds the responses to unknown paths and methods, and a request timeout that leaves a call its own.
+#[cfg(feature = "cli")]
+fn finish_sidecar_routes(routes: Router, own_endpoints: &'static [&str], call_timeout: Duration) -> Router {
+    let timeout = RequestLimits::default().request_timeout + call_timeout;
+    let budget = AdmissionBudget::process();
+    let endpoints = move || Vec::from_iter(own_endpoints.iter().copied().chain(STATUS_ENDPOINTS).map(str::to_owned));
+
+    routes
         .method_not_allowed_fallback(move |method: Method, uri: Uri| {
             std::future::ready(wrong_method(&endpoints(), &method, &uri))
         })
         .fallback(move |uri: Uri| std::future::ready(unknown_path(&endpoints(), &uri)))
-        .with_state(Arc::new(state))
         .layer(layer_fn(move |route| GuardedRoute { route, timeout, budget: Arc::clone(budget) }))
 }
 
@@ -152,6 +188,7 @@ fn wrong_method(endpoints: &[String], method: &Method, uri: &Uri) -> ApiError {
     let path = match uri.path() {
         path if path.starts_with(rest::KEYS_PREFIX) => "/v1/keys/{key}",
         path if path.starts_with("/v1/call/") => "/v1/call/{operation}",
+        path if path.starts_with("/v1/state/") => "/v1/state/{key}",
         path => path,
     };
 

@@ -54,11 +54,7 @@ impl Dev {
 
     /// The PIDs of its children: the nodes, the NATS server and the keeper process.
     fn children(&self) -> Vec<u32> {
-        let listed = Command::new("ps").args(["-A", "-o", "pid=,ppid="]).output().unwrap();
-        let text = String::from_utf8(listed.stdout).unwrap();
-        let pairs = text.lines().map(|line| line.split_whitespace().map(|n| n.parse().unwrap()).collect::<Vec<u32>>());
-
-        pairs.filter(|pair| pair[1] == self.process.pid()).map(|pair| pair[0]).collect()
+        children_of(self.process.pid())
     }
 
     async fn assert_nothing_left(&self, children: &[u32]) {
@@ -74,6 +70,14 @@ impl Dev {
         })
         .await;
     }
+}
+
+fn children_of(parent: u32) -> Vec<u32> {
+    let listed = Command::new("ps").args(["-A", "-o", "pid=,ppid="]).output().unwrap();
+    let text = String::from_utf8(listed.stdout).unwrap();
+    let pairs = text.lines().map(|line| line.split_whitespace().map(|n| n.parse().unwrap()).collect::<Vec<u32>>());
+
+    pairs.filter(|pair| pair[1] == parent).map(|pair| pair[0]).collect()
 }
 
 fn dev_command(temporary: &Path) -> Command {
@@ -391,4 +395,40 @@ async fn the_demo_reports_a_node_that_dies_under_load() {
 fn arguments(pid: u32) -> String {
     let listed = Command::new("ps").args(["-o", "args=", "-p", &pid.to_string()]).output().unwrap();
     String::from_utf8(listed.stdout).unwrap()
+}
+
+#[tokio::test]
+async fn a_stateful_count_continues_after_its_owner_is_killed_and_no_worker_is_left() {
+    let worker = common::cli::root().join("examples/workers/stateful.py").display().to_string();
+    let dev = Dev::start(&["--state", "--", "--worker-timeout", "20s", "--", "python3", &worker]);
+    let nats = dev.ready().await;
+    let nodes = status(&nats);
+
+    let hint = dev.process.wait_log("/v1/call/add", LIMIT).await;
+    assert!(hint.contains(r#"-d '{"key":"visits","by":1}'"#), "{hint}");
+
+    let http = Http::new();
+    let url = |node: &str, path: &str| format!("{}{path}", nodes[node]["http"].as_str().unwrap());
+    let add = async |node: &str| {
+        let body = serde_json::json!({ "key": "visits", "by": 1 });
+        http.post(&url(node, "/v1/call/add"), &body).await.unwrap().text()
+    };
+
+    // A newcomer may kill a node as soon as `dev` says that the ring is ready.
+    assert_eq!(add("node-1").await, r#"{"count":1}"#);
+
+    let owner = http.get(&url("node-1", "/owner?key=visits")).await.unwrap().json()["owner"].clone();
+    let survivor = if owner == "node-1" { "node-2" } else { "node-1" };
+    let mut processes = dev.children();
+
+    for node in dev.children() {
+        processes.extend(children_of(node));
+    }
+
+    done(&nats, &["kill", owner.as_str().unwrap()]);
+    assert_eq!(add(survivor).await, r#"{"count":2}"#);
+
+    dev.process.sigint();
+    assert_eq!(dev.process.wait_exit(LIMIT).await, Some(0));
+    dev.assert_nothing_left(&processes).await;
 }

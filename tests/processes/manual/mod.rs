@@ -48,6 +48,7 @@ pages! {
     security: "docs/guides/security.md",
     sessions: "docs/guides/sessions.md",
     sidecar: "docs/guides/sidecar.md",
+    stateful_workers: "docs/guides/stateful-workers.md",
     streams: "docs/guides/streams.md",
     stampede_protection: "docs/guides/stampede-protection.md",
     troubleshooting: "docs/guides/troubleshooting.md",

@@ -9,5 +9,6 @@ mod fixture;
 mod frameworks;
 mod prepare;
 mod sidecar;
+mod stateful;
 mod upgrade;
 mod worker_process;

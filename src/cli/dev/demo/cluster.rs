@@ -52,6 +52,7 @@ impl DemoCluster {
             ring: RING.to_owned(),
             env_to_remove: std::env::vars_os().map(|(name, _)| name).filter(is_setting).collect(),
             flags: Vec::new(),
+            worker_command: None,
         };
 
         let config = FleetConfig { launch, zones: ZONES, http_from: 0, logs: workspace.logs.clone() };

@@ -1,0 +1,110 @@
+//! The programs with which `stateful.py` measures stateful rings.
+//!
+//! - `node NATS RING NODE` is a node with a Rust counter. Its operation `arm` also sets a timer.
+//! - `fill NATS RING KEYS` gives each key a state and a timer.
+//! - `add NATS RING KEYS SECONDS` has 64 callers add to those keys, and prints the calls per second.
+//! - `recover NATS RING PID` kills a node, and prints the seconds until 1,000 keys have been added to again.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt};
+use nats_ring::state::{StateHandler, Stateful, Turn};
+use nats_ring::{
+    ConnectOptions, NodeBuilder, NodeName, Request, RingClient, RingName, ServiceError, async_trait, json,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::Done;
+
+const CALLERS: u64 = 64;
+/// A prime, so that consecutive calls are for distant keys and all keys are reached.
+const KEY_STRIDE: u64 = 7919;
+
+pub(crate) fn run(arguments: &[&str]) -> Done {
+    let single_thread = || Builder::new_current_thread().enable_all().build();
+
+    match *arguments {
+        ["node", nats, ring, name] => Runtime::new()?.block_on(node(nats, ring, name)),
+        ["fill", nats, ring, keys] => single_thread()?.block_on(fill(nats, ring, keys.parse()?)),
+        ["add", nats, ring, keys, seconds] => {
+            single_thread()?.block_on(add(nats, ring, keys.parse()?, Duration::from_secs(seconds.parse()?)))
+        }
+        ["recover", nats, ring, pid] => single_thread()?.block_on(recover(nats, ring, pid.parse()?)),
+        _ => Err("run by make bench-state".into()),
+    }
+}
+
+struct Counter;
+
+#[async_trait]
+impl StateHandler for Counter {
+    type State = i64;
+
+    async fn call(&self, turn: &mut Turn<i64>, request: Request) -> Result<Bytes, ServiceError> {
+        let count = turn.state().unwrap_or(&0) + request.json::<i64>()?;
+        turn.set(count);
+
+        if request.operation == "arm" {
+            turn.set_timer(Duration::from_secs(3600));
+        }
+
+        json(&count)
+    }
+}
+
+async fn node(nats: &str, ring: &str, name: &str) -> Done {
+    let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(name)?);
+    Ok(Stateful::new(Counter).start(node).await?.wait().await?)
+}
+
+async fn connect(nats: &str, ring: &str) -> Done<RingClient> {
+    Ok(RingClient::connect(ConnectOptions::new([nats]), RingName::new(ring)?).await?)
+}
+
+fn key(number: u64) -> String {
+    format!("key-{number:016}")
+}
+
+/// The calls have no request IDs, so that no recorded reply counts as the memory of a key.
+async fn fill(nats: &str, ring: &str, keys: u64) -> Done {
+    let client = connect(nats, ring).await?;
+    let arm = async |number| client.call(key(number), "arm", "1").await.map(drop);
+
+    Ok(futures::stream::iter(0..keys).map(arm).buffer_unordered(512).try_collect().await?)
+}
+
+async fn add(nats: &str, ring: &str, keys: u64, during: Duration) -> Done {
+    let client = connect(nats, ring).await?;
+    let end = Instant::now() + during;
+
+    let one_after_another = async |caller: u64| {
+        let mut calls = 0;
+        while Instant::now() < end {
+            client.call(key((calls * CALLERS + caller) * KEY_STRIDE % keys), "add", "1").once().await?;
+            calls += 1;
+        }
+
+        Done::Ok(calls)
+    };
+
+    let calls: u64 = try_join_all((0..CALLERS).map(one_after_another)).await?.into_iter().sum();
+    println!("{}", calls as f64 / during.as_secs_f64());
+
+    Ok(())
+}
+
+async fn recover(nats: &str, ring: &str, pid: i32) -> Done {
+    let client = connect(nats, ring).await?;
+    let add = async |number| client.call(key(number), "add", "1").once().timeout(Duration::from_secs(30)).await;
+
+    kill_process(Pid::from_raw(pid).ok_or("invalid process ID")?, Signal::KILL)?;
+    let killed_at = Instant::now();
+
+    try_join_all((0..1000).map(add)).await?;
+    println!("{}", killed_at.elapsed().as_secs_f64());
+
+    Ok(())
+}

@@ -1,0 +1,23 @@
+// Counters that survive crashes, with Node.js only. `add` with {"key","by"} returns {"count"}.
+//
+// nats-ring dev --state -- node stateful.js
+const { createServer } = require("node:http");
+const { text } = require("node:stream/consumers");
+
+/** @type {(path: string, turn: {state: number | null, body?: {by?: unknown}}) => [number, unknown]} */
+function handle(path, { state, body }) {
+  if (path === "/health") return [200, { operations: ["add"] }];
+  if (!Number.isSafeInteger(body?.by)) return [400, "by must be an integer"];
+
+  const count = (state ?? 0) + Number(body?.by);
+  return [200, { state: count, reply: { count } }];
+}
+
+createServer(async (request, response) => {
+  const [status, result] = await text(request)
+    .then((turn) => handle(String(request.url), JSON.parse(turn || "{}")))
+    .catch((error) => [500, String(error)]);
+
+  response.statusCode = Number(status);
+  response.setHeader("Content-Type", "application/json").end(JSON.stringify(result));
+}).listen(Number(process.env.PORT ?? 9000), "127.0.0.1");

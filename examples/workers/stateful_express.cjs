@@ -1,0 +1,19 @@
+// Counters that survive crashes, with Express. `add` with {"key","by"} returns {"count"}.
+//
+// nats-ring dev --state -- node stateful_express.cjs
+const express = require("express");
+
+const app = express().use(express.json());
+
+app.get("/health", (_, response) => response.json({ operations: ["add"] }));
+
+app.post("/call/add", (request, response) => {
+  /** @type {{state: number | null, body?: {by?: unknown}}} */
+  const { state, body } = request.body;
+  if (!Number.isSafeInteger(body?.by)) return response.status(400).json("by must be an integer");
+
+  const count = (state ?? 0) + Number(body?.by);
+  return response.json({ state: count, reply: { count } });
+});
+
+app.listen(Number(process.env.PORT ?? 9000), "127.0.0.1");

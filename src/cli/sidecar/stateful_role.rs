@@ -1,0 +1,95 @@
+//! Assembles a sidecar node whose worker's state the ring keeps (`--state`).
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::launch::{own_url, start_error, worker_process};
+use super::settings::SidecarConfig;
+use crate::cache::Limits;
+use crate::cli::common::exit::CliError;
+use crate::cli::serve::{NodeRole, retain_freed_pages, startup};
+use crate::config::{Config, ExtendedConfig};
+use crate::http::front::count_events;
+use crate::http::{Access, App, BrowserPolicy, SidecarQueries, StatefulState};
+use crate::metrics::Metrics;
+use crate::node::Ring;
+use crate::sidecar::{StatefulSupervisor, StatefulWorker};
+use crate::state::{RawHandler, StateService, StateSettings};
+
+pub(super) struct StatefulRole {
+    ring: Ring,
+    service: Arc<StateService>,
+    supervisor: StatefulSupervisor,
+    metrics: Arc<Metrics>,
+    /// The limit for the bodies of calls.
+    body_max_bytes: usize,
+    http_timeout: Duration,
+}
+
+impl StatefulRole {
+    /// Joins the ring once the worker is healthy.
+    pub(super) async fn start(
+        sidecar: SidecarConfig,
+        state: StateSettings,
+        worker_command: &[OsString],
+        config: &Config,
+        extended: &ExtendedConfig,
+        address: SocketAddr,
+    ) -> Result<Self, CliError> {
+        retain_freed_pages();
+        let nats = startup::connect(config).await?;
+        let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
+
+        let worker = Arc::new(StatefulWorker::new(sidecar.worker.clone(), sidecar.calls));
+        let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
+        let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
+
+        tracing::info!(worker = %sidecar.worker, "waiting for the worker");
+        supervisor.start().await.map_err(start_error)?;
+
+        let metrics = Arc::new(Metrics::new(&worker.operations()).with_open_operations());
+        let node = startup::node_builder(nats, config, extended, address, &metrics);
+        let node = startup::with_replication(node, config, extended)
+            .call_timeout(sidecar.calls.timeout)
+            .queries(SidecarQueries::NAMES.into());
+
+        let state = StateSettings { memory_bytes: config.memory_bytes, ..state };
+        let (ring, service) = state.start(worker, node).await?;
+
+        ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
+        tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
+
+        Ok(Self { ring, service, supervisor, metrics, body_max_bytes, http_timeout: sidecar.calls.http_timeout })
+    }
+}
+
+impl NodeRole for StatefulRole {
+    /// A call passes through several tasks, and waking a second thread for them takes longer than their work.
+    const THREADS: Option<usize> = Some(1);
+
+    fn ring(&self) -> &Ring {
+        &self.ring
+    }
+
+    fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App {
+        let service = Arc::clone(&self.service);
+        let metrics = Arc::clone(&self.metrics);
+        let state =
+            StatefulState::new(self.ring.clone(), service, metrics, self.body_max_bytes, self.http_timeout, leaving);
+
+        App::for_stateful_sidecar(state, access, browser_policy)
+    }
+
+    async fn supervise(&mut self) {
+        self.supervisor.run().await;
+    }
+
+    async fn finish(self) -> Result<(), CliError> {
+        self.supervisor.stop().await;
+        Ok(())
+    }
+}

@@ -1,0 +1,190 @@
+//! A stateful sidecar's endpoints: deduplicated calls, and an operator's access to the state.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header::{CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::sidecar::CALL_PREFIX;
+use super::status::StatusState;
+use crate::cache::check_key;
+use crate::cache::json::{BodyOptions, strip_bom};
+use crate::http::introspection::sidecar::{SidecarService, SidecarView};
+use crate::http::protocol::headers::reject_encoded;
+use crate::http::protocol::parameters::{self, bool_parameter, key_in_path, key_in_query, parameter, reject_unknown};
+use crate::http::protocol::{ApiError, BodyReader, RequestLimits, state_json};
+use crate::metrics::Metrics;
+use crate::node::Ring;
+use crate::rpc::FINAL_REJECTION_SUFFIX;
+use crate::service::{Service, ServiceError};
+use crate::state::{self, StateClient, StateService};
+use crate::types::{AdmissionBudget, ErrorCode, RequestId, RingName};
+
+pub(in crate::http) const STATE_PREFIX: &str = "/v1/state/";
+const DEFAULT_LIST_LIMIT: usize = 100;
+
+pub(crate) struct StatefulState {
+    ring: Ring,
+    service: Arc<StateService>,
+    client: StateClient,
+    body_reader: BodyReader,
+    /// How long a caller waits for its reply.
+    pub(in crate::http) call_timeout: Duration,
+    pub(in crate::http) status: StatusState,
+}
+
+impl StatefulState {
+    pub(crate) fn new(
+        ring: Ring,
+        service: Arc<StateService>,
+        metrics: Arc<Metrics>,
+        body_max_bytes: usize,
+        call_timeout: Duration,
+        shutdown: CancellationToken,
+    ) -> Self {
+        let mut body_reader = BodyReader::new(RequestLimits::default(), body_max_bytes);
+        body_reader.budget = Arc::clone(AdmissionBudget::process());
+
+        let view =
+            SidecarView { ring: ring.clone(), metrics, service: Some(SidecarService::Stateful(Arc::clone(&service))) };
+        let status = StatusState { view: Arc::new(view), service: "state", shutdown };
+        let client = StateClient::new(Arc::new(ring.clone())).with_timeout(call_timeout);
+
+        Self { ring, service, client, body_reader, call_timeout, status }
+    }
+}
+
+/// `POST /v1/call/{operation}`. The call always has a request ID, so the ring retries it through a failover.
+pub(in crate::http) async fn call(
+    State(state): State<Arc<StatefulState>>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let body = state.body_reader.read(&headers, body).await?;
+    let operation = uri.path().trim_start_matches(CALL_PREFIX);
+    let query = uri.query().unwrap_or_default();
+
+    // The owner checks that its worker has the operation. This keeps callers from the internal ones.
+    if RingName::new(operation).is_err() {
+        return Err(ServiceError::unknown_operation(operation, &state.service.operations()).into());
+    }
+
+    reject_unknown(query, &["key", "request_id"])?;
+    reject_encoded(&headers)?;
+
+    let key = match parameter(query, "key")? {
+        Some(key) => key.into(),
+        None => state.service.plain_key(operation, strip_bom(&body.bytes))?,
+    };
+    check_key(&key)?;
+
+    let call = state.ring.call(&key, operation, body.bytes.clone()).timeout(state.call_timeout);
+    let call = match callers_request_id(&uri, &headers, operation, &key)? {
+        Some(id) => call.once_as(id),
+        None => call.once(),
+    };
+
+    let reply = call.await.map_err(|error| without_routing_note(error.into()))?;
+    Ok(json_response(reply.payload))
+}
+
+fn callers_request_id(
+    uri: &Uri,
+    headers: &HeaderMap,
+    operation: &str,
+    key: &[u8],
+) -> Result<Option<RequestId>, ApiError> {
+    let Some(name) = parameters::request_id(uri, headers, &BodyOptions::default())? else { return Ok(None) };
+
+    let id = state::request_id(&String::from_utf8_lossy(&name), operation, &String::from_utf8_lossy(key));
+    id.map(Some).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+/// A rejection must read the same whichever of the ring's attempts it answers.
+fn without_routing_note(mut error: ServiceError) -> ServiceError {
+    if let Some(message) = error.message.strip_suffix(FINAL_REJECTION_SUFFIX) {
+        error.message.truncate(message.len());
+    }
+
+    error
+}
+
+fn json_response(body: impl IntoResponse) -> Response {
+    ([(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], body).into_response()
+}
+
+/// `GET /v1/state?prefix=&limit=&cursor=`.
+pub(in crate::http) async fn list(State(state): State<Arc<StatefulState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
+    let query = uri.query().unwrap_or_default();
+    reject_unknown(query, &["prefix", "limit", "cursor"])?;
+
+    let prefix = parameter(query, "prefix")?.unwrap_or_default();
+    let cursor = parameter(query, "cursor")?;
+    let limit = parameter(query, "limit")?.map_or(Ok(DEFAULT_LIST_LIMIT), |text| text.parse());
+    let limit = limit.map_err(|_| ApiError::bad_request(r#"parameter "limit": expected a number from 1 to 1000"#))?;
+
+    let page = state.client.list(&prefix, cursor.as_deref(), limit).await.map_err(ServiceError::from)?;
+    let keys: Vec<Value> = page.keys.iter().map(state_json::summary).collect();
+    let cursor = if page.has_more { page.keys.last().map(|last| &last.key) } else { None };
+
+    Ok(Json(json!({ "keys": keys, "cursor": cursor })))
+}
+
+/// `GET /v1/state/{key}`.
+pub(in crate::http) async fn get(State(state): State<Arc<StatefulState>>, uri: Uri) -> Result<Response, ApiError> {
+    let key = key_of(&uri, &[])?;
+    let found = state.client.get(&key).await.map_err(ServiceError::from)?.ok_or_else(no_state)?;
+
+    Ok(json_response(state_json::key_state(&key, &found)))
+}
+
+/// `DELETE /v1/state/{key}?purge=`.
+pub(in crate::http) async fn delete(
+    State(state): State<Arc<StatefulState>>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<StatusCode, ApiError> {
+    let key = key_of(&uri, &["purge"])?;
+
+    // Ignoring a condition would do what the client meant to prevent.
+    if let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
+        return Err(ApiError::bad_request(format!("header {name} is not supported: state has no versions")));
+    }
+
+    let was_deleted = match bool_parameter(uri.query().unwrap_or_default(), "purge")? {
+        true => state.client.purge(&key).await,
+        false => state.client.delete(&key).await,
+    };
+
+    if was_deleted.map_err(ServiceError::from)? { Ok(StatusCode::NO_CONTENT) } else { Err(no_state()) }
+}
+
+/// The key in the path, or else in `?key=`. Rejects parameters other than `options`.
+fn key_of<'u>(uri: &'u Uri, options: &[&str]) -> Result<Cow<'u, str>, ApiError> {
+    let query = uri.query().unwrap_or_default();
+    let in_path = uri.path().strip_prefix(STATE_PREFIX).unwrap_or_default();
+
+    let key = if in_path.is_empty() {
+        reject_unknown(query, &[options, &["key"]].concat())?;
+        Cow::Owned(key_in_query(uri)?)
+    } else {
+        reject_unknown(query, options)?;
+        key_in_path(in_path)?
+    };
+
+    check_key(key.as_bytes())?;
+    Ok(key)
+}
+
+fn no_state() -> ApiError {
+    ApiError::new(ErrorCode::NotFound, "the key has no state")
+}

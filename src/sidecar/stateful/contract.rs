@@ -1,0 +1,342 @@
+//! The JSON between a sidecar and a stateful worker, as `docs/reference/stateful-worker.md` describes it. Does no I/O.
+//!
+//! States, bodies and replies pass through as text, so that no number is rounded and no field is reordered.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::sidecar::contract::check_operations;
+use crate::state::{OutgoingMessage, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update};
+
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+/// Room for the field names, the ID and the timer.
+const REQUEST_OVERHEAD_BYTES: usize = 128;
+
+/// The body of the response to `GET /health`.
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct OfferedOperations {
+    /// After parsing, these include the reads.
+    #[serde(default)]
+    pub(super) operations: Vec<String>,
+    #[serde(default)]
+    pub(super) reads: Vec<String>,
+    /// Only a worker that keeps its own state has any.
+    #[serde(default)]
+    hooks: Vec<String>,
+}
+
+impl OfferedOperations {
+    pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
+        let expected = r#"expected JSON such as {"operations":["add"]}"#;
+        let mut offered: Self = parse_object(body).map_err(|reason| format!("{expected}: {reason}"))?;
+
+        offered.operations.extend(offered.reads.iter().cloned());
+        offered.operations.sort();
+        offered.operations.dedup();
+        check_operations(&offered.operations)?;
+
+        if !offered.hooks.is_empty() {
+            return Err(r#"the worker lists "hooks", which --state never calls: remove them, or the flag"#.to_owned());
+        }
+
+        if offered.operations.is_empty() {
+            return Err(format!("{expected}, with at least one operation"));
+        }
+
+        Ok(offered)
+    }
+}
+
+/// The path and the body of the request for a turn.
+pub(super) fn encode_request(input: &TurnInput) -> Result<(String, Bytes), serde_json::Error> {
+    let state = input.state.as_deref().unwrap_or("null");
+    let payload = match &input.event {
+        TurnEvent::Call(request) => &request.payload[..],
+        TurnEvent::Timer => &[],
+    };
+
+    let mut json = Vec::with_capacity(REQUEST_OVERHEAD_BYTES + input.key.len() + state.len() + payload.len());
+    json.push(b'{');
+    push_field(&mut json, "key", &*input.key)?;
+    push_field(&mut json, "id", &input.id.to_string())?;
+    push_field(&mut json, "timer", &input.timer.map(|remaining| remaining.as_millis() as f64 / 1000.0))?;
+
+    let path = match &input.event {
+        TurnEvent::Call(request) => {
+            push_body(&mut json, payload)?;
+            ["/call/", &request.operation].concat()
+        }
+        TurnEvent::Timer => "/timer".to_owned(),
+    };
+
+    // The state was valid JSON when it was stored.
+    json.extend_from_slice(br#""state":"#);
+    json.extend_from_slice(state.as_bytes());
+    json.push(b'}');
+
+    Ok((path, json.into()))
+}
+
+fn push_field(json: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized)) -> Result<(), serde_json::Error> {
+    serde_json::to_writer(&mut *json, name)?;
+    json.push(b':');
+    serde_json::to_writer(&mut *json, value)?;
+    json.push(b',');
+
+    Ok(())
+}
+
+fn push_body(json: &mut Vec<u8>, payload: &[u8]) -> Result<(), serde_json::Error> {
+    if payload.is_empty() {
+        return push_field(json, "body", &());
+    }
+
+    match serde_json::from_slice::<&RawValue>(without_byte_order_mark(payload)) {
+        Ok(body) => push_field(json, "body", body),
+        Err(_) => push_field(json, "body_base64", &BASE64.encode(payload)),
+    }
+}
+
+fn without_byte_order_mark(bytes: &[u8]) -> &[u8] {
+    bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes)
+}
+
+/// A field that is omitted is `None`, and one that is `null` is `Some`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct TurnResponse<'a> {
+    #[serde(borrow, deserialize_with = "present")]
+    state: Option<&'a RawValue>,
+    #[serde(borrow)]
+    reply: Option<&'a RawValue>,
+    /// In seconds.
+    #[serde(deserialize_with = "present")]
+    timer: Option<Option<f64>>,
+    #[serde(borrow)]
+    publish: Option<Vec<&'a RawValue>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PublishedMessage<'a> {
+    subject: String,
+    #[serde(default, borrow)]
+    body: Option<&'a RawValue>,
+    #[serde(default)]
+    body_base64: Option<String>,
+    #[serde(default)]
+    headers: Option<BTreeMap<String, String>>,
+}
+
+fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+/// Serde would also accept an array, and assign its elements to the fields in order.
+fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
+    let json = without_byte_order_mark(json).trim_ascii();
+
+    if !json.starts_with(b"{") {
+        let start = String::from_utf8_lossy(&json[..json.len().min(60)]);
+        return Err(format!("'{}' is not a JSON object", start.escape_debug()));
+    }
+
+    serde_json::from_slice(json).map_err(|error| format!("{:.300}", error.to_string()))
+}
+
+/// Decodes the body of a 2xx response.
+///
+/// # Errors
+/// What is wrong with it.
+pub(super) fn decode_response(body: &[u8]) -> Result<TurnOutput, String> {
+    // Frameworks send these for a handler that returns nothing.
+    let response = match body.trim_ascii() {
+        b"" | b"null" => TurnResponse::default(),
+        _ => parse_object(body)?,
+    };
+
+    let state = match response.state.map(RawValue::get) {
+        None => Update::Keep,
+        Some("null") => Update::Clear,
+        Some(state) => Update::Set(Arc::from(state)),
+    };
+
+    let timer = match response.timer {
+        None => Update::Keep,
+        Some(None) => Update::Clear,
+        // A delay that was computed from a deadline can be slightly negative.
+        Some(Some(seconds)) => Update::Set(Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)),
+    };
+
+    let messages = response.publish.into_iter().flatten().map(decode_message).collect::<Result<_, _>>()?;
+    let reply = Bytes::copy_from_slice(response.reply.map_or("null", RawValue::get).as_bytes());
+
+    Ok(TurnOutput { reply, effects: TurnEffects { state, timer, messages, ..TurnEffects::default() } })
+}
+
+fn decode_message(json: &RawValue) -> Result<OutgoingMessage, String> {
+    let in_publish = |reason: String| format!(r#"in "publish": {reason}"#);
+    let message: PublishedMessage<'_> = parse_object(json.get().as_bytes()).map_err(in_publish)?;
+
+    let body = match (message.body.map(RawValue::get), message.body_base64) {
+        (Some(_), Some(_)) => return Err(in_publish("a message has both body and body_base64".to_owned())),
+        (None, Some(encoded)) => BASE64.decode(encoded).map_err(|error| in_publish(format!("body_base64: {error}")))?,
+        (Some(json), None) if json.starts_with('"') => {
+            serde_json::from_str::<String>(json).map_err(|error| in_publish(error.to_string()))?.into_bytes()
+        }
+        (Some(json), None) => json.as_bytes().to_vec(),
+        (None, None) => Vec::new(),
+    };
+
+    let headers = message.headers.into_iter().flatten().collect();
+    Ok(OutgoingMessage { subject: message.subject, headers, body: body.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::{Config, RngSeed};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::service::{Form, Request};
+    use crate::types::RequestId;
+
+    fn call_request(key: &str, state: Option<&str>, payload: &[u8]) -> (String, Bytes) {
+        let request = Request {
+            operation: "add".to_owned(),
+            key: Bytes::new(),
+            payload: Bytes::copy_from_slice(payload),
+            form: Form::Plain,
+            remaining: Duration::ZERO,
+            once: None,
+        };
+
+        let input = TurnInput {
+            key: key.into(),
+            id: RequestId::from_u128(10),
+            state: state.map(Arc::from),
+            timer: Some(Duration::from_millis(1500)),
+            event: TurnEvent::Call(request),
+        };
+
+        encode_request(&input).unwrap()
+    }
+
+    #[test]
+    fn a_request_carries_the_state_and_a_json_body_as_they_are() {
+        let (path, json) = call_request("a\"b", Some("12345678901234567890123"), b"\xef\xbb\xbf {\"by\": 1.10}\r\n");
+        let id = "0000000000000000000000000000000a";
+
+        assert_eq!(path, "/call/add");
+        assert_eq!(
+            json,
+            format!(
+                r#"{{"key":"a\"b","id":"{id}","timer":1.5,"body":{{"by": 1.10}},"state":12345678901234567890123}}"#
+            )
+        );
+    }
+
+    #[test]
+    fn a_body_that_is_not_json_cannot_add_fields_to_the_request() {
+        for payload in [&b"1,\"state\":7"[..], b"\xff", b"{"] {
+            let request: Value = serde_json::from_slice(&call_request("k", None, payload).1).unwrap();
+
+            assert_eq!(request["body_base64"], BASE64.encode(payload));
+            assert_eq!((request.get("body"), &request["state"]), (None, &Value::Null));
+        }
+    }
+
+    #[test]
+    fn omitted_fields_change_nothing_and_null_clears() {
+        for body in ["", "null\n", "{}", r#"{"publish":null,"reply":null}"#] {
+            let TurnOutput { reply, effects } = decode_response(body.as_bytes()).unwrap();
+            assert_eq!(
+                (&reply[..], effects.state, effects.timer),
+                (&b"null"[..], Update::Keep, Update::Keep),
+                "{body}"
+            );
+        }
+
+        let cleared = decode_response(br#"{"state": null, "timer": null}"#).unwrap().effects;
+        assert_eq!((cleared.state, cleared.timer), (Update::Clear, Update::Clear));
+
+        let set = decode_response(br#"{"state": 0, "timer": -0.2}"#).unwrap().effects;
+        assert_eq!((set.state, set.timer), (Update::Set("0".into()), Update::Set(Duration::ZERO)));
+    }
+
+    #[test]
+    fn a_published_string_is_sent_as_text_and_any_other_value_as_json() {
+        let publish = json!([
+            { "subject": "a", "body": "é\n", "headers": { "Kind": "text" } },
+            { "subject": "a", "body": [1] },
+            { "subject": "a", "body_base64": "/w==" },
+            { "subject": "a" },
+        ]);
+
+        let messages = decode_response(json!({ "publish": publish }).to_string().as_bytes()).unwrap().effects.messages;
+        let bodies: Vec<&[u8]> = messages.iter().map(|message| &message.body[..]).collect();
+
+        assert_eq!(bodies, ["é\n".as_bytes(), b"[1]", b"\xff", b""]);
+        assert_eq!(messages[0].headers, [("Kind".to_owned(), "text".to_owned())]);
+    }
+
+    #[test]
+    fn an_invalid_response_is_rejected_with_its_cause() {
+        for (body, cause) in [
+            (r#"{"count":1}"#, "unknown field `count`, expected one of `state`, `reply`, `timer`, `publish`"),
+            ("[1,2]", "'[1,2]' is not a JSON object"),
+            ("OK", "'OK' is not a JSON object"),
+            (r#"{"state":NaN}"#, "expected value"),
+            (r#"{"state":1,"state":2}"#, "duplicate field `state`"),
+            (r#"{"state":{"a":"#, "EOF"),
+            (r#"{"timer":"5s"}"#, "expected f64"),
+            (r#"{"publish":[{"body":1}]}"#, "missing field `subject`"),
+            (r#"{"publish":[["a"]]}"#, "is not a JSON object"),
+            (r#"{"publish":[{"subject":"a","body":1,"body_base64":""}]}"#, "both"),
+        ] {
+            let error = decode_response(body.as_bytes()).err().unwrap();
+            assert!(error.contains(cause), "{body}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_health_response_needs_valid_operations_and_no_hooks() {
+        let offered = OfferedOperations::parse(br#"{"operations":["b","a"],"reads":["c","a"],"status":"ok"}"#).unwrap();
+        assert_eq!(offered.operations, ["a", "b", "c"]);
+
+        for (body, cause) in [
+            ("ok", "expected JSON such as"),
+            (r#"{"status":"ok"}"#, "at least one operation"),
+            (r#"{"reads":["$get"]}"#, "invalid operation '$get'"),
+            (r#"{"operations":["add"],"hooks":["own"]}"#, "never calls"),
+        ] {
+            let error = OfferedOperations::parse(body.as_bytes()).unwrap_err();
+            assert!(error.contains(cause), "{body}: {error}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+
+        #[test]
+        fn any_key_and_payload_give_valid_json(key in ".{1,20}", payload in proptest::collection::vec(any::<u8>(), 0..40)) {
+            let request: Value = serde_json::from_slice(&call_request(&key, Some("[1]"), &payload).1).unwrap();
+            prop_assert_eq!((&request["key"], &request["state"]), (&json!(key), &json!([1])));
+        }
+
+        #[test]
+        fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
+            if let Ok(TurnOutput { effects: TurnEffects { state: Update::Set(state), .. }, .. }) = decode_response(body.as_bytes()) {
+                prop_assert!(serde_json::from_str::<&RawValue>(&state).is_ok());
+            }
+        }
+    }
+}

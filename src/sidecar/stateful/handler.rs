@@ -1,0 +1,260 @@
+//! Runs a turn as a request to the worker.
+//!
+//! Only a complete 2xx response changes state. Unlike with a worker that keeps its own state, no failure of the
+//! exchange therefore has an unknown outcome.
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::contract::{OfferedOperations, decode_response, encode_request};
+use crate::rpc::{TRACE_HEADER, current_trace};
+use crate::service::ServiceError;
+use crate::sidecar::CallLimits;
+use crate::sidecar::contract::{WorkerUrl, is_close_delimited, response_error};
+use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
+use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, not_executed};
+use crate::state::{RawHandler, TurnEvent, TurnInput, TurnOutput};
+use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
+
+const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
+/// Twice the limit for a change, because escaping and base64 make a response larger than what it commits.
+const RESPONSE_MAX_BYTES: usize = 1536 * 1024;
+/// A turn ends this long before the ring would cancel it, which the caller would see as an unknown outcome.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The operations of the last valid health response.
+#[derive(Default)]
+struct KnownOperations {
+    all: Vec<&'static str>,
+    reads: Vec<&'static str>,
+}
+
+/// The outcome of a health check.
+pub(super) enum WorkerHealth {
+    Healthy,
+    /// The check timed out, but the worker is responding to other requests.
+    Busy,
+    /// The worker accepts connections, but has responded to nothing.
+    Silent,
+    Failed(ProbeError),
+}
+
+pub(crate) struct StatefulWorker {
+    url: WorkerUrl,
+    pool: ConnectionPool,
+    pub(super) limits: CallLimits,
+    permits: Semaphore,
+    operations: RwLock<KnownOperations>,
+    /// Whether a turn has had a response since the last health check.
+    has_responded: AtomicBool,
+    /// Why the worker counts as down.
+    failure: Mutex<Option<String>>,
+}
+
+impl StatefulWorker {
+    pub(crate) fn new(url: WorkerUrl, limits: CallLimits) -> Self {
+        Self {
+            pool: ConnectionPool::new(url.parsed.clone()),
+            url,
+            limits,
+            permits: Semaphore::new(limits.max_calls),
+            operations: RwLock::default(),
+            has_responded: AtomicBool::new(false),
+            failure: Mutex::default(),
+        }
+    }
+
+    fn known_operations(&self) -> RwLockReadGuard<'_, KnownOperations> {
+        self.operations.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Marks the worker as down, or with `None` as up. Returns whether it was down before.
+    pub(super) fn set_failure(&self, reason: Option<String>) -> bool {
+        std::mem::replace(&mut *self.failure(), reason).is_some()
+    }
+
+    /// Sends `GET /health`, and adopts the operations in its response.
+    pub(super) async fn check_health(&self, limit: Duration) -> WorkerHealth {
+        let response = timeout(limit, self.get_health()).await;
+        let has_responded = self.has_responded.swap(false, Ordering::Relaxed);
+        let has_responded_late = self.pool.take_late_responses();
+
+        match response {
+            Ok(Ok(offered)) => {
+                self.adopt(offered);
+                WorkerHealth::Healthy
+            }
+            Ok(Err(error)) => WorkerHealth::Failed(error),
+            // In a server with few threads, the check waits behind the other requests.
+            Err(_) if has_responded || has_responded_late => WorkerHealth::Busy,
+            Err(_) => WorkerHealth::Silent,
+        }
+    }
+
+    async fn get_health(&self) -> Result<OfferedOperations, ProbeError> {
+        let down = |reason: &str| ProbeError::Down(self.describe_check(reason));
+        let misconfigured = |reason: &str| ProbeError::Misconfigured(self.describe_check(reason));
+
+        let request = self.url.request(Method::GET, "/health").body(Full::default());
+        let request = request.map_err(|error| misconfigured(&error.to_string()))?;
+        let response =
+            self.pool.exchange(request, PROBE_RESPONSE_MAX_BYTES).await.map_err(|error| down(&error.reason))?;
+
+        match response.status() {
+            status if status.is_success() => {
+                OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))
+            }
+            StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
+                Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
+            }
+            status => Err(down(&response_error(status, response.body()).message)),
+        }
+    }
+
+    pub(super) fn describe_check(&self, reason: &str) -> String {
+        format!("GET {}/health: {reason}", self.url)
+    }
+
+    fn adopt(&self, offered: OfferedOperations) {
+        let known = self.known_operations();
+        if known.all == offered.operations && known.reads == offered.reads {
+            return;
+        }
+        drop(known);
+
+        tracing::info!(operations = offered.operations.join(", "), "the worker has listed its operations");
+        let all = offered.operations.into_iter().map(intern).collect();
+        let reads = offered.reads.into_iter().map(intern).collect();
+
+        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = KnownOperations { all, reads };
+    }
+
+    /// Sends the request once the worker can take it. Waits for that until `start_by`, which covers a quick restart.
+    async fn send(&self, path: &str, body: &Bytes, start_by: Time) -> Result<Response<Bytes>, ServiceError> {
+        let patience = start_by.since(BootClock.now());
+        let _permit = lazy_timeout(patience, pin!(self.permits.acquire())).await.ok_or_else(|| {
+            let limit = self.limits.max_calls;
+            ServiceError::new(
+                ErrorCode::Overloaded,
+                format!("not executed: the worker is busy with {limit} calls; retry later"),
+            )
+        })?;
+
+        loop {
+            if let Some(reason) = self.failure().as_deref() {
+                return Err(not_executed(reason));
+            }
+
+            match self.pool.exchange_work(self.request(path, body)?, RESPONSE_MAX_BYTES).await {
+                Ok(response) => return Ok(response),
+                Err(error) if error.kind == ExchangeErrorKind::NotSent && BootClock.now() < start_by => {
+                    sleep(RECONNECT_INTERVAL).await;
+                }
+                Err(error) => return Err(exchange_error(&error)),
+            }
+        }
+    }
+
+    fn request(&self, path: &str, body: &Bytes) -> Result<Request<Full<Bytes>>, ServiceError> {
+        let mut request = self.url.request(Method::POST, path);
+        request = request.header(CONTENT_TYPE, JSON_TYPE).header(CONTENT_LENGTH, body.len());
+
+        if let Some(trace) = current_trace() {
+            request = request.header(TRACE_HEADER, trace);
+        }
+
+        request.body(Full::new(body.clone())).map_err(ServiceError::internal)
+    }
+}
+
+fn exchange_error(error: &ExchangeError) -> ServiceError {
+    match error.kind {
+        ExchangeErrorKind::TooLarge => {
+            ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {}", error.reason))
+        }
+        _ => not_executed(&error.reason),
+    }
+}
+
+/// The result that a complete response stands for.
+fn read_response(path: &str, request_bytes: usize, response: &Response<Bytes>) -> Result<TurnOutput, ServiceError> {
+    let status = response.status();
+
+    if !status.is_success() {
+        let mut error = response_error(status, response.body());
+
+        // The caller's own body may be tiny.
+        if status == StatusCode::PAYLOAD_TOO_LARGE {
+            error.message +=
+                &format!("; with the key's state, the request had {request_bytes} bytes: raise the worker's limit");
+        }
+
+        return Err(error);
+    }
+
+    // Any other truncated body is invalid JSON.
+    if response.body().is_empty() && is_close_delimited(response) {
+        return Err(not_executed("the worker closed the connection without a body or Content-Length"));
+    }
+
+    decode_response(response.body()).map_err(|reason| {
+        ServiceError::internal(format!("nothing was changed: invalid response of the worker to POST {path}: {reason}"))
+    })
+}
+
+#[async_trait]
+impl RawHandler for StatefulWorker {
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
+        let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
+        let remaining = match &input.event {
+            TurnEvent::Call(request) => request.remaining.min(limit),
+            TurnEvent::Timer => limit,
+        };
+
+        // Half of the caller's time is left for the worker.
+        let start_by = BootClock.now() + remaining / 2;
+        let (path, body) = encode_request(&input).map_err(ServiceError::internal)?;
+
+        let timed_out = |_| not_executed(&format!("the worker did not respond within {:?}", self.limits.timeout));
+        let response = timeout(limit, self.send(&path, &body, start_by)).await.map_err(timed_out)??;
+        self.has_responded.store(true, Ordering::Relaxed);
+
+        read_response(&path, body.len(), &response)
+    }
+
+    fn operations(&self) -> Vec<&'static str> {
+        self.known_operations().all.clone()
+    }
+
+    fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
+        let offered = &self.known_operations().all;
+        if offered.contains(&operation) {
+            return Ok(());
+        }
+
+        Err(ServiceError::unknown_operation(operation, offered))
+    }
+
+    fn is_read(&self, operation: &str) -> bool {
+        self.known_operations().reads.contains(&operation)
+    }
+
+    fn unable_to_serve(&self) -> Option<String> {
+        self.failure().clone()
+    }
+}

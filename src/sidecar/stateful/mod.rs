@@ -1,0 +1,12 @@
+//! A worker whose state the ring keeps (`--state`). It holds nothing itself, so it needs no hooks, and may restart or
+//! run as several processes.
+//!
+//! `contract` encodes a turn as a request, and decodes the response. `handler` sends those, and `supervisor` checks the
+//! worker's health and restarts it.
+
+mod contract;
+mod handler;
+mod supervisor;
+
+pub(crate) use handler::StatefulWorker;
+pub(crate) use supervisor::StatefulSupervisor;

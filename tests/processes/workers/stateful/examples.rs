@@ -1,0 +1,127 @@
+//! Runs the stateful programs in `examples/workers`, with their frameworks' default settings.
+
+use std::process::Command;
+
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use super::fixture::{StatefulRing, assert_error};
+use crate::common::cli::root;
+use crate::common::eventually::eventually;
+use crate::common::skip::skip;
+use crate::workers::fixture::LIMIT;
+
+const KEYS: [&str; 6] = ["a", "b", "__proto__", "é ü", "a\r\nb", "%41"];
+
+fn require_frameworks() {
+    if ["frameworks", "express"].iter().any(|folder| !root().join("target/clients").join(folder).is_dir()) {
+        skip("Flask, FastAPI and Express");
+    }
+}
+
+/// Each worker joins, and its predecessor is killed.
+#[tokio::test]
+async fn counts_survive_kills_across_the_python_flask_node_express_and_go_workers() {
+    require_frameworks();
+
+    let mut ring = StatefulRing::new().await;
+    let go_worker = ring.folder_of("go").join("stateful").display().to_string();
+    let mut build = Command::new("go");
+    build.args(["build", "-o", &go_worker, "examples/workers/stateful.go"]).current_dir(root());
+    assert!(build.status().unwrap_or_else(|_| skip("go")).success());
+
+    let workers = [
+        ("python", "python3 stateful.py"),
+        ("flask", "python3 -m gunicorn --bind 127.0.0.1:$PORT stateful_flask:app"),
+        ("node", "node stateful.js"),
+        ("express", "node stateful_express.cjs"),
+        ("go", &go_worker),
+    ];
+
+    let mut previous = None;
+    for (round, (name, worker)) in (1..).zip(workers) {
+        ring.spawn(name, "--partitions 8 --worker-timeout 20s --call-timeout 30s", worker);
+        ring.settled().await;
+
+        if let Some(previous) = previous.replace(name) {
+            ring.cluster.take(previous).kill9();
+        }
+
+        for key in KEYS {
+            let counts = join_all((0..5).map(|_| ring.add(name, key, 2))).await;
+            assert_eq!(counts.into_iter().max(), Some(10 * round), "{name}: {key}");
+        }
+
+        let invalid = ring.call(name, "add", &json!({ "key": "a", "by": "x" })).await;
+        assert!(invalid.text().contains("the worker responded with"), "{name}: {}", invalid.text());
+    }
+}
+
+#[tokio::test]
+async fn a_seat_is_sold_once_and_a_hold_expires_after_its_owner_is_killed() {
+    require_frameworks();
+
+    let worker = "env HOLD_SECONDS=8 python3 -m uvicorn --port $PORT seats:app";
+    let mut ring = StatefulRing::start(3, "--worker-timeout 20s --call-timeout 30s --publish seats.>", worker).await;
+    ring.billing.add_stream("SEATS", json!({})).await;
+
+    let order =
+        |seat: &str, customer: usize| json!({ "key": "gala", "seat": seat, "customer": format!("c{customer}") });
+    let holds = join_all((0..12).map(async |customer| ring.call("w1", "hold", &order("A1", customer)).await)).await;
+    let winners: Vec<usize> = (0..12).filter(|customer| holds[*customer].status == 200).collect();
+    let [winner] = winners[..] else { panic!("{holds:?}") };
+
+    assert_error(&ring.call("w2", "buy", &order("A1", winner + 1)).await, "precondition_failed", "does not hold");
+    assert_eq!(ring.call("w2", "buy", &order("A1", winner)).await.json(), json!({ "sold": "A1" }));
+    assert_eq!(ring.call("w3", "hold", &order("B2", 99)).await.status, 200);
+
+    let owner = ring.owner("w1", "gala").await;
+    ring.cluster.take(&owner).kill9();
+
+    let events = ring.stored_messages("SEATS", 2).await;
+    let events: Vec<Value> = events.iter().map(|event| serde_json::from_str(event).unwrap()).collect();
+    assert_eq!((&events[0]["seat"], &events[1]["seat"]), (&json!("A1"), &json!("B2")));
+
+    let survivor = &ring.cluster.nodes[0].name;
+    assert_eq!(ring.call(survivor, "seats", &json!({ "key": "gala" })).await.json(), json!({ "A1": "sold" }));
+}
+
+#[tokio::test]
+async fn the_rust_counter_shares_a_ring_with_a_sidecar_and_survives_it() {
+    let mut ring = StatefulRing::new().await;
+    ring.spawn("w1", "--platform counters --worker-timeout 20s", "python3 stateful.py");
+    ring.settled().await;
+
+    for key in KEYS {
+        ring.add("w1", key, 1).await;
+    }
+
+    let mut command =
+        Command::new(std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/stateful"));
+    command.args([&ring.billing.url, "rust"]);
+    ring.cluster.spawn_command("rust", command);
+
+    eventually(LIMIT, "the Rust node has all replicas", || async {
+        let overview = ring.cluster.get(0, "/v1/overview").await?.json();
+        let is_replicated = |partition: &Value| partition["in_sync"].as_array().unwrap().len() == 2;
+
+        overview["partitions"].as_array().unwrap().iter().all(is_replicated).then_some(()).ok_or(overview.to_string())
+    })
+    .await;
+
+    ring.node("w1").kill9();
+
+    for key in KEYS {
+        let mut headers = async_nats::HeaderMap::new();
+        headers.insert("Idempotency-Key", "after the kill");
+
+        eventually(LIMIT, "the count continues", || async {
+            let body = json!({ "key": key, "by": 2 }).to_string();
+            let response = ring.billing.client.request_with_headers("counters.add", headers.clone(), body.into()).await;
+            let reply = String::from_utf8(response.map_err(|error| error.to_string())?.payload.to_vec()).unwrap();
+
+            (reply == r#"{"count":3}"#).then_some(()).ok_or(reply)
+        })
+        .await;
+    }
+}

@@ -1,0 +1,8 @@
+//! Sidecars with `--state`, and the examples of stateful workers.
+
+mod contract;
+mod examples;
+mod faults;
+mod fixture;
+mod operators;
+mod supervision;

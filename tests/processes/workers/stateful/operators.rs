@@ -1,0 +1,106 @@
+//! An operator's view of a stateful ring: HTTP, the command line, metrics, and mistakes at startup.
+
+use serde_json::{Value, json};
+
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error};
+use crate::common::http::{Http, query};
+use crate::common::node::NodeProcess;
+use crate::workers::fixture::{LIMIT, get, shows};
+
+#[tokio::test]
+async fn state_is_listed_read_and_deleted_over_http() {
+    let ring = StatefulRing::start(2, PATIENT, SCRIPTED).await;
+    let node = ring.node("w2");
+
+    let mut keys: Vec<String> = (0..25).map(|number| format!("cart:{number}")).collect();
+    keys.extend(["cart:a/b c", "cart:é"].map(str::to_owned));
+    keys.sort();
+
+    for key in keys.iter().map(String::as_str).chain(["..", "other"]) {
+        ring.respond("w1", key, r#"{"state":[1.50],"timer":600}"#).await;
+    }
+
+    let mut listed = Vec::new();
+    let mut path = "/v1/state?prefix=cart:&limit=10".to_owned();
+    loop {
+        let page = get(node, &path).await.json();
+        listed
+            .extend(page["keys"].as_array().unwrap().iter().map(|summary| summary["key"].as_str().unwrap().to_owned()));
+
+        let Some(cursor) = page["cursor"].as_str() else { break };
+        path = format!("/v1/state?prefix=cart:&limit=10&cursor={}", query(cursor));
+    }
+    assert_eq!(listed, keys);
+
+    for path in ["/v1/state/cart:a/b%20c", "/v1/state/?key=.."] {
+        let found = get(node, path).await;
+        assert!(found.text().ends_with(r#""pending_messages":0,"state":[1.50]}"#), "{}", found.text());
+        assert!((400.0..=600.0).contains(&found.json()["timer"].as_f64().unwrap()));
+
+        let url = node.url(path).await;
+        assert_eq!(Http::new().delete(&url).await.unwrap().status, 204);
+        assert_error(&Http::new().delete(&url).await.unwrap(), "not_found", "no state");
+        assert_error(&get(node, path).await, "not_found", "no state");
+    }
+
+    assert_error(&get(node, "/v1/state?limit=0").await, "bad_request", "1 to 1000");
+    assert_error(&get(node, "/v1/state?prefx=a").await, "bad_request", "prefx");
+    assert!(get(node, "/openapi.json").await.json()["paths"]["/v1/state/{key}"]["delete"].is_object());
+}
+
+#[tokio::test]
+async fn state_is_listed_read_and_deleted_on_the_command_line_and_counted_in_the_metrics() {
+    let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    for key in ["b", "a", "c"] {
+        ring.respond("w1", key, "{\"state\":{\n\"n\":1},\"timer\":600}").await;
+    }
+
+    assert_eq!(ring.billing.run("state list", 0).await, "a\nb\nc");
+    assert_eq!(ring.billing.run("state list --limit 2", 0).await, "a\nb");
+    assert_eq!(ring.billing.run("state get a", 0).await, "{\n\"n\":1}");
+
+    let line = ring.billing.run("state get a --json", 0).await;
+    assert_eq!(line.lines().count(), 1);
+    assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["state"], json!({ "n": 1 }));
+
+    assert!(ring.billing.run("state delete a", 0).await.contains("deleted the state of 'a' in ring 'billing'"));
+    assert!(ring.billing.run("state get a", 10).await.contains("has no state"));
+    assert!(ring.billing.run("status", 0).await.contains("billing: "));
+
+    shows(ring.node("w1"), "/metrics", "nats_ring_state_keys 2").await;
+    shows(ring.node("w1"), "/metrics", "nats_ring_state_timers 2").await;
+}
+
+#[tokio::test]
+async fn a_stateful_ring_and_a_cache_reject_each_others_nodes() {
+    let mut ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    assert!(ring.billing.run("--node cache --partitions 8", 7).await.contains("state"));
+
+    ring.cluster.spawn("cache", &["--platform", "shop"]).wait_ready(LIMIT).await;
+    assert_eq!(ring.spawn("w2", "--platform shop", SCRIPTED).wait_exit(LIMIT).await, Some(7));
+    assert!(ring.billing.run("state list --platform shop", 2).await.contains("keeps no state for workers"));
+}
+
+#[tokio::test]
+async fn mistakes_in_the_settings_or_the_worker_are_named_at_startup() {
+    let ring = StatefulRing::new().await;
+
+    for (flags, worker, cause) in [
+        ("--sync", SCRIPTED, "--sync requires --data-dir"),
+        ("--consume ORDERS", SCRIPTED, "--consume cannot be used with --state"),
+        ("--calls-per-key 4", SCRIPTED, "--calls-per-key cannot be used with --state"),
+        ("--near-cache 1MB", SCRIPTED, "--near-cache applies only to cache nodes"),
+        ("--publish a..b", SCRIPTED, "'a..b'"),
+        ("--dedup-window 1s", SCRIPTED, "dedup-window"),
+        ("", "python3 counter.py", "never calls"),
+        ("", "python3 -m http.server --bind 127.0.0.1 $PORT", "the worker lacks this route"),
+    ] {
+        let node = NodeProcess::spawn_command("w1", ring.command("w1", flags, worker));
+
+        assert_eq!(node.wait_exit(LIMIT).await, Some(2), "{flags} {worker}");
+        assert!(node.log().contains(cause), "{}", node.log());
+    }
+
+    let without_state = ring.billing.run("sidecar --worker http://127.0.0.1:9 --publish a", 2).await;
+    assert!(without_state.contains("--publish requires --state"), "{without_state}");
+}

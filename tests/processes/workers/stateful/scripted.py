@@ -1,0 +1,51 @@
+"""A stateful worker whose calls say how it responds.
+
+In the folder CONTROL, the file `down` makes it fail its health checks, and `operations` lists further operations.
+"""
+
+import json
+import os
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+CONTROL = Path(os.environ["CONTROL"])
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_GET(self):
+        extra = (CONTROL / "operations").read_text().split() if (CONTROL / "operations").exists() else []
+        offered = {"operations": ["add", "echo", "respond", "crash", *extra], "reads": ["peek"]}
+
+        self.respond(503 if (CONTROL / "down").exists() else 200, json.dumps(offered))
+
+    def do_POST(self):
+        text = self.rfile.read(int(self.headers["Content-Length"])).decode()
+        turn = json.loads(text)
+        body = turn.get("body")
+
+        if self.path == "/timer":
+            self.respond(200, json.dumps({"state": (turn["state"] or 0) + 1000}))
+        elif self.path == "/call/echo":
+            self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')
+        elif self.path in ("/call/respond", "/call/peek"):
+            self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
+        elif self.path == "/call/crash":
+            os._exit(1)
+        else:
+            time.sleep(body.get("sleep", 0))
+            count = (turn["state"] or 0) + body["by"]
+            self.respond(200, json.dumps({"state": count, "reply": {"count": count}}))
+
+    def respond(self, status, text):
+        self.send_response_only(status)
+        self.send_header("Content-Length", str(len(text.encode())))
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+
+ThreadingHTTPServer.request_queue_size = 256
+ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()

@@ -1,0 +1,117 @@
+//! A stateful worker may crash, hang, be busy or change its operations, and that costs no state.
+
+use futures::future::join_all;
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error, signal_worker};
+use crate::common::eventually::eventually;
+use crate::workers::fixture::{LIMIT, get, settled, shows};
+
+const NODES: [&str; 3] = ["w1", "w2", "w3"];
+
+async fn add_to_keys(ring: &StatefulRing, name: &str, expected: i64) {
+    for key in 0..24 {
+        assert_eq!(ring.add(name, &format!("k{key}"), 1).await, expected, "k{key}");
+    }
+}
+
+#[tokio::test]
+async fn calls_wait_for_workers_that_restart_and_no_partition_moves() {
+    let ring = StatefulRing::start(3, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
+    add_to_keys(&ring, "w1", 1).await;
+    let partitions = get(ring.node("w1"), "/ring").await.json()["partitions"].clone();
+
+    for name in NODES {
+        signal_worker(ring.node(name), Signal::KILL);
+        ring.node(name).wait_log("restarting the worker", LIMIT).await;
+    }
+
+    add_to_keys(&ring, "w2", 2).await;
+    assert_eq!(get(ring.node("w1"), "/ring").await.json()["partitions"], partitions);
+}
+
+#[tokio::test]
+async fn a_call_that_kills_the_worker_is_not_executed_and_costs_no_state() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
+    ring.add("w1", "a", 5).await;
+
+    assert_error(&ring.call("w1", "crash", &json!({ "key": "a" })).await, "unavailable", "not executed");
+    ring.node("w1").wait_log("restarting the worker", LIMIT).await;
+
+    assert_eq!(ring.add("w1", "a", 1).await, 6);
+}
+
+#[tokio::test]
+async fn the_partitions_of_a_worker_that_stays_down_move_away_and_return() {
+    let ring = StatefulRing::start(3, "--lease 10s --call-timeout 60s", SCRIPTED).await;
+    add_to_keys(&ring, "w1", 1).await;
+
+    let down = ring.folder_of("w1").join("down");
+    std::fs::write(&down, "").unwrap();
+
+    shows(ring.node("w2"), "/alerts", "service-down").await;
+    settled(&[ring.node("w2"), ring.node("w3")]).await;
+    assert_eq!(get(ring.node("w1"), "/ready").await.status, 503);
+    add_to_keys(&ring, "w1", 2).await;
+
+    std::fs::remove_file(down).unwrap();
+    ring.settled().await;
+    add_to_keys(&ring, "w1", 3).await;
+}
+
+#[tokio::test]
+async fn a_frozen_worker_is_replaced_and_its_call_changes_nothing() {
+    let ring = StatefulRing::start(1, "--lease 10s --call-timeout 2s", SCRIPTED).await;
+    let add = json!({ "key": "a", "by": 1 });
+    ring.add("w1", "a", 5).await;
+
+    signal_worker(ring.node("w1"), Signal::STOP);
+    assert_error(&ring.call("w1", "add", &add).await, "unavailable", "not executed");
+    ring.node("w1").wait_log("the worker is healthy again", LIMIT).await;
+
+    assert_eq!(ring.add("w1", "a", 1).await, 6);
+}
+
+#[tokio::test]
+async fn a_slow_key_does_not_delay_the_others() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --max-calls 2 --call-timeout 60s"), SCRIPTED).await;
+    let slow = json!({ "key": "slow", "by": 1, "sleep": 50 });
+
+    let add_to_others = async {
+        for round in 1..=3 {
+            add_to_keys(&ring, "w1", round).await;
+        }
+    };
+
+    tokio::select! {
+        _ = join_all((0..20).map(|_| ring.call("w1", "add", &slow))) => panic!("the slow key finished first"),
+        () = add_to_others => {}
+    }
+}
+
+#[tokio::test]
+async fn an_operation_that_a_worker_gains_is_served_without_a_restart_of_its_sidecar() {
+    let ring = StatefulRing::start(2, PATIENT, SCRIPTED).await;
+    let owner = ring.owner("w1", "a").await;
+    let other = if owner == "w1" { "w2" } else { "w1" };
+    let body = json!({ "key": "a", "by": 1 });
+
+    assert_error(&ring.call(other, "newer", &body).await, "bad_request", "unknown operation");
+
+    std::fs::write(ring.folder_of(other).join("operations"), "newer").unwrap();
+    eventually(LIMIT, "the call is retryable", || async {
+        let answer = ring.call(other, "newer", &body).await;
+        (answer.json()["error"]["code"] == "unavailable").then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
+
+    std::fs::write(ring.folder_of(&owner).join("operations"), "newer").unwrap();
+    eventually(LIMIT, "the call works over NATS", || async {
+        let response = ring.billing.client.request("billing.newer", body.to_string().into()).await;
+        let reply = String::from_utf8(response.map_err(|error| error.to_string())?.payload.to_vec()).unwrap();
+
+        (reply == r#"{"count": 1}"#).then_some(()).ok_or(reply)
+    })
+    .await;
+}

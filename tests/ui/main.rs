@@ -48,6 +48,11 @@ fn a_sidecar_shows_workers_and_lag() {
 }
 
 #[test]
+fn a_stateful_ring_shows_its_state() {
+    run("state");
+}
+
+#[test]
 fn a_large_ring_is_updated_in_place() {
     run("large");
 }

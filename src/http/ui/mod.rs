@@ -40,6 +40,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "nodes.js",
     "partitions.js",
     "picture.js",
+    "state.js",
     "style.css",
     "timeline.js"
 ];

@@ -15,6 +15,7 @@ const GAP_SECONDS = 8;
 
 /** @param {Overview} overview @returns {Chart[]} */
 function chartsFor({ service, nodes }) {
+  const contents = service === "state" ? "state" : "entries";
   /** @type {(Chart | false)[]} */
   const charts = [
     {
@@ -28,7 +29,7 @@ function chartsFor({ service, nodes }) {
     {
       title: "Memory",
       format: bytes,
-      series: { resident_bytes: "", ...(service === "cache" && { entry_bytes: "in entries" }) },
+      series: { resident_bytes: "", ...(service !== "sidecar" && { entry_bytes: `in ${contents}` }) },
     },
   ];
   return charts.filter((chart) => chart !== false);

@@ -10,6 +10,7 @@ import { renderHotKeys, setUpKeys } from "./keys.js";
 import { isLoginNeeded, setUpLogin } from "./login.js";
 import { renderNodes, renderWorkers } from "./nodes.js";
 import { renderPartitions, setUpPartitions } from "./partitions.js";
+import { setUpState } from "./state.js";
 import { updateTimeline } from "./timeline.js";
 
 const TICK_MS = 250;
@@ -78,7 +79,7 @@ function renderOverview(next) {
   render("ring-name", next.ring);
   render("source", `as seen by ${next.node}`);
   for (const element of document.querySelectorAll("[data-service]")) {
-    element.toggleAttribute("hidden", element.getAttribute("data-service") !== next.service);
+    element.toggleAttribute("hidden", !element.getAttribute("data-service")?.split(" ").includes(next.service));
   }
   renderAlerts(next);
   renderNodes(next);
@@ -102,5 +103,6 @@ setUpLogin(renderConnection);
 setUpCommands(() => overview);
 setUpPartitions();
 setUpKeys();
+setUpState();
 poll(loadOverview, pollIntervalMs);
 setInterval(renderConnection, TICK_MS);

@@ -64,6 +64,13 @@ function occupancy(member) {
 }
 
 /** @param {Member[]} members @returns {string} */
+function describeState(members) {
+  const keys = members.reduce((sum, { activity }) => sum + (activity?.owned_entries ?? 0), 0);
+  const isPartial = members.some(({ owned, activity }) => owned > 0 && activity?.owned_entries == null);
+  return `${isPartial ? "at least " : ""}${counted(keys, "key")} with state`;
+}
+
+/** @param {Member[]} members @returns {string} */
 function describeOccupancy(members) {
   const fractions = members.flatMap((member) => fullness(member) ?? []);
   if (fractions.length === 0) return "";
@@ -83,12 +90,14 @@ export function renderNodes(overview) {
   assignColours(members.map((member) => member.node).sort(compareNames));
 
   const isCache = overview.service === "cache";
+  const isState = overview.service === "state";
   const headings = [
     "Node",
     "Status",
     "Zone",
     "Partitions",
     ...(isCache ? ["Entries", "Evictions", "Cache used"] : []),
+    ...(isState ? ["Keys", "State with replicas"] : []),
     "Memory",
     "CPU",
     "Requests/s",
@@ -102,6 +111,7 @@ export function renderNodes(overview) {
     member.zone ?? NONE,
     number(member.owned),
     ...(isCache ? occupancy(member) : []),
+    ...(isState ? [number(member.activity?.owned_entries), bytes(member.activity?.entry_bytes)] : []),
     bytes(member.activity?.resident_bytes),
     percent(member.load?.cpu),
     number(member.activity?.requests_per_second),
@@ -118,7 +128,7 @@ export function renderNodes(overview) {
   const states = members.map(shownState);
   const counts = [...new Set(states)].map((state) => `${states.filter((other) => other === state).length} ${state}`);
   render("node-counts", counts.join(", "));
-  render("occupancy", describeOccupancy(members));
+  render("occupancy", (isState ? describeState : describeOccupancy)(members));
 }
 
 /** @param {Overview} overview @returns {void} */

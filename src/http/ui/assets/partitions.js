@@ -43,7 +43,7 @@ function track(partition) {
 export function renderPartitions(next) {
   [overview, partitions] = [next, next.partitions.map(track)];
   const settings = `up to ${counted(next.replicas, "replica")} each, ${next.consistency} consistency`;
-  render("ring-settings", next.service === "cache" && settings);
+  render("ring-settings", next.service !== "sidecar" && settings);
   const zones = groupByZone(next, partitions);
   const input = JSON.stringify(zones);
   if (input !== drawn) {
@@ -80,14 +80,14 @@ function renderSelection() {
 function details(partition) {
   const { partition: id, owner, waits } = partition;
   const lag = overview?.nodes.find(({ node }) => node === owner)?.load?.consumer?.partitions[id];
-  const isCache = overview?.service === "cache";
+  const service = overview?.service;
   return [
     h("h3", {}, `Partition ${id}`),
     facts({
       Key: selection.key && h("span", { class: "key" }, selection.key),
       Owner: owner ?? "none",
       Epoch: String(partition.epoch),
-      Replicas: isCache && (partition.in_sync.join(", ") || "none"),
+      Replicas: service !== "sidecar" && (partition.in_sync.join(", ") || "none"),
       State: stateOf(partition),
       "Moving to": partition.moving_to,
       "Moved from": partition.moved_from,
@@ -98,7 +98,8 @@ function details(partition) {
       "div",
       { class: "row" },
       h("button", { "data-partition-commands": id }, "Commands"),
-      isCache && selection.key && h("button", { "data-key": selection.key }, "View entry"),
+      service === "cache" && selection.key && h("button", { "data-key": selection.key }, "View entry"),
+      service === "state" && selection.key && h("button", { "data-state-key": selection.key }, "View state"),
     ),
   ];
 }

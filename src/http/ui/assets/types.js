@@ -4,7 +4,7 @@
  * @typedef {object} Overview
  * @property {string} ring
  * @property {string} node
- * @property {"cache" | "sidecar"} service
+ * @property {"cache" | "sidecar" | "state"} service
  * @property {{status: "healthy" | "degraded" | "unavailable", reasons: string[]}} health
  * @property {string | null} stale
  * @property {number} replicas

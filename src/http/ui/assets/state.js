@@ -1,0 +1,137 @@
+// Lists, shows and deletes the state of stateful workers.
+
+import { hasCode, request, requestJson } from "./api.js";
+import { byId, dialog, errorText, facts, field, h, onClick, onSubmit, render, table } from "./dom.js";
+import { NONE, bytes, counted, duration, number, visibleKey } from "./format.js";
+
+const PAGE_KEYS = 100;
+const LISTED_KEYS_MAX = 5000;
+
+/** @typedef {{key: string, state_bytes: number, timer: number | null}} Summary */
+/** @typedef {{prefix: string, keys: Summary[], cursor: string | null, isLoading: boolean}} Listing */
+
+/** @type {Listing | undefined} */
+let listing;
+/** The key in the dialog. A new object for each opening, so that a late response to an earlier one is ignored. */
+let shown = { key: "" };
+
+/** In the query, because a browser would resolve a key such as `..` in a path. @param {string} key @returns {string} */
+const pathOf = (key) => `v1/state/?${new URLSearchParams({ key })}`;
+
+/** @param {number | null} seconds @returns {string} */
+function describeTimer(seconds) {
+  if (seconds === null) return NONE;
+  return seconds === 0 ? "due" : `in ${duration(seconds)}`;
+}
+
+/** @param {Listing} shownListing @returns {void} */
+function renderListing({ keys, cursor, isLoading }) {
+  const rows = keys.map(({ key, state_bytes, timer }) => [
+    h("button", { class: "link key", "data-state-key": key }, visibleKey(key)),
+    bytes(state_bytes),
+    describeTimer(timer),
+  ]);
+  const isFull = keys.length >= LISTED_KEYS_MAX;
+  const rest = isFull ? "; narrow the search to see others" : " so far";
+
+  render("state-list", rows.length > 0 && table(["Key", "Size", "Timer"], rows));
+  render("state-status", isLoading ? "Searching…" : `Found ${counted(keys.length, "key")}${cursor ? rest : ""}.`);
+  byId("state-list").hidden = rows.length === 0;
+  byId("more-state").hidden = cursor === null || isFull;
+}
+
+/** @param {Listing} current @returns {Promise<void>} */
+async function loadPage(current) {
+  if (current.isLoading) return;
+  current.isLoading = true;
+  renderListing(current);
+
+  const { prefix, cursor } = current;
+  const query = new URLSearchParams({ prefix, limit: String(PAGE_KEYS), ...(cursor && { cursor }) });
+  let failure;
+  try {
+    const page = await requestJson(`v1/state?${query}`);
+    current.keys.push(...page.keys);
+    current.cursor = page.cursor;
+  } catch (error) {
+    failure = errorText(error);
+  }
+
+  current.isLoading = false;
+  if (current !== listing) return;
+  renderListing(current);
+  if (failure) render("state-status", failure);
+}
+
+/** @param {string} key @returns {Promise<void>} */
+async function openState(key) {
+  const opening = { key };
+  shown = opening;
+
+  render("state-key", visibleKey(key));
+  render("state-facts");
+  render("state-result", "Loading…");
+  field("state-value").value = "";
+  byId("state-delete").hidden = byId("state-confirm").hidden = true;
+  if (!dialog("state-entry").open) dialog("state-entry").showModal();
+
+  try {
+    const text = new TextDecoder().decode((await request(pathOf(key))).body);
+    if (opening === shown) renderState(text);
+  } catch (error) {
+    if (opening === shown) render("state-result", hasCode(error, "not_found") ? "No state." : errorText(error));
+  }
+}
+
+/** @param {string} text The response for one key. @returns {void} */
+function renderState(text) {
+  const { timer, pending_messages } = JSON.parse(text);
+  render("state-facts", facts({ Timer: describeTimer(timer), "Unpublished messages": number(pending_messages) }));
+
+  // The state is the last field. It is cut from the text, because parsing would round large numbers.
+  field("state-value").value = text.replace(/^.*?,"pending_messages":\d+,"state":(.*)\}$/s, "$1");
+  render("state-result");
+  byId("state-delete").hidden = false;
+}
+
+/** @returns {Promise<void>} */
+async function deleteShown() {
+  const deleting = shown;
+  byId("state-confirm").hidden = true;
+  render("state-result", "Deleting…");
+
+  try {
+    await request(pathOf(deleting.key), { method: "DELETE" });
+  } catch (error) {
+    if (!hasCode(error, "not_found")) {
+      if (deleting === shown) render("state-result", errorText(error));
+      return;
+    }
+  }
+
+  if (deleting === shown) dialog("state-entry").close();
+  if (listing) {
+    listing.keys = listing.keys.filter(({ key }) => key !== deleting.key);
+    renderListing(listing);
+  }
+  render("state-status", "Deleted ", h("span", { class: "key" }, visibleKey(deleting.key)));
+}
+
+/** @returns {void} */
+export function setUpState() {
+  onSubmit("state-search", () => {
+    listing = { prefix: field("state-prefix").value, keys: [], cursor: null, isLoading: false };
+    return loadPage(listing);
+  });
+  onClick("data-state-key", openState);
+
+  byId("more-state").addEventListener("click", () => listing && loadPage(listing));
+  byId("state-reload").addEventListener("click", () => openState(shown.key));
+  byId("state-confirm").addEventListener("click", deleteShown);
+  byId("state-delete").addEventListener("click", () => {
+    byId("state-delete").hidden = true;
+    byId("state-confirm").hidden = false;
+    render("state-result", "This deletes the key's state and timer, and cannot be undone.");
+    byId("state-close").focus();
+  });
+}

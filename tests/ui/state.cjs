@@ -1,0 +1,49 @@
+// The state of stateful workers.
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { Site, audit, counts, eventually, freePort, shows } = require("./site.cjs");
+
+test("a stateful ring lists, shows and deletes state, and shows a failed worker", async (t) => {
+  const site = await Site.start(t);
+  const [workers, nodes] = [[], []];
+  for (const name of ["w1", "w2"]) {
+    const port = await freePort();
+    workers.push(site.spawn("python3", ["examples/workers/stateful.py"], { PORT: port }));
+    nodes.push(await site.node(name, "sidecar", "--state", "--worker", `http://127.0.0.1:${port}`));
+  }
+
+  const odd = '.. <img src=x onerror=alert(1)>,"pending_messages":0,"state":';
+  for (const key of [odd, ...Array.from({ length: 120 }, (_, number) => `cart:${number}`)]) {
+    assert.deepEqual(await nodes[0].json("/v1/call/add", { key, by: 1 }), { count: 1 });
+  }
+  await fetch(`${nodes[0].url}/v1/call/add?${new URLSearchParams({ key: odd })}`, {
+    method: "POST",
+    body: '{"by":12345678901234567890}',
+  });
+
+  const page = await site.open(nodes[0].url);
+  await shows(page, "#occupancy", /^121 keys with state$/);
+  await shows(page, "#worker-table", /w1 up 32 w2 up 32/);
+  assert.ok(await page.isHidden("#keys"));
+
+  await page.click("#state-search button");
+  await counts(page, "#state-list tbody tr", 100);
+  await page.click("#more-state");
+  await shows(page, "#state-status", /^Found 121 keys\.$/);
+  await audit(page, "state");
+
+  await page.click("#state-list tbody tr:first-child button");
+  await eventually(async () => assert.equal(await page.inputValue("#state-value"), "12345678901234567891"));
+  assert.equal(await page.textContent("#state-key"), odd);
+  await audit(page, "state-entry");
+
+  await page.click("#state-delete");
+  assert.equal((await nodes[0].json("/v1/state?prefix=..")).keys.length, 1, "deleted without confirmation");
+  await page.click("#state-confirm");
+  await counts(page, "#state-list tbody tr", 120);
+  assert.deepEqual((await nodes[0].json("/v1/state?prefix=..")).keys, []);
+
+  await workers[0].kill();
+  await shows(page, "#worker-table", /w1 down .* 0 w2 up 64/);
+  await shows(page, "#occupancy", /^120 keys with state$/);
+});

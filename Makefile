@@ -20,7 +20,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-guards model deny-version
-.PHONY: instructions build-release bench-workers bench-ui bench-overload lint test-long pgo
+.PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -93,7 +93,7 @@ guards-table: ### generate the table in tests/sim/guards.md from src/types/guard
 explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib up_to_the_state_limit -- --nocapture
 
-bench: table bench-workers ## `make table`, then all other benchmarks
+bench: table bench-workers bench-state ## `make table`, then all other benchmarks
 	$(CARGO) bench --benches
 
 bench-check: install instructions ### fail if requests need more allocations, messages or instructions than recorded
@@ -124,6 +124,10 @@ bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='thr
 	$(CARGO) build $(RELEASE) --features baselines --bins
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
+
+bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale' ROUNDS=5
+	$(CARGO) build $(RELEASE) --features baselines --bins
+	python3 -B benches/table/stateful.py $(ONLY)
 
 bench-ui: install build-release ### cost of an open web UI for the node and the browser; NODES=3 PARTITIONS=64
 	@scripts/browser.sh

@@ -1,0 +1,139 @@
+"""Measures stateful rings beside their baselines. Arguments select parts: see PARTS."""
+
+import json
+import sys
+import time
+from collections.abc import Callable
+
+from ground import BARE, HERE, PROGRAM, ROOT, Ground, Ring, free_port, number_in, output, resident_bytes, wait_for
+from workers import ROUNDS, spread, wait_for_ring
+
+SECONDS = 2
+CALL = '{"key":"key-%d","by":1}'
+TURN = '{"key":"key-%d","id":"0123456789abcdef0123456789abcdef","timer":null,"body":{"key":"key-1","by":1},"state":7}'
+
+
+def post_rate(port: int, path: str, connections: int, keys: int, body: str) -> float:
+    load = ["-t1", f"-c{connections}", f"-d{SECONDS}s", "-s", HERE / "calls.lua"]
+    report = output("wrk", *load, f"http://127.0.0.1:{port}{path}", "--", keys, body)
+    if "Non-2xx" in report or "Socket errors" in report:
+        raise OSError(report)
+
+    return number_in(r"Requests/sec:\s+([\d.]+)", report)
+
+
+def compare(name: str, ours: Callable[[], float], baseline: Callable[[], float], digits: int = 0) -> None:
+    """Runs both sides in turns, after one round that warms them up."""
+    rounds = [(ours(), baseline()) for _ in range(ROUNDS + 1)][1:]
+    results, baselines = ([pair[side] for pair in rounds] for side in (0, 1))
+    ratios = [result / base for result, base in rounds]
+
+    print(f"{name}: {spread(results, digits)} beside {spread(baselines, digits)}; ratio {spread(ratios)}", flush=True)
+
+
+def start_sidecars(ground: Ground, ring: str, example: str, *flags: str) -> dict[str, tuple[int, int]]:
+    """Returns the ports of each sidecar and its worker."""
+    ports = {f"w{number}": (free_port(), free_port()) for number in range(3)}
+    for name, (port, worker_port) in ports.items():
+        node = ["--nats", ground.nats, "--platform", ring, "--node", name, "--http", f":{port}"]
+        worker = ["--worker", f"http://127.0.0.1:{worker_port}", "--", "node", ROOT / "examples/workers" / example]
+        ground.start(PROGRAM, "sidecar", *node, *flags, *worker)
+
+    wait_for_ring(ground, ring, 3)
+    return ports
+
+
+def sidecars() -> None:
+    with Ground() as ground:
+        stateful = start_sidecars(ground, "stateful", "stateful.js", "--state")
+        plain = start_sidecars(ground, "plain", "counter.js")
+        compare(
+            "calls/s to a Node.js counter, with and without --state",
+            lambda: post_rate(stateful["w0"][0], "/v1/call/add", 64, 1000, CALL),
+            lambda: post_rate(plain["w0"][0], "/v1/call/add", 64, 1000, CALL),
+        )
+
+        lookup = output(PROGRAM, "owner", "key-1", "--json", "--nats", ground.nats, "--platform", "stateful")
+        owner = json.loads(lookup)["owner"]
+        other = next(name for name in stateful if name != owner)
+
+        def hot_key(through: str) -> None:
+            compare(
+                f"calls/s for one key at {'its owner' if through == owner else 'another node'}, and to its worker",
+                lambda: post_rate(stateful[through][0], "/v1/call/add", 64, 1, CALL),
+                lambda: post_rate(stateful[owner][1], "/call/add", 1, 1, TURN),
+            )
+
+        hot_key(owner)
+        hot_key(other)
+
+
+class RustRing:
+    """Three nodes with a Rust handler."""
+
+    def __init__(self, ground: Ground, name: str, keys: int) -> None:
+        self.ground, self.name, self.keys, self.kills = ground, name, keys, 0
+        self.pids = [self.start(number) for number in range(3)]
+        wait_for_ring(ground, name, 3)
+
+    def start(self, number: int) -> int:
+        return self.ground.start(BARE, "state", "node", self.ground.nats, self.name, f"n{number}")
+
+    def run(self, program: str, *arguments: object) -> str:
+        return output(BARE, "state", program, self.ground.nats, self.name, *arguments)
+
+    def rate(self) -> float:
+        return float(self.run("add", self.keys, SECONDS))
+
+    def fill(self) -> float:
+        """Returns the growth of resident memory for each key and replica."""
+        before = sum(map(resident_bytes, self.pids))
+        self.run("fill", self.keys)
+        return (sum(map(resident_bytes, self.pids)) - before) / 3 / self.keys
+
+    def failover(self) -> float:
+        """Kills each node in turn, and restarts it."""
+        number = self.kills % 3
+        self.kills += 1
+        seconds = float(self.run("recover", self.pids[number]))
+
+        self.pids[number] = self.start(number)
+        wait_for("the node has joined", lambda: "active" in self.state_of(number))
+        wait_for_ring(self.ground, self.name, 3)
+        # Varies the time since the last heartbeat.
+        time.sleep(self.kills / 10)
+
+        return seconds
+
+    def state_of(self, number: int) -> str:
+        status = json.loads(output(PROGRAM, "status", "--json", "--nats", self.ground.nats, "--platform", self.name))
+        return str([node["state"] for node in status["nodes"] if node["node"] == f"n{number}"])
+
+
+def library() -> None:
+    with Ground() as ground:
+        stateful = RustRing(ground, "stateful", 1000)
+        cache = Ring(ground, 3)
+        quorum = ["--consistency", "quorum"]
+        compare(
+            "calls/s to a Rust handler, and quorum writes/s to the cache",
+            stateful.rate,
+            lambda: cache.bench(64, *quorum, writes=True, keys=1000)["per_second"],
+        )
+
+
+def scale() -> None:
+    with Ground() as ground:
+        large = RustRing(ground, "large", 1_000_000)
+        small = RustRing(ground, "small", 100_000)
+
+        print(f"resident bytes per key and replica: {large.fill():.0f} with 1,000,000, {small.fill():.0f} with 100,000")
+        compare("calls/s with 1,000,000 keys and with 100,000", large.rate, small.rate)
+        compare("seconds from kill -9 until all keys are served", large.failover, small.failover, digits=2)
+
+
+PARTS = {"sidecars": sidecars, "library": library, "scale": scale}
+
+if __name__ == "__main__":
+    for part in sys.argv[1:] or PARTS:
+        PARTS[part]()

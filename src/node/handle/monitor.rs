@@ -2,7 +2,8 @@
 //!
 //! Reports travel over core NATS and expire. They influence where work is placed, but never who may act as an owner.
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
+#[cfg(feature = "testing")]
 #[allow(clippy::unwrap_used)]
 mod tests;
 

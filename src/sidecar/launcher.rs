@@ -36,22 +36,29 @@ pub(crate) fn launch(arguments: &[OsString]) {
 }
 
 /// Runs the program of `worker`, with its arguments and environment, in a new process group.
-pub(super) async fn spawn(worker: &std::process::Command) -> io::Result<Child> {
+pub(super) fn spawn(worker: &std::process::Command) -> io::Result<(Child, LaunchReport)> {
     let (report, launcher_end) = UnixStream::pair()?;
-    let mut child = launcher_command(worker)?.stdin(OwnedFd::from(launcher_end)).spawn()?;
-
     report.set_nonblocking(true)?;
-    let mut report = tokio::net::UnixStream::from_std(report)?;
-    let mut failure = String::new();
 
-    // A launcher that hangs is noticed as a worker that does not become healthy.
-    let _ = tokio::time::timeout(LAUNCH_TIMEOUT, report.read_to_string(&mut failure)).await;
-    if failure.is_empty() {
-        return Ok(child);
+    let report = LaunchReport(tokio::net::UnixStream::from_std(report)?);
+    let child = launcher_command(worker)?.stdin(OwnedFd::from(launcher_end)).spawn()?;
+
+    Ok((child, report))
+}
+
+/// The sidecar's end of the launcher's socket.
+pub(super) struct LaunchReport(tokio::net::UnixStream);
+
+impl LaunchReport {
+    /// Waits until the launcher has become the worker, or has failed to.
+    pub(super) async fn wait(mut self) -> io::Result<()> {
+        let mut failure = String::new();
+
+        // A launcher that hangs is noticed as a worker that does not become healthy.
+        let _ = tokio::time::timeout(LAUNCH_TIMEOUT, self.0.read_to_string(&mut failure)).await;
+
+        if failure.is_empty() { Ok(()) } else { Err(io::Error::other(failure)) }
     }
-
-    let _ = child.start_kill();
-    Err(io::Error::other(failure))
 }
 
 fn launcher_command(worker: &std::process::Command) -> io::Result<Command> {

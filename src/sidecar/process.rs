@@ -64,11 +64,16 @@ impl WorkerProcess {
         }
 
         let program = self.command.as_std().get_program().display().to_string();
-        let spawned = launcher::spawn(self.command.as_std()).await;
-        let child = spawned.map_err(|error| format!("cannot start the worker '{program}': {error}"))?;
-        tracing::info!(program, pid = child.id(), "worker started");
-        self.running = child.id().and_then(|id| Pid::from_raw(id.cast_signed())).map(|group| (child, group));
+        let cannot_start = |error| format!("cannot start the worker '{program}': {error}");
+        let (child, report) = launcher::spawn(self.command.as_std()).map_err(cannot_start)?;
+        let pid = child.id();
+
+        // Recorded before any wait, so that the worker is stopped even if this call is cancelled.
+        self.running = pid.and_then(|id| Pid::from_raw(id.cast_signed())).map(|group| (child, group));
         self.update_reaper().await;
+
+        report.wait().await.map_err(cannot_start)?;
+        tracing::info!(program, pid, "worker started");
 
         Ok(())
     }

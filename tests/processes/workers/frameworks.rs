@@ -246,15 +246,19 @@ async fn a_preloaded_worker_that_gunicorn_recycles_is_restarted() {
 #[tokio::test]
 async fn a_slow_key_leaves_slots_for_other_keys() {
     let ring = FrameworkRing::new().await;
-    let node = ring.owner("", EXPRESS).await;
-    let slow_calls = join_all((0..200).map(|_| call(&node, "add", json!({ "key": "slow", "by": 1, "seconds": 60 }))));
+    let node = ring.owner("--call-timeout 80s", EXPRESS).await;
+    let slow_calls = join_all((0..200).map(|_| call(&node, "add", json!({ "key": "slow", "by": 1, "seconds": 600 }))));
 
     let other_call = async {
         until("the slow key has its share", || node.log().matches("waiting for slow").count() >= 32).await;
         assert_eq!(add(&node, "other", 1).await.json(), json!({ "count": 1 }));
     };
 
-    tokio::join!(slow_calls, other_call);
+    tokio::select! {
+        _ = slow_calls => panic!("the slow calls ended first"),
+        () = other_call => {}
+    }
+
     assert_eq!(node.log().matches("waiting for slow").count(), 32);
 }
 

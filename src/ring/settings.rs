@@ -68,7 +68,7 @@ pub struct Timing {
     /// How long the coordinator waits for more joining nodes before it plans. It waits longer if ten or more join,
     /// and before the first plan of a ring with 1,024 or more partitions.
     pub join_debounce: Duration,
-    /// How long a handoff may make no progress before it is abandoned. Time in the service's hooks does not count.
+    /// How long a handoff may make no progress before it is abandoned. Time in the service does not count.
     pub move_timeout: Duration,
     /// How long a hook may run before it is reported as slow.
     pub hook_slow: Duration,

@@ -444,6 +444,13 @@ pub trait Service: Send + Sync + 'static {
         false
     }
 
+    /// Whether requests run only this crate's code, as in the cache. They then neither take long nor call the ring, and
+    /// each release has a fixed set of operations.
+    #[doc(hidden)]
+    fn is_builtin(&self) -> bool {
+        false
+    }
+
     /// Names a kind of service that must not share its ring with any other kind.
     #[doc(hidden)]
     fn exclusive_kind(&self) -> Option<&'static str> {

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::join_all;
+use nats_ring::admin::Admin;
 use nats_ring::node::Ring;
 use nats_ring::rpc::server::ServerLimits;
 use nats_ring::service::Preparation;
 use nats_ring::testing::{TestNode, TestRing};
-use nats_ring::{Bytes, Grant, Request, Service, ServiceError, async_trait};
+use nats_ring::{Bytes, Grant, NodeName, PartitionId, Request, Service, ServiceError, async_trait};
 use tokio::time::sleep;
 
 const LONG: Duration = Duration::from_secs(60);
@@ -166,20 +167,26 @@ async fn a_request_that_waits_until_its_deadline_is_reported_as_not_executed() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_requests_continue_in_order_on_the_new_owner() {
-    let (ring, service) = ring_with(1, ServerLimits::default()).await;
-    let node = ring.node("node-2");
+    for through in ["node-1", "node-2"] {
+        let (ring, service) = ring_with(1, ServerLimits::default()).await;
+        let node = ring.node(through);
 
-    let calls = join_all((0..30).map(|number| node.call("k", "write", work(number, 200)).timeout(LONG).into_future()));
-    let (replies, left) = tokio::join!(calls, async {
-        sleep(Duration::from_millis(500)).await;
-        ring.leave("node-1").await
-    });
+        let admin =
+            Admin::over(node.status().ring, Arc::new(ring.store().clone()), Arc::new(ring.bus())).await.unwrap();
 
-    left.unwrap();
-    let moved = replies.into_iter().filter(|reply| reply.as_ref().unwrap().node.as_str() == "node-2").count();
-    assert!((20..30).contains(&moved), "{moved}");
-    assert_eq!(*service.started.lock().unwrap(), Vec::from_iter(0..30));
-    assert_eq!(service.most_running.load(Ordering::SeqCst), 1);
+        let calls =
+            join_all((0..30).map(|number| node.call("k", "write", work(number, 200)).timeout(LONG).into_future()));
+        let (replies, pinned) = tokio::join!(calls, async {
+            sleep(Duration::from_millis(500)).await;
+            admin.pin(PartitionId::new(0), &NodeName::new("node-2").unwrap()).await
+        });
+
+        pinned.unwrap();
+        let moved = replies.into_iter().filter(|reply| reply.as_ref().unwrap().node.as_str() == "node-2").count();
+        assert!((20..30).contains(&moved), "{moved}");
+        assert_eq!(*service.started.lock().unwrap(), Vec::from_iter(0..30));
+        assert_eq!(service.most_running.load(Ordering::SeqCst), 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]

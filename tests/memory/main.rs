@@ -34,6 +34,7 @@ mod anti_entropy;
 mod appending;
 mod backing;
 mod backing_writes;
+mod busy_handoffs;
 mod calls_per_key;
 mod campaign_checker;
 mod catch_up;

@@ -280,6 +280,10 @@ impl Service for Recorded {
         self.cache.execute_now(&self.record_execution(way, grant, request), request, response)
     }
 
+    fn is_builtin(&self) -> bool {
+        self.cache.is_builtin()
+    }
+
     fn local_api(&self) -> Option<&dyn std::any::Any> {
         if self.local.is_observing() { self.cache.local_api() } else { None }
     }

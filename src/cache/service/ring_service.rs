@@ -126,6 +126,10 @@ impl Service for CacheService {
         }));
     }
 
+    fn is_builtin(&self) -> bool {
+        true
+    }
+
     fn local_api(&self) -> Option<&dyn std::any::Any> {
         Some(&self.executor)
     }

@@ -284,6 +284,7 @@ impl SessionLoop {
             }
 
             self.machine.lock().record_store_revision(self.session.position.get());
+            self.extend_busy_handoffs();
 
             for input in batch.drain(..) {
                 self.explain_silence(&input);
@@ -307,6 +308,15 @@ impl SessionLoop {
 
             // Wake the tasks waiting for readiness.
             self.session.view.send_modify(|_| {});
+        }
+    }
+
+    /// Keeps handoffs, and a drain, from timing out while they wait for calls in the service. The server bounds that
+    /// wait.
+    fn extend_busy_handoffs(&self) {
+        for (partition, epoch) in self.notices.take_busy() {
+            self.machine.lock().extend_parking(self.session.parts.clock.now(), partition, epoch);
+            self.publisher.transfer_activity().record((partition, epoch));
         }
     }
 

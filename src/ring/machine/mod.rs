@@ -115,6 +115,12 @@ impl Machine {
         partition::hooks::extend_releases(&mut self.state);
     }
 
+    /// Restarts the time limit of a handoff that waits for calls in the service.
+    pub(crate) fn extend_parking(&mut self, now: Time, partition: PartitionId, epoch: Epoch) {
+        let deadline = now + self.state.timing.move_timeout;
+        partition::handoff::extend_parking(&mut self.state.slots, partition, epoch, deadline);
+    }
+
     /// Loses all partitions and ends the incarnation. The next step returns the actions.
     pub(crate) fn withdraw(&mut self, now: Time, reason: String) {
         self.state.now = self.state.now.max(now);

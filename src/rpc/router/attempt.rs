@@ -69,6 +69,8 @@ pub(super) enum AttemptOutcome {
     Done(Result<Reply, CallError>),
     /// Not executed; may be retried.
     Retry(String),
+    /// Not executed: the partition has left this node. Retried at once, which keeps the order of a key's calls.
+    Moved(String),
     /// Not executed: too few replicas are in sync.
     TooFewReplicas(ServiceError),
     /// Rejected by the service.

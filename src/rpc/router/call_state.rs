@@ -110,6 +110,7 @@ impl CallState<'_> {
             AttemptOutcome::Rejected(error) if error.code == UNKNOWN => {}
             AttemptOutcome::Done(Err(_)) | AttemptOutcome::Unknown(_) | AttemptOutcome::NoResponse(_) => {}
             AttemptOutcome::Retry(_)
+            | AttemptOutcome::Moved(_)
             | AttemptOutcome::TooFewReplicas(_)
             | AttemptOutcome::Rejected(_)
             | AttemptOutcome::Overloaded(_) => self.retry.record_not_executed(),

@@ -457,6 +457,11 @@ impl Router {
 
         match response {
             Some(Ok(Ok(reply))) => AttemptOutcome::Done(Ok(reply)),
+            Some(Ok(Err(Refusal::NotExecuted(reason))))
+                if server.service().calls_per_key().is_some() && !server.is_here(call.partition) =>
+            {
+                AttemptOutcome::Moved(reason)
+            }
             Some(Ok(Err(rejection))) => outcome_of_rejection(rejection),
             Some(Err(_)) => AttemptOutcome::Unknown("execution was interrupted".to_owned()),
             None => AttemptOutcome::Unknown("the service did not respond in time".to_owned()),
@@ -509,6 +514,7 @@ impl Router {
             }
             AttemptOutcome::Done(result) => RetryDecision::End(result),
             AttemptOutcome::Retry(reason) => RetryDecision::Retry(reason, Some(backoff)),
+            AttemptOutcome::Moved(reason) => RetryDecision::Retry(reason, None),
             // `Overloaded` would claim "not executed", which may be false for an earlier attempt, so keep trying.
             AttemptOutcome::Overloaded(reason) if may_have_executed => {
                 RetryDecision::Retry(reason, Some(call.retry.unknown_backoff()))

@@ -7,6 +7,7 @@
 //! A request may wait for a dependency of the service, such as a backing database, before execution or before its
 //! response. It does not count as running meanwhile, so it does not delay a handoff of its partition.
 
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,7 @@ use super::job::{Job, charge_waiting, waiting_bytes};
 use super::owner_span::OwnerSpan;
 use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget, respond_plain};
 use super::waiting::drive_responses;
+use super::wind_down::track_call;
 use super::{PartitionMode, Server};
 use crate::connect::BundledReply;
 use crate::rpc::trace::with_trace_context;
@@ -366,6 +368,21 @@ impl Server {
         if let Some(permit) = permit {
             work = permit.hold_during(work);
         }
+
+        // The closure owns the call and its record, so that both end at a timeout.
+        let mut pending_call = None;
+        let server = &*self;
+        let partition = execution.grant().partition;
+        let operation_name = operation.as_str();
+        let caller = &target;
+        let work = poll_fn(move |context| {
+            let polled = work.poll_unpin(context);
+            if polled.is_pending() && pending_call.is_none() && !server.is_builtin {
+                pending_call = track_call(server, partition, operation_name, caller, started);
+            }
+
+            polled
+        });
 
         let work = AssertUnwindSafe(work).catch_unwind();
         let outcome = finished_within(limit, lazy_timeout(limit, work).await);

@@ -24,6 +24,7 @@ mod owner_span;
 mod parts;
 mod response;
 mod waiting;
+mod wind_down;
 mod work_queue;
 
 use std::collections::VecDeque;
@@ -63,6 +64,7 @@ pub use parts::{ServerLimits, ServerParts};
 pub(crate) use response::{LARGE_RESPONSE_BYTES, relayed_response, respond_plain};
 pub use response::{Refusal, ResponseTarget, error_body, plain_message};
 use waiting::WaitingResponse;
+use wind_down::{PendingCalls, WindDown, begin_wind_down};
 pub(crate) use work_queue::{QueueConsumer, WorkQueue};
 
 #[doc(hidden)]
@@ -99,18 +101,24 @@ struct RequestSlot {
     /// When the followers last responded to a held write.
     followers_reached_at: Option<Time>,
     keys: KeyQueues,
+    calls: PendingCalls,
+    /// `Some` while a handoff waits for the running requests.
+    wind_down: Option<Box<WindDown>>,
 }
 
 impl RequestSlot {
-    /// Changes the mode. The requests that wait for their keys are parked, ahead of all that came later.
-    fn set_mode(&mut self, mode: PartitionMode) {
-        self.mode = mode;
+    /// Changes the mode. The requests that wait for their keys are parked, ahead of all that came later. Returns the
+    /// previous mode.
+    fn set_mode(&mut self, mode: PartitionMode) -> PartitionMode {
+        self.wind_down = None;
 
         if self.keys.has_waiting() {
             let mut parked = self.keys.take_if(|_| true);
             parked.append(&mut self.parked);
             self.parked = parked;
         }
+
+        std::mem::replace(&mut self.mode, mode)
     }
 }
 
@@ -134,6 +142,8 @@ pub struct Server {
     waiting: Vec<Arc<WorkQueue<WaitingResponse>>>,
     /// See [`Service::calls_per_key`].
     calls_per_key: Option<NonZeroUsize>,
+    /// See [`Service::is_builtin`].
+    is_builtin: bool,
     closed: AtomicBool,
     /// Cancels the executions that hold a `KeyPermit`.
     interrupt: CancellationToken,
@@ -151,6 +161,7 @@ impl Server {
     pub fn new(parts: ServerParts) -> Arc<Self> {
         let slots = parts.partitions.ids().map(|_| Mutex::default()).collect();
         let calls_per_key = parts.service.calls_per_key();
+        let is_builtin = parts.service.is_builtin();
         let runtime = Handle::try_current().ok();
         let threads = runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers());
         let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };
@@ -161,6 +172,7 @@ impl Server {
             running: AtomicUsize::new(0),
             waiting: (0..lanes).map(|_| WorkQueue::new()).collect(),
             calls_per_key,
+            is_builtin,
             closed: AtomicBool::new(false),
             interrupt: CancellationToken::new(),
             request_parked: Notify::new(),
@@ -386,8 +398,9 @@ impl Server {
         if matches!(decision, DispatchDecision::Parked) {
             self.parts.observer.held_back(partition, slot.parked.len());
 
-            // Warn the node while a quarter of the queue is still free.
-            if slot.parked.len() == self.parts.limits.parked * 3 / 4 {
+            // Warn the node while a quarter of the queue is still free. If it gave up a handoff that waits for slow
+            // calls, a busy partition would never move.
+            if slot.parked.len() == self.parts.limits.parked * 3 / 4 && slot.calls.is_empty() {
                 self.notify(Notice::Pressure(partition));
             }
         }
@@ -523,13 +536,17 @@ impl Server {
     }
 
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
-    pub fn park_partition(&self, partition: PartitionId, epoch: Epoch) {
+    pub fn park_partition(self: &Arc<Self>, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
 
-        slot.set_mode(PartitionMode::Parked(epoch));
+        let previous = slot.set_mode(PartitionMode::Parked(epoch));
 
         if slot.running == 0 {
             self.notify(Notice::Idle(partition, epoch));
+        } else if let PartitionMode::Serving(grant) = previous
+            && !self.is_builtin
+        {
+            begin_wind_down(self, &mut slot, grant);
         }
     }
 
@@ -671,11 +688,8 @@ impl Server {
         let Some(mut slot) = self.slot(partition) else { return all_expired };
         let RequestSlot { parked, resuming, .. } = &mut *slot;
 
-        // With a limit per key, a parked request may have spent most of its time waiting for its key.
-        let has_expired = |job: &Job| match self.calls_per_key {
-            Some(_) => job.is_about_to_expire(now),
-            None => job.deadline <= now,
-        };
+        // The cache's callers resend a request with its ID, and so can resolve an unknown outcome.
+        let has_expired = |job: &Job| if self.is_builtin { job.deadline <= now } else { job.is_about_to_expire(now) };
 
         for queue in std::iter::once(parked).chain(resuming).filter(|queue| !queue.is_empty()) {
             let (mut expired, waiting) = queue.drain(..).partition(|(job, _)| has_expired(job));

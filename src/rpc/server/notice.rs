@@ -22,6 +22,7 @@ pub enum Notice {
 #[doc(hidden)]
 pub struct Notices {
     pending: Mutex<BTreeSet<Notice>>,
+    busy: Mutex<BTreeSet<(PartitionId, Epoch)>>,
     wake: Notify,
 }
 
@@ -29,6 +30,16 @@ impl Notices {
     pub(super) fn add(&self, notice: Notice) {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(notice);
         self.wake.notify_one();
+    }
+
+    /// Records that a parked partition has calls in the service. The event loop need not wake for that.
+    pub(super) fn add_busy(&self, partition: PartitionId, epoch: Epoch) {
+        self.busy.lock().unwrap_or_else(PoisonError::into_inner).insert((partition, epoch));
+    }
+
+    /// The parked partitions that have had calls in the service since the last call of this method.
+    pub(crate) fn take_busy(&self) -> BTreeSet<(PartitionId, Epoch)> {
+        std::mem::take(&mut *self.busy.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Waits for notices and takes them all. Cancel safe.

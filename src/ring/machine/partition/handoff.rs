@@ -15,7 +15,7 @@ use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
 use crate::service::Release;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, NodeId, PartitionId};
+use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// Starts a handoff if the plan assigns the partition to another node.
 pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision) {
@@ -113,6 +113,16 @@ pub(crate) fn mark_idle(slots: &mut Slots, partition: PartitionId, parked_epoch:
         && let HandoffStep::Parking { idle } = &mut handoff.step
     {
         *idle = true;
+    }
+}
+
+/// Lets a handoff wait for the running requests until `deadline`.
+pub(crate) fn extend_parking(slots: &mut Slots, partition: PartitionId, parked_epoch: Epoch, deadline: Time) {
+    if let Some(handoff) = handoff_mut(slots, partition)
+        && handoff.epoch == parked_epoch
+        && matches!(handoff.step, HandoffStep::Parking { .. })
+    {
+        handoff.deadline = deadline;
     }
 }
 

@@ -42,6 +42,7 @@ mod costs;
 mod determinism;
 mod durability;
 mod eviction;
+mod failed_handoffs;
 mod failures;
 mod front_ends;
 mod full_sync;

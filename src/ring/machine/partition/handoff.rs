@@ -6,7 +6,7 @@
 //! [`begin_if_planned`].
 
 use super::claim::{self, ClaimRequest};
-use super::{probation, release, replica_set};
+use super::{exclusion, probation, release, replica_set};
 use crate::coord::{ClaimState, MemberState, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::failure::{FailureKind, StepFailure};
@@ -19,6 +19,8 @@ use crate::types::{Epoch, NodeId, PartitionId, Time};
 
 /// Starts a handoff if the plan assigns the partition to another node.
 pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revision: Revision) {
+    shorten_backoff_for_drain(state, partition);
+
     if !state.plan_is_current() || !state.may_act() || state.now < state.slot(partition).move_retry_at {
         return;
     }
@@ -69,6 +71,14 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
     state.actions.push(Action::Park { partition, epoch });
     let handoff = Handoff { to, epoch, revision, step, started, deadline, bytes: 0, in_sync };
     state.set_phase(partition, PartitionPhase::Moving(handoff));
+}
+
+fn shorten_backoff_for_drain(state: &mut MachineState, partition: PartitionId) {
+    let latest = state.now + exclusion::max_backoff_in_drain(&state.timing);
+
+    if state.is_draining() && state.slot(partition).move_retry_at > latest {
+        state.slots[partition.index()].move_retry_at = latest;
+    }
 }
 
 /// Whether a non-draining member could own the partition although the plan assigns it to no node. That happens if

@@ -11,6 +11,7 @@
 //! - `replica_set`: the in-sync set and learners.
 //! - `keeper`: the node that holds an unreplicated partition's state until a new owner has started.
 //! - `probation`: limiting handoffs to a node whose hooks keep failing.
+//! - `exclusion`: the backoff from a partition that failed to start.
 //! - `release`: releasing or losing a partition.
 //! - `recovery`: collecting the survivors' state after a takeover.
 //! - `claim`: writing a claim and settling its outcome.
@@ -21,6 +22,7 @@
 //! - `hooks`: the service's `on_own` calls, and the results and time limits of all hooks.
 
 mod claim;
+mod exclusion;
 pub(super) mod followers;
 pub(super) mod handoff;
 pub(super) mod hooks;
@@ -44,6 +46,7 @@ use crate::types::{Epoch, PartitionId};
 pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
     match &state.slot(partition).phase {
         PartitionPhase::NotOwned => {
+            exclusion::shorten_for_drain(state, partition);
             takeover::consider_claiming(state, partition);
 
             if matches!(state.slot(partition).phase, PartitionPhase::NotOwned) {

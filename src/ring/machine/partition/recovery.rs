@@ -4,7 +4,7 @@
 //! claim with the set of replicas that have all of it. If it dies first, the recovering claim is taken over in the same
 //! way, because every survivor that it records still has all committed writes. Start at [`begin`].
 
-use super::{release, replica_set};
+use super::{exclusion, release, replica_set};
 use crate::coord::{CasError, Claim, ClaimState, Key, OnLoss, Record, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::io::Action;
@@ -80,7 +80,7 @@ fn abort(state: &mut MachineState, partition: PartitionId, epoch: Epoch, revisio
     // If no other member remains and an operator must accept the loss, keep this node in the set.
     let replicas =
         if others.is_empty() && !accepted { replica_set::own_set(state, partition).to_vec() } else { others };
-    release::exclude_with_backoff(state, partition);
+    exclusion::begin(state, partition, Origin::Takeover);
     release::release_claim(state, partition, epoch, revision, replicas);
 }
 

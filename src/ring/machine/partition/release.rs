@@ -2,7 +2,7 @@
 //!
 //! Each ends in [`become_non_owner`]. A lost partition is taken out of service before the service is notified.
 
-use super::{keeper, probation, replica_set};
+use super::{exclusion, keeper, probation, replica_set};
 use crate::coord::{Claim, ClaimState, Key, Record, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::io::Action;
@@ -44,7 +44,7 @@ pub(super) fn after_failed_start(
     revision: Revision,
     origin: Origin,
 ) {
-    exclude_with_backoff(state, partition);
+    exclusion::begin(state, partition, origin);
     probation::start_failed(state, partition);
 
     // The claim lists the nodes that have the state, so that one of them continues with it.
@@ -55,16 +55,6 @@ pub(super) fn after_failed_start(
     };
 
     release_claim(state, partition, epoch, revision, replicas);
-}
-
-/// Excludes this node from the partition, with a backoff that grows with consecutive failures.
-pub(super) fn exclude_with_backoff(state: &mut MachineState, partition: PartitionId) {
-    let slot = &mut state.slots[partition.index()];
-    slot.start_failures += 1;
-
-    // Start two doublings above the initial backoff.
-    let until = state.now + state.timing.backoff_after(slot.start_failures + 2);
-    state.slots.exclude(partition, until);
 }
 
 /// Writes the claim as released, so that the planned owner may claim it.

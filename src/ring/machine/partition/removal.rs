@@ -4,6 +4,8 @@
 //! node could take over. Silence therefore never takes the set below a majority of the configured replicas. The
 //! remaining silent members are *retained* until they respond or lose their leases, and writes wait for them.
 
+use std::collections::BTreeSet;
+
 use crate::ring::machine::state::MachineState;
 use crate::types::guard::{self, Guard};
 use crate::types::{Consistency, NodeId, PartitionId};
@@ -40,6 +42,23 @@ pub(super) fn may_shrink_to(state: &MachineState, partition: PartitionId, size: 
     let able = members.filter(|member| !member.draining && !member.excluded.contains(&partition));
 
     size >= able.take(minimum_size(state)).count()
+}
+
+/// Adds to the `planned` set those `members` that the plan omits because they failed to start the partition, while it
+/// is below a majority. Their replicas are intact, and a failover may need them.
+pub(super) fn keep_excluded<'a>(
+    state: &MachineState,
+    partition: PartitionId,
+    members: &'a [NodeId],
+    planned: &mut BTreeSet<&'a NodeId>,
+) {
+    let is_excluded = |id: &&NodeId| {
+        let mut candidates = state.current_plan().into_iter().flat_map(|plan| &plan.members);
+        candidates.any(|member| member.id == **id && !member.draining && member.excluded.contains(&partition))
+    };
+
+    let missing = minimum_size(state).saturating_sub(planned.len());
+    planned.extend(members.iter().filter(is_excluded).take(missing));
 }
 
 fn minimum_size(state: &MachineState) -> usize {

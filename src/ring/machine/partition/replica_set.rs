@@ -154,6 +154,7 @@ pub(super) fn next_set(state: &MachineState, partition: PartitionId) -> Option<V
         && removal::may_shrink_to(state, partition, wanted.len())
     {
         next = wanted;
+        removal::keep_excluded(state, partition, members, &mut next);
     }
 
     let next = owner_first(state, next.into_iter().cloned());

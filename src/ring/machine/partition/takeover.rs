@@ -18,6 +18,7 @@
 //! 6. If the whole set is gone, the data is lost. With `on-loss wait`, no node claims. With `on-loss accept`, the
 //!    planned owner starts empty once the old set can no longer be serving ([`decide_after_loss`]).
 //! 7. The chosen node needs enough lease time, and must be neither excluded nor backing off ([`claim_if_able`]).
+//!    An exclusion after a failed handoff ends if no other node can take over ([`is_last_resort`]).
 //!
 //! There are two exceptions. A node that the others mistake for a survivor acts like the planned owner in rules 3, 4
 //! and 6 ([`Role`]). While replication is inactive, rules 5 and 6 yield to the plan: the planned owner recovers if it
@@ -28,7 +29,7 @@
 use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
-use super::{keeper, release, replica_set};
+use super::{exclusion, keeper, release, replica_set};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
@@ -118,6 +119,10 @@ pub(super) fn consider_claiming(state: &mut MachineState, partition: PartitionId
 
     track_old_set(state, partition);
 
+    if exclusion::is_planned_after_handoff(state, partition) && is_last_resort(state, partition, &me, role) {
+        exclusion::end(state, partition);
+    }
+
     match decide(state, partition, &me, role) {
         Decision::Claim(source) => claim_if_able(state, partition, role, vacancy, source),
         Decision::LeaveToOthers => {}
@@ -183,6 +188,13 @@ fn may_take_over(state: &MachineState, owner: &NodeId) -> bool {
 
     // Only in tests that disable the guard.
     state.is_silent(&owner.node, owner.incarnation) || !state.view.members.contains_key(&owner.node)
+}
+
+/// Whether the partition depends on this node although the plan avoids it: no other survivor is preferred, or there is
+/// neither a survivor nor a planned owner.
+fn is_last_resort(state: &MachineState, partition: PartitionId, me: &NodeId, role: Role) -> bool {
+    let role = Role { is_planned_owner: state.view.planned_owner(partition).is_none(), ..role };
+    !matches!(decide(state, partition, me, role), Decision::LeaveToOthers)
 }
 
 /// Rules 4 to 6.

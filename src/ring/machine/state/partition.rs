@@ -124,6 +124,8 @@ pub(crate) struct PartitionSlot {
     /// After a failed start or recovery, this node does not take the partition until this time.
     pub(crate) excluded_until: Option<Time>,
     pub(crate) start_failures: u32,
+    /// Whether the last of those failures followed a handoff to this node.
+    pub(crate) failed_in_handoff: bool,
     pub(crate) replication: ReplicaSetState,
 }
 

@@ -51,6 +51,17 @@ impl ServiceError {
         Self::new(ErrorCode::BadRequest, reason.to_string())
     }
 
+    /// The error for an operation that this service lacks. Like any `bad_request` for an operation that only other
+    /// members list in [`Service::operations`](super::Service::operations), it reaches the caller as `unavailable`.
+    ///
+    /// ```
+    /// let error = nats_ring::ServiceError::unknown_operation("sub", &["add", "get"]);
+    /// assert_eq!(error.message, "unknown operation 'sub'; expected one of: add, get");
+    /// ```
+    pub fn unknown_operation(operation: &str, offered: &[&str]) -> Self {
+        Self::bad_request(format!("unknown operation '{operation:.64}'; expected one of: {}", offered.join(", ")))
+    }
+
     /// An error for a failure of the service: `.map_err(ServiceError::internal)?`.
     pub fn internal(reason: impl Display) -> Self {
         Self::new(ErrorCode::Internal, reason.to_string())

@@ -91,7 +91,7 @@ pub enum Form {
 ///     match request.operation.as_str() {
 ///         "sum" => json(&request.json::<Vec<f64>>()?.iter().sum::<f64>()),
 ///         "echo" => Ok(request.payload.clone()),
-///         unknown => Err(ServiceError::bad_request(format!("unknown operation '{unknown}'"))),
+///         unknown => Err(ServiceError::unknown_operation(unknown, &["sum", "echo"])),
 ///     }
 /// }
 /// ```
@@ -349,7 +349,10 @@ pub trait Service: Send + Sync + 'static {
     fn prefetch_changes(&self, _bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {}
 
     /// The operations available to plain NATS clients, on `<ring>.<operation>` and `<ring>.key.<operation>.<key>`.
-    /// Empty by default.
+    /// Empty by default. A name that starts with `$` is ignored: such an operation is only for native callers.
+    ///
+    /// The list may differ between members, and change while the node runs. Any node routes an operation that some
+    /// member lists, and an owner that lacks it responds with `unavailable`. Called often, and must not block.
     fn operations(&self) -> Vec<&'static str> {
         Vec::new()
     }

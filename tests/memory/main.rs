@@ -54,6 +54,7 @@ mod http_shutdown;
 mod key_hash;
 mod loading;
 mod locks;
+mod new_operations;
 mod overload;
 mod oversized_response;
 mod planner;

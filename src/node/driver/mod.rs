@@ -6,6 +6,7 @@
 
 mod executor;
 mod node_persistence;
+mod operations;
 mod runner;
 mod session;
 

@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::executor::Executor;
+use super::operations::OperationsTracker;
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{GenerationStart, Position, StoreIdentity, WatchScope};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
@@ -31,7 +32,7 @@ use crate::node::persistence::{RetainedCell, RetainedReplicas, Wal, discard, wri
 use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
 use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
-use crate::rpc::server::{Notice, Notices, Server, ServerParts};
+use crate::rpc::server::{Notice, Notices, Server, ServerParts, own_operations};
 use crate::rpc::{Router, subject};
 use crate::service::Gate;
 use crate::types::{NodeId, Throttle, Time};
@@ -119,6 +120,7 @@ impl Session {
             executor: None,
             lease_watch: WatchSlot::default(),
             commands: self.commands.clone(),
+            operations: OperationsTracker::new(self.node_identity.version.clone()),
             session: self,
             machine,
             receiver,
@@ -223,6 +225,7 @@ struct SessionLoop {
     gc: GcSchedule,
     /// Passes lost partitions to the routing table, and ring-wide settings to the replica manager.
     publisher: StatePublisher,
+    operations: OperationsTracker,
 }
 
 impl SessionLoop {
@@ -285,6 +288,7 @@ impl SessionLoop {
 
             self.machine.lock().record_store_revision(self.session.position.get());
             self.extend_busy_handoffs();
+            self.follow_operations();
 
             for input in batch.drain(..) {
                 self.explain_silence(&input);
@@ -317,6 +321,20 @@ impl SessionLoop {
         for (partition, epoch) in self.notices.take_busy() {
             self.machine.lock().extend_parking(self.session.parts.clock.now(), partition, epoch);
             self.publisher.transfer_activity().record((partition, epoch));
+        }
+    }
+
+    /// Follows changes in the operations of this node's service and of the other members.
+    fn follow_operations(&mut self) {
+        let Session { parts, router, .. } = &self.session;
+        if !self.operations.poll(parts.clock.now(), &*parts.service) {
+            return;
+        }
+
+        self.operations.exchange(&mut self.machine.lock(), router.table());
+
+        if let Some(executor) = &self.executor {
+            executor.subscriptions.open_operations(&parts.ring, self.operations.operations());
         }
     }
 
@@ -364,6 +382,8 @@ impl SessionLoop {
     fn time_to_next_wake(&self) -> Duration {
         let now: Time = self.session.parts.clock.now();
         let max_sleep = self.session.parts.clock.longest_sleep();
+        let max_sleep = self.operations.time_to_next_poll(now).map_or(max_sleep, |time| time.min(max_sleep));
+
         self.machine.lock().next_wake().map_or(max_sleep, |wake_at| wake_at.since(now)).min(max_sleep)
     }
 
@@ -485,7 +505,7 @@ impl SessionLoop {
             queries: session.queries.clone(),
             query_permits: Arc::new(Semaphore::new(MAX_ASYNC_QUERIES)),
             query_names: parts.queries.clone(),
-            operations: parts.service.operations(),
+            operations: own_operations(&*parts.service),
             table: session.router.table().clone(),
             me: me.clone(),
             drain_handler: DrainHandler::new(me.clone(), session.leave.clone(), parts),
@@ -565,7 +585,7 @@ impl SessionLoop {
     /// Describes the endpoints for plain NATS clients as a micro service, listed by `nats micro ls`.
     fn micro_service(&self, me: &NodeId) -> Arc<MicroService> {
         let parts = &self.session.parts;
-        let operations = parts.service.operations();
+        let operations = own_operations(&*parts.service);
         let endpoint = |name: &str| EndpointInfo {
             name: name.to_owned(),
             subject: subject::entry(&parts.ring, name),

@@ -391,6 +391,13 @@ impl Ring {
         RoutedCall::new(self, key.as_ref(), operation, payload.into())
     }
 
+    /// Checks that some member offers the operation to plain clients. A front end must do so before it calls an
+    /// operation that its client has named.
+    #[cfg(feature = "cli")]
+    pub(crate) fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
+        crate::rpc::server::check_offered(&*self.inner.parts.service, self.inner.router.table(), operation, &[])
+    }
+
     /// The partition's owner and epoch.
     #[doc(hidden)]
     pub fn route(&self, partition: PartitionId) -> Option<Route> {

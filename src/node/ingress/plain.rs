@@ -15,7 +15,9 @@ use super::read_failover::{ReadRouting, respond_to_read};
 use super::state::{Ingress, MAX_ASYNC_QUERIES, admit};
 use crate::connect::NOP_HEADER;
 use crate::node::base::LaterAnswer;
-use crate::rpc::server::{Job, Refusal, ResponseTarget, plain_message, respond_plain};
+use crate::rpc::server::{
+    Job, Refusal, ResponseTarget, check_offered, plain_message, respond_plain, retryable_if_offered,
+};
 use crate::rpc::trace::{Span, with_trace_context};
 use crate::rpc::{
     Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, TRACE_HEADER, UNREADABLE_HEADER, is_no_responders, parse_traceparent,
@@ -89,7 +91,10 @@ impl Ingress {
         }
 
         let request = catch_service_panic(|| {
-            let (key, payload) = self.key_and_payload(operation, key, &message)?;
+            // A service may fail to parse the request of an operation that only other members have.
+            let (key, payload) = self
+                .key_and_payload(operation, key, &message)
+                .map_err(|error| retryable_if_offered(&*self.service, &self.table, operation, error))?;
             let id = request_id(operation, &key, &message)?;
             let retry_age = milliseconds_header(&message, RETRY_AGE_HEADER)?;
             let remaining = milliseconds_header(&message, TIMEOUT_HEADER)?.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT);
@@ -186,9 +191,7 @@ impl Ingress {
         message: &Message,
     ) -> Result<(Bytes, Bytes), ServiceError> {
         if !self.operations.contains(&operation) {
-            let supported: Vec<_> = self.operations.iter().chain(&self.query_names).copied().collect();
-            let message = format!("unknown operation '{operation}'; expected one of: {}", supported.join(", "));
-            return Err(ServiceError::new(ErrorCode::BadRequest, message));
+            check_offered(&*self.service, &self.table, operation, &self.query_names)?;
         }
 
         let payload = message.payload.clone();

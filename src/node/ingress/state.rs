@@ -109,7 +109,7 @@ pub(in crate::node) struct Ingress {
     pub(in crate::node) query_permits: Arc<Semaphore>,
     /// The operations handled by `queries`.
     pub(in crate::node) query_names: Vec<&'static str>,
-    /// The service operations available to plain clients.
+    /// The service operations that were available to plain clients when the incarnation began.
     pub(in crate::node) operations: Vec<&'static str>,
     pub(in crate::node) table: RouteTable,
     pub(in crate::node) me: NodeId,

@@ -42,8 +42,8 @@ const SUBSCRIBE_RETRY: Duration = Duration::from_millis(200);
 /// The node's queue group subscriptions.
 pub(in crate::node) struct Subscriptions {
     ingress: Arc<Ingress>,
-    /// The subscriptions to the ring's plain subjects.
-    plain: Mutex<Vec<UnsubscribeSignal>>,
+    /// The subscriptions to the ring's plain subjects, with those subjects. `None` once they have been told to end.
+    plain: Mutex<Option<Vec<(String, UnsubscribeSignal)>>>,
     /// The subscriptions to partition subjects, except those that are ending.
     partitions: Mutex<BTreeMap<PartitionId, UnsubscribeSignal>>,
     /// Number of active subscriptions per subject, including those that are ending.
@@ -88,7 +88,7 @@ impl Subscriptions {
     pub(in crate::node) fn new(ingress: Arc<Ingress>, process: Process) -> Arc<Self> {
         Arc::new(Self {
             ingress,
-            plain: Mutex::default(),
+            plain: Mutex::new(Some(Vec::new())),
             partitions: Mutex::default(),
             open: Mutex::default(),
             nop_permits: Semaphore::new(NOP_PARTITIONS_MAX),
@@ -106,20 +106,38 @@ impl Subscriptions {
         let subjects = operations.map(|operation| subject::entry(ring, operation));
 
         for subject in subjects.chain([subject::keyed(ring)]) {
-            let signal = UnsubscribeSignal::default();
-            locked(&self.plain).push(signal.clone());
-
-            let subscriptions = Arc::clone(self);
-            let count_guard = SubscriptionGuard::new(self, &subject);
-            self.spawn(async move {
-                while let Err(error) = subscriptions.read(&subject, signal.clone()).await {
-                    tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
-                    tokio::time::sleep(SUBSCRIBE_RETRY).await;
-                }
-
-                drop(count_guard);
-            });
+            self.open_subject(subject);
         }
+    }
+
+    /// Subscribes to the subjects of those operations that are new. The subject of an operation that the service has
+    /// dropped stays open, because the key's owner may still have the operation.
+    pub(in crate::node) fn open_operations(self: &Arc<Self>, ring: &RingName, operations: &[&str]) {
+        for operation in operations {
+            self.open_subject(subject::entry(ring, operation));
+        }
+    }
+
+    /// Subscribes to a plain subject, unless that has been done or the node is leaving.
+    fn open_subject(self: &Arc<Self>, subject: String) {
+        let signal = UnsubscribeSignal::default();
+        match &mut *locked(&self.plain) {
+            Some(plain) if plain.iter().all(|(open, _)| *open != subject) => {
+                plain.push((subject.clone(), signal.clone()));
+            }
+            _ => return,
+        }
+
+        let subscriptions = Arc::clone(self);
+        let count_guard = SubscriptionGuard::new(self, &subject);
+        self.spawn(async move {
+            while let Err(error) = subscriptions.read(&subject, signal.clone()).await {
+                tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
+                tokio::time::sleep(SUBSCRIBE_RETRY).await;
+            }
+
+            drop(count_guard);
+        });
     }
 
     fn spawn(self: &Arc<Self>, reader: impl Future<Output = ()> + Send + 'static) {
@@ -214,7 +232,7 @@ impl Subscriptions {
 
     /// Ends all subscriptions, sending no-ops to speed that up.
     pub(in crate::node) async fn unsubscribe_all(&self) {
-        locked(&self.plain).drain(..).for_each(|signal| signal.unsubscribe());
+        locked(&self.plain).take().into_iter().flatten().for_each(|(_, signal)| signal.unsubscribe());
         std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|signal| signal.unsubscribe());
 
         let wait_for_end = async {

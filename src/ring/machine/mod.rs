@@ -121,6 +121,11 @@ impl Machine {
         partition::handoff::extend_parking(&mut self.state.slots, partition, epoch, deadline);
     }
 
+    /// Changes the version, with its labels, that the next step announces in the member record.
+    pub(crate) fn set_version(&mut self, version: String) {
+        self.state.identity.version = version;
+    }
+
     /// Loses all partitions and ends the incarnation. The next step returns the actions.
     pub(crate) fn withdraw(&mut self, now: Time, reason: String) {
         self.state.now = self.state.now.max(now);

@@ -267,6 +267,19 @@ impl Machine {
         present.all(|record| crate::types::announces(&record.version, label))
     }
 
+    /// The versions, with their labels, of the other members that are in the plan or have joined since it was written.
+    pub(crate) fn live_peer_versions(&self) -> impl Iterator<Item = &str> {
+        let view = &self.state.view;
+        let peers = view.members.iter().filter(move |(node, seen)| {
+            let is_new = view.plan.as_ref().is_none_or(|plan| seen.revision > plan.revision);
+            let is_live = seen.record.state != MemberState::Left && (is_new || view.plan_member(node).is_some());
+
+            is_live && **node != self.state.identity.node
+        });
+
+        peers.map(|(_, seen)| seen.record.version.as_str())
+    }
+
     /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.state.view.config_in_force().consistency

@@ -1,6 +1,6 @@
 //! The routing table: this process's view of partition owners. Every request reads it, and observed claims update it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
@@ -107,6 +107,8 @@ struct RouteTableState {
     any_lost: AtomicBool,
     /// The default read preference, as an index into [`ReadFrom::ALL`]. `usize::MAX` until it is set.
     read_preference: AtomicUsize,
+    /// The operations that other members announce.
+    peer_operations: RwLock<BTreeSet<String>>,
     /// Wakes waiters in FIFO order, which keeps simulations deterministic. `tokio::sync::watch` wakes its receivers in
     /// random order.
     changed: Notify,
@@ -172,6 +174,7 @@ impl RouteTable {
             lost: RwLock::default(),
             any_lost: AtomicBool::new(false),
             read_preference: AtomicUsize::new(usize::MAX),
+            peer_operations: RwLock::default(),
             changed: Notify::new(),
         };
 
@@ -186,6 +189,14 @@ impl RouteTable {
     pub(crate) fn set_read_preference(&self, from: ReadFrom) {
         let index = ReadFrom::ALL.iter().position(|known| *known == from);
         self.shared.read_preference.store(index.unwrap_or(usize::MAX), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_offered_by_peer(&self, operation: &str) -> bool {
+        self.shared.peer_operations.read().unwrap_or_else(PoisonError::into_inner).contains(operation)
+    }
+
+    pub(crate) fn set_peer_operations(&self, operations: BTreeSet<String>) {
+        *self.shared.peer_operations.write().unwrap_or_else(PoisonError::into_inner) = operations;
     }
 
     pub(crate) fn ring(&self) -> &RingName {

@@ -20,6 +20,7 @@ use super::confirm::{Confirmation, premature_confirmation, unconfirmed_error};
 use super::delay::CallDelay;
 use super::execution::{BorrowedExecution, Execution, KeyPermit, LogWait, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
+use super::operations::{check_own, retryable_if_offered};
 use super::owner_span::OwnerSpan;
 use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget, respond_plain};
 use super::waiting::drive_responses;
@@ -346,11 +347,13 @@ impl Server {
             return Box::pin(self.reject(job, Refusal::NotExecuted(DEADLINE_PASSED.into()))).await;
         }
 
-        let prepare = AssertUnwindSafe(|| self.parts.service.prepare(execution.grant(), &job.request));
-        let Some(preparation) = catch_unwind(prepare).ok() else {
-            drop(permit);
-            drop(execution);
-            return Box::pin(self.reject(job, panic_error())).await;
+        let preparation = match self.prepare(execution.grant(), &job.request) {
+            Ok(preparation) => preparation,
+            Err(rejection) => {
+                drop(permit);
+                drop(execution);
+                return Box::pin(self.reject(job, rejection)).await;
+            }
         };
 
         if let Some(preparation) = preparation {
@@ -392,6 +395,21 @@ impl Server {
         self.conclude(pending, outcome, logged, test_only_confirmation).await;
     }
 
+    /// Checks the request's operation, and returns the dependency that must complete before its execution.
+    #[inline]
+    fn prepare(&self, grant: &Grant, request: &Request) -> Result<Option<Preparation>, Refusal> {
+        let service = &*self.parts.service;
+        let prepare = || {
+            if request.form == Form::Plain && !self.is_builtin {
+                check_own(service, &self.parts.table, &request.operation).map_err(Refusal::Service)?;
+            }
+
+            Ok(service.prepare(grant, request))
+        };
+
+        catch_unwind(AssertUnwindSafe(prepare)).unwrap_or_else(|_| Err(panic_error()))
+    }
+
     /// Confirms the execution, waits for the response's dependency, and responds.
     async fn conclude(
         &self,
@@ -410,15 +428,18 @@ impl Server {
             outcome = Err(unconfirmed_error(&self.parts, &operation, reason));
         }
 
+        let to_refusal =
+            |error| Refusal::Service(retryable_if_offered(&*self.parts.service, &self.parts.table, &operation, error));
+
         // Without a dependency, the request counts as running until its response is sent.
         let result = match outcome {
             Err(rejection) => Err(rejection),
-            Ok((result, None)) => result.map_err(Refusal::Service),
+            Ok((result, None)) => result.map_err(to_refusal),
             Ok((result, Some(dependency))) => {
                 drop(execution);
 
                 let remaining = deadline.since(self.parts.clock.now());
-                Box::pin(respond_after(dependency, result.map_err(Refusal::Service), remaining)).await
+                Box::pin(respond_after(dependency, result.map_err(to_refusal), remaining)).await
             }
         };
 

@@ -118,7 +118,10 @@ async fn failures_in_drain(load: Load, counter: impl Fn() -> Counter) -> BTreeMa
         }
     }
 
-    assert_eq!(services[1].counts.iter().map(|count| count.load(Ordering::SeqCst)).sum::<u64>(), acknowledged);
+    let counted: u64 = services[1].counts.iter().map(|count| count.load(Ordering::SeqCst)).sum();
+    let unknown = failures.get("unknown").copied().unwrap_or(0);
+    assert!((acknowledged..=acknowledged + unknown).contains(&counted), "{counted} of {acknowledged}, {failures:?}");
+
     failures
 }
 

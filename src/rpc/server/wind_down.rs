@@ -101,14 +101,26 @@ impl WindDown {
         }
 
         if elapsed < call_timeout {
-            let needed = shortest.unwrap_or(timeout * 3 / 4) + timeout / 8;
-            return if is_crowded || remaining <= needed { Verdict::Start } else { Verdict::Wait };
+            let is_overdue = timeout.saturating_sub(remaining) >= max_wait(timeout, shortest);
+            return if is_crowded || is_overdue { Verdict::Start } else { Verdict::Wait };
         }
 
         // The margin is for the rest of the handoff.
         let is_hopeless = shortest.is_some_and(|shortest| remaining < shortest + timeout / 32);
         if is_hopeless { Verdict::Reject } else { Verdict::Wait }
     }
+}
+
+/// How long a request stays parked while the handoff looks for a gap. `duration` is that of such calls, if it is known.
+fn max_wait(timeout: Duration, duration: Option<Duration>) -> Duration {
+    let brief_wait = timeout / 8;
+    let Some(duration) = duration else { return brief_wait };
+
+    let spare_time = timeout.saturating_sub(duration);
+    let whole_pause = duration + timeout / 16;
+
+    // If the request cannot wait until the running calls have ended, a long wait would only leave it less time.
+    if whole_pause < spare_time { whole_pause.max(brief_wait) } else { brief_wait.min(spare_time / 2) }
 }
 
 /// Records that a call has begun to wait inside the service.

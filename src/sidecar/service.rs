@@ -114,16 +114,13 @@ impl WorkerService {
         self.worker.instance().check().is_ok() && self.partitions().held.get(&partition).is_some_and(matches)
     }
 
-    pub(crate) fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
+    fn check_operation(&self, operation: &str) -> Result<(), ServiceError> {
         let offered = &self.worker.instance().operations;
         if offered.contains(&operation) {
             return Ok(());
         }
 
-        Err(ServiceError::bad_request(format!(
-            "unknown operation '{operation:.64}'; expected one of: {}",
-            offered.join(", ")
-        )))
+        Err(ServiceError::unknown_operation(operation, offered))
     }
 
     /// Adopts the running worker. One that has recovered without a restart gets the hooks that it missed. The node must

@@ -66,7 +66,7 @@ pub(in crate::http) async fn call(
     let operation = uri.path().trim_start_matches(CALL_PREFIX);
     let query = uri.query().unwrap_or_default();
 
-    state.service.check_operation(operation)?;
+    state.ring.check_operation(operation)?;
     reject_unknown(query, &["key"])?;
 
     let key = match parameter(query, "key")? {

@@ -5,7 +5,7 @@
 
 use crate::rpc::routes::RouteTable;
 use crate::service::{Service, ServiceError};
-use crate::types::ErrorCode;
+use crate::types::{ErrorCode, split_operation};
 
 /// Starts the names of operations that only native callers may use.
 const INTERNAL_PREFIX: char = '$';
@@ -35,12 +35,13 @@ pub(crate) fn check_offered(
 
 /// Checks that this node may execute a plain client's request, which another node may have accepted.
 pub(super) fn check_own(service: &dyn Service, table: &RouteTable, operation: &str) -> Result<(), ServiceError> {
+    let (name, _parameter) = split_operation(operation);
     let offered = own_operations(service);
-    if offered.contains(&operation) {
+    if offered.contains(&name) || offered.contains(&operation) {
         return Ok(());
     }
 
-    Err(retryable_if_offered(service, table, operation, ServiceError::unknown_operation(operation, &offered)))
+    Err(retryable_if_offered(service, table, name, ServiceError::unknown_operation(name, &offered)))
 }
 
 /// Replaces the service's `bad_request` with `unavailable`, if only other members offer the operation. Native requests
@@ -52,6 +53,7 @@ pub(crate) fn retryable_if_offered(
     operation: &str,
     error: ServiceError,
 ) -> ServiceError {
+    let (operation, _parameter) = split_operation(operation);
     let is_missing = error.code == ErrorCode::BadRequest.as_str()
         && table.is_offered_by_peer(operation)
         && !service.operations().contains(&operation);

@@ -19,7 +19,7 @@ use super::job::Job;
 use super::response::{Refusal, ResponseTarget};
 use super::{DispatchDecision, PartitionMode, RequestSlot, Server};
 use crate::service::Grant;
-use crate::types::{PartitionId, Time};
+use crate::types::{PartitionId, Time, split_operation};
 
 const REVIEW_INTERVAL: Duration = Duration::from_millis(20);
 /// No request starts after this many call timeouts, however many kinds there are.
@@ -34,7 +34,9 @@ struct CallKind {
 
 impl CallKind {
     fn new(operation: &str, target: &ResponseTarget) -> Self {
-        Self { operation: operation.to_owned(), is_local: matches!(target, ResponseTarget::Here(_)) }
+        let (name, _parameter) = split_operation(operation);
+
+        Self { operation: name.to_owned(), is_local: matches!(target, ResponseTarget::Here(_)) }
     }
 }
 

@@ -8,6 +8,7 @@ mod fake_worker;
 mod fixture;
 mod frameworks;
 mod prepare;
+mod rolling_deploy;
 mod sidecar;
 mod stateful;
 mod upgrade;

@@ -143,9 +143,10 @@ async fn without_gaps_only_the_calls_that_cannot_finish_fail_and_are_safe_to_ret
     assert!(failures["unavailable"] <= 7, "{failures:?}");
 }
 
+/// Twice is too little, because the owner deducts up to a fifth of the timeout for clock drift.
 #[tokio::test(start_paused = true)]
-async fn no_slow_call_fails_in_a_drain_if_callers_allow_twice_its_time() {
-    let load = Load { timeout: Duration::from_secs(9), ..LOAD };
+async fn no_slow_call_fails_in_a_drain_if_callers_allow_three_times_its_duration() {
+    let load = Load { timeout: Duration::from_secs(12), ..LOAD };
     assert_eq!(failures_in_drain(load, || slow(4)).await, BTreeMap::new());
 }
 

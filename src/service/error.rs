@@ -67,10 +67,6 @@ impl ServiceError {
         Self::new(ErrorCode::Internal, reason.to_string())
     }
 
-    pub(crate) fn unknown_operation(operation: &str, offered: &[&str]) -> Self {
-        Self::bad_request(format!("unknown operation '{operation:.64}'; expected one of: {}", offered.join(", ")))
-    }
-
     /// Whether the request was definitely not executed, and a retry may succeed soon.
     pub fn is_retryable(&self) -> bool {
         ErrorCode::named(&self.code).is_some_and(|code| code.executed() == Executed::NotNow)

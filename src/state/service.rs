@@ -167,3 +167,87 @@ impl Service for StateService {
         self.stats().into_vitals(self.executor.handler.unable_to_serve())
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::service::{Gate, Validity};
+    use crate::state::builder::{NodeFacts, StateSettings};
+    use crate::state::data::rows::{self, Row, TimerRow};
+    use crate::state::handler::{StateHandler, TypedHandler};
+    use crate::state::turn::Turn;
+    use crate::types::{
+        Epoch, FencingToken, Generation, Incarnation, ManualClock, PartitionCount, RandomSource, RingName,
+    };
+
+    const PARTITION: PartitionId = PartitionId::new(0);
+
+    struct Idle;
+
+    #[async_trait]
+    impl StateHandler for Idle {
+        type State = ();
+
+        async fn call(&self, _: &mut Turn<()>, _: Request) -> Result<Bytes, ServiceError> {
+            Ok(Bytes::new())
+        }
+    }
+
+    fn service(clock: &Arc<ManualClock>) -> Arc<StateService> {
+        let handler = TypedHandler { handler: Idle, operations: Vec::new(), reads: Vec::new() };
+        let facts = NodeFacts {
+            ring: RingName::new("ring").unwrap(),
+            partitions: PartitionCount::DEFAULT,
+            clock: clock.clone(),
+            rng: RandomSource::seeded(1),
+            max_payload_bytes: 1 << 20,
+            has_data_dir: false,
+        };
+
+        StateSettings::default().build_service(Arc::new(handler), facts).unwrap()
+    }
+
+    fn chunk_with_timer(key: &str) -> Bytes {
+        let timer = TimerRow { remaining_ms: 60_000, set_by: Version::default() };
+        rows::encode(&[Row::Timer { key: key.into(), timer: Some(timer) }]).unwrap()
+    }
+
+    #[test]
+    fn the_time_that_a_checkpoint_takes_does_not_bring_timers_forward() {
+        let clock = Arc::new(ManualClock::default());
+        let saved = service(&clock);
+        let loaded = service(&clock);
+        saved.copy_chunk(PARTITION, chunk_with_timer("key"), Duration::ZERO).unwrap();
+
+        let chunks = saved.copy_chunks(PARTITION, 1024).unwrap();
+        let age = Duration::from_secs(5);
+        clock.advance(age);
+
+        for chunk in chunks {
+            loaded.copy_chunk(PARTITION, chunk.unwrap(), age).unwrap();
+        }
+
+        let entry = |service: &StateService| service.executor.store.slot(PARTITION).lock().data.entry("key");
+        assert_eq!(entry(&loaded), entry(&saved));
+    }
+
+    #[tokio::test]
+    async fn a_restore_adds_nothing_to_a_replica_that_was_started_meanwhile() {
+        let clock = Arc::new(ManualClock::default());
+        let service = service(&clock);
+        let incarnation = Incarnation { start: 1, id: uuid::Uuid::nil() };
+        let token =
+            FencingToken { ring: uuid::Uuid::nil(), generation: Generation::new(1), epoch: Epoch::new(1), incarnation };
+        let grant = Grant::new(PARTITION, token, Validity::new(Gate::closed(clock)));
+
+        let mut restore = service.restore(&grant, vec![chunk_with_timer("a"), chunk_with_timer("b")], Duration::ZERO);
+        assert!((&mut restore).now_or_never().is_none());
+        service.clear(PARTITION);
+
+        assert!(restore.await.is_err());
+        assert_eq!(service.held_bytes(PARTITION), Some(0));
+    }
+}

@@ -9,3 +9,6 @@ pub(super) mod replies;
 pub(super) mod rows;
 pub(super) mod snapshot;
 pub(super) mod timers;
+
+#[cfg(test)]
+mod tests;

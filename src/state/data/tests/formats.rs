@@ -1,0 +1,115 @@
+//! Golden bytes of the rows, from `tests/vectors/formats/state.txt`, and the decoder's handling of any other input.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use crate::service::{Form, Request, ServiceError};
+use crate::state::data::partition::PartitionState;
+use crate::state::data::replies::{CallIdentity, request_id};
+use crate::state::data::rows::{self, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
+use crate::state::data::snapshot::SnapshotCursor;
+use crate::types::{DedupInfo, Epoch, Time, Version};
+
+const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
+
+/// The name and bytes of each line of one kind.
+fn golden_lines(kind: &str) -> Vec<(&'static str, Vec<u8>)> {
+    let unhex = |text: &str| {
+        (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect::<Vec<_>>()
+    };
+
+    let lines = GOLDEN.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
+    lines.map(|(name, hex)| (name, unhex(hex))).collect()
+}
+
+/// The ID and the fingerprint are stored, so their hashes are part of the format.
+fn reply_row() -> ReplyRow {
+    let id = request_id("order-7", "add", "k").unwrap();
+    let request = Request {
+        operation: "add".to_owned(),
+        key: Bytes::from("k"),
+        payload: Bytes::from("1"),
+        form: Form::Native,
+        remaining: std::time::Duration::ZERO,
+        once: Some(DedupInfo { id, first_sent: Time::ZERO, again: false }),
+    };
+
+    let fingerprint = CallIdentity::of(&request).unwrap().fingerprint;
+    ReplyRow { id, fingerprint, age_ms: 5, remaining_ms: 1500, outcome: Ok(Box::from(*b"42")) }
+}
+
+fn examples() -> Vec<(&'static str, Vec<Row>)> {
+    let key = || Arc::<str>::from("k");
+    let version = Version { epoch: Epoch::new(4), sequence: 17 };
+    let id = MessageId { version, index: 1 };
+    let headers = vec![("A".to_owned(), "b".to_owned())];
+    let content = OutgoingMessage { subject: "e.x".to_owned(), headers, body: Bytes::from("hi") };
+    let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
+
+    vec![
+        ("version", vec![Row::Version(version)]),
+        ("state", vec![Row::State { key: key(), state: Some("42".into()) }]),
+        ("timer", vec![Row::Timer { key: key(), timer: Some(TimerRow { remaining_ms: 1500, set_by: version }) }]),
+        ("deletion", vec![Row::State { key: key(), state: None }, Row::Timer { key: key(), timer: None }]),
+        ("reply", vec![Row::Reply(reply_row())]),
+        ("rejection", vec![Row::Reply(ReplyRow { outcome: rejection, ..reply_row() })]),
+        ("replies-dropped", vec![Row::RepliesDropped { is_generated: true, age_ms: 1500 }]),
+        ("message", vec![Row::Message { id, message: Some(PendingMessage { key: key(), content }) }]),
+        ("message-stored", vec![Row::Message { id, message: None }]),
+        ("messages-discarded", vec![Row::MessagesDiscarded { key: key() }]),
+    ]
+}
+
+#[test]
+fn rows_are_written_and_read_as_their_golden_bytes() {
+    let encoded: Vec<_> = examples().iter().map(|(name, rows)| (*name, rows::encode(rows).unwrap().to_vec())).collect();
+    assert!(encoded == golden_lines("today"), "{encoded:02x?}");
+
+    for ((name, bytes), (_, expected)) in encoded.iter().zip(examples()) {
+        assert_eq!(rows::decode(bytes).unwrap(), expected, "{name}");
+    }
+}
+
+#[test]
+fn data_that_would_be_misread_is_rejected() {
+    let rejected = golden_lines("refused");
+    assert!(!rejected.is_empty());
+
+    for (name, bytes) in rejected {
+        assert!(rows::decode(&bytes).is_err(), "{name}");
+    }
+}
+
+/// Arbitrary bytes after the format byte, or valid rows with a few bytes replaced.
+fn damaged_rows() -> impl Strategy<Value = Vec<u8>> {
+    let all_rows: Vec<Row> = examples().into_iter().flat_map(|(_, rows)| rows).collect();
+    let valid = rows::encode(&all_rows).unwrap();
+
+    let arbitrary = prop::collection::vec(any::<u8>(), 0..64).prop_map(|rest| [rows::begin(), rest].concat());
+    let altered = prop::collection::vec((0..valid.len(), any::<u8>()), 1..4).prop_map(move |replacements| {
+        let mut bytes = valid.to_vec();
+        replacements.into_iter().for_each(|(index, byte)| bytes[index] = byte);
+
+        bytes
+    });
+
+    prop_oneof![arbitrary, altered]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 4096, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn no_bytes_panic_the_decoder_or_the_partition(bytes in damaged_rows()) {
+        if let Ok(decoded) = rows::decode(&bytes) {
+            let mut partition = PartitionState::default();
+            partition.apply(decoded, Version::default(), Time::ZERO, 0);
+
+            let mut cursor = SnapshotCursor::START;
+            while cursor.next_chunk(&partition, 64, Time::ZERO).unwrap().is_some() {}
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of the stored format and of snapshots.
+
+#![allow(clippy::unwrap_used)]
+
+mod formats;
+mod snapshots;

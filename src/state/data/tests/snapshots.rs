@@ -1,0 +1,121 @@
+//! A snapshot that is written while its partition changes, followed by those changes, gives the owner's data.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::service::ReplicatedChange;
+use crate::state::data::change::{FinishedTurn, PlannedChange};
+use crate::state::data::partition::PartitionState;
+use crate::state::data::rows::{self, OutgoingMessage, ReplyRow, Row};
+use crate::state::data::snapshot::SnapshotCursor;
+use crate::state::turn::{TurnEffects, Update};
+use crate::types::{Epoch, RandomSource, RequestId, Time, Version};
+
+const GENERATED_MAX_BYTES: u64 = u64::MAX;
+
+/// A partition that makes random changes.
+struct Owner {
+    data: PartitionState,
+    rng: RandomSource,
+    now: Time,
+}
+
+impl Owner {
+    fn change(&mut self) -> ReplicatedChange {
+        self.now = self.now + Duration::from_millis(self.rng.up_to(20));
+
+        let version = Version { epoch: Epoch::new(1), sequence: self.data.version().sequence + 1 };
+        let change = match self.data.outbox().first_key_value() {
+            Some((id, _)) if self.rng.hits(0.3) => vec![Row::Message { id: *id, message: None }],
+            _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,
+        };
+
+        let body = rows::encode(&change).unwrap();
+        self.data.apply(change, version, self.now, GENERATED_MAX_BYTES);
+
+        ReplicatedChange { version, made: self.now, body }
+    }
+
+    fn draw_turn(&self) -> FinishedTurn {
+        let rng = &self.rng;
+        let message = OutgoingMessage { subject: "x".to_owned(), headers: Vec::new(), body: Bytes::from("body") };
+
+        let effects = TurnEffects {
+            state: self.draw_update(Arc::from(rng.number().to_string())),
+            timer: self.draw_update(Duration::from_millis(3_600_000 + rng.up_to(1000))),
+            messages: vec![message; rng.up_to(2) as usize],
+            discards_messages: rng.hits(0.1),
+        };
+
+        let id =
+            if rng.hits(0.5) { RequestId::generate(rng) } else { RequestId::from_u128(u128::MAX - self.draw_u128()) };
+        let reply = ReplyRow { id, fingerprint: 1, age_ms: 0, remaining_ms: 3_600_000, outcome: Ok(Box::from(*b"1")) };
+
+        FinishedTurn { key: format!("key-{}", rng.up_to(20)).into(), effects, reply: rng.hits(0.7).then_some(reply) }
+    }
+
+    fn draw_u128(&self) -> u128 {
+        self.rng.number().into()
+    }
+
+    fn draw_update<T>(&self, value: T) -> Update<T> {
+        match self.rng.up_to(3) {
+            0 => Update::Keep,
+            1 => Update::Clear,
+            _ => Update::Set(value),
+        }
+    }
+}
+
+fn replies(data: &PartitionState, now: Time) -> BTreeMap<RequestId, ReplyRow> {
+    let rows = [false, true].into_iter().flat_map(|is_generated| data.replies.window(is_generated).rows_from(0, now));
+    rows.map(|(_, row)| (row.id, row)).collect()
+}
+
+/// Takes a snapshot with changes between its chunks, and returns the replica that results.
+fn full_sync(owner: &mut Owner) -> PartitionState {
+    let chunk_bytes = 100 + owner.rng.up_to(400) as usize;
+    let mut replica = PartitionState::default();
+    let mut changes = Vec::new();
+    let mut cursor = SnapshotCursor::START;
+
+    while let Some(chunk) = cursor.next_chunk(&owner.data, chunk_bytes, owner.now).unwrap() {
+        assert!(chunk.len() <= chunk_bytes);
+        replica.apply(rows::decode(&chunk).unwrap(), Version::default(), owner.now, GENERATED_MAX_BYTES);
+
+        for _ in 0..owner.rng.up_to(4) {
+            changes.push(owner.change());
+        }
+    }
+
+    for change in changes {
+        replica.apply(rows::decode(&change.body).unwrap(), change.version, change.made, GENERATED_MAX_BYTES);
+    }
+
+    replica
+}
+
+#[test]
+fn a_snapshot_taken_during_changes_plus_those_changes_equals_the_owners_data() {
+    for seed in 0..300 {
+        let mut owner = Owner { data: PartitionState::default(), rng: RandomSource::seeded(seed), now: Time::ZERO };
+        for _ in 0..seed % 100 {
+            owner.change();
+        }
+
+        let replica = full_sync(&mut owner);
+        let Owner { data, now, .. } = &owner;
+
+        assert_eq!(replica.version(), data.version(), "seed {seed}");
+        assert_eq!(replica.keys(), data.keys(), "seed {seed}");
+        assert_eq!(replica.outbox(), data.outbox(), "seed {seed}");
+        assert_eq!(replies(&replica, *now), replies(data, *now), "seed {seed}");
+        assert_eq!(replica.usage(), data.usage(), "seed {seed}");
+        assert_eq!(replica.bytes(), data.bytes(), "seed {seed}");
+        assert_eq!(replica.timers.len(), data.timers.len(), "seed {seed}");
+        assert_eq!(replica.timers.next_attempt_at(), data.timers.next_attempt_at(), "seed {seed}");
+    }
+}

@@ -121,8 +121,7 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
             return Ok(());
         }
 
-        let offered = self.operations.join(", ");
-        Err(ServiceError::bad_request(format!("unknown operation '{operation:.64}'; expected one of: {offered}")))
+        Err(ServiceError::unknown_operation(operation, &self.operations))
     }
 
     fn is_read(&self, operation: &str) -> bool {

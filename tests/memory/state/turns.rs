@@ -196,6 +196,33 @@ async fn a_state_that_cannot_be_decoded_fails_its_turns_and_is_never_reset() {
     assert_eq!(fixture.add("key").await, 2);
 }
 
+/// Stores sevenths, and replies with how many of the stored ones differ from those.
+struct Sevenths;
+
+#[async_trait]
+impl StateHandler for Sevenths {
+    type State = Vec<f64>;
+
+    async fn call(&self, turn: &mut Turn<Vec<f64>>, _: Request) -> Result<Bytes, ServiceError> {
+        let sevenths = Vec::from_iter((1..1000).map(|number| f64::from(number) / 7.0));
+        let stored = turn.state().into_iter().flatten();
+        let changed = stored.zip(&sevenths).filter(|(stored, exact)| stored.to_bits() != exact.to_bits()).count();
+
+        turn.set(sevenths);
+        nats_ring::json(&changed)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn floats_in_a_state_are_kept_exactly() {
+    let fixture = Fixture::new(1);
+    let node = Stateful::new(Sevenths).start_in(&fixture.ring, "a").await.unwrap();
+    fixture.ring.settled().await;
+
+    node.call("key", "compare", "").await.unwrap();
+    assert_eq!(node.call("key", "compare", "").await.unwrap().payload, "0");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_handler_without_listed_operations_gets_all_but_the_reserved_ones() {
     let fixture = Fixture::new(1);

@@ -1,31 +1,31 @@
 //! Publishes the committed messages of the partitions that this node owns, and deletes them once a stream has them.
 //!
-//! A message is sent only after the previous one of its key was stored. If that fails, the key is *blocked* until the
-//! next retry, and other keys continue. A message can be sent again, also by the next owner, always with the same
-//! `Nats-Msg-Id`.
+//! A message is sent only after the previous one of its key was stored. If that fails, the key is *blocked*. Blocked
+//! keys are retried beside the others, because an attempt can take seconds to fail. A message can be sent again, also
+//! by the next owner, always with the same `Nats-Msg-Id`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Unbounded};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::future::join_all;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use super::data::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::TurnExecutor;
-use super::store::PartitionSlot;
+use super::store::{HeldPartition, PartitionSlot};
 use crate::connect::StreamClient;
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, Time};
 
 const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
 const BATCH_MESSAGES_MAX: usize = 256;
-/// Limits the unacknowledged bytes of a node, so that a backlog does not delay its other traffic on a slow link.
+/// Limits the unacknowledged bytes of a node's first attempts, and of its retries, so that a backlog does not delay its
+/// other traffic on a slow link.
 const IN_FLIGHT_MAX_BYTES: usize = 1024 * 1024;
 /// What a message counts against that limit at least.
 const IN_FLIGHT_MIN_BYTES: usize = 4096;
@@ -50,37 +50,72 @@ impl MessageSink for StreamClient {
     }
 }
 
-/// One pass of an owner over a partition's messages.
-struct Pass {
-    epoch: Epoch,
+type Batch = Vec<(MessageId, PendingMessage)>;
+
+/// How far an owner has got with a partition's messages.
+struct Progress {
+    /// All earlier messages are being published, or belong to blocked keys.
     next: Bound<MessageId>,
     blocked: BTreeSet<Arc<str>>,
-    /// `None` unless something has failed.
-    retry: Option<Retry>,
-    /// The delay after a failure in this pass.
-    retry_delay: Duration,
 }
 
-/// When the next pass starts.
-#[derive(Clone, Copy)]
-struct Retry {
-    at: Time,
-    /// The last message at the time of the failure. This pass gets that far, so that failing keys do not starve those
-    /// behind them. It need not get further, so that new messages do not prevent the retry.
-    after: MessageId,
+/// A partition's messages, during one grant.
+struct Outbox<'a> {
+    slot: &'a PartitionSlot,
+    grant: Grant,
+    progress: Mutex<Progress>,
+    has_blocked_keys: Notify,
 }
 
-impl Pass {
-    fn new(epoch: Epoch, retry_delay: Duration) -> Self {
-        Self { epoch, next: Unbounded, blocked: BTreeSet::new(), retry: None, retry_delay }
+impl<'a> Outbox<'a> {
+    fn new(slot: &'a PartitionSlot, grant: Grant) -> Self {
+        let progress = Progress { next: Unbounded, blocked: BTreeSet::new() };
+        Self { slot, grant, progress: Mutex::new(progress), has_blocked_keys: Notify::new() }
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The next messages of the keys that are not blocked.
+    fn take_batch(&self, held: &HeldPartition) -> Batch {
+        let mut progress = self.progress();
+        let mut batch = Vec::new();
+
+        for (id, message) in held.data.outbox().range((progress.next, Unbounded)) {
+            progress.next = Excluded(*id);
+
+            if !progress.blocked.contains(&message.key) {
+                batch.push((*id, message.clone()));
+            }
+
+            if batch.len() == BATCH_MESSAGES_MAX {
+                break;
+            }
+        }
+
+        batch
+    }
+
+    /// Lets `take_batch` return the messages that it has skipped for these keys. Returns whether any key is still
+    /// blocked.
+    fn unblock(&self, keys: &BTreeSet<Arc<str>>) -> bool {
+        let mut progress = self.progress();
+
+        if !keys.is_empty() {
+            progress.blocked.retain(|key| !keys.contains(key));
+            progress.next = Unbounded;
+            self.slot.has_messages.notify_one();
+        }
+
+        !progress.blocked.is_empty()
     }
 }
 
-/// What a partition's publisher does next.
-enum NextStep {
-    Publish(Grant, Vec<(MessageId, PendingMessage)>),
-    /// Wait for new messages, or at most this long.
-    Wait(Option<Duration>),
+/// The first message of each key, in the order of their turns.
+fn first_messages(held: &HeldPartition, mut keys: BTreeSet<Arc<str>>) -> Batch {
+    let first = held.data.outbox().iter().filter(|(_, message)| keys.remove(&message.key));
+    first.map(|(id, message)| (*id, message.clone())).collect()
 }
 
 /// The outcome of publishing some messages of one key.
@@ -93,12 +128,14 @@ struct KeyOutcome {
 pub(super) struct Publisher<'a> {
     executor: &'a TurnExecutor,
     sink: &'a dyn MessageSink,
-    in_flight_bytes: Semaphore,
+    first_attempt_bytes: Semaphore,
+    retry_bytes: Semaphore,
 }
 
 impl<'a> Publisher<'a> {
     pub(super) fn new(executor: &'a TurnExecutor, sink: &'a dyn MessageSink) -> Self {
-        Self { executor, sink, in_flight_bytes: Semaphore::new(IN_FLIGHT_MAX_BYTES) }
+        let budget = || Semaphore::new(IN_FLIGHT_MAX_BYTES);
+        Self { executor, sink, first_attempt_bytes: budget(), retry_bytes: budget() }
     }
 
     /// Never returns.
@@ -107,63 +144,85 @@ impl<'a> Publisher<'a> {
     }
 
     async fn run_partition(&self, slot: &PartitionSlot) {
-        let mut pass = Pass::new(Epoch::ZERO, RETRY_DELAY_MIN);
+        loop {
+            let grant = slot.lock().grant.clone();
+            let Some(grant) = grant.filter(|grant| !grant.is_revoked()) else {
+                slot.has_messages.notified().await;
+                continue;
+            };
+
+            let outbox = Outbox::new(slot, grant);
+            tokio::select! {
+                biased;
+                () = self.publish_new(&outbox) => {}
+                () = self.retry_blocked(&outbox) => {}
+            }
+        }
+    }
+
+    /// Calls `read` once the partition may publish, or has nothing to publish. `None` if the grant has ended.
+    async fn read_when_active<T>(&self, grant: &Grant, read: impl FnOnce(&HeldPartition) -> T) -> Option<T> {
+        loop {
+            {
+                let held = self.executor.store.owned(grant).ok()?;
+                if held.active_grant().is_some() || held.data.outbox().is_empty() {
+                    return Some(read(&held));
+                }
+            }
+
+            tokio::time::sleep(RECHECK_DELAY).await;
+        }
+    }
+
+    /// Returns when the grant has ended.
+    async fn publish_new(&self, outbox: &Outbox<'_>) {
+        while let Some(batch) = self.read_when_active(&outbox.grant, |held| outbox.take_batch(held)).await {
+            if batch.is_empty() {
+                outbox.slot.has_messages.notified().await;
+                continue;
+            }
+
+            let failed = self.publish_batch(&outbox.grant, batch, &self.first_attempt_bytes).await;
+            if !failed.is_empty() {
+                outbox.progress().blocked.extend(failed);
+                outbox.has_blocked_keys.notify_one();
+            }
+        }
+    }
+
+    /// Sends the first message of each blocked key until that is stored. Returns when the grant has ended.
+    async fn retry_blocked(&self, outbox: &Outbox<'_>) {
+        let mut delay = RETRY_DELAY_MIN;
 
         loop {
-            match self.next_step(slot, &mut pass) {
-                NextStep::Publish(grant, batch) => self.publish_batch(&grant, batch, &mut pass).await,
-                NextStep::Wait(None) => slot.has_messages.notified().await,
-                NextStep::Wait(Some(limit)) => drop(tokio::time::timeout(limit, slot.has_messages.notified()).await),
+            while outbox.progress().blocked.is_empty() {
+                delay = RETRY_DELAY_MIN;
+                outbox.has_blocked_keys.notified().await;
+            }
+
+            tokio::time::sleep(delay).await;
+            delay = (delay * 2).min(RETRY_DELAY_MAX);
+
+            let mut recovered = outbox.progress().blocked.clone();
+            let messages = self.read_when_active(&outbox.grant, |held| first_messages(held, recovered.clone())).await;
+            let Some(messages) = messages else { return };
+
+            for batch in messages.chunks(BATCH_MESSAGES_MAX) {
+                for key in self.publish_batch(&outbox.grant, batch.to_vec(), &self.retry_bytes).await {
+                    recovered.remove(&key);
+                }
+            }
+
+            let is_stalled = outbox.unblock(&recovered);
+            if !is_stalled && let Ok(mut held) = self.executor.store.owned(&outbox.grant) {
+                held.publish_failure = None;
             }
         }
     }
 
-    /// Advances the pass to its next messages.
-    fn next_step(&self, slot: &PartitionSlot, pass: &mut Pass) -> NextStep {
-        let now = self.executor.store.clock.now();
-        let mut held = slot.lock();
-
-        let Some(grant) = held.active_grant().cloned() else {
-            let is_waiting_for_grant = held.grant.is_some() && !held.data.outbox().is_empty();
-            return NextStep::Wait(is_waiting_for_grant.then_some(RECHECK_DELAY));
-        };
-
-        if pass.epoch != grant.epoch() {
-            *pass = Pass::new(grant.epoch(), RETRY_DELAY_MIN);
-        }
-
-        let next_message = held.data.outbox().range((pass.next, Unbounded)).next();
-        if pass.retry.is_some_and(|retry| retry.at <= now && next_message.is_none_or(|(id, _)| *id > retry.after)) {
-            *pass = Pass::new(pass.epoch, (pass.retry_delay * 2).min(RETRY_DELAY_MAX));
-        }
-
-        let mut batch = Vec::new();
-        for (id, message) in held.data.outbox().range((pass.next, Unbounded)) {
-            pass.next = Excluded(*id);
-
-            if !pass.blocked.contains(&message.key) {
-                batch.push((*id, message.clone()));
-            }
-
-            if batch.len() == BATCH_MESSAGES_MAX {
-                break;
-            }
-        }
-
-        if !batch.is_empty() {
-            return NextStep::Publish(grant, batch);
-        }
-
-        if pass.retry.is_none() {
-            pass.retry_delay = RETRY_DELAY_MIN;
-            held.publish_failure = None;
-        }
-
-        NextStep::Wait(pass.retry.map(|retry| retry.at.since(now)))
-    }
-
-    async fn publish_batch(&self, grant: &Grant, batch: Vec<(MessageId, PendingMessage)>, pass: &mut Pass) {
-        let Some((last, _)) = batch.last() else { return };
+    /// Returns the keys that have failed.
+    async fn publish_batch(&self, grant: &Grant, batch: Batch, budget: &Semaphore) -> Vec<Arc<str>> {
+        let Some((last, _)) = batch.last() else { return Vec::new() };
         let committed = wait_until_committed(grant, *last).await;
 
         let mut by_key: BTreeMap<Arc<str>, Vec<(MessageId, OutgoingMessage)>> = BTreeMap::new();
@@ -172,14 +231,16 @@ impl<'a> Publisher<'a> {
         }
 
         let outcomes = match committed {
-            Ok(()) => join_all(by_key.into_iter().map(|(key, messages)| self.publish_key(grant, key, messages))).await,
+            Ok(()) => {
+                join_all(by_key.into_iter().map(|(key, messages)| self.publish_key(grant, key, messages, budget))).await
+            }
             Err(reason) => {
                 let not_sent = |key| KeyOutcome { key, stored: Vec::new(), failure: Some(reason.clone()) };
                 by_key.into_keys().map(not_sent).collect()
             }
         };
 
-        self.record(grant, outcomes, pass);
+        self.record(grant, outcomes)
     }
 
     /// Publishes the messages in order, up to the first failure.
@@ -188,6 +249,7 @@ impl<'a> Publisher<'a> {
         grant: &Grant,
         key: Arc<str>,
         messages: Vec<(MessageId, OutgoingMessage)>,
+        budget: &Semaphore,
     ) -> KeyOutcome {
         let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None };
 
@@ -197,7 +259,7 @@ impl<'a> Publisher<'a> {
             message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id));
 
             let weight = message.body.len().clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);
-            let _permit = self.in_flight_bytes.acquire_many(weight as u32).await;
+            let _permit = budget.acquire_many(weight as u32).await;
 
             if !grant.is_current() {
                 outcome.failure = Some("this node's lease has lapsed".to_owned());
@@ -215,10 +277,11 @@ impl<'a> Publisher<'a> {
         outcome
     }
 
-    /// Deletes the stored messages, and blocks the keys that have failed.
-    fn record(&self, grant: &Grant, outcomes: Vec<KeyOutcome>, pass: &mut Pass) {
+    /// Deletes the stored messages, and returns the keys that have failed.
+    fn record(&self, grant: &Grant, outcomes: Vec<KeyOutcome>) -> Vec<Arc<str>> {
         let TurnExecutor { store, counters, .. } = self.executor;
         let mut stored = Vec::new();
+        let mut failed = Vec::new();
         let mut last_failure = None;
 
         for outcome in outcomes {
@@ -227,25 +290,24 @@ impl<'a> Publisher<'a> {
             if let Some(reason) = outcome.failure {
                 last_failure = Some(format!("a message of key '{:.64}' is not published: {reason:.300}", outcome.key));
                 counters.publish_failures.fetch_add(1, Ordering::Relaxed);
-                pass.blocked.insert(outcome.key);
+                failed.push(outcome.key);
             }
         }
 
         counters.messages_published.fetch_add(stored.len() as u64, Ordering::Relaxed);
 
         // If ownership has ended, the next owner sends the messages again.
-        if !stored.is_empty() && store.remove_messages(grant, &stored).is_err() {
-            return;
+        if !stored.is_empty() {
+            let _ = store.remove_messages(grant, &stored);
         }
 
         if let Some(failure) = last_failure
             && let Ok(mut held) = store.owned(grant)
         {
-            let after = held.data.outbox().last_key_value().map(|(id, _)| *id).unwrap_or_default();
-
-            pass.retry.get_or_insert(Retry { at: store.clock.now() + pass.retry_delay, after });
             held.publish_failure = Some(failure);
         }
+
+        failed
     }
 }
 

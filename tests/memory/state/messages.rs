@@ -204,3 +204,23 @@ async fn no_subject_is_allowed_by_default() {
 
     assert_fails(fixture.run("key", json!({"publish": [["events.x", ""]]})).await, "internal", "no subject is allowed");
 }
+
+#[tokio::test(start_paused = true)]
+async fn retries_that_take_long_to_fail_do_not_delay_other_keys() {
+    let fixture = Fixture::new(1);
+    fixture.start(&["a"]).await;
+    let stream = Stream::start(&fixture).await;
+
+    // A subscriber that never responds makes each attempt wait for its timeout.
+    let _silent = fixture.ring.bus().subscribe("unstored.>", None, 1024).await.unwrap();
+    fixture.run("stuck", json!({"publish": [["unstored.x", "never"]]})).await.unwrap();
+    fixture.ring.advance(SECOND * 6).await;
+
+    for count in 1..=30 {
+        fixture.run("other", json!({"publish": [["events.x", "soon"]]})).await.unwrap();
+        fixture.ring.advance(MILLISECOND * 500).await;
+        assert_eq!(stream.bodies("events.x").len(), count);
+    }
+
+    assert_eq!(pending_messages(&fixture, "stuck").await, 1);
+}

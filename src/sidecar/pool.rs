@@ -6,8 +6,6 @@
 use std::collections::VecDeque;
 use std::error::Error;
 use std::future::poll_fn;
-use std::io::{ErrorKind, Read};
-use std::net::Shutdown;
 use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -15,20 +13,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
 use hyper::{Request, Response, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tower::ServiceExt;
 
-use crate::service::BoxError;
-use crate::types::{BootClock, Clock, Time};
+use crate::service::{BoxError, ServiceError};
+use crate::types::{BootClock, Clock, ErrorCode, Time};
 
 /// Shorter than the keep-alive timeout of common servers, so that no request meets a connection that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Beyond this, the oldest abandoned connection is closed.
+/// Beyond this, the connection of an abandoned request is closed at once.
 const ABANDONED_MAX: usize = 1024;
 
 /// A request that got no complete response.
@@ -67,14 +67,6 @@ impl ConnectionDriver {
 
     fn has_ended(&self) -> bool {
         self.0.is_none()
-    }
-
-    /// Closes the sending side. The worker sees a closed connection, but a response can still arrive.
-    fn half_close(self) -> Option<std::net::TcpStream> {
-        let stream = self.0?.into_parts().io.into_inner().into_std().ok()?;
-
-        stream.shutdown(Shutdown::Write).ok()?;
-        Some(stream)
     }
 }
 
@@ -170,26 +162,26 @@ pub(super) struct ConnectionPool {
     url: Uri,
     /// The most recently used is last.
     idle: Mutex<VecDeque<WorkerConnection>>,
-    /// The connections of requests that `exchange_work` has given up, and that the worker may still be working on.
-    abandoned: Mutex<VecDeque<std::net::TcpStream>>,
+    /// The requests that `exchange_work` has given up, and that the worker may still be working on. Each task returns
+    /// whether its request got a response.
+    abandoned: Mutex<JoinSet<bool>>,
 }
 
-/// Adds its connection to the abandoned ones if it is dropped while it has one.
+/// Continues its exchange in the background if it is dropped while it has one.
 struct AbandonOnDrop<'a> {
     pool: &'a ConnectionPool,
-    connection: Option<WorkerConnection>,
+    exchange: Option<BoxFuture<'static, (WorkerConnection, Result<Response<Bytes>, ExchangeError>)>>,
 }
 
 impl Drop for AbandonOnDrop<'_> {
     fn drop(&mut self) {
-        let Some(stream) = self.connection.take().and_then(|connection| connection.driver.half_close()) else { return };
+        let Some(exchange) = self.exchange.take() else { return };
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let mut abandoned = self.pool.abandoned();
 
-        if abandoned.len() >= ABANDONED_MAX {
-            abandoned.pop_front();
+        if abandoned.len() < ABANDONED_MAX {
+            abandoned.spawn_on(exchange.map(|(_, response)| response.is_ok()), &runtime);
         }
-
-        abandoned.push_back(stream);
     }
 }
 
@@ -226,23 +218,28 @@ impl ConnectionPool {
         Ok(response)
     }
 
-    /// Like `exchange`, but if the future is dropped, `take_late_responses` still notices the response. A server with
-    /// a queue works through it even after its clients have left, and shows no other sign of life meanwhile.
+    /// Like `exchange`, but if the future is dropped, the connection stays open until `close_abandoned`. A server with
+    /// a queue works through it even after its clients have left, and its responses are then its only sign of life.
     pub(super) async fn exchange_work(
         &self,
         request: Request<Full<Bytes>>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
-        let mut guard = AbandonOnDrop { pool: self, connection: None };
-        let result = guard.connection.insert(self.connection().await?).exchange(request, max_bytes).await;
+        let mut connection = self.connection().await?;
+        let exchange = async move {
+            let response = connection.exchange(request, max_bytes).await;
+            (connection, response)
+        };
 
-        if let Some(connection) = guard.connection.take()
-            && result.is_ok()
-        {
+        let mut guard = AbandonOnDrop { pool: self, exchange: None };
+        let (connection, response) = guard.exchange.insert(exchange.boxed()).await;
+        guard.exchange = None;
+
+        if response.is_ok() {
             self.release(connection);
         }
 
-        result
+        response
     }
 
     async fn connection(&self) -> Result<WorkerConnection, ExchangeError> {
@@ -263,28 +260,33 @@ impl ConnectionPool {
         }
     }
 
-    fn abandoned(&self) -> MutexGuard<'_, VecDeque<std::net::TcpStream>> {
+    fn abandoned(&self) -> MutexGuard<'_, JoinSet<bool>> {
         self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn has_abandoned(&self) -> bool {
-        !self.abandoned().is_empty()
+    /// Fails with `overloaded` while the worker has abandoned requests. Call it if the worker is also too busy for its
+    /// health checks: more requests would only lengthen its queue, until all of them time out.
+    pub(super) fn check_backlog(&self) -> Result<(), ServiceError> {
+        if self.abandoned().is_empty() {
+            return Ok(());
+        }
+
+        let message = "not executed: the worker is still busy with requests that have timed out; retry later";
+        Err(ServiceError::new(ErrorCode::Overloaded, message))
     }
 
     pub(super) fn close_abandoned(&self) {
-        self.abandoned().clear();
+        *self.abandoned() = JoinSet::new();
     }
 
-    /// Closes the abandoned connections that the worker has finished with. Returns whether it responded on any.
+    /// Forgets the abandoned requests that have ended. Returns whether the worker responded to any.
     pub(super) fn take_late_responses(&self) -> bool {
+        let mut abandoned = self.abandoned();
         let mut has_responded = false;
 
-        self.abandoned().retain_mut(|stream| {
-            let read = stream.read(&mut [0]);
-            has_responded |= matches!(read, Ok(1));
-
-            read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
-        });
+        while let Some(ended) = abandoned.try_join_next() {
+            has_responded |= matches!(ended, Ok(true));
+        }
 
         has_responded
     }

@@ -86,21 +86,37 @@ pub(super) fn require_success(response: Response<Bytes>) -> Result<Response<Byte
         return Ok(response);
     }
 
-    let is_readable = BodyLabel::of_http(response.headers()).encoding.is_none();
-    let mut error = response_error(status, if is_readable { response.body() } else { b"(a compressed body)" });
-    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+    let is_from_framework = instance_id(response.headers()).is_none();
+    let mut error = failure_of(&response);
 
-    if status.is_redirection() {
-        let target = location.unwrap_or("another address");
-        error.message += &format!("; the sidecar does not follow this redirect to {target:.200}: serve the exact path");
-    } else if instance_id(response.headers()).is_none() {
+    if is_from_framework && !status.is_redirection() {
         error.message += "; the response has no Ring-Instance header, so it comes from the worker's framework";
 
-        // A caller would take `not_found` as a fact about its key, and `bad_request` as its own fault.
         if matches!(status, StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED) {
-            error = ServiceError::new(ErrorCode::Internal, error.message + ", which has no POST route for this path");
+            error = missing_route(error);
         }
     }
 
     Err(error)
+}
+
+/// The error that a response other than 2xx stands for.
+pub(super) fn failure_of(response: &Response<Bytes>) -> ServiceError {
+    let is_readable = BodyLabel::of_http(response.headers()).encoding.is_none();
+    let mut error =
+        response_error(response.status(), if is_readable { response.body() } else { b"(a compressed body)" });
+
+    if response.status().is_redirection() {
+        let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+        let target = location.unwrap_or("another address");
+
+        error.message += &format!("; the sidecar does not follow this redirect to {target:.200}: serve the exact path");
+    }
+
+    error
+}
+
+/// A caller would take `not_found` as a fact about its key, and `bad_request` as its own fault.
+pub(super) fn missing_route(error: ServiceError) -> ServiceError {
+    ServiceError::new(ErrorCode::Internal, error.message + ", which has no POST route for this path")
 }

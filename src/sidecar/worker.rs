@@ -243,15 +243,9 @@ impl Worker {
         }
     }
 
-    /// Fails with `overloaded` while the worker is still behind with requests that have timed out. More of them would
-    /// only lengthen its queue, until every call and hook times out.
+    /// Fails with `overloaded` while the worker is still behind with requests that have timed out.
     pub(super) fn check_backlog(&self) -> Result<(), ServiceError> {
-        if self.instance().is_busy() && self.pool.has_abandoned() {
-            let message = "not executed: the worker is still busy with requests that have timed out; retry later";
-            return Err(ServiceError::new(ErrorCode::Overloaded, message));
-        }
-
-        Ok(())
+        if self.instance().is_busy() { self.pool.check_backlog() } else { Ok(()) }
     }
 
     async fn get_health(&self) -> Result<Response<Bytes>, ExchangeError> {
@@ -347,7 +341,7 @@ impl Worker {
 }
 
 /// Whether the response sheds load, as `uvicorn --limit-concurrency` does before the request reaches the application.
-fn is_server_at_its_limit(response: &Response<Bytes>) -> bool {
+pub(super) fn is_server_at_its_limit(response: &Response<Bytes>) -> bool {
     let is_from_server = instance_id(response.headers()).is_none();
 
     response.status() == StatusCode::TOO_MANY_REQUESTS

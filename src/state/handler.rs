@@ -81,6 +81,11 @@ pub(crate) trait RawHandler: Send + Sync + 'static {
     fn unable_to_serve(&self) -> Option<String> {
         None
     }
+
+    /// How many timers the handler can take at once for now.
+    fn timer_concurrency(&self) -> usize {
+        usize::MAX
+    }
 }
 
 /// Decodes and encodes the states of a [`StateHandler`].

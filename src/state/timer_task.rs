@@ -14,7 +14,7 @@ use crate::node::WeakRing;
 use crate::rpc::CallError;
 use crate::types::{PartitionId, Time};
 
-/// How soon a due timer is looked at again while its partition or the handler cannot serve.
+/// How soon a due timer is looked at again while its partition or the handler cannot take it.
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
@@ -45,7 +45,8 @@ impl TimerTask<'_> {
 
         loop {
             let now = store.clock.now();
-            let room = self.concurrency - attempts.len();
+            let concurrency = self.concurrency.min(self.executor.handler.timer_concurrency());
+            let room = concurrency.saturating_sub(attempts.len());
 
             if room > 0 && store.alarm.time() <= now {
                 let due = self.take_due(first_partition, room, now);
@@ -55,7 +56,7 @@ impl TimerTask<'_> {
                 attempts.extend(due.into_iter().map(|timer| self.attempt(timer)));
             }
 
-            let has_room = attempts.len() < self.concurrency;
+            let has_room = attempts.len() < concurrency;
             let sleep = store.alarm.time().since(now).min(SLEEP_MAX).min(store.clock.longest_sleep());
 
             tokio::select! {
@@ -63,6 +64,7 @@ impl TimerTask<'_> {
                 Some(()) = attempts.next() => {}
                 () = store.alarm.changed.notified(), if has_room => {}
                 () = tokio::time::sleep(sleep), if has_room => {}
+                () = tokio::time::sleep(RECHECK_DELAY), if !has_room && concurrency < self.concurrency => {}
             }
 
             // Attempts that finish at once would otherwise keep the thread.

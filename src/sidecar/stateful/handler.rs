@@ -17,12 +17,14 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::contract::{OfferedOperations, decode_response, encode_request};
+use super::timer_window::TimerWindow;
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::sidecar::CallLimits;
-use crate::sidecar::contract::{WorkerUrl, is_close_delimited, response_error};
+use crate::sidecar::contract::{WorkerUrl, is_close_delimited};
 use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
-use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, not_executed};
+use crate::sidecar::response::{failure_of, missing_route};
+use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, is_server_at_its_limit, not_executed};
 use crate::state::{RawHandler, TurnEvent, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
 
@@ -31,6 +33,8 @@ const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 const RESPONSE_MAX_BYTES: usize = 1536 * 1024;
 /// A turn ends this long before the ring would cancel it, which the caller would see as an unknown outcome.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(100);
+/// A health check that takes this long has waited in the worker's queue.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The operations of the last valid health response.
@@ -43,7 +47,7 @@ struct KnownOperations {
 /// The outcome of a health check.
 pub(super) enum WorkerHealth {
     Healthy,
-    /// The check timed out, but the worker is responding to other requests.
+    /// The check timed out or was shed, but the worker is responding to other requests.
     Busy,
     /// The worker accepts connections, but has responded to nothing.
     Silent,
@@ -58,6 +62,9 @@ pub(crate) struct StatefulWorker {
     operations: RwLock<KnownOperations>,
     /// Whether a turn has had a response since the last health check.
     has_responded: AtomicBool,
+    /// Whether the last health check timed out.
+    is_behind: AtomicBool,
+    timer_window: TimerWindow,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
 }
@@ -71,6 +78,8 @@ impl StatefulWorker {
             permits: Semaphore::new(limits.max_calls),
             operations: RwLock::default(),
             has_responded: AtomicBool::new(false),
+            is_behind: AtomicBool::new(false),
+            timer_window: TimerWindow::default(),
             failure: Mutex::default(),
         }
     }
@@ -90,30 +99,41 @@ impl StatefulWorker {
 
     /// Sends `GET /health`, and adopts the operations in its response.
     pub(super) async fn check_health(&self, limit: Duration) -> WorkerHealth {
-        let response = timeout(limit, self.get_health()).await;
-        let has_responded = self.has_responded.swap(false, Ordering::Relaxed);
-        let has_responded_late = self.pool.take_late_responses();
+        let started_at = BootClock.now();
+        let response = timeout(limit, self.get_health()).await.ok();
+        let has_responded = self.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
 
-        match response {
-            Ok(Ok(offered)) => {
+        let is_shed = matches!(&response, Some(Ok(response)) if is_server_at_its_limit(response));
+        let is_congested = is_shed || BootClock.now().since(started_at) >= QUEUE_DELAY_MAX;
+        self.timer_window.adjust(is_congested);
+        self.is_behind.store(response.is_none(), Ordering::Relaxed);
+
+        // In a server with few threads, the check waits behind the other requests, or is shed like them.
+        if has_responded && (is_shed || response.is_none()) {
+            return WorkerHealth::Busy;
+        }
+
+        let Some(response) = response else { return WorkerHealth::Silent };
+        match response.and_then(|response| self.read_health(&response)) {
+            Ok(offered) => {
                 self.adopt(offered);
+                self.pool.close_abandoned();
                 WorkerHealth::Healthy
             }
-            Ok(Err(error)) => WorkerHealth::Failed(error),
-            // In a server with few threads, the check waits behind the other requests.
-            Err(_) if has_responded || has_responded_late => WorkerHealth::Busy,
-            Err(_) => WorkerHealth::Silent,
+            Err(error) => WorkerHealth::Failed(error),
         }
     }
 
-    async fn get_health(&self) -> Result<OfferedOperations, ProbeError> {
-        let down = |reason: &str| ProbeError::Down(self.describe_check(reason));
-        let misconfigured = |reason: &str| ProbeError::Misconfigured(self.describe_check(reason));
-
+    async fn get_health(&self) -> Result<Response<Bytes>, ProbeError> {
         let request = self.url.request(Method::GET, "/health").body(Full::default());
-        let request = request.map_err(|error| misconfigured(&error.to_string()))?;
-        let response =
-            self.pool.exchange(request, PROBE_RESPONSE_MAX_BYTES).await.map_err(|error| down(&error.reason))?;
+        let request = request.map_err(|error| ProbeError::Misconfigured(self.describe_check(&error.to_string())))?;
+
+        let response = self.pool.exchange(request, PROBE_RESPONSE_MAX_BYTES).await;
+        response.map_err(|error| ProbeError::Down(self.describe_check(&error.reason)))
+    }
+
+    fn read_health(&self, response: &Response<Bytes>) -> Result<OfferedOperations, ProbeError> {
+        let misconfigured = |reason: &str| ProbeError::Misconfigured(self.describe_check(reason));
 
         match response.status() {
             status if status.is_success() => {
@@ -122,7 +142,7 @@ impl StatefulWorker {
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
             }
-            status => Err(down(&response_error(status, response.body()).message)),
+            _ => Err(ProbeError::Down(self.describe_check(&failure_of(response).message))),
         }
     }
 
@@ -160,6 +180,10 @@ impl StatefulWorker {
                 return Err(not_executed(reason));
             }
 
+            if self.is_behind.load(Ordering::Relaxed) {
+                self.pool.check_backlog()?;
+            }
+
             match self.pool.exchange_work(self.request(path, body)?, RESPONSE_MAX_BYTES).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.kind == ExchangeErrorKind::NotSent && BootClock.now() < start_by => {
@@ -191,12 +215,28 @@ fn exchange_error(error: &ExchangeError) -> ServiceError {
     }
 }
 
+/// Whether the response is what Express, Flask, FastAPI or Go send for an unknown route. An application's own 404 can
+/// differ from those only by its text.
+fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
+    let text = String::from_utf8_lossy(body);
+    let is_default_page = text.contains(&format!("Cannot POST {path}"))
+        || text.contains("The requested URL was not found on the server")
+        || matches!(text.trim(), r#"{"detail":"Not Found"}"# | "404 page not found");
+
+    status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_default_page)
+}
+
 /// The result that a complete response stands for.
 fn read_response(path: &str, request_bytes: usize, response: &Response<Bytes>) -> Result<TurnOutput, ServiceError> {
     let status = response.status();
 
     if !status.is_success() {
-        let mut error = response_error(status, response.body());
+        let mut error = failure_of(response);
+
+        if lacks_route(status, response.body(), path) {
+            error.message += "; the response comes from the worker's framework";
+            return Err(missing_route(error));
+        }
 
         // The caller's own body may be tiny.
         if status == StatusCode::PAYLOAD_TOO_LARGE {
@@ -226,13 +266,19 @@ impl RawHandler for StatefulWorker {
             TurnEvent::Timer => limit,
         };
 
+        let _running_timer = matches!(input.event, TurnEvent::Timer).then(|| self.timer_window.enter());
+
         // Half of the caller's time is left for the worker.
         let start_by = BootClock.now() + remaining / 2;
         let (path, body) = encode_request(&input).map_err(ServiceError::internal)?;
 
         let timed_out = |_| not_executed(&format!("the worker did not respond within {:?}", self.limits.timeout));
         let response = timeout(limit, self.send(&path, &body, start_by)).await.map_err(timed_out)??;
-        self.has_responded.store(true, Ordering::Relaxed);
+
+        // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
+        if !matches!(response.status().as_u16(), 429 | 502..=504) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
 
         read_response(&path, body.len(), &response)
     }
@@ -256,5 +302,9 @@ impl RawHandler for StatefulWorker {
 
     fn unable_to_serve(&self) -> Option<String> {
         self.failure().clone()
+    }
+
+    fn timer_concurrency(&self) -> usize {
+        self.timer_window.size()
     }
 }

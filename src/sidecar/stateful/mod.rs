@@ -2,11 +2,12 @@
 //! run as several processes.
 //!
 //! `contract` encodes a turn as a request, and decodes the response. `handler` sends those, and `supervisor` checks the
-//! worker's health and restarts it.
+//! worker's health and restarts it. `timer_window` keeps a burst of timers from filling the worker's queue.
 
 mod contract;
 mod handler;
 mod supervisor;
+mod timer_window;
 
 pub(crate) use handler::StatefulWorker;
 pub(crate) use supervisor::StatefulSupervisor;

@@ -207,6 +207,19 @@ async fn a_burst_that_queues_up_in_gunicorn_costs_no_state() {
     assert!(!node.log().contains("worker failed"), "{}", node.log());
 }
 
+/// The health check shares FastAPI's 40 threads, and the calls time out before any of them ends.
+#[tokio::test]
+async fn a_burst_that_queues_up_in_fastapi_costs_no_state() {
+    let ring = FrameworkRing::new().await;
+    let node = ring.owner("--call-timeout 4s --max-calls 200", FASTAPI).await;
+    add(&node, "k", 7).await;
+
+    join_all((0..160).map(|number| call(&node, "block", json!({ "key": format!("k{number}") })))).await;
+
+    assert_eq!(count(&node, "k").await, 7);
+    assert!(!node.log().contains("worker failed"), "{}", node.log());
+}
+
 #[tokio::test]
 async fn a_call_that_blocks_node_costs_no_state() {
     let ring = FrameworkRing::new().await;

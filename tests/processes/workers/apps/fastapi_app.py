@@ -1,5 +1,6 @@
 """A counter as a FastAPI user would write it."""
 
+import time
 import uuid
 
 from fastapi import FastAPI, Header
@@ -23,8 +24,8 @@ async def name_the_instance(request, call_next):
 
 
 @app.get("/health")
-async def health():
-    return {"operations": ["add"], "hooks": ["own", "snapshot", "restore"]}
+def health():
+    return {"operations": ["add", "block"], "hooks": ["own", "snapshot", "restore"]}
 
 
 @app.post("/own")
@@ -47,3 +48,8 @@ async def add(body: Add, ring_partition: int = Header()):
     counts = partitions[ring_partition]
     counts[body.key] = counts.get(body.key, 0) + body.by
     return {"count": counts[body.key]}
+
+
+@app.post("/call/block")
+def block():
+    time.sleep(5)

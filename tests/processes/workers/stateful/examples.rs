@@ -13,7 +13,7 @@ use crate::workers::fixture::LIMIT;
 
 const KEYS: [&str; 6] = ["a", "b", "__proto__", "é ü", "a\r\nb", "%41"];
 
-fn require_frameworks() {
+pub(super) fn require_frameworks() {
     if ["frameworks", "express"].iter().any(|folder| !root().join("target/clients").join(folder).is_dir()) {
         skip("Flask, FastAPI and Express");
     }

@@ -1,14 +1,20 @@
 //! A stateful worker may crash, hang, be busy or change its operations, and that costs no state.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use futures::future::join_all;
 use rustix::process::Signal;
 use serde_json::json;
 
+use super::examples::require_frameworks;
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error, signal_worker};
 use crate::common::eventually::eventually;
 use crate::workers::fixture::{LIMIT, get, settled, shows};
 
 const NODES: [&str; 3] = ["w1", "w2", "w3"];
+
+const FLASK_TIMERS: &str =
+    "python3 -m gunicorn --bind 127.0.0.1:$PORT --chdir ../../tests/processes/workers/apps flask_timers:app";
 
 async fn add_to_keys(ring: &StatefulRing, name: &str, expected: i64) {
     for key in 0..24 {
@@ -114,4 +120,34 @@ async fn an_operation_that_a_worker_gains_is_served_without_a_restart_of_its_sid
         (reply == r#"{"count": 1}"#).then_some(()).ok_or(reply)
     })
     .await;
+}
+
+/// gunicorn handles one request at a time, and works through its queue even after the sidecar has given up.
+#[tokio::test]
+async fn a_burst_of_timers_is_paced_to_what_gunicorn_can_take() {
+    require_frameworks();
+
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 4s"), FLASK_TIMERS).await;
+    let due_at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 5;
+
+    for number in 0..120 {
+        let answer = ring.call("w1", "arm", &json!({ "key": format!("k{number}"), "at": due_at })).await;
+        assert_eq!(answer.status, 200, "{}", answer.text());
+    }
+
+    let metrics = eventually(LIMIT, "all timers have fired", || async {
+        let metrics = get(ring.node("w1"), "/metrics").await.text();
+        if metrics.contains("nats_ring_state_timers_fired_total 120") { Ok(metrics) } else { Err(metrics) }
+    })
+    .await;
+
+    assert!(metrics.contains("nats_ring_state_timer_failures_total 0"), "{metrics}");
+}
+
+#[tokio::test]
+async fn a_missing_route_is_not_reported_as_a_missing_key() {
+    require_frameworks();
+
+    let ring = StatefulRing::start(1, PATIENT, FLASK_TIMERS).await;
+    assert_error(&ring.call("w1", "missing", &json!({ "key": "a" })).await, "internal", "no POST route");
 }

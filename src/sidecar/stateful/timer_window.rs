@@ -1,0 +1,71 @@
+//! Limits the timers that run at once to what the worker can take.
+//!
+//! Many timers can become due together, and a server with one thread queues whatever it is sent. Calls would wait
+//! behind that queue, and timers at its end would time out. The health check shows how long the queue is.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The size while few timers are running.
+const IDLE_SIZE: usize = 4;
+
+pub(super) struct TimerWindow {
+    size: AtomicUsize,
+    running: AtomicUsize,
+    /// The most timers that have run at once since the last adjustment.
+    peak: AtomicUsize,
+}
+
+/// Counts a timer as running until it is dropped.
+pub(super) struct RunningTimer<'a>(&'a TimerWindow);
+
+impl Drop for RunningTimer<'_> {
+    fn drop(&mut self) {
+        self.0.running.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Default for TimerWindow {
+    fn default() -> Self {
+        Self { size: AtomicUsize::new(IDLE_SIZE), running: AtomicUsize::new(0), peak: AtomicUsize::new(0) }
+    }
+}
+
+impl TimerWindow {
+    pub(super) fn size(&self) -> usize {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn enter(&self) -> RunningTimer<'_> {
+        let running = self.running.fetch_add(1, Ordering::Relaxed) + 1;
+        self.peak.fetch_max(running, Ordering::Relaxed);
+
+        RunningTimer(self)
+    }
+
+    /// Called after each health check. Grows only as far as the window is used, so that a burst starts small.
+    pub(super) fn adjust(&self, is_congested: bool) {
+        let peak = self.peak.swap(self.running.load(Ordering::Relaxed), Ordering::Relaxed);
+        let size = if is_congested { (self.size() / 2).max(1) } else { (peak * 2).max(IDLE_SIZE) };
+
+        self.size.store(size, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_doubles_while_it_is_full_and_halves_under_congestion() {
+        let window = TimerWindow::default();
+        let size_after = |timers: usize, is_congested| {
+            drop(Vec::from_iter((0..timers).map(|_| window.enter())));
+            window.adjust(is_congested);
+            window.size()
+        };
+
+        assert_eq!([size_after(0, false), size_after(4, false), size_after(8, false)], [4, 8, 16]);
+        assert_eq!([16, 8, 4, 2, 1].map(|timers| size_after(timers, true)), [8, 4, 2, 1, 1]);
+        assert_eq!(size_after(0, false), 4);
+    }
+}

@@ -40,6 +40,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("cache", &["types", "service", "rpc", "replica", "health::Vitals"]),
     ("cache_node", &["types", "rpc", "node", "cache"]),
     ("consumer", &["types", "connect", "service", "rpc::trace", "node", "health"]),
+    ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
     ("state", &["types", "connect", "service", "rpc", "node", "health", "testing"]),
     ("sidecar", &["types", "host", "service", "rpc", "node", "consumer", "state"]),
     ("sql", &["types", "host", "service", "cache"]),
@@ -52,7 +53,6 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "cache", "admin", "http", "sql", "health", "journal", "consumer", "sidecar", "state",
         ],
     ),
-    ("testing", &["types", "coord", "service", "ring", "rpc", "node"]),
 ];
 
 /// The sub-layers of the large layers, lowest first. Each may use only earlier ones. `.` stands for the other files

@@ -13,7 +13,6 @@ mod flow;
 pub mod guard;
 mod hash;
 mod ids;
-mod operation;
 mod process;
 mod random;
 mod read_from;
@@ -43,9 +42,6 @@ pub use ids::{
     Epoch, FencingToken, Generation, Incarnation, InvalidName, NAME_MAX_BYTES, NodeId, NodeName, PartitionCount,
     PartitionId, RingName,
 };
-#[cfg(feature = "cli")]
-pub(crate) use operation::OPERATION_PARAMETER_SEPARATOR;
-pub(crate) use operation::split_operation;
 pub use process::Process;
 pub use random::RandomSource;
 pub use read_from::{ReadFrom, UnknownReadFrom};
@@ -57,9 +53,11 @@ pub use request_totals::RequestTotals;
 pub(crate) use request_totals::{LATENCY_BOUNDS_MICROS, LATENCY_BUCKETS};
 pub(crate) use restart::run_catching_panic;
 pub(crate) use striped::Striped;
+#[cfg(feature = "cli")]
+pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
 #[cfg(feature = "http")]
 pub(crate) use text::nearest_name;
-pub(crate) use text::{describe_json_error, parse_duration};
+pub(crate) use text::{describe_json_error, parse_duration, split_operation};
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;

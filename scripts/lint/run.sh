@@ -32,7 +32,8 @@ files '*.sh' | xargs shellcheck
 # ruff would take the folder nats/ for the Python package.
 files '*.py' | xargs ruff check --no-cache --line-length 120 --select E,F,W,B,I,UP --target-version py310 \
     --config 'lint.isort.known-third-party = ["nats"]'
-files '*.py' ':!tests' | MYPYPATH="$clients/python:$clients/frameworks" xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
+files '*.py' ':!tests' | MYPYPATH="$clients/python" PYTHONPATH="$PYTHONPATH:$clients/frameworks" \
+    xargs mypy --strict --follow-imports silent --cache-dir "$tools/mypy"
 files '*.js' '*.mjs' '*.cjs' | xargs eslint --config scripts/lint/eslint.config.cjs --max-warnings 0
 tsc=(tsc --allowJs --checkJs --noEmit --strict --skipLibCheck --target es2022)
 # An import resolves only from the folder that has the package.

@@ -127,7 +127,7 @@ bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='thr
 
 bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale' ROUNDS=5
 	$(CARGO) build $(RELEASE) --features baselines --bins
-	python3 -B benches/table/stateful.py $(ONLY)
+	python3 -B benches/table/state_rates.py $(ONLY)
 
 bench-ui: install build-release ### cost of an open web UI for the node and the browser; NODES=3 PARTITIONS=64
 	@scripts/browser.sh

@@ -1,4 +1,4 @@
-//! The programs with which `stateful.py` measures stateful rings.
+//! The programs with which `state_rates.py` measures stateful rings.
 //!
 //! - `node NATS RING NODE` is a node with a Rust counter. Its operation `arm` also sets a timer.
 //! - `fill NATS RING KEYS` gives each key a state and a timer.

@@ -173,7 +173,7 @@ fn log(node: &NodeName, event: &Event) {
         Event::StartsEmptyLater { partition, after } => {
             tracing::error!(
                 %node, %partition, ?after,
-                "no replica is reachable: the partition starts empty after this delay unless one returns"
+                "no replica is reachable: unless one returns within this delay, the on-loss policy applies"
             );
         }
         Event::FormerSets { missing, after } => {

@@ -62,10 +62,27 @@ struct RestoreReport {
     log_length_unknown: bool,
 }
 
+/// The files of a stateful ring would be reported as damaged.
+async fn require_cache(client: &ClientArgs) -> Result<(), CliError> {
+    if client.admin().await?.exclusive_kind().await?.is_none() {
+        return Ok(());
+    }
+
+    let message = format!(
+        "ring '{}' has stateful workers, and restore adds entries only to a cache: to return to a backup, stop all \
+         nodes, replace their data directories and delete the ring's bucket",
+        client.platform
+    );
+
+    Err(CliError::new(Code::Usage, message))
+}
+
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let read_error = |error| CliError::new(Code::Usage, format!("cannot read the files to restore: {error}"));
     let files = Arc::new(UnusedFiles::open(&args.directory, args.all).map_err(read_error)?);
     let ring = args.client.ring_client().await?;
+    require_cache(&args.client).await?;
+
     let timeout = args.client.timeout();
     let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };
     let client = CacheClient::new(Arc::new(ring), limits).with_timeouts(timeout, timeout);

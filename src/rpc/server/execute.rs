@@ -492,9 +492,9 @@ impl Server {
                 return self.spawn(async move { server.dispatch(job).await });
             }
             Ok(Err(error)) => Refusal::Service(error),
-            Err(_) => Refusal::NotExecuted(
-                "a dependency, such as the backing database, was not ready before the deadline".to_owned(),
-            ),
+            Err(_) => {
+                Refusal::NotExecuted("a dependency, such as a database, was not ready before the deadline".to_owned())
+            }
         };
 
         self.reject(job, rejection).await;
@@ -511,7 +511,7 @@ async fn respond_after(
         Ok(Ok(())) => result,
         Ok(Err(error)) => Err(Refusal::Service(error)),
         Err(_) => Err(Refusal::Unknown(
-            "the owner applied the request, but a dependency, such as the backing database, did not \
+            "the owner applied the request, but a dependency, such as a replica or a database, did not \
              finish before the deadline"
                 .to_owned(),
         )),

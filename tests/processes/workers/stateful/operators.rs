@@ -82,6 +82,18 @@ async fn a_stateful_ring_and_a_cache_reject_each_others_nodes() {
 }
 
 #[tokio::test]
+async fn restore_names_the_way_back_to_a_stateful_backup() {
+    let mut ring = StatefulRing::new().await;
+    let directory = ring.folder_of("data").display().to_string();
+
+    ring.spawn("w1", &format!("{PATIENT} --partitions 1 --data-dir {directory}"), SCRIPTED);
+    ring.settled().await;
+    ring.add("w1", "a", 1).await;
+
+    assert!(ring.billing.run(&format!("restore {directory}"), 2).await.contains("replace their data directories"));
+}
+
+#[tokio::test]
 async fn mistakes_in_the_settings_or_the_worker_are_named_at_startup() {
     let ring = StatefulRing::new().await;
 

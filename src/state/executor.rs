@@ -70,8 +70,10 @@ impl TurnExecutor {
         let key = parse_key(&request.key)?;
 
         // A key whose queue is always full would starve its timer. `timer_task` retries and reports a failure.
-        let is_timer_crowded_out = self.store.owned(grant)?.data.timers.take_crowded_out(&key);
-        if is_timer_crowded_out && request.operation != TIMER_OPERATION {
+        // An operator's request does not wait for that, because it may be meant to remove a timer that hangs.
+        let is_internal =
+            [GET_OPERATION, LIST_OPERATION, DELETE_OPERATION, TIMER_OPERATION].contains(&&*request.operation);
+        if !is_internal && self.store.owned(grant)?.data.timers.take_crowded_out(&key) {
             let _ = Box::pin(self.fire_timer(grant, Arc::clone(&key), request.remaining)).await;
         }
 
@@ -197,6 +199,8 @@ impl TurnExecutor {
         };
 
         durability::admit_write(grant, self.commit_rule, entry.state.as_deref().map_or(0, str::len), remaining).await?;
+
+        self.store.owned(grant)?.data.timers.start_turn(&key);
 
         let name = format!("{}/{}/{}", grant.token.ring, grant.partition, timer.set_by);
         let id = RequestId::from_u128(xxh3_128(name.as_bytes()));

@@ -63,6 +63,9 @@ pub(crate) struct TurnOutput {
     pub(crate) effects: TurnEffects,
 }
 
+/// The error code of a timer's turn during which the handler's process died, possibly because of that timer.
+pub(crate) const HANDLER_CRASHED: &str = "handler_crashed";
+
 /// A handler whose states are JSON text.
 #[async_trait]
 pub(crate) trait RawHandler: Send + Sync + 'static {

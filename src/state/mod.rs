@@ -71,7 +71,7 @@ pub use data::replies::request_id;
 pub(crate) use data::rows::OutgoingMessage;
 pub use handler::StateHandler;
 #[cfg(feature = "cli")]
-pub(crate) use handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
+pub(crate) use handler::{HANDLER_CRASHED, RawHandler, TurnEvent, TurnInput, TurnOutput};
 pub use inspection::{KeyPage, KeyState, KeySummary};
 #[cfg(feature = "cli")]
 pub(crate) use service::{STATE_KIND, StateService};

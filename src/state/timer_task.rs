@@ -10,8 +10,8 @@ use futures::stream::FuturesUnordered;
 
 use super::data::timers::AttemptFailure;
 use super::executor::{TIMER_OPERATION, TurnExecutor};
+use super::handler::HANDLER_CRASHED;
 use crate::node::WeakRing;
-use crate::rpc::CallError;
 use crate::types::{PartitionId, Time};
 
 /// How soon a due timer is looked at again while its partition or the handler cannot take it.
@@ -117,10 +117,9 @@ impl TimerTask<'_> {
         let Some(ring) = self.ring.upgrade() else { return };
 
         let result = ring.call(timer.key.as_bytes(), TIMER_OPERATION, Bytes::new()).timeout(self.timeout).await;
-        let failure = result.err().map(|error| AttemptFailure {
-            reason: error.to_string(),
-            is_crowded_out: matches!(error, CallError::Overloaded { .. } | CallError::Unavailable { .. }),
-        });
+        let failure = result
+            .err()
+            .map(|error| AttemptFailure { reason: error.to_string(), has_crashed: error.code() == HANDLER_CRASHED });
 
         if let Some(failure) = &failure {
             tracing::debug!(key = &*timer.key, error = failure.reason, "a timer failed; it will be retried");

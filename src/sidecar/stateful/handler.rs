@@ -25,7 +25,7 @@ use crate::sidecar::contract::{WorkerUrl, is_close_delimited};
 use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
 use crate::sidecar::response::{failure_of, missing_route};
 use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, is_server_at_its_limit, not_executed};
-use crate::state::{RawHandler, TurnEvent, TurnInput, TurnOutput};
+use crate::state::{HANDLER_CRASHED, RawHandler, TurnEvent, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
 
 const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
@@ -97,6 +97,10 @@ impl StatefulWorker {
         std::mem::replace(&mut *self.failure(), reason).is_some()
     }
 
+    pub(super) fn has_running_turns(&self) -> bool {
+        self.permits.available_permits() < self.limits.max_calls
+    }
+
     /// Sends `GET /health`, and adopts the operations in its response.
     pub(super) async fn check_health(&self, limit: Duration) -> WorkerHealth {
         let started_at = BootClock.now();
@@ -165,7 +169,13 @@ impl StatefulWorker {
     }
 
     /// Sends the request once the worker can take it. Waits for that until `start_by`, which covers a quick restart.
-    async fn send(&self, path: &str, body: &Bytes, start_by: Time) -> Result<Response<Bytes>, ServiceError> {
+    async fn send(
+        &self,
+        input: &TurnInput,
+        path: &str,
+        body: &Bytes,
+        start_by: Time,
+    ) -> Result<Response<Bytes>, ServiceError> {
         let patience = start_by.since(BootClock.now());
         let _permit = lazy_timeout(patience, pin!(self.permits.acquire())).await.ok_or_else(|| {
             let limit = self.limits.max_calls;
@@ -189,7 +199,7 @@ impl StatefulWorker {
                 Err(error) if error.kind == ExchangeErrorKind::NotSent && BootClock.now() < start_by => {
                     sleep(RECONNECT_INTERVAL).await;
                 }
-                Err(error) => return Err(exchange_error(&error)),
+                Err(error) => return Err(exchange_error(input, path, &error)),
             }
         }
     }
@@ -206,8 +216,16 @@ impl StatefulWorker {
     }
 }
 
-fn exchange_error(error: &ExchangeError) -> ServiceError {
+fn exchange_error(input: &TurnInput, path: &str, error: &ExchangeError) -> ServiceError {
     match error.kind {
+        ExchangeErrorKind::BadResponse => {
+            tracing::warn!(key = ?input.key, path, reason = error.reason, "the worker failed during a turn");
+
+            match input.event {
+                TurnEvent::Timer => ServiceError::new(HANDLER_CRASHED, &error.reason),
+                TurnEvent::Call(_) => not_executed(&error.reason),
+            }
+        }
         ExchangeErrorKind::TooLarge => {
             ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {}", error.reason))
         }
@@ -273,7 +291,7 @@ impl RawHandler for StatefulWorker {
         let (path, body) = encode_request(&input).map_err(ServiceError::internal)?;
 
         let timed_out = |_| not_executed(&format!("the worker did not respond within {:?}", self.limits.timeout));
-        let response = timeout(limit, self.send(&path, &body, start_by)).await.map_err(timed_out)??;
+        let response = timeout(limit, self.send(&input, &path, &body, start_by)).await.map_err(timed_out)??;
 
         // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
         if !matches!(response.status().as_u16(), 429 | 502..=504) {

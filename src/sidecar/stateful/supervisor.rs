@@ -93,6 +93,7 @@ impl StatefulSupervisor {
     /// Checks the worker until its process must be replaced, and returns the reason.
     async fn watch(&mut self, mut is_starting: bool) -> String {
         let mut failing_for = Duration::ZERO;
+        let mut grace = Duration::ZERO;
 
         loop {
             let interval = if is_starting { STARTUP_PROBE_INTERVAL } else { PROBE_INTERVAL };
@@ -107,6 +108,13 @@ impl StatefulSupervisor {
                 reason = exited(&mut self.process) => return reason,
             };
 
+            // A turn may block the worker for its whole time limit.
+            if !matches!(health, WorkerHealth::Silent) {
+                grace = Duration::ZERO;
+            } else if failing_for.is_zero() && self.worker.has_running_turns() {
+                grace = self.worker.limits.timeout;
+            }
+
             let reason = match health {
                 WorkerHealth::Healthy | WorkerHealth::Busy => {
                     self.record_healthy();
@@ -119,10 +127,9 @@ impl StatefulSupervisor {
             };
 
             let elapsed = self.elapsed_since(began_at, interval);
-            self.record_unhealthy(elapsed, &reason);
             failing_for += elapsed;
+            self.record_unhealthy(failing_for.saturating_sub(grace).min(elapsed), &reason);
 
-            // A call may block the worker for its whole time limit.
             let limit = if is_starting { self.start_timeout } else { self.worker.limits.timeout + self.worker_timeout };
             if self.process.is_some() && failing_for >= limit {
                 return format!("the worker failed its health checks for {limit:?}: {reason}");

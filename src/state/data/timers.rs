@@ -7,27 +7,52 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use crate::types::Time;
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// A timer that has failed this often raises an alert.
 const FAILURES_TO_REPORT: u32 = 3;
+/// One crash may have any cause, such as a deploy.
+const CRASHES_TO_REPORT: u32 = 2;
 
 #[derive(Debug)]
 struct Postponement {
     due_at: Time,
     until: Time,
     failures: u32,
+    /// How many of the failures were crashes.
+    crashes: u32,
+    /// Whether the current attempt has reached the handler.
+    has_run: bool,
     /// Whether the key's next call should fire the timer first.
     is_crowded_out: bool,
+}
+
+impl Postponement {
+    /// A timer that crashes the handler fails the other keys' turns too, so its retries must be rare.
+    fn retry_delay(&self, key: &str) -> Duration {
+        if self.crashes < CRASHES_TO_REPORT {
+            return RETRY_DELAY_MIN.saturating_mul(1 << self.failures.min(16)).min(RETRY_DELAY_MAX);
+        }
+
+        // Timers that only ran beside the culprit must not meet it again.
+        let spread_percent = xxh3_64_with_seed(key.as_bytes(), self.crashes.into()) % 50;
+        RETRY_DELAY_MAX * (100 - spread_percent as u32) / 100
+    }
+
+    fn keeps_failing(&self) -> bool {
+        self.failures >= FAILURES_TO_REPORT || self.crashes >= CRASHES_TO_REPORT
+    }
 }
 
 /// Why an attempt to fire a timer has failed.
 pub(in crate::state) struct AttemptFailure {
     pub(in crate::state) reason: String,
-    /// The ring started no turn, as when the key's queue is full.
-    pub(in crate::state) is_crowded_out: bool,
+    /// The handler's process died during the turn.
+    pub(in crate::state) has_crashed: bool,
 }
 
 #[derive(Debug, Default)]
@@ -65,9 +90,11 @@ impl TimerIndex {
         }
 
         let (due_at, key) = self.queue.pop_first()?;
-        let first_attempt = Postponement { due_at, until, failures: 0, is_crowded_out: false };
+        let first_attempt =
+            Postponement { due_at, until, failures: 0, crashes: 0, has_run: false, is_crowded_out: false };
         let postponement = self.postponed.entry(Arc::clone(&key)).or_insert(first_attempt);
         postponement.until = until;
+        postponement.has_run = false;
         self.queue.insert((until, Arc::clone(&key)));
 
         Some(key)
@@ -83,13 +110,13 @@ impl TimerIndex {
         let postponement = self.postponed.get_mut(&key)?;
         self.queue.remove(&(postponement.until, Arc::clone(&key)));
 
-        let delay = RETRY_DELAY_MIN.saturating_mul(1 << postponement.failures.min(16)).min(RETRY_DELAY_MAX);
-        postponement.until = now + delay;
+        postponement.crashes += u32::from(failure.as_ref().is_some_and(|failure| failure.has_crashed));
+        postponement.until = now + postponement.retry_delay(&key);
         postponement.failures += 1;
-        postponement.is_crowded_out = failure.as_ref().is_some_and(|failure| failure.is_crowded_out);
+        postponement.is_crowded_out = failure.is_some() && !postponement.has_run;
         self.queue.insert((postponement.until, Arc::clone(&key)));
 
-        if postponement.failures >= FAILURES_TO_REPORT
+        if postponement.keeps_failing()
             && let Some(failure) = failure
         {
             self.last_failure = Some((key, failure.reason));
@@ -98,7 +125,15 @@ impl TimerIndex {
         Some(postponement.until)
     }
 
-    /// Whether the key's timer was crowded out. Returns true once per such attempt, which keeps the backoff.
+    /// Records that the key's timer is being passed to the handler.
+    pub(in crate::state) fn start_turn(&mut self, key: &str) {
+        if let Some(postponement) = self.postponed.get_mut(key) {
+            postponement.has_run = true;
+            postponement.is_crowded_out = false;
+        }
+    }
+
+    /// Whether the last attempt got no turn, as when the key's queue is full. Returns true once per such attempt, which keeps the backoff.
     pub(in crate::state) fn take_crowded_out(&mut self, key: &str) -> bool {
         self.postponed.get_mut(key).is_some_and(|postponement| std::mem::take(&mut postponement.is_crowded_out))
     }
@@ -116,7 +151,7 @@ impl TimerIndex {
     /// Describes a timer that keeps failing.
     pub(in crate::state) fn describe_failure(&self) -> Option<String> {
         let (key, error) = self.last_failure.as_ref()?;
-        let is_any_failing = self.postponed.values().any(|timer| timer.failures >= FAILURES_TO_REPORT);
+        let is_any_failing = self.postponed.values().any(Postponement::keeps_failing);
 
         is_any_failing.then(|| format!("the timer of key '{key:.64}' keeps failing: {error:.300}"))
     }

@@ -110,7 +110,7 @@ impl StateHandler for Scripted {
         turn.state_or_default().timers_fired += 1;
 
         match self.fails_timers.load(Ordering::SeqCst) {
-            true => Err(ServiceError::internal("the mail server is down")),
+            true => Err(ServiceError::new("unavailable", "the mail server is down")),
             false => Ok(()),
         }
     }

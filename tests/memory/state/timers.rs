@@ -116,14 +116,16 @@ async fn a_failing_timer_backs_off_raises_an_alert_and_commits_once() {
     fixture.handler.set_fails_timers(true);
     set_timer(&fixture, "key", SECOND).await;
 
-    let alert = "the timer of key 'key' keeps failing: the mail server is down";
+    let alert = "the timer of key 'key' keeps failing";
     fixture.until("the alert is raised", || fixture.has_alert(alert)).await;
+    assert!(fixture.has_alert("the mail server is down"));
 
     let runs = fixture.handler.runs(TIMER);
     let delays_ms: Vec<_> = runs.windows(2).map(|pair| pair[1].at.since(pair[0].at).as_millis()).collect();
     assert_eq!(delays_ms[..2], [100, 200]);
     assert!(runs.iter().all(|run| run.id == runs[0].id));
     assert_eq!(fixture.add("key").await, 1, "calls continue");
+    assert_eq!(fixture.handler.runs(TIMER).len(), runs.len(), "a call does not cut the backoff short");
 
     fixture.handler.set_fails_timers(false);
     fixture.until("the alert ends", || !fixture.has_alert(alert)).await;

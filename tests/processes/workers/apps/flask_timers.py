@@ -1,4 +1,4 @@
-"""A stateful worker with slow timers, and an operation that it has no route for."""
+"""A stateful worker with slow turns, and an operation that it has no route for."""
 
 import time
 
@@ -9,12 +9,18 @@ app = Flask(__name__)
 
 @app.get("/health")
 def health():
-    return {"operations": ["arm", "missing"]}
+    return {"operations": ["arm", "block", "missing"]}
 
 
 @app.post("/call/arm")
 def arm():
     return {"state": "armed", "timer": request.json["body"]["at"] - time.time()}
+
+
+@app.post("/call/block")
+def block():
+    time.sleep(9)
+    return {}
 
 
 @app.post("/timer")

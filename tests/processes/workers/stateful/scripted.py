@@ -27,7 +27,9 @@ class Handler(BaseHTTPRequestHandler):
         turn = json.loads(text)
         body = turn.get("body")
 
-        if self.path == "/timer":
+        if self.path == "/timer" and turn["state"] == "poison":
+            os._exit(1)
+        elif self.path == "/timer":
             self.respond(200, json.dumps({"state": (turn["state"] or 0) + 1000}))
         elif self.path == "/call/echo":
             self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')

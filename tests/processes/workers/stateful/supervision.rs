@@ -49,6 +49,33 @@ async fn a_call_that_kills_the_worker_is_not_executed_and_costs_no_state() {
 }
 
 #[tokio::test]
+async fn a_timer_that_kills_the_worker_is_named_and_leaves_it_up_for_other_keys() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
+    let node = ring.node("w1");
+    ring.respond("w1", "culprit", r#"{"state":"poison","timer":0}"#).await;
+
+    eventually(LIMIT, "an alert names the key", || async {
+        let alerts = get(node, "/alerts").await.text();
+        alerts.contains("the timer of key 'culprit' keeps failing").then_some(()).ok_or(alerts)
+    })
+    .await;
+
+    assert_eq!(node.log().matches(r#"during a turn key="culprit""#).count(), 2, "{}", node.log());
+    add_to_keys(&ring, "w1", 1).await;
+}
+
+#[tokio::test]
+async fn a_call_that_blocks_gunicorn_does_not_count_as_an_outage() {
+    require_frameworks();
+
+    let ring = StatefulRing::start(1, "--lease 10s --worker-timeout 4s --call-timeout 30s", FLASK_TIMERS).await;
+    assert_eq!(ring.call("w1", "block", &json!({ "key": "a" })).await.status, 200);
+
+    let log = ring.node("w1").log();
+    assert!(!log.contains("the worker is down"), "{log}");
+}
+
+#[tokio::test]
 async fn the_partitions_of_a_worker_that_stays_down_move_away_and_return() {
     let ring = StatefulRing::start(3, "--lease 10s --call-timeout 60s", SCRIPTED).await;
     add_to_keys(&ring, "w1", 1).await;

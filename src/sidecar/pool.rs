@@ -167,10 +167,12 @@ pub(super) struct ConnectionPool {
     abandoned: Mutex<JoinSet<bool>>,
 }
 
+type Exchange = BoxFuture<'static, (WorkerConnection, Result<Response<Bytes>, ExchangeError>)>;
+
 /// Continues its exchange in the background if it is dropped while it has one.
 struct AbandonOnDrop<'a> {
     pool: &'a ConnectionPool,
-    exchange: Option<BoxFuture<'static, (WorkerConnection, Result<Response<Bytes>, ExchangeError>)>>,
+    exchange: Option<Exchange>,
 }
 
 impl Drop for AbandonOnDrop<'_> {

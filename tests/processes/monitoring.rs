@@ -317,7 +317,7 @@ async fn a_node_exports_exactly_the_documented_metrics() {
     let text = Http::new().get(&node.url("/metrics").await).await.unwrap().text();
     let text = text + &consumer_scrape(&server, folder.path()).await;
     let text =
-        text + &sidecar_scrape(&server, folder.path(), "--platform s --state", "stateful.py", "_state_keys").await;
+        text + &sidecar_scrape(&server, folder.path(), "--platform t --state", "stateful.py", "_state_keys").await;
 
     // Summarise each metric family by its type and its first sample's name and labels.
     let family = |part: &str| {

@@ -23,6 +23,8 @@ const CALLERS: usize = 64;
 const PARTS: u64 = 10;
 /// One in this many increments is sent again at the end.
 const REPEATED_EVERY: u64 = 97;
+/// After one in this many increments, its caller moves to the next node.
+const NODE_CHANGED_EVERY: u64 = 200;
 const INCREMENT_LIMIT: Duration = Duration::from_secs(180);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -38,7 +40,9 @@ struct Load {
 }
 
 impl Load {
-    async fn run_caller(&self) {
+    /// Like a client with a connection, a caller keeps its node until a call fails. It also changes now and then, so
+    /// that nodes which return get calls again.
+    async fn run_caller(&self, mut node: usize) {
         let http = Http::with_limit(Duration::from_secs(8));
 
         while self.started.get() < INCREMENTS {
@@ -48,18 +52,20 @@ impl Load {
             }
 
             let number = self.started.replace(self.started.get() + 1);
-            let count = self.increment(&http, number).await;
+            node += usize::from(number.is_multiple_of(NODE_CHANGED_EVERY));
+
+            let count = self.increment(&http, number, &mut node).await;
             self.replies.borrow_mut().insert(number, count);
         }
     }
 
-    async fn increment(&self, http: &Http, number: u64) -> u64 {
+    async fn increment(&self, http: &Http, number: u64, node: &mut usize) -> u64 {
         let id = format!("increment-{number}");
         let body = json!({ "key": format!("k{}", number % KEYS), "by": 1 }).to_string();
         let deadline = Instant::now() + INCREMENT_LIMIT;
 
-        for attempt in number as usize.. {
-            let url = self.urls.borrow().values().cycle().nth(attempt % self.urls.borrow().len()).unwrap().clone();
+        loop {
+            let url = self.urls.borrow().values().cycle().nth(*node % self.urls.borrow().len()).unwrap().clone();
             let answer =
                 http.request_with(Method::POST, &url, &[("Idempotency-Key", &id)], Some(body.clone().into())).await;
 
@@ -71,10 +77,9 @@ impl Load {
 
             assert!(Instant::now() < deadline, "{id}: {answer:?}");
             self.retries.set(self.retries.get() + 1);
+            *node += 1;
             tokio::time::sleep(RETRY_DELAY).await;
         }
-
-        unreachable!()
     }
 
     /// Finishes the current part, and returns once the next is under way.
@@ -178,7 +183,7 @@ async fn increments_with_retries_are_counted_exactly_through_every_fault() {
     let mut faults = Faults { ring: StatefulRing::new().await, load: &load, proxies: BTreeMap::new() };
     faults.start(&["w1", "w2", "w3"]).await;
 
-    tokio::join!(faults.inject_all(), join_all((0..CALLERS).map(|_| load.run_caller())));
+    tokio::join!(faults.inject_all(), join_all((0..CALLERS).map(|node| load.run_caller(node))));
     faults.ring.settled().await;
 
     let replies = load.replies.borrow().clone();
@@ -187,7 +192,7 @@ async fn increments_with_retries_are_counted_exactly_through_every_fault() {
 
     let http = Http::new();
     for number in (0..INCREMENTS).step_by(REPEATED_EVERY as usize) {
-        assert_eq!(load.increment(&http, number).await, replies[&number], "the reply to increment {number}");
+        assert_eq!(load.increment(&http, number, &mut 0).await, replies[&number], "the reply to increment {number}");
     }
 
     for key in 0..KEYS {

@@ -37,6 +37,10 @@ struct NameEchoService(&'static str);
 
 #[async_trait]
 impl Service for NameEchoService {
+    fn operations(&self) -> Vec<&'static str> {
+        vec!["get"]
+    }
+
     fn only_reads(&self, operation: &str) -> bool {
         operation == "get"
     }

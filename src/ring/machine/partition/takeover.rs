@@ -34,7 +34,7 @@ use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, R
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
 use crate::ring::machine::pacing;
-use crate::ring::machine::state::MachineState;
+use crate::ring::machine::state::{MachineState, Stage};
 use crate::ring::report::{Wait, WaitReport};
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
@@ -312,6 +312,11 @@ fn claim_if_able(
     }
 
     if state.slot(partition).is_excluded(state.now) {
+        return;
+    }
+
+    // The drain has finished, so the node would leave without releasing the partition.
+    if matches!(state.stage, Stage::Lingering { .. }) {
         return;
     }
 

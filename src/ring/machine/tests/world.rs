@@ -336,6 +336,12 @@ fn under_any_faults_every_in_sync_replica_has_the_committed_writes() {
     );
 }
 
+/// In this seed, a partition that the node has failed to start becomes claimable while the node lingers.
+#[test]
+fn a_node_that_has_finished_its_drain_claims_nothing() {
+    assert_eq!(run_seed_with_replicas(2253, false).0, Ok(()));
+}
+
 /// Coverage: the simulation must actually exercise the behaviour that it checks.
 #[test]
 fn the_world_with_copies_adds_removes_recovers_moves_and_loses() {

@@ -233,15 +233,12 @@ fn exchange_error(input: &TurnInput, path: &str, error: &ExchangeError) -> Servi
     }
 }
 
-/// Whether the response is what Express, Flask, FastAPI or Go send for an unknown route. An application's own 404 can
-/// differ from those only by its text.
+/// Whether the response can only mean an unknown route. The 404 that Flask and FastAPI send for one is also that of
+/// `abort(404)` in a handler.
 fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
-    let text = String::from_utf8_lossy(body);
-    let is_default_page = text.contains(&format!("Cannot POST {path}"))
-        || text.contains("The requested URL was not found on the server")
-        || matches!(text.trim(), r#"{"detail":"Not Found"}"# | "404 page not found");
+    let is_from_express = || String::from_utf8_lossy(body).contains(&format!("Cannot POST {path}"));
 
-    status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_default_page)
+    status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_from_express())
 }
 
 /// The result that a complete response stands for.

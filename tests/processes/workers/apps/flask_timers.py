@@ -1,15 +1,15 @@
-"""A stateful worker with slow turns, and an operation that it has no route for."""
+"""A stateful worker with slow turns, and an operation that it has no POST route for."""
 
 import time
 
-from flask import Flask, request
+from flask import Flask, abort, request
 
 app = Flask(__name__)
 
 
 @app.get("/health")
 def health():
-    return {"operations": ["arm", "block", "missing"]}
+    return {"operations": ["arm", "block", "find", "missing"]}
 
 
 @app.post("/call/arm")
@@ -20,6 +20,16 @@ def arm():
 @app.post("/call/block")
 def block():
     time.sleep(9)
+    return {}
+
+
+@app.post("/call/find")
+def find():
+    abort(404)
+
+
+@app.get("/call/missing")
+def missing():
     return {}
 
 

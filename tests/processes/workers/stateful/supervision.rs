@@ -172,9 +172,10 @@ async fn a_burst_of_timers_is_paced_to_what_gunicorn_can_take() {
 }
 
 #[tokio::test]
-async fn a_missing_route_is_not_reported_as_a_missing_key() {
+async fn a_missing_route_is_told_from_a_handlers_own_404() {
     require_frameworks();
 
     let ring = StatefulRing::start(1, PATIENT, FLASK_TIMERS).await;
     assert_error(&ring.call("w1", "missing", &json!({ "key": "a" })).await, "internal", "no POST route");
+    assert_error(&ring.call("w1", "find", &json!({ "key": "a" })).await, "not_found", "404");
 }

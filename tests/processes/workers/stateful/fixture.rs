@@ -167,8 +167,27 @@ pub fn assert_error(answer: &Answer, code: &str, cause: &str) {
     assert!(error["code"] == code && error["message"].as_str().unwrap().contains(cause), "{}", answer.text());
 }
 
-/// Signals the process group of the node's worker, which is its only child that is not the reaper.
+/// Signals the process group of the node's worker.
 pub fn signal_worker(node: &NodeProcess, signal: Signal) {
+    kill_process_group(worker_pid(node), signal).unwrap();
+}
+
+/// Waits until the signal has taken effect, because the worker's other threads run until then.
+pub async fn freeze_worker(node: &NodeProcess) {
+    let pid = worker_pid(node).as_raw_nonzero().to_string();
+    signal_worker(node, Signal::STOP);
+
+    eventually(LIMIT, "the worker has stopped", || async {
+        let listed = Command::new("ps").args(["-o", "stat=", "-p", &pid]).output().unwrap();
+        let state = String::from_utf8(listed.stdout).unwrap();
+
+        state.trim_start().starts_with('T').then_some(()).ok_or(state)
+    })
+    .await;
+}
+
+/// The worker is the node's only child that is not the reaper.
+fn worker_pid(node: &NodeProcess) -> Pid {
     let listed = Command::new("ps").args(["-A", "-o", "ppid=,pid=,args="]).output().unwrap();
     let listed = String::from_utf8(listed.stdout).unwrap();
 
@@ -177,5 +196,5 @@ pub fn signal_worker(node: &NodeProcess, signal: Signal) {
     let worker = children.find(|line| !line.contains("--worker-reaper") && !line.contains("<defunct>")).unwrap();
 
     let pid = worker.split_whitespace().nth(1).unwrap().parse().unwrap();
-    kill_process_group(Pid::from_raw(pid).unwrap(), signal).unwrap();
+    Pid::from_raw(pid).unwrap()
 }

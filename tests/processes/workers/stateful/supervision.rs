@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::examples::require_frameworks;
-use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error, signal_worker};
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error, freeze_worker, signal_worker};
 use crate::common::eventually::eventually;
 use crate::workers::fixture::{LIMIT, get, settled, shows};
 
@@ -99,7 +99,7 @@ async fn a_frozen_worker_is_replaced_and_its_call_changes_nothing() {
     let add = json!({ "key": "a", "by": 1 });
     ring.add("w1", "a", 5).await;
 
-    signal_worker(ring.node("w1"), Signal::STOP);
+    freeze_worker(ring.node("w1")).await;
     assert_error(&ring.call("w1", "add", &add).await, "unavailable", "not executed");
     ring.node("w1").wait_log("the worker is healthy again", LIMIT).await;
 

@@ -113,7 +113,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::JoinedBeforeChange, ByMachine),
     (Guard::UnsettledSet, ByMachine),
     (Guard::CaughtUpFirst, ByMachine),
-    (Guard::CaughtUpSince, ByMachine),
+    (Guard::CaughtUpSince, ByTest),
     (Guard::ConfirmAfterExecution, ByCopies),
     (Guard::ConfirmByAll, ByCopies),
     (Guard::SuspendLimit, ByMachine),

@@ -59,7 +59,6 @@ const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
     (Guard::JoinedBeforeChange, 1),
     (Guard::UnsettledSet, 12),
     (Guard::CaughtUpFirst, 27),
-    (Guard::CaughtUpSince, 2834),
     (Guard::SuspendLimit, 220),
     (Guard::WaitBeforeEmptyStart, 220),
 ];

@@ -1,4 +1,4 @@
-//! What a caller receives of the worker's response, and its encoding between the owner and the caller's sidecar.
+//! The parts of a worker's response that reach the caller, and their encoding between sidecars.
 
 use bytes::Bytes;
 use hyper::header::LOCATION;

@@ -92,19 +92,19 @@ impl WorkerInstance {
 }
 
 /// Counts a request as pending until it is dropped.
-struct PendingRequest<'a> {
+struct RequestInFlight<'a> {
     instance: &'a WorkerInstance,
     time_limit: Duration,
 }
 
-impl<'a> PendingRequest<'a> {
+impl<'a> RequestInFlight<'a> {
     fn new(instance: &'a WorkerInstance, time_limit: Duration) -> Self {
         *instance.pending().entry(time_limit).or_default() += 1;
         Self { instance, time_limit }
     }
 }
 
-impl Drop for PendingRequest<'_> {
+impl Drop for RequestInFlight<'_> {
     fn drop(&mut self) {
         self.instance.pending().entry(self.time_limit).and_modify(|count| *count -= 1);
     }
@@ -289,7 +289,7 @@ impl Worker {
         // Without this header, some servers cannot tell that a body is empty.
         let request = request.header(CONTENT_LENGTH, body.len());
         let request = with_body(request, body).map_err(|error| not_executed(&error.reason))?;
-        let _pending = PendingRequest::new(&instance, limits.time);
+        let _pending = RequestInFlight::new(&instance, limits.time);
         let response = tokio::select! {
             biased;
             response = self.pool.exchange_work(request, limits.max_bytes) => response,

@@ -56,7 +56,7 @@ impl Default for StateSettings {
     }
 }
 
-/// What the service needs to know about its node before that starts.
+/// The properties of the node that the service needs before the node starts.
 pub(super) struct NodeFacts {
     pub(super) ring: RingName,
     pub(super) partitions: PartitionCount,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::service::{Grant, NotCommitted, Preparation, ReplicationState, ServiceError};
 use crate::types::{ErrorCode, PartitionId, Version, lazy_timeout};
 
-/// What the replicas must have done with a change.
+/// A change is committed once the replicas have done this with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitRule {
     /// Applied it, and written it to their logs if they have any.

@@ -41,7 +41,7 @@ pub trait StateHandler: Send + Sync + 'static {
     }
 }
 
-/// What causes a turn.
+/// The cause of a turn.
 pub(crate) enum TurnEvent {
     Call(Request),
     Timer,

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::data::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::TurnExecutor;
-use super::store::{HeldPartition, PartitionSlot};
+use super::store::{HeldPartition, StateSlot};
 use crate::connect::StreamClient;
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
@@ -27,7 +27,7 @@ const BATCH_MESSAGES_MAX: usize = 256;
 /// Limits the unacknowledged bytes of a node's first attempts, and of its retries, so that a backlog does not delay its
 /// other traffic on a slow link.
 const IN_FLIGHT_MAX_BYTES: usize = 1024 * 1024;
-/// What a message counts against that limit at least.
+/// The minimum size that a message counts against that limit.
 const IN_FLIGHT_MIN_BYTES: usize = 4096;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How soon messages are looked at again while their partition cannot serve.
@@ -53,7 +53,7 @@ impl MessageSink for StreamClient {
 type Batch = Vec<(MessageId, PendingMessage)>;
 
 /// How far an owner has got with a partition's messages.
-struct Progress {
+struct OutboxProgress {
     /// All earlier messages are being published, or belong to blocked keys.
     next: Bound<MessageId>,
     blocked: BTreeSet<Arc<str>>,
@@ -61,19 +61,19 @@ struct Progress {
 
 /// A partition's messages, during one grant.
 struct Outbox<'a> {
-    slot: &'a PartitionSlot,
+    slot: &'a StateSlot,
     grant: Grant,
-    progress: Mutex<Progress>,
+    progress: Mutex<OutboxProgress>,
     has_blocked_keys: Notify,
 }
 
 impl<'a> Outbox<'a> {
-    fn new(slot: &'a PartitionSlot, grant: Grant) -> Self {
-        let progress = Progress { next: Unbounded, blocked: BTreeSet::new() };
+    fn new(slot: &'a StateSlot, grant: Grant) -> Self {
+        let progress = OutboxProgress { next: Unbounded, blocked: BTreeSet::new() };
         Self { slot, grant, progress: Mutex::new(progress), has_blocked_keys: Notify::new() }
     }
 
-    fn progress(&self) -> MutexGuard<'_, Progress> {
+    fn progress(&self) -> MutexGuard<'_, OutboxProgress> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -143,7 +143,7 @@ impl<'a> Publisher<'a> {
         join_all(self.executor.store.slots().map(|(_, slot)| self.run_partition(slot))).await;
     }
 
-    async fn run_partition(&self, slot: &PartitionSlot) {
+    async fn run_partition(&self, slot: &StateSlot) {
         loop {
             let grant = slot.lock().grant.clone();
             let Some(grant) = grant.filter(|grant| !grant.is_revoked()) else {

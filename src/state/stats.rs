@@ -1,4 +1,4 @@
-//! What a node reports about its state, for metrics, alerts and the web UI.
+//! The statistics of a stateful node, for metrics, alerts and the web UI.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -45,13 +45,13 @@ impl HeldPartition {
 }
 
 #[derive(Default)]
-pub(super) struct PartitionSlot {
+pub(super) struct StateSlot {
     held: Mutex<HeldPartition>,
     /// Notified when there may be new messages to publish.
     pub(super) has_messages: Notify,
 }
 
-impl PartitionSlot {
+impl StateSlot {
     pub(super) fn lock(&self) -> MutexGuard<'_, HeldPartition> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -83,7 +83,7 @@ impl TimerAlarm {
 
 pub(super) struct StateStore {
     partitions: PartitionCount,
-    slots: Vec<PartitionSlot>,
+    slots: Vec<StateSlot>,
     pub(super) clock: Arc<dyn Clock>,
     /// The smallest quota that any member has.
     quota_bytes: AtomicU64,
@@ -101,7 +101,7 @@ impl StateStore {
     ) -> Self {
         Self {
             partitions,
-            slots: partitions.ids().map(|_| PartitionSlot::default()).collect(),
+            slots: partitions.ids().map(|_| StateSlot::default()).collect(),
             clock,
             quota_bytes: AtomicU64::new(quota_bytes),
             change_max_bytes,
@@ -109,12 +109,12 @@ impl StateStore {
         }
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = (PartitionId, &PartitionSlot)> + Clone {
+    pub(super) fn slots(&self) -> impl Iterator<Item = (PartitionId, &StateSlot)> + Clone {
         (0..self.partitions.get()).map(PartitionId::new).zip(&self.slots)
     }
 
     /// The ring calls a service only with its own partitions, whose number the node has checked.
-    pub(super) fn slot(&self, partition: PartitionId) -> &PartitionSlot {
+    pub(super) fn slot(&self, partition: PartitionId) -> &StateSlot {
         &self.slots[partition.index()]
     }
 

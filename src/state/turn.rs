@@ -11,7 +11,7 @@ use super::data::rows::OutgoingMessage;
 use crate::service::ServiceError;
 use crate::types::RequestId;
 
-/// What a turn does to a key's state or timer.
+/// The effect of a turn on a key's state or timer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Update<T> {
     #[default]

@@ -35,19 +35,19 @@ impl RequestIdentity {
     }
 }
 
-struct Turn {
+struct TurnReservation {
     holder: RequestIdentity,
     expires_at: Time,
 }
 
 /// The waiting requests of one key. They count as parked, which bounds their number.
-struct KeyQueue {
+struct TurnQueue {
     /// Held by the first request in the queue. Tokio grants it in arrival order.
     first: tokio::sync::Mutex<()>,
-    turn: watch::Sender<Option<Turn>>,
+    turn: watch::Sender<Option<TurnReservation>>,
 }
 
-impl KeyQueue {
+impl TurnQueue {
     fn turn_time_left(&self, now: Time) -> Duration {
         self.turn.borrow().as_ref().map_or(Duration::ZERO, |turn| turn.expires_at.since(now))
     }
@@ -58,7 +58,7 @@ impl KeyQueue {
 }
 
 /// Passes the turn on when it is dropped.
-pub(in crate::cache) struct TurnGuard(Option<(Arc<KeyQueue>, RequestIdentity)>);
+pub(in crate::cache) struct TurnGuard(Option<(Arc<TurnQueue>, RequestIdentity)>);
 
 impl TurnGuard {
     /// Leaves the turn with the request, which has yet to execute.
@@ -77,11 +77,11 @@ impl Drop for TurnGuard {
 /// The queues of a node's write-through keys.
 #[derive(Default)]
 pub(in crate::cache) struct Turns {
-    queues: Mutex<HashMap<Box<[u8]>, Arc<KeyQueue>>>,
+    queues: Mutex<HashMap<Box<[u8]>, Arc<TurnQueue>>>,
 }
 
 impl Turns {
-    fn queues(&self) -> MutexGuard<'_, HashMap<Box<[u8]>, Arc<KeyQueue>>> {
+    fn queues(&self) -> MutexGuard<'_, HashMap<Box<[u8]>, Arc<TurnQueue>>> {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -116,7 +116,7 @@ impl Turns {
             queues.retain(|_, queue| queue.is_in_use(now));
         }
 
-        let new_queue = || Arc::new(KeyQueue { first: tokio::sync::Mutex::new(()), turn: watch::channel(None).0 });
+        let new_queue = || Arc::new(TurnQueue { first: tokio::sync::Mutex::new(()), turn: watch::channel(None).0 });
         let queue = Arc::clone(queues.entry(request.key[..].into()).or_insert_with(new_queue));
         let holder = RequestIdentity { key: request.key.clone(), payload: request.payload.clone() };
 
@@ -136,7 +136,7 @@ impl Turns {
             });
 
             if is_owner.await == Some(true) {
-                queue.turn.send_replace(Some(Turn { holder, expires_at: clock.now() + TURN_TIMEOUT }));
+                queue.turn.send_replace(Some(TurnReservation { holder, expires_at: clock.now() + TURN_TIMEOUT }));
             }
 
             Ok(())

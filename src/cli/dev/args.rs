@@ -63,7 +63,7 @@ pub(in crate::cli) struct DevArgs {
     pub(super) run: RunArgs,
 }
 
-/// What runs, and how it is shown.
+/// The processes to run, and how to show them.
 #[derive(Args)]
 pub(super) struct RunArgs {
     /// Number of nodes to start
@@ -169,7 +169,7 @@ fn credential_flags() -> impl Iterator<Item = Arg> {
     setting_flags(|setting| setting.name.starts_with("nats-")).into_iter().map(|flag| flag.hide(true))
 }
 
-/// What a second terminal may ask of a running `nats-ring dev`.
+/// A command from a second terminal to a running `nats-ring dev`.
 #[derive(Subcommand)]
 pub(super) enum DevCommand {
     /// Start another node and wait until it is ready

@@ -82,7 +82,7 @@ impl Job {
         })
     }
 
-    /// What a write needs from the link over which it is forwarded.
+    /// The requirements of a write on the link over which it is forwarded.
     pub(super) fn write_demand(&self) -> Demand {
         Demand { bytes: self.request.key.len() + self.request.payload.len(), deadline: self.deadline, is_write: true }
     }

@@ -25,7 +25,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(20);
 /// No request starts after this many call timeouts, however many kinds there are.
 const MAX_CALL_TIMEOUTS: u32 = 3;
 
-/// What tells a nested request from its parent: the operation, or that a service calls through its own node.
+/// Distinguishes a nested request from its parent: the operation, or that a service calls through its own node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct CallKind {
     operation: String,

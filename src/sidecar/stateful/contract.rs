@@ -154,7 +154,7 @@ fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
 /// Decodes the body of a 2xx response.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The reason that it is invalid.
 pub(super) fn decode_response(body: &[u8]) -> Result<TurnOutput, String> {
     // Frameworks send these for a handler that returns nothing.
     let response = match body.trim_ascii() {

@@ -23,7 +23,7 @@ pub(in crate::state) struct Timer {
     pub(in crate::state) set_by: Version,
 }
 
-/// What is stored for a key. A key without a state and a timer is not stored.
+/// The data of a key. A key without a state and a timer is not stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::state) struct KeyEntry {
     /// As JSON.
@@ -58,7 +58,7 @@ pub(in crate::state) fn message_bytes(message: &PendingMessage) -> u64 {
     MESSAGE_OVERHEAD_BYTES + text_bytes as u64 + content.headers.iter().map(header_bytes).sum::<u64>()
 }
 
-/// What counts against a partition's quota.
+/// The memory that counts against a partition's quota.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::state) struct QuotaUsage {
     /// Keys with their states and timers.

@@ -18,6 +18,9 @@ use crate::state::{OutgoingMessage, TurnEffects, TurnEvent, TurnInput, TurnOutpu
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for the field names, the ID and the timer.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
+const UNSET_FIELDS_ERROR: &str = "\"publish\" is null, so the worker seems to send its unset fields as null, which would \
+                                  delete the state or timer; omit them (FastAPI: response_model_exclude_unset=True; \
+                                  Go: omitempty)";
 
 /// The body of the response to `GET /health`.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
@@ -119,8 +122,8 @@ struct TurnResponse<'a> {
     /// In seconds.
     #[serde(deserialize_with = "present")]
     timer: Option<Option<f64>>,
-    #[serde(borrow)]
-    publish: Option<Vec<&'a RawValue>>,
+    #[serde(borrow, deserialize_with = "present")]
+    publish: Option<Option<Vec<&'a RawValue>>>,
 }
 
 #[derive(Deserialize)]
@@ -175,7 +178,14 @@ pub(super) fn decode_response(body: &[u8]) -> Result<TurnOutput, String> {
         Some(Some(seconds)) => Update::Set(Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)),
     };
 
-    let messages = response.publish.into_iter().flatten().map(decode_message).collect::<Result<_, _>>()?;
+    // No handler sets `publish` to null on purpose, so the other nulls may be unintended too.
+    let writes_unset_fields = matches!(response.publish, Some(None));
+    if writes_unset_fields && (state == Update::Clear || timer == Update::Clear) {
+        return Err(UNSET_FIELDS_ERROR.to_owned());
+    }
+
+    let published = response.publish.flatten().unwrap_or_default();
+    let messages = published.into_iter().map(decode_message).collect::<Result<_, _>>()?;
     let reply = Bytes::copy_from_slice(response.reply.map_or("null", RawValue::get).as_bytes());
 
     Ok(TurnOutput { reply, effects: TurnEffects { state, timer, messages, ..TurnEffects::default() } })
@@ -292,6 +302,8 @@ mod tests {
     fn an_invalid_response_is_rejected_with_its_cause() {
         for (body, cause) in [
             (r#"{"count":1}"#, "unknown field `count`, expected one of `state`, `reply`, `timer`, `publish`"),
+            (r#"{"state":null,"reply":1,"timer":5,"publish":null}"#, "unset fields as null"),
+            (r#"{"state":1,"reply":1,"timer":null,"publish":null}"#, "unset fields as null"),
             ("[1,2]", "'[1,2]' is not a JSON object"),
             ("OK", "'OK' is not a JSON object"),
             (r#"{"state":NaN}"#, "expected value"),

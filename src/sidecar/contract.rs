@@ -217,7 +217,16 @@ fn html_text(text: &str) -> Option<String> {
     let elements = text.split('<').filter_map(|element| element.split_once('>'));
     let is_shown = |tag: &str| !["title", "style", "script"].iter().any(|hidden| tag.starts_with(hidden));
     let shown = Vec::from_iter(elements.filter(|(tag, _)| is_shown(tag)).map(|(_, content)| content));
-    let words = shown.join(" ").replace("&nbsp;", " ");
+    let entities = [
+        ("&nbsp;", " "),
+        ("&#39;", "'"),
+        ("&#34;", "\""),
+        ("&quot;", "\""),
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&amp;", "&"),
+    ];
+    let words = entities.iter().fold(shown.join(" "), |text, (entity, character)| text.replace(entity, character));
 
     Some(Vec::from_iter(words.split_whitespace()).join(" "))
 }

@@ -82,7 +82,10 @@ pub(in crate::http) async fn call(
     reject_encoded(&headers)?;
 
     let key = match parameter(query, "key")? {
-        Some(key) => key.into(),
+        Some(key) => {
+            reject_malformed_json(&headers, &body.bytes)?;
+            key.into()
+        }
         None => state.service.plain_key(operation, strip_bom(&body.bytes))?,
     };
     check_key(&key)?;
@@ -95,6 +98,19 @@ pub(in crate::http) async fn call(
 
     let reply = call.await.map_err(|error| without_routing_note(error.into()))?;
     Ok(json_response(reply.payload))
+}
+
+/// The worker would get such a body as Base64, and fail without naming the cause.
+fn reject_malformed_json(headers: &HeaderMap, body: &[u8]) -> Result<(), ApiError> {
+    let content_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+
+    if body.is_empty() || !media_type.eq_ignore_ascii_case("application/json") {
+        return Ok(());
+    }
+
+    let parsed = serde_json::from_slice::<serde::de::IgnoredAny>(strip_bom(body));
+    parsed.map(drop).map_err(|error| ApiError::bad_request(format!("the body is not valid JSON: {error}")))
 }
 
 fn callers_request_id(

@@ -253,6 +253,11 @@ fn read_response(path: &str, request_bytes: usize, response: &Response<Bytes>) -
             return Err(missing_route(error));
         }
 
+        // Only a call can have a handler that responds with 404 on purpose.
+        if status == StatusCode::NOT_FOUND && !path.starts_with("/call/") {
+            error.message += &format!("; check that the worker has the route POST {path}");
+        }
+
         // The caller's own body may be tiny.
         if status == StatusCode::PAYLOAD_TOO_LARGE {
             error.message +=

@@ -59,6 +59,9 @@ async fn the_worker_gets_json_with_the_exact_key_state_and_body() {
     let binary = ring.call_with("w1", "echo?key=b", &[], b"\xff\x00").await.json();
     assert_eq!((&binary["turn"]["body_base64"], &binary["turn"]["state"]), (&json!("/wA="), &Value::Null));
 
+    let malformed = ring.call_with("w1", "add?key=b", &[("content-type", "application/json")], br#"{"by":2,}"#).await;
+    assert_error(&malformed, "bad_request", "not valid JSON");
+
     let with_mark = ring.call_with("w1", "add", &[], b"\xef\xbb\xbf{\"key\":\"c\",\"by\":1}\r\n").await;
     assert_eq!(with_mark.json(), json!({ "count": 1 }));
 

@@ -120,7 +120,7 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; needs llvm-profdata
 	scripts/pgo.sh
 
-bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput calls failover memory' ROUNDS=5
+bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput prepared calls failover memory' ROUNDS=5
 	$(CARGO) build $(RELEASE) --features baselines --bins
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)

@@ -44,7 +44,6 @@ def wait_for_count(members: list[Member], count: int, seconds: float) -> bool:
 
 def create_stream(ground: Ground) -> None:
     output("nats", "-s", ground.nats, "stream", "add", "BENCH", "--subjects", "bench.*", "--defaults")
-    output(PROGRAM, "prepare-stream", "BENCH", "--nats", ground.nats)
 
 
 def wait_for_ring(ground: Ground, ring: str, nodes: int) -> None:
@@ -68,29 +67,82 @@ def spread(values: list[float], digits: int = 2) -> str:
     return f"{median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
 
 
-def throughput() -> None:
+def server_cpu_seconds(ground: Ground) -> float:
+    pid = output("pgrep", "-f", f"nats-server.*{ground.folder}").strip()
+    fields = Path(f"/proc/{pid}/stat").read_text().split()
+    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+
+
+def start_sidecar(ground: Ground, name: str) -> Member:
+    port = free_port()
+    worker = Member(ground, BARE, "workers", "worker", port)
+
+    node = ["--nats", ground.nats, "--platform", "sidecar", "--node", name, "--http", f":{free_port()}"]
+    ground.start(PROGRAM, "sidecar", *node, "--worker", f"http://127.0.0.1:{port}", "--consume", "BENCH")
+
+    return worker
+
+
+def wait_until_idle(members: list[Member]) -> None:
+    """A contender that was stopped still works through the messages that it has buffered."""
+    while wait_for_count(members, handled(members) + 1, 0.3):
+        pass
+
+
+def compare_with_plain(ground: Ground, contenders: dict[str, list[Member]]) -> None:
     """The contenders take turns on one backlog. The others' JetStream consumers are paused meanwhile."""
+    contenders["plain"] = [Member(ground, BARE, "workers", "plain", ground.nats)]
+    assert all(wait_for_count(members, 1000, 60) for members in contenders.values())
+    output(BARE, "workers", "pause", ground.nats, "", time.time() + 3600)
+
+    rates: dict[str, list[float]] = {name: [] for name in contenders}
+    cpu_micros: dict[str, list[float]] = {name: [] for name in contenders}
+
+    for _ in range(ROUNDS):
+        counts = {name: handled(members) for name, members in contenders.items()}
+        output(BARE, "workers", "publish", ground.nats, BACKLOG)
+
+        for name, members in contenders.items():
+            assert handled(members) == counts[name], f"{name} ran out of turn"
+            start = time.time() + 1
+            output(BARE, "workers", "pause", ground.nats, name, start)
+
+            cpu_before = server_cpu_seconds(ground)
+            wait_for_count(members, counts[name] + BACKLOG, TURN_SECONDS + 1)
+            rates[name].append((handled(members) - counts[name]) / (time.time() - start))
+
+            output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
+            wait_until_idle(members)
+            cpu_micros[name].append((server_cpu_seconds(ground) - cpu_before) * 1e6 / (handled(members) - counts[name]))
+
+    for name in contenders:
+        for unit, values, digits in [("messages/s", rates, 0), ("µs of server CPU", cpu_micros, 1)]:
+            ratios = [ours / plain for ours, plain in zip(values[name], values["plain"], strict=True)]
+            print(f"{name}: {spread(values[name], digits)} {unit}; / plain: {spread(ratios)}")
+
+
+def throughput() -> None:
     with Ground() as ground:
         create_stream(ground)
-        contenders = {"ring": start_ring(ground), "plain": [Member(ground, BARE, "workers", "plain", ground.nats)]}
+        stateful = [Member(ground, BARE, "workers", "stateful", ground.nats, "state", f"m{n}") for n in range(3)]
+        sidecars = [start_sidecar(ground, f"m{n}") for n in range(3)]
+        wait_for_ring(ground, "state", 3)
+        wait_for_ring(ground, "sidecar", 3)
+
+        compare_with_plain(ground, {"ring": start_ring(ground), "state": stateful, "sidecar": sidecars})
+
+
+def prepared() -> None:
+    with Ground() as ground:
+        create_stream(ground)
+        output(PROGRAM, "prepare-stream", "BENCH", "--nats", ground.nats)
+
+        contenders = {"ring": start_ring(ground)}
         for group, pending in [("pcgroups_ordered", 1), ("pcgroups_prefetch", 1000)]:
             command = ["pcgroups-member", ground.nats, group]
             contenders[group] = [Member(ground, *command, f"m{n}", pending) for n in (1, 2, 3)]
-        assert all(wait_for_count(members, 1000, 60) for members in contenders.values())
-        output(BARE, "workers", "pause", ground.nats, "", time.time() + 3600)
-        rates: dict[str, list[float]] = {name: [] for name in contenders}
-        for _ in range(ROUNDS):
-            output(BARE, "workers", "publish", ground.nats, BACKLOG)
-            for name, members in contenders.items():
-                start = time.time() + 1
-                output(BARE, "workers", "pause", ground.nats, name, start)
-                before = handled(members)
-                wait_for_count(members, before + BACKLOG, TURN_SECONDS + 1)
-                rates[name].append((handled(members) - before) / (time.time() - start))
-                output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
-        for name, values in rates.items():
-            ratios = [ours / theirs for ours, theirs in zip(rates["ring"], values, strict=True)]
-            print(f"{name}: {spread(values, 0)} messages/s; ring / this: {spread(ratios)}")
+
+        compare_with_plain(ground, contenders)
 
 
 def calls() -> None:
@@ -139,7 +191,7 @@ def memory() -> None:
             print(f"peak resident memory with a backlog of {backlog:,}: {peak_kib / 1024:.1f} MiB")
 
 
-PARTS = {"throughput": throughput, "calls": calls, "failover": failover, "memory": memory}
+PARTS = {"throughput": throughput, "prepared": prepared, "calls": calls, "failover": failover, "memory": memory}
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:

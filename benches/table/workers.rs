@@ -3,6 +3,7 @@
 //! - `publish NATS COUNT` publishes 100-byte messages over 1,000 keys.
 //! - `pause NATS PREFIX UNIX_SECONDS` pauses the JetStream consumers with this prefix until that time.
 //! - `plain NATS` is one async-nats pull consumer, and `member NATS RING NODE HANDLER_MS` one node of a ring.
+//!   `stateful NATS RING NODE` is such a node that counts each key's messages in replicated state.
 //! - `worker PORT` is a sidecar's worker that does nothing. `relay NATS PORT` passes requests to it without a ring.
 //! - `calls NATS PORT` prints the median time of each kind of request, in microseconds.
 
@@ -16,8 +17,10 @@ use futures::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
-use nats_ring::consumer::{Consumer, Handler, StreamMessage};
+use nats_ring::consumer::{Consumer, Handler, StreamMessage, StreamOptions};
+use nats_ring::state::{StateHandler, Stateful, Turn};
 use nats_ring::{ConnectOptions, Connections, Grant, NodeBuilder, NodeName, RingClient, RingName, async_trait};
+use nats_ring::{Request, ServiceError};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -33,6 +36,7 @@ pub(crate) fn run(arguments: &[&str]) -> Done {
         ["pause", nats, prefix, until] => single_thread()?.block_on(pause(nats, prefix, until.parse()?)),
         ["plain", nats] => Runtime::new()?.block_on(plain(nats)),
         ["member", nats, ring, node, ms] => Runtime::new()?.block_on(member(nats, ring, node, ms.parse()?)),
+        ["stateful", nats, ring, node] => Runtime::new()?.block_on(stateful(nats, ring, node)),
         ["worker", port] => single_thread()?.block_on(worker(port.parse()?)),
         ["relay", nats, port] => single_thread()?.block_on(relay(nats, port)),
         ["calls", nats, port] => single_thread()?.block_on(calls(nats, port)),
@@ -113,11 +117,41 @@ async fn member(nats: &str, ring: &str, node: &str, handler_ms: u64) -> Done {
     print_counts().await
 }
 
+struct CountInState;
+
+#[async_trait]
+impl StateHandler for CountInState {
+    type State = u64;
+
+    async fn call(&self, turn: &mut Turn<u64>, _: Request) -> Result<Bytes, ServiceError> {
+        nats_ring::json(&turn.state())
+    }
+
+    async fn message(&self, turn: &mut Turn<u64>, _: &StreamMessage) -> Result<(), ServiceError> {
+        *turn.state_or_default() += 1;
+        HANDLED.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+async fn stateful(nats: &str, ring: &str, node: &str) -> Done {
+    let node = NodeBuilder::new(ConnectOptions::new([nats]), RingName::new(ring)?, NodeName::new(node)?);
+    let _ring = Stateful::new(CountInState).consume(StreamOptions::new(STREAM)).start(node).await?;
+    print_counts().await
+}
+
 async fn worker(port: u16) -> Done {
     const INSTANCE: [(&str, &str); 1] = [("ring-instance", "1")];
 
+    let count = async |_: Bytes| {
+        HANDLED.fetch_add(1, Ordering::Relaxed);
+        INSTANCE
+    };
+
+    tokio::spawn(print_counts());
     let routes = axum::Router::new()
-        .route("/health", get(async || (INSTANCE, r#"{"operations":["get"],"hooks":[]}"#)))
+        .route("/message", post(count))
+        .route("/health", get(async || (INSTANCE, r#"{"operations":["get"],"hooks":["message"]}"#)))
         .route("/call/get", post(async |_: Bytes| (INSTANCE, VALUE)));
 
     Ok(axum::serve(listen(port).await?, routes).await?)

@@ -1,6 +1,6 @@
 //! Adds the `amount` of each message in the stream `ORDERS` to its key's total in SQLite, exactly once.
 //!
-//! Prepare the stream as `docs/guides/streams.md` shows, then start any number of nodes:
+//! Create the stream as `docs/guides/streams.md` shows, then start any number of nodes:
 //! ```sh
 //! cargo run --example consumer -- nats://localhost:4222 w1
 //! ```

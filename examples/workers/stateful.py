@@ -1,5 +1,7 @@
 """Counters that survive crashes, with the standard library only. `add` with {"key","by"} returns {"count"}.
 
+With --consume, a message with {"by"} is added to its key in the same way.
+
 nats-ring dev --state -- python3 stateful.py
 """
 

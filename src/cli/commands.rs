@@ -12,7 +12,7 @@ use super::admin::{
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
 use super::common::{logging, runtime};
-use super::data::{batch, entry, keyspace, state};
+use super::data::{batch, entry, keyspace, state, stream};
 use super::{bench, completion};
 
 #[derive(Subcommand)]
@@ -58,7 +58,10 @@ pub(super) enum ClientCommand {
     /// Manage backing databases: rejected writes, cache warming, takeover
     #[command(after_help = store::EXAMPLES)]
     Store(store::StoreArgs),
-    /// Partition a JetStream stream by key, so that a ring can consume it
+    /// Pause, resume or replay the stream that a ring consumes, or redrive its dead letters
+    #[command(after_help = stream::EXAMPLES)]
+    Stream(stream::StreamArgs),
+    /// Partition a JetStream stream that is too busy for one node to read
     #[command(after_help = prepare_stream::EXAMPLES)]
     PrepareStream(prepare_stream::PrepareStreamArgs),
     /// Show the partition, owner and replicas of a key
@@ -161,6 +164,7 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::State(args) => state::run(args).await,
         ClientCommand::Bench(args) => bench::bench(args).await,
         ClientCommand::Store(args) => store::store(args).await,
+        ClientCommand::Stream(args) => stream::run(args).await,
         ClientCommand::PrepareStream(args) => prepare_stream::run(args).await,
         ClientCommand::Owner(args) => owner::owner(args).await,
         ClientCommand::Drain(args) => maintenance::drain(args).await,

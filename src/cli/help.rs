@@ -24,8 +24,8 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
     ),
     (
         "Cluster",
-        "serve sidecar prepare-stream config ready status nodes ring owner replicas consistency on-loss default-ttl \
-         read-from",
+        "serve sidecar stream prepare-stream config ready status nodes ring owner replicas consistency on-loss \
+         default-ttl read-from",
     ),
     (
         "Operations",

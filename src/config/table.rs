@@ -256,6 +256,16 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .default("false"),
     Setting::new("consume", Worker, Sidecar)
         .help("STREAM", "Pass the messages of this JetStream stream to the workers, in order per key"),
+    Setting::new("message-key", Stream, Sidecar)
+        .help("SOURCE", "The key of a message: subject, token:N[,N...], header:NAME or json:PATH")
+        .described_default("subject"),
+    Setting::new("filter", Stream, Sidecar)
+        .help("SUBJECTS", "Consume only these subjects, such as orders.*.paid,refunds.>")
+        .kind(List)
+        .described_default("all"),
+    Setting::new("start-at", Stream, Sidecar)
+        .help("POSITION", "Where a new ring starts: oldest, new, a sequence or an RFC 3339 time")
+        .described_default("oldest"),
     Setting::new("concurrency", Stream, Sidecar)
         .help("COUNT", "Maximum number of messages that the worker handles at once")
         .kind(Number)

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::connection::Connection;
 use super::listener::Listener;
+use super::options::{ServerVersion, parse_version};
 use super::raw::protocol::RawMessage;
 use super::raw::text::{decode_text, read_headers, read_status};
 use super::request::{ExpectedResponder, InboxError};
@@ -115,6 +116,14 @@ impl StreamClient {
     pub(crate) fn new(connection: &Connection) -> Self {
         let api_prefix = connection.configured_domain().map_or("$JS.API".to_owned(), |name| format!("$JS.{name}.API"));
         Self { connection: connection.clone(), listener: Listener::for_pulls(connection), api_prefix }
+    }
+
+    pub(crate) fn max_payload(&self) -> usize {
+        self.connection.max_payload()
+    }
+
+    pub(crate) fn server_is_at_least(&self, version: ServerVersion) -> bool {
+        parse_version(&self.connection.server_version()) >= Some(version)
     }
 
     /// Calls an endpoint such as `STREAM.INFO.ORDERS`. A null `request` is sent as an empty payload.

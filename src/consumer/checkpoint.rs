@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Identifies the messages that are handled in order.
-pub(super) type LaneId = u64;
+pub(crate) type LaneId = u64;
 
 /// This hash is part of the stored format.
-pub(super) fn lane_of(key: &str) -> LaneId {
+pub(crate) fn lane_of(key: &str) -> LaneId {
     xxh3_64(key.as_bytes())
 }
 
-/// Stored as JSON in the metadata of a JetStream consumer.
+/// The names and the order of the fields are part of the stored formats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     /// Messages up to this stream sequence are finished, except in the lanes that are behind.
@@ -41,13 +41,17 @@ impl Checkpoint {
         self.behind.values().copied().fold(self.through, u64::min)
     }
 
+    /// The sequence up to which the lane is finished.
+    pub(super) fn of_lane(&self, lane: LaneId) -> u64 {
+        self.behind.get(&lane).copied().unwrap_or(self.through)
+    }
+
     /// The messages that are finished according to either checkpoint.
     pub(super) fn union(&self, other: &Self) -> Self {
-        let of_lane = |checkpoint: &Self, lane| checkpoint.behind.get(lane).copied().unwrap_or(checkpoint.through);
         let lanes = self.behind.keys().chain(other.behind.keys());
         Self::new(
             self.through.max(other.through),
-            lanes.map(|lane| (*lane, of_lane(self, lane).max(of_lane(other, lane)))),
+            lanes.map(|lane| (*lane, self.of_lane(*lane).max(other.of_lane(*lane)))),
         )
     }
 

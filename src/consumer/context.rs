@@ -1,79 +1,107 @@
 //! The state that all partitions of a consumer share, and the state of one partition.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Checkpoint;
+use super::error::ConsumerError;
 use super::handler::{Handler, StreamMessage};
-use super::layout::SubjectLayout;
+use super::jetstream::consumers::ConsumerApi;
+use super::jetstream::stream::StreamInfo;
+use super::options::StreamOptions;
 use super::scheduler::Scheduler;
 use crate::connect::StreamClient;
-use crate::service::Grant;
-use crate::types::{BootClock, Clock, RingName, Throttle};
+use crate::service::{BoxError, Grant};
+use crate::types::{BootClock, Clock, RingName, Throttle, Time};
 
-/// Number of partitions that may replace their JetStream consumer at once, so that JetStream's API queue stays short.
-const CONCURRENT_REPLACEMENTS: usize = 32;
+/// How long missed messages raise an alert, and how many of the latest reports it quotes.
+const MISSED_ALERT_DURATION: Duration = Duration::from_secs(15 * 60);
+const MISSED_REPORTS_MAX: usize = 2;
 /// Number of large messages in transit. The server disconnects a client that has 64 MiB waiting.
 const CONCURRENT_LARGE_PULLS: usize = 4;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// A grant does not notify its holder of changes.
 const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// See the methods of [`Consumer`](super::Consumer).
-pub(super) struct ConsumerSettings {
-    pub(super) stream: String,
-    pub(super) handler: Box<dyn Handler>,
-    pub(super) concurrency: usize,
-    pub(super) max_attempts: u32,
-    pub(super) retry_delay: Duration,
-    pub(super) message_timeout: Duration,
-    pub(super) timeout_margin: Duration,
-    pub(super) dead_letter: Option<String>,
-    pub(super) lag_alert: u64,
-}
-
-impl ConsumerSettings {
-    pub(super) fn attempt_timeout(&self) -> Duration {
-        self.message_timeout.saturating_add(self.timeout_margin)
-    }
-}
-
 pub(super) struct ConsumerContext {
-    pub(super) settings: ConsumerSettings,
+    pub(super) settings: StreamOptions,
+    pub(super) handler: Box<dyn Handler>,
     pub(super) client: StreamClient,
     pub(super) ring: RingName,
-    pub(super) layout: SubjectLayout,
     pub(super) handler_permits: Semaphore,
-    pub(super) replacement_permits: Semaphore,
     pub(super) large_pull_permits: Semaphore,
-    /// Whether the stream had `limits` retention when it was last read.
-    pub(super) keeps_acked_messages: AtomicBool,
+    pub(super) is_paused: watch::Sender<bool>,
     pub(super) handled: AtomicU64,
     pub(super) failures: AtomicU64,
     pub(super) dead_lettered: AtomicU64,
+    pub(super) missed: AtomicU64,
+    /// The latest first.
+    missed_reports: Mutex<VecDeque<(Time, String)>>,
     warnings: Throttle,
 }
 
 impl ConsumerContext {
-    pub(super) fn new(settings: ConsumerSettings, client: StreamClient, ring: RingName, layout: SubjectLayout) -> Self {
+    pub(super) fn new(
+        settings: StreamOptions,
+        handler: Box<dyn Handler>,
+        client: StreamClient,
+        ring: RingName,
+    ) -> Self {
         Self {
             handler_permits: Semaphore::new(settings.concurrency),
-            replacement_permits: Semaphore::new(CONCURRENT_REPLACEMENTS),
             large_pull_permits: Semaphore::new(CONCURRENT_LARGE_PULLS),
             settings,
+            handler,
             client,
             ring,
-            layout,
-            keeps_acked_messages: AtomicBool::new(false),
+            is_paused: watch::Sender::default(),
             handled: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
+            missed: AtomicU64::new(0),
+            missed_reports: Mutex::default(),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
+    }
+
+    pub(super) fn consumers(&self) -> ConsumerApi<'_> {
+        ConsumerApi { client: &self.client, stream: &self.settings.stream }
+    }
+
+    /// Reads the stream from its leader. A replica may be behind, which would look like a rollback.
+    pub(super) async fn fetch_stream(&self) -> Result<StreamInfo, ConsumerError> {
+        let stream = StreamInfo::fetch(&self.client, &self.settings.stream).await?;
+        if stream.is_leaderless() {
+            return Err(ConsumerError::JetStream(format!("stream {} has no leader", stream.name)));
+        }
+
+        Ok(stream)
+    }
+
+    /// Logs and raises the alert for messages that will never be handled. `count` is zero if it is unknown.
+    pub(super) fn report_missed(&self, count: u64, detail: String) {
+        tracing::error!(stream = self.settings.stream, count, "messages were missed: {detail}");
+        self.missed.fetch_add(count, Ordering::Relaxed);
+
+        let mut reports = self.missed_reports.lock().unwrap_or_else(PoisonError::into_inner);
+        reports.push_front((BootClock.now(), detail));
+        reports.truncate(MISSED_REPORTS_MAX);
+    }
+
+    pub(super) fn recently_missed(&self) -> Option<String> {
+        let now = BootClock.now();
+        let reports = self.missed_reports.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let recent = reports.iter().filter(|(time, _)| now.since(*time) < MISSED_ALERT_DURATION);
+        let details = Vec::from_iter(recent.map(|(_, detail)| detail.as_str()));
+
+        (!details.is_empty()).then(|| format!("stream {}: {}", self.settings.stream, details.join("; earlier, ")))
     }
 }
 
@@ -114,6 +142,24 @@ impl PartitionContext {
     pub(super) async fn wait_until(&self, holds: fn(&Grant) -> bool) {
         while !holds(&self.grant) {
             tokio::time::sleep(GRANT_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Repeats `attempt` until it succeeds, and reports its failures meanwhile. `None` once a handoff has begun.
+    pub(super) async fn retry_until_stopping<T, F>(&self, event: &str, attempt: impl Fn() -> F) -> Option<T>
+    where
+        F: Future<Output = Result<T, BoxError>>,
+    {
+        loop {
+            let result = self.stopping.run_until_cancelled(attempt()).await?;
+            self.progress().read_error = result.as_ref().err().map(|error| format!("{event}: {error}"));
+
+            match result {
+                Ok(value) => return Some(value),
+                Err(error) => self.warn(event, &error.to_string()),
+            }
+
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 

@@ -1,17 +1,20 @@
-//! Calls the handler for one message, until it succeeds or the message has been moved to the dead-letter subject.
+//! Calls the handler for each message, until it succeeds or the message has been moved to the dead-letter subject.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::FutureExt;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::sync::SemaphorePermit;
+use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::LaneId;
 use super::context::PartitionContext;
 use super::handler::StreamMessage;
-use super::stream::subject_at;
+use super::jetstream::lookup::MessageLookup;
+use super::key::{KEY_MAX_BYTES, MessageKey};
 use crate::connect::JetStreamError;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
@@ -21,11 +24,31 @@ use crate::types::lazy_timeout;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const REASON_MAX_CHARS: usize = 200;
 
-/// Finishes the message in the scheduler, unless a handoff begins first. A call that has begun is not interrupted.
-pub(super) async fn deliver(partition: &PartitionContext, lane: LaneId, mut message: StreamMessage) {
+/// Runs the messages that the scheduler releases. Returns once `stop` is cancelled and the running calls have ended.
+pub(super) async fn handle_until(partition: &PartitionContext, stop: &CancellationToken) {
+    let mut running = FuturesUnordered::new();
+    let dispatch = async {
+        loop {
+            let ready = std::iter::from_fn(|| partition.progress().scheduler.next_ready());
+            running.extend(ready.map(|(lane, message)| deliver(partition, stop, lane, message)));
+            tokio::select! {
+                biased;
+                // A handler that never waits must not keep the thread from the node's heartbeats.
+                Some(()) = running.next() => tokio::task::coop::consume_budget().await,
+                () = partition.received.notified() => {}
+            }
+        }
+    };
+
+    stop.run_until_cancelled(dispatch).await;
+    running.count().await;
+}
+
+/// Finishes the message in the scheduler, unless `stop` comes first. A call that has begun is not interrupted.
+async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: LaneId, mut message: StreamMessage) {
     let mut counted_failures = 0;
     loop {
-        let Some(permit) = acquire_turn(partition).await else { return };
+        let Some(permit) = acquire_turn(partition, stop).await else { return };
 
         message.attempt = message.attempt.saturating_add(1);
         let result = call_handler(partition, &message).await;
@@ -37,7 +60,7 @@ pub(super) async fn deliver(partition: &PartitionContext, lane: LaneId, mut mess
         };
 
         // Boxed, because this future is created and moved for every message.
-        if Box::pin(handle_failure(partition, lane, &message, error, &mut counted_failures)).await {
+        if Box::pin(handle_failure(partition, stop, lane, &message, error, &mut counted_failures)).await {
             break;
         }
     }
@@ -46,33 +69,42 @@ pub(super) async fn deliver(partition: &PartitionContext, lane: LaneId, mut mess
     partition.advanced.notify_one();
 }
 
-/// Waits until the node may run another handler and the grant is current. Returns `None` once a handoff has begun.
-async fn acquire_turn(partition: &PartitionContext) -> Option<SemaphorePermit<'_>> {
-    let permits = &partition.consumer.handler_permits;
-    let mut free_permit = permits.try_acquire().ok();
-    if free_permit.is_some() && !partition.grant.is_current() {
-        // Return the permit before waiting for the grant.
-        free_permit = None;
-    }
+/// Waits until the node may run another handler, the grant is current and the ring is not paused. Returns `None` once
+/// `stop` is cancelled.
+async fn acquire_turn<'a>(partition: &'a PartitionContext, stop: &CancellationToken) -> Option<SemaphorePermit<'a>> {
+    let consumer = &partition.consumer;
+    let may_run = || partition.grant.is_current() && !*consumer.is_paused.borrow();
+    let free_permit = if may_run() { consumer.handler_permits.try_acquire().ok() } else { None };
 
     let permit = match free_permit {
         Some(permit) => permit,
         None => {
             let wait = async {
-                let permit = permits.acquire().await.ok();
-                partition.wait_until(Grant::is_current).await;
+                let permit = consumer.handler_permits.acquire().await.ok();
+
+                while !may_run() {
+                    let _ = consumer.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
+                    partition.wait_until(Grant::is_current).await;
+                }
+
                 permit
             };
 
-            Box::pin(partition.stopping.run_until_cancelled(wait)).await??
+            Box::pin(stop.run_until_cancelled(wait)).await??
         }
     };
 
-    (!partition.stopping.is_cancelled()).then_some(permit)
+    (!stop.is_cancelled()).then_some(permit)
 }
 
 async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> Result<(), BoxError> {
     let settings = &partition.consumer.settings;
+
+    if message.key.is_empty() {
+        let source = settings.key.as_ref().unwrap_or(&MessageKey::Subject);
+        return Err(format!("the message has no key of 1 to {KEY_MAX_BYTES} bytes in {source}").into());
+    }
+
     let header = |name: &str| -> Vec<&str> {
         message
             .headers
@@ -84,7 +116,8 @@ async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> 
 
     let span = Span::for_request(|| format!("process {}", settings.stream), header);
     let trace = span.context().or_else(|| parse_traceparent(header(TRACE_HEADER).first()?));
-    let call = AssertUnwindSafe(with_trace_context(trace, settings.handler.handle(&partition.grant, message)));
+    let call =
+        AssertUnwindSafe(with_trace_context(trace, partition.consumer.handler.handle(&partition.grant, message)));
 
     let result = match lazy_timeout(settings.attempt_timeout(), pin!(call.catch_unwind())).await {
         Some(Ok(result)) => result,
@@ -98,6 +131,7 @@ async fn call_handler(partition: &PartitionContext, message: &StreamMessage) -> 
 /// Returns true if the message was dead-lettered or removed, and otherwise waits until its next attempt is due.
 async fn handle_failure(
     partition: &PartitionContext,
+    stop: &CancellationToken,
     lane: LaneId,
     message: &StreamMessage,
     error: BoxError,
@@ -111,7 +145,8 @@ async fn handle_failure(
     let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
     *counted_failures = counted_failures.saturating_add(counts.into());
 
-    let is_exhausted = counts && *counted_failures >= settings.max_attempts;
+    let max_attempts = if message.key.is_empty() { 1 } else { settings.max_attempts };
+    let is_exhausted = counts && *counted_failures >= max_attempts;
     let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
 
@@ -127,21 +162,26 @@ async fn handle_failure(
         reason = format!("cannot store the dead letter ({error}) after: {reason}");
     }
 
-    if is_exhausted && matches!(subject_at(&consumer.client, &settings.stream, message.sequence).await, Ok(None)) {
-        partition.warn("failing message skipped, because the stream has removed it", &describe(&reason));
+    if is_exhausted
+        && let Ok(stream) = consumer.fetch_stream().await
+        && (MessageLookup { client: &consumer.client, stream: &stream }).is_removed(message).await
+    {
+        let causes = stream.removal_causes();
+        consumer
+            .report_missed(1, format!("sequence {} was removed {causes} while it failed: {reason}", message.sequence));
         return true;
     }
 
     partition.warn("message failed; retrying", &describe(&reason));
 
-    if message.attempt >= settings.max_attempts {
+    if message.attempt >= max_attempts {
         partition.progress().scheduler.block(lane, describe(&reason));
         partition.advanced.notify_one();
     }
 
     let doubled = settings.retry_delay.saturating_mul(2_u32.saturating_pow(message.attempt - 1));
     let delay = doubled.min(RETRY_DELAY_MAX).max(settings.retry_delay);
-    partition.stopping.run_until_cancelled(tokio::time::sleep(delay)).await;
+    stop.run_until_cancelled(tokio::time::sleep(delay)).await;
 
     false
 }

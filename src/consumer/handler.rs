@@ -11,9 +11,9 @@ use crate::service::{BoxError, Grant};
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StreamMessage {
-    /// The subject token by which the stream is partitioned.
+    /// The part of the message that [`MessageKey`](super::MessageKey) selects.
     pub key: String,
-    /// The stored subject, without the token that holds the partition.
+    /// The stored subject. A ring that reads a prepared stream by partition removes the partition's token.
     pub subject: String,
     /// The message's position in the stream. A redelivered message has the same sequence.
     pub sequence: u64,
@@ -25,6 +25,35 @@ pub struct StreamMessage {
     pub headers: Vec<(String, String)>,
     /// The message's body.
     pub payload: Bytes,
+}
+
+impl StreamMessage {
+    /// The first value of a header. The name is case-insensitive.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    }
+
+    /// The timestamp in RFC 3339 format.
+    #[cfg(feature = "cli")]
+    pub(crate) fn timestamp_text(&self) -> String {
+        let time = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(self.timestamp_nanos);
+        humantime::format_rfc3339_nanos(time).to_string()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let header_bytes: usize = self.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.subject.len() + header_bytes + self.payload.len()
+    }
+
+    /// Whether this tells the server to publish a message later.
+    pub(super) fn is_schedule(&self) -> bool {
+        self.header("Nats-Schedule").is_some() && self.header("Nats-Schedule-Target").is_some()
+    }
+
+    /// Whether the server stored this in place of a message that it removed.
+    pub(super) fn is_delete_marker(&self) -> bool {
+        self.payload.is_empty() && self.header("Nats-Marker-Reason").is_some()
+    }
 }
 
 /// Handles the messages of the partitions that this node owns. See the [module's example](crate::consumer).

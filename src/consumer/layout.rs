@@ -25,6 +25,18 @@ pub(super) fn is_token(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>".contains(c))
 }
 
+/// Like `is_token`, but allows `*` and `>` beside other characters, where they are no wildcards.
+pub(crate) fn is_literal_token(token: &str) -> bool {
+    let is_forbidden = |character: char| character.is_whitespace() || character.is_control();
+    !matches!(token, "" | "*" | ">") && !token.contains(is_forbidden)
+}
+
+/// Whether this is a NATS subject, with or without wildcards.
+pub(crate) fn is_subject_pattern(pattern: &str) -> bool {
+    let prefix = if pattern == ">" { "*" } else { pattern.strip_suffix(".>").unwrap_or(pattern) };
+    prefix.split('.').all(|token| token == "*" || is_literal_token(token))
+}
+
 /// The published subjects, with the key's token marked: `orders.*.{key}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KeyPattern(String);
@@ -91,7 +103,7 @@ pub(super) struct SubjectLayout {
     /// The destination's tokens, with `*` for each function.
     tokens: Vec<String>,
     partition_index: usize,
-    key_index: usize,
+    pub(super) key_index: usize,
 }
 
 /// The arguments, if the token calls this function of a subject transform.

@@ -1,7 +1,7 @@
 //! Consumes a JetStream stream on all nodes of a ring: in parallel, in order per key, and at least once.
 //!
-//! The stream's subject transform assigns each message to a partition, and the partition's owner handles it. Set the
-//! stream up with `nats-ring prepare-stream` or [`StreamSetup`], then start a [`Consumer`] in each process:
+//! Each message goes to the owner of its [key](MessageKey), and the stream is never changed. For effects that happen
+//! exactly once, see [`Stateful::consume`](crate::state::Stateful::consume). Start a [`Consumer`] in each process:
 //!
 //! ```no_run
 //! use nats_ring::consumer::{Consumer, Handler, StreamMessage};
@@ -25,30 +25,47 @@
 //! ```
 //!
 //! # Layout
-//! - Pure logic: `layout` understands subject transforms, `checkpoint` records progress, `scheduler` orders a
-//!   partition's messages by key, and `names` has the names and acknowledgement subjects of JetStream consumers.
-//! - JetStream: `stream` checks a stream and `setup` prepares one. `durable` replaces a partition's JetStream
-//!   consumer, and `reader` pulls from it.
-//! - `delivery` calls the handler, with retries. `partition` is the task that runs one partition, with its shared
-//!   state in `context`. `service` starts and stops these tasks from the ring's hooks, and `builder` starts the node.
+//! - Pure logic: `options` has the settings, `key` finds a message's key, `layout` understands subjects and their
+//!   transforms, `checkpoint` records progress, and `scheduler` orders a partition's messages by key.
+//! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer.
+//! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
+//!   calls the handler, with retries. Their shared state is in `context`.
+//! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions' `tasks`
+//!   from the ring's hooks. `operator` has the actions of `nats-ring stream`.
 
 mod builder;
 mod checkpoint;
 mod context;
 mod delivery;
-mod durable;
 mod error;
 mod handler;
+mod jetstream;
+mod key;
 mod layout;
-mod names;
-mod partition;
-mod reader;
+#[cfg(feature = "cli")]
+mod operator;
+mod options;
+mod prepared;
+mod pull;
+mod relay;
 mod scheduler;
 mod service;
-mod setup;
-mod stream;
+mod startup;
+mod tasks;
 
 pub use builder::Consumer;
+pub(crate) use checkpoint::{LaneId, lane_of};
 pub use error::ConsumerError;
 pub use handler::{Handler, StreamMessage};
-pub use setup::{StreamPlan, StreamSetup};
+pub use key::MessageKey;
+pub(crate) use layout::{is_literal_token, is_subject_pattern};
+#[cfg(feature = "cli")]
+pub(crate) use operator::{Redrive, command_relay};
+pub use options::{StartPosition, StreamOptions};
+pub use prepared::setup::{StreamPlan, StreamSetup};
+pub(crate) use relay::position::StreamPosition;
+pub(crate) use relay::shared::PositionStore;
+#[cfg(feature = "cli")]
+pub(crate) use relay::wire::RelayCommand;
+pub(crate) use startup::OpenedStream;
+pub(crate) use tasks::PartitionTasks;

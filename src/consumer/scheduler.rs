@@ -8,9 +8,18 @@ use std::collections::VecDeque;
 
 use super::checkpoint::{Checkpoint, LaneId};
 
-/// No more messages are requested while this many are buffered or running.
+/// The buffer that a partition has whatever the others use.
 const BUFFER_MESSAGES: usize = 256;
 const BUFFER_BYTES: usize = 1024 * 1024;
+/// No more messages are requested while this many lanes have one. It limits the size of a checkpoint.
+const BUSY_LANES_MAX: usize = 256;
+/// The limit for the unfinished messages of a relay, or of a node's partitions of a prepared stream.
+pub(super) const BUFFERED_WEIGHT_MAX: usize = 64 * 1024 * 1024;
+
+/// The size that a message counts against a buffer. The minimum also limits their number.
+pub(super) fn weight_of(bytes: usize) -> usize {
+    bytes.max(1024)
+}
 
 /// The position and size of an unfinished message.
 #[derive(Clone, Copy)]
@@ -60,6 +69,8 @@ pub(super) struct Scheduler<T> {
     cursor: u64,
     messages: usize,
     bytes: usize,
+    /// Number of lanes that have a head.
+    busy_lanes: usize,
     needs_rewind: bool,
 }
 
@@ -72,12 +83,14 @@ impl<T> Scheduler<T> {
             cursor: start.floor(),
             messages: 0,
             bytes: 0,
+            busy_lanes: 0,
             needs_rewind: false,
         }
     }
 
     /// Adds the partition's next message.
     pub(super) fn push(&mut self, id: LaneId, sequence: u64, bytes: usize, message: T) {
+        let bytes = weight_of(bytes);
         let lane = match sequence > self.through {
             true => Some(self.lanes.entry(id).or_insert_with(|| KeyLane::new(0))),
             false => self.lanes.get_mut(&id),
@@ -96,12 +109,18 @@ impl<T> Scheduler<T> {
                     lane.waiting.push_back((unfinished, message));
                 } else {
                     lane.head = Some(unfinished);
+                    self.busy_lanes += 1;
                     self.ready.push_back((id, message));
                 }
             }
             None => {}
         }
 
+        self.skip_to(sequence);
+    }
+
+    /// Records that the partition has no further message up to `sequence`.
+    pub(super) fn skip_to(&mut self, sequence: u64) {
         if self.cursor < self.through && sequence >= self.through {
             self.lanes.retain(|_, lane| !lane.is_idle());
         }
@@ -123,6 +142,7 @@ impl<T> Scheduler<T> {
         lane.blocked_by = None;
         self.messages -= 1;
         self.bytes -= head.bytes;
+        self.busy_lanes -= usize::from(lane.waiting.is_empty());
 
         if let Some((next, message)) = lane.waiting.pop_front() {
             lane.head = Some(next);
@@ -148,6 +168,27 @@ impl<T> Scheduler<T> {
         }
 
         !self.is_full()
+    }
+
+    pub(super) fn has_room_for_lanes(&self) -> bool {
+        self.busy_lanes < BUSY_LANES_MAX
+    }
+
+    /// The weight of the buffered and running messages.
+    pub(super) fn weight(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn cursor(&self) -> u64 {
+        self.cursor
+    }
+
+    pub(super) fn through(&self) -> u64 {
+        self.through
+    }
+
+    pub(super) fn is_finished(&self, id: LaneId, sequence: u64) -> bool {
+        sequence <= self.lanes.get(&id).map_or(self.through, |lane| lane.finished_through(self.cursor))
     }
 
     fn is_full(&self) -> bool {

@@ -74,6 +74,8 @@ pub enum AlertKind {
     StateQuota,
     /// Timers of stateful workers keep failing, or their outgoing messages cannot be published.
     StateStalled,
+    /// A consumed stream has removed messages before they were handled.
+    ConsumerMissed,
 }
 
 impl AlertKind {
@@ -100,6 +102,7 @@ impl AlertKind {
         Self::ConsumerStalled,
         Self::StateQuota,
         Self::StateStalled,
+        Self::ConsumerMissed,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -126,6 +129,7 @@ impl AlertKind {
             Self::ConsumerStalled => "consumer-stalled",
             Self::StateQuota => "state-quota",
             Self::StateStalled => "state-stalled",
+            Self::ConsumerMissed => "consumer-missed",
         }
     }
 
@@ -149,7 +153,7 @@ impl AlertKind {
             Self::SelfProbeFailing => 1,
             Self::HookFailing | Self::ServiceDown => 0,
             Self::ConsumerLag | Self::ConsumerStalled | Self::StateStalled => 10,
-            Self::StateQuota => 0,
+            Self::StateQuota | Self::ConsumerMissed => 0,
         })
     }
 
@@ -183,6 +187,9 @@ impl AlertKind {
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
             Self::ConsumerStalled => "fix the cause, or use --dead-letter to skip messages that keep failing",
             Self::StateQuota => "delete state, or raise --memory or --state-quota",
+            Self::ConsumerMissed => {
+                "publish those messages again, and raise the stream's limits if they were the cause"
+            }
             Self::StateStalled => "read the worker's log, and check that a stream stores the published subjects",
         }
     }

@@ -16,7 +16,7 @@ const BROADCAST_PARTITIONS_MAX: usize = 512;
 pub struct ConsumerReport {
     /// The stream's name.
     pub stream: String,
-    /// Number of messages in this node's partitions that are not yet handled.
+    /// Number of messages in this node's partitions that are not yet handled, plus `relay_lag`.
     pub lag: u64,
     /// The same for each partition. [`Health`](super::Health) has only a node's 512 partitions with the most lag.
     pub partitions: BTreeMap<PartitionId, u64>,
@@ -32,6 +32,21 @@ pub struct ConsumerReport {
     pub stalled: Option<String>,
     /// The lag of one partition above which the node raises an alert.
     pub lag_alert: u64,
+    /// If this node reads the stream for the ring: the number of messages that it has not yet passed to their owners.
+    #[serde(default)]
+    pub relay_lag: u64,
+    /// Whether the ring has paused the stream.
+    #[serde(default)]
+    pub paused: bool,
+    /// The subject for messages that keep failing.
+    #[serde(default)]
+    pub dead_letter: Option<String>,
+    /// Messages that the stream removed before they were handled, as far as their number is known.
+    #[serde(default)]
+    pub missed: u64,
+    /// The sequences and the cause, if messages were missed in the last 15 minutes.
+    #[serde(default)]
+    pub recently_missed: Option<String>,
 }
 
 impl ConsumerReport {
@@ -43,6 +58,10 @@ impl ConsumerReport {
     }
 
     pub(super) fn describe_excessive_lag(&self) -> Option<String> {
+        if self.relay_lag > self.lag_alert {
+            return Some(format!("the ring is at least {} messages behind in stream {}", self.relay_lag, self.stream));
+        }
+
         let (partition, lag) = self.partitions.iter().max_by_key(|(_, lag)| **lag)?;
         (*lag > self.lag_alert)
             .then(|| format!("partition {partition} of stream {} is {lag} messages behind", self.stream))

@@ -161,6 +161,7 @@ impl AlertRules {
             AlertKind::ServiceDown => ring.withdrawal_reason.clone().or_else(|| vitals.unable_to_serve.clone()),
             AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),
             AlertKind::ConsumerStalled => vitals.consumer.as_ref()?.stalled.clone(),
+            AlertKind::ConsumerMissed => vitals.consumer.as_ref()?.recently_missed.clone(),
             AlertKind::StateQuota => vitals.quota_pressure.clone(),
             AlertKind::StateStalled => vitals.state_stall.clone(),
         };

@@ -21,12 +21,12 @@ use crate::consumer::{Handler, StreamMessage};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::ErrorCode;
 
-const FAILURES_TO_RUN_ALONE: usize = 2;
-const FAILURES_TO_REJECT: usize = 3;
+pub(super) const FAILURES_TO_RUN_ALONE: usize = 2;
+pub(super) const FAILURES_TO_REJECT: usize = 3;
 /// Other nodes finish most suspects, so the oldest are forgotten.
-const SUSPECTS_MAX: usize = 100_000;
+pub(super) const SUSPECTS_MAX: usize = 100_000;
 /// More than the highest concurrency.
-const ALL_TURNS: u32 = 1 << 20;
+pub(super) const ALL_TURNS: u32 = 1 << 20;
 
 /// For each message by time and sequence, the instances that received it and have not responded.
 type Suspects = BTreeMap<(u64, u64), Vec<Arc<WorkerInstance>>>;
@@ -70,6 +70,7 @@ impl WorkerHandler {
             .header(KEY_HEADER, escape(&message.key))
             .header("ring-subject", escape(&message.subject))
             .header("ring-sequence", message.sequence)
+            .header("ring-timestamp", message.timestamp_text())
             .header("ring-attempt", message.attempt)
             .header("ring-headers", Vec::from_iter(headers).join("&"))
     }

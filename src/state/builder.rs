@@ -1,9 +1,10 @@
 //! Configures a stateful service, and starts its node and its background tasks.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use super::consumption::StateConsumer;
 use super::durability::CommitRule;
 use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
@@ -11,9 +12,10 @@ use super::publisher::{MessageSink, Publisher};
 use super::service::StateService;
 use super::stats::Counters;
 use super::store::StateStore;
-use super::subjects::{PublishRules, is_pattern};
+use super::subjects::PublishRules;
 use super::timer_task::TimerTask;
 use crate::connect::StreamClient;
+use crate::consumer::{ConsumerError, OpenedStream, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
 use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_panic};
 
@@ -146,6 +148,12 @@ impl<H: StateHandler> Stateful<H> {
         self
     }
 
+    /// Also passes the messages of a stream to [`StateHandler::message`]. A key's state and its position in the stream
+    /// commit together, so each message takes effect exactly once. Call this after the other settings.
+    pub fn consume(self, stream: StreamOptions) -> StatefulConsumer<H> {
+        StatefulConsumer { stateful: self, stream }
+    }
+
     /// Starts the node. Call it with [`Ring::call`] or [`RingClient::call`](crate::RingClient::call), and add
     /// [`once`](crate::RoutedCall::once) so that a call survives a failover.
     ///
@@ -174,6 +182,42 @@ impl<H: StateHandler> Stateful<H> {
     }
 }
 
+/// Starts a stateful node that consumes a stream.
+///
+/// ```no_run
+/// # use nats_ring::consumer::StreamOptions;
+/// # use nats_ring::state::{StateHandler, Stateful};
+/// # async fn example(totals: impl StateHandler, node: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
+/// let ring = Stateful::new(totals).data_dir("data").consume(StreamOptions::new("ORDERS")).start(node).await?;
+/// # Ok(()) }
+/// ```
+#[must_use]
+pub struct StatefulConsumer<H> {
+    stateful: Stateful<H>,
+    stream: StreamOptions,
+}
+
+impl<H: StateHandler> StatefulConsumer<H> {
+    /// Checks the stream, which is never changed, and starts the node.
+    ///
+    /// # Errors
+    /// [`ConsumerError`] if the node cannot start, or the stream could not rebuild state that was rolled back: it needs
+    /// `limits` retention and file storage.
+    pub async fn start(self, node: NodeBuilder) -> Result<Ring, ConsumerError> {
+        let Stateful { handler, settings } = self.stateful;
+        let (ring, _) = settings.start_consuming(Arc::new(handler), self.stream, node).await?;
+
+        Ok(ring)
+    }
+}
+
+/// A node that is connected, and ready to start.
+struct AssembledNode {
+    node: NodeBuilder,
+    service: Arc<StateService>,
+    publisher: StreamClient,
+}
+
 impl StateSettings {
     /// Starts a node with any handler.
     pub(crate) async fn start(
@@ -181,6 +225,41 @@ impl StateSettings {
         handler: Arc<dyn RawHandler>,
         node: NodeBuilder,
     ) -> Result<(Ring, Arc<StateService>), StartError> {
+        let AssembledNode { node, service, publisher } = self.assemble(handler, node).await?;
+
+        let ring = node.start(service.clone()).await?;
+        self.spawn_tasks(&ring, &service, publisher);
+
+        Ok((ring, service))
+    }
+
+    /// Like `start`, for a node that also consumes a stream.
+    pub(crate) async fn start_consuming(
+        &self,
+        handler: Arc<dyn RawHandler>,
+        mut options: StreamOptions,
+        node: NodeBuilder,
+    ) -> Result<(Ring, Arc<StateService>), ConsumerError> {
+        let AssembledNode { mut node, service, publisher } = self.assemble(handler, node).await?;
+
+        // The call enforces the limit itself, so that the consumer knows whether the turn was applied.
+        let timeout = node.execution_timeout().saturating_mul(2);
+        options.timeout_margin = timeout;
+
+        let store = Arc::clone(&service.executor.store);
+        let consumer = Arc::new(StateConsumer { store, ring: OnceLock::new(), timeout });
+        let stream =
+            OpenedStream::open(options, Box::new(Arc::clone(&consumer)), Some(consumer.clone()), &mut node).await?;
+        let _ = service.consumer.set(Arc::clone(&stream.tasks));
+
+        let ring = stream.start(node, service.clone()).await?;
+        let _ = consumer.ring.set(ring.downgrade());
+        self.spawn_tasks(&ring, &service, publisher);
+
+        Ok((ring, service))
+    }
+
+    async fn assemble(&self, handler: Arc<dyn RawHandler>, node: NodeBuilder) -> Result<AssembledNode, StartError> {
         let mut node = node.with_write_ahead_log(self.data_dir.clone(), SNAPSHOT_INTERVAL).with_default_queries();
         let nats = node.connect().await?;
 
@@ -194,10 +273,7 @@ impl StateSettings {
         };
 
         let service = self.build_service(handler, facts)?;
-        let ring = node.start(service.clone()).await?;
-        self.spawn_tasks(&ring, &service, StreamClient::new(nats.data()));
-
-        Ok((ring, service))
+        Ok(AssembledNode { node, service, publisher: StreamClient::new(nats.data()) })
     }
 
     pub(super) fn build_service(
@@ -219,7 +295,12 @@ impl StateSettings {
             counters: Counters::default(),
         };
 
-        Ok(Arc::new(StateService { executor, memory_bytes: self.memory_bytes, own_quota_bytes: quota_bytes }))
+        Ok(Arc::new(StateService {
+            executor,
+            memory_bytes: self.memory_bytes,
+            own_quota_bytes: quota_bytes,
+            consumer: OnceLock::new(),
+        }))
     }
 
     fn check(&self, handler: &dyn RawHandler, quota_bytes: u64, has_data_dir: bool) -> Result<(), StartError> {
@@ -234,7 +315,7 @@ impl StateSettings {
             return invalid("dedup window", format!("{:?}", self.dedup_window), "10 s to 7 days");
         }
 
-        if let Some(pattern) = self.publish.iter().find(|pattern| !is_pattern(pattern)) {
+        if let Some(pattern) = self.publish.iter().find(|pattern| !is_subject_pattern(pattern)) {
             return invalid(
                 "subject to publish",
                 format!("'{pattern}'"),

@@ -32,6 +32,8 @@ use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Version};
 
 /// Fires the key's timer if it is due, and otherwise does nothing.
 pub(super) const TIMER_OPERATION: &str = "$timer";
+/// Runs the turn of a stream message that the owner's consumer has offered.
+pub(super) const MESSAGE_OPERATION: &str = "$message";
 const KEY_MAX_BYTES: usize = 1024;
 
 /// An outcome that may be shown once all changes up to `version` are committed.
@@ -81,6 +83,7 @@ impl TurnExecutor {
             (GET_OPERATION | LIST_OPERATION, Form::Native) => self.inspect(grant, &key, &request),
             (DELETE_OPERATION, Form::Native) => self.delete(grant, key, &request),
             (TIMER_OPERATION, Form::Native) => self.fire_timer(grant, key, request.remaining).await,
+            (MESSAGE_OPERATION, Form::Native) => self.apply_message(grant, key, &request).await,
             (operation, _) if self.handler.is_read(operation) => self.read(grant, key, request).await,
             _ => self.call(grant, key, request).await,
         }
@@ -147,7 +150,7 @@ impl TurnExecutor {
         };
 
         let reply = identity.map(|call| self.reply_row(call, &outcome));
-        let version = self.store.commit(grant, FinishedTurn { key, effects, reply })?;
+        let version = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None })?;
         self.counters.calls.fetch_add(1, Ordering::Relaxed);
 
         Ok(UncommittedOutcome { outcome, version })
@@ -212,8 +215,39 @@ impl TurnExecutor {
             effects.timer = Update::Clear;
         }
 
-        let version = self.store.commit(grant, FinishedTurn { key, effects, reply: None })?;
+        let version = self.store.commit(grant, FinishedTurn { key, effects, reply: None, mark: None })?;
         self.counters.timers_fired.fetch_add(1, Ordering::Relaxed);
+
+        Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
+    }
+
+    async fn apply_message(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        request: &Request,
+    ) -> Result<UncommittedOutcome, ServiceError> {
+        let ticket = inspection::decode(&request.payload)?;
+        let message = Arc::clone(self.store.owned(grant)?.offered_message(ticket)?);
+        let (entry, version) = self.current_entry(grant, &key)?;
+
+        let mark = self.store.owned(grant)?.mark_for(&message);
+        if mark.is_none() {
+            return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version });
+        }
+
+        let change_bytes = message.payload.len() + entry.state.as_deref().map_or(0, str::len);
+        durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
+
+        let identity = [message.timestamp_nanos.to_le_bytes(), message.sequence.to_le_bytes()];
+        let id = RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ grant.token.ring.as_u128());
+        let output = self.handler.run(self.input(&key, id, entry, TurnEvent::Message(message))).await?;
+        self.check_output(&output)?;
+
+        let held = self.store.owned(grant)?;
+        held.offered_message(ticket)?;
+        let version =
+            self.store.commit_to(held, grant, FinishedTurn { key, effects: output.effects, reply: None, mark })?;
 
         Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version })
     }

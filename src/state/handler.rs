@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::turn::{Turn, TurnEffects};
+use crate::consumer::StreamMessage;
 use crate::service::{Request, ServiceError};
 use crate::types::RequestId;
 
@@ -39,12 +40,26 @@ pub trait StateHandler: Send + Sync + 'static {
         let _ = turn;
         Err(ServiceError::internal("a timer has fired, but the handler does not implement StateHandler::timer"))
     }
+
+    /// Handles a message of the stream that the ring [consumes](super::Stateful::consume). The messages of a key come in
+    /// stream order, and each changes the state exactly once.
+    ///
+    /// # Errors
+    /// The message is retried or dead-lettered, as for [`Handler::handle`](crate::consumer::Handler::handle). The
+    /// default always fails.
+    async fn message(&self, turn: &mut Turn<Self::State>, message: &StreamMessage) -> Result<(), ServiceError> {
+        let _ = (turn, message);
+        Err(ServiceError::internal(
+            "the ring consumes a stream, but the handler does not implement StateHandler::message",
+        ))
+    }
 }
 
 /// The cause of a turn.
 pub(crate) enum TurnEvent {
     Call(Request),
     Timer,
+    Message(Arc<StreamMessage>),
 }
 
 pub(crate) struct TurnInput {
@@ -63,7 +78,7 @@ pub(crate) struct TurnOutput {
     pub(crate) effects: TurnEffects,
 }
 
-/// The error code of a timer's turn during which the handler's process died, possibly because of that timer.
+/// The error code of a timer or message during which the handler's process died, possibly because of that event.
 pub(crate) const HANDLER_CRASHED: &str = "handler_crashed";
 
 /// A handler whose states are JSON text.
@@ -110,6 +125,7 @@ impl<H: StateHandler> RawHandler for TypedHandler<H> {
         let mut turn = Turn::new(key, id, state, timer);
         let reply = match event {
             TurnEvent::Call(request) => self.handler.call(&mut turn, request).await?,
+            TurnEvent::Message(message) => self.handler.message(&mut turn, &message).await.map(|()| Bytes::new())?,
             TurnEvent::Timer => self.handler.timer(&mut turn).await.map(|()| Bytes::new())?,
         };
 

@@ -41,12 +41,14 @@
 //! - Execution: `store` holds the partitions and commits changes, `executor` runs a turn, and `durability` says when
 //!   its outcome may be shown. `service` connects them to the ring, and `stats` reports on them.
 //! - Background work: `timer_task` fires timers, and `publisher` sends messages to the `subjects` that are allowed.
+//!   `consumption` turns the messages of a stream into turns.
 //!
-//! Every turn, also that of a timer, is a call through the ring. The ring therefore serialises the turns of a key, and
-//! waits for them before a handoff.
+//! Every turn, also that of a timer or message, is a call through the ring. The ring therefore serialises the turns of
+//! a key, and waits for them before a handoff.
 
 mod builder;
 mod client;
+mod consumption;
 mod data;
 mod durability;
 mod executor;
@@ -62,9 +64,9 @@ mod subjects;
 mod timer_task;
 mod turn;
 
-pub use builder::Stateful;
 #[cfg(feature = "cli")]
 pub(crate) use builder::{DEDUP_WINDOWS, StateSettings};
+pub use builder::{Stateful, StatefulConsumer};
 pub use client::StateClient;
 pub use data::replies::request_id;
 #[cfg(feature = "cli")]
@@ -77,8 +79,6 @@ pub use inspection::{KeyPage, KeyState, KeySummary};
 pub(crate) use service::{STATE_KIND, StateService};
 #[cfg(feature = "cli")]
 pub(crate) use stats::StateStats;
-#[cfg(feature = "cli")]
-pub(crate) use subjects::is_pattern as is_subject_pattern;
 pub use turn::Turn;
 #[cfg(feature = "cli")]
 pub(crate) use turn::{TurnEffects, Update};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,8 +11,9 @@ use futures::StreamExt;
 use futures::future::join_all;
 
 use super::durability::{CommitRule, commit_wait};
-use super::executor::{TurnExecutor, UncommittedOutcome};
+use super::executor::{MESSAGE_OPERATION, TurnExecutor, UncommittedOutcome};
 use super::stats::StateStats;
+use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
     BoxError, Chunks, CopyChunks, Grant, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
@@ -34,6 +35,8 @@ pub(crate) struct StateService {
     pub(super) memory_bytes: u64,
     /// This node's setting. The quota in force is the smallest of all members.
     pub(super) own_quota_bytes: u64,
+    /// Set before the node starts, if it consumes a stream.
+    pub(super) consumer: OnceLock<Arc<PartitionTasks>>,
 }
 
 impl StateService {
@@ -46,11 +49,21 @@ impl StateService {
 impl Service for StateService {
     async fn on_own(&self, grants: &[Grant]) -> Result<(), BoxError> {
         grants.iter().for_each(|grant| self.executor.store.own(grant));
+
+        if let Some(consumer) = self.consumer.get() {
+            consumer.start(grants);
+        }
+
         Ok(())
     }
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
         grants.iter().for_each(|grant| self.executor.store.release(grant.partition));
+
+        // Even a handoff need not wait: the running turns have ended, and their marks are in the state.
+        if let Some(consumer) = self.consumer.get() {
+            consumer.stop(grants, Release::Lost).await?;
+        }
 
         if reason == Release::Handoff && self.executor.commit_rule == CommitRule::Synced {
             let syncs = grants.iter().filter_map(|grant| grant.log()?.durable());
@@ -67,8 +80,11 @@ impl Service for StateService {
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         let is_read = self.executor.is_read(&request.operation);
 
+        // Nobody sees the outcome of a message. Its consumer waits for the position that follows it instead.
+        let waits_for_commit = request.operation != MESSAGE_OPERATION && guard::holds(Guard::ReplyAfterCommit);
+
         match self.executor.execute(grant, request).await {
-            Ok(UncommittedOutcome { outcome, .. }) if !guard::holds(Guard::ReplyAfterCommit) => (outcome, None),
+            Ok(UncommittedOutcome { outcome, .. }) if !waits_for_commit => (outcome, None),
             Ok(UncommittedOutcome { outcome, version }) => {
                 (outcome, commit_wait(grant, self.executor.commit_rule, version, is_read))
             }
@@ -164,7 +180,8 @@ impl Service for StateService {
     }
 
     fn vitals(&self) -> Vitals {
-        self.stats().into_vitals(self.executor.handler.unable_to_serve())
+        let consumer = self.consumer.get().map(|consumer| consumer.report());
+        Vitals { consumer, ..self.stats().into_vitals(self.executor.handler.unable_to_serve()) }
     }
 }
 

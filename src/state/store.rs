@@ -1,23 +1,34 @@
 //! The partitions of one node, owned or replicated. An owner's change is checked, applied and appended to the
 //! replication log under its partition's lock. Start at `StateStore::commit`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::data::change::{FinishedTurn, PlannedChange};
 use super::data::partition::PartitionState;
-use super::data::rows::{self, MessageId, Row};
+use super::data::rows::{self, MarkRow, MessageId, Row};
 use super::data::snapshot::SnapshotCursor;
+use crate::consumer::{StreamMessage, lane_of};
 use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
-use crate::types::{Clock, ErrorCode, PartitionCount, PartitionId, Time, Version};
+use crate::types::{Clock, Epoch, ErrorCode, PartitionCount, PartitionId, Time, Version};
 
 /// The replies to generated request IDs may take this fraction (1/n) of the quota, in addition to it.
 const GENERATED_REPLIES_DIVISOR: u64 = 4;
 /// Freeing more keys than this would stall the caller for milliseconds.
 const KEYS_FREED_INLINE_MAX: usize = 10_000;
+
+/// Identifies one attempt to handle a stream message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct MessageTicket {
+    pub(super) epoch: Epoch,
+    pub(super) sequence: u64,
+    pub(super) attempt: u32,
+}
 
 /// One partition on this node.
 #[derive(Default)]
@@ -27,6 +38,8 @@ pub(super) struct HeldPartition {
     pub(super) grant: Option<Grant>,
     /// Why the owner cannot publish some of the messages.
     pub(super) publish_failure: Option<String>,
+    /// The stream messages that wait for their turns, or are in them.
+    pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
     /// How often the data has been dropped, which invalidates a snapshot in progress.
     resets: u64,
 }
@@ -36,6 +49,17 @@ impl HeldPartition {
     /// resume with the state that it handed off.
     pub(super) fn active_grant(&self) -> Option<&Grant> {
         self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current())
+    }
+
+    /// `None` if the message has taken effect already.
+    pub(super) fn mark_for(&self, message: &StreamMessage) -> Option<MarkRow> {
+        self.data.applied.mark_for(lane_of(&message.key), message.sequence, message.timestamp_nanos)
+    }
+
+    pub(super) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {
+        let ended =
+            || ServiceError::new(ErrorCode::Unavailable, "not executed: the attempt for this message has ended");
+        self.offered.get(&ticket).ok_or_else(ended)
     }
 
     fn next_version(&self, grant: &Grant) -> Version {
@@ -180,9 +204,18 @@ impl StateStore {
     /// # Errors
     /// Nothing was changed: ownership has ended, or the change is too large for a message or for the quota.
     pub(super) fn commit(&self, grant: &Grant, turn: FinishedTurn) -> Result<Version, ServiceError> {
+        self.commit_to(self.owned(grant)?, grant, turn)
+    }
+
+    /// Like `commit`, with the partition from `owned`.
+    pub(super) fn commit_to(
+        &self,
+        mut held: MutexGuard<'_, HeldPartition>,
+        grant: &Grant,
+        turn: FinishedTurn,
+    ) -> Result<Version, ServiceError> {
         let has_messages = !turn.effects.messages.is_empty();
 
-        let mut held = self.owned(grant)?;
         let change = PlannedChange::of(turn, &held.data, held.next_version(grant));
         if change.rows.is_empty() {
             return Ok(held.data.version());
@@ -209,12 +242,15 @@ impl StateStore {
     /// Deletes messages that a stream has stored.
     pub(super) fn remove_messages(&self, grant: &Grant, ids: &[MessageId]) -> Result<(), ServiceError> {
         let rows: Vec<Row> = ids.iter().map(|id| Row::Message { id: *id, message: None }).collect();
+        self.commit_rows(grant, rows).map(drop)
+    }
+
+    /// Like `commit`, for rows that need no room in the quota.
+    pub(super) fn commit_rows(&self, grant: &Grant, rows: Vec<Row>) -> Result<Version, ServiceError> {
         let body = self.encode(&rows)?;
-
         let mut held = self.owned(grant)?;
-        self.append(&mut held, grant, rows, body);
 
-        Ok(())
+        Ok(self.append(&mut held, grant, rows, body))
     }
 
     fn encode(&self, change: &[Row]) -> Result<Bytes, ServiceError> {

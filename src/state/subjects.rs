@@ -2,21 +2,11 @@
 //! would keep it from being stored is checked beforehand.
 
 use super::data::rows::OutgoingMessage;
+use crate::consumer::is_literal_token;
 use crate::types::RingName;
 
 const SUBJECT_MAX_BYTES: usize = 1024;
 const HEADERS_MAX_BYTES: usize = 32 * 1024;
-
-fn is_literal_token(token: &str) -> bool {
-    let is_forbidden = |character: char| character.is_whitespace() || character.is_control();
-    !matches!(token, "" | "*" | ">") && !token.contains(is_forbidden)
-}
-
-/// Whether this is a NATS subject, with or without wildcards.
-pub(crate) fn is_pattern(pattern: &str) -> bool {
-    let prefix = if pattern == ">" { "*" } else { pattern.strip_suffix(".>").unwrap_or(pattern) };
-    prefix.split('.').all(|token| token == "*" || is_literal_token(token))
-}
 
 fn matches_pattern(pattern: &str, subject: &str) -> bool {
     // A wildcard does not grant the server's API or another client's inbox.

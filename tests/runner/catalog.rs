@@ -16,6 +16,7 @@ const LONG: &[&str] = &[
     "processes::stateful_members::a_node_of_0_3",
     "processes::workers::exclusive::",
     "processes::workers::stateful::faults::",
+    "processes::workers::stateful::streams::totals_are_exact",
     "processes::workers::upgrade::",
 ];
 
@@ -31,6 +32,7 @@ const EXCLUSIVE: &[&str] = &[
     "processes::node_memory::",
     "processes::workers::exclusive::",
     "processes::workers::stateful::faults::",
+    "processes::workers::stateful::streams::totals_are_exact",
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

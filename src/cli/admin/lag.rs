@@ -17,6 +17,7 @@ pub(super) struct StreamLag {
     stream: String,
     lag: u64,
     blocked_keys: u64,
+    paused: bool,
     partitions: BTreeMap<PartitionId, u64>,
     /// Number of partitions whose current owner has not reported their lag.
     unreported: usize,
@@ -39,6 +40,7 @@ impl StreamLag {
             stream: reports.values().next()?.stream.clone(),
             lag: reports.values().map(|report| report.lag).sum(),
             blocked_keys: reports.values().map(|report| report.blocked_keys).sum(),
+            paused: reports.values().any(|report| report.paused),
             unreported: overview.partitions.len() - partitions.len(),
             partitions,
         })
@@ -53,6 +55,10 @@ impl StreamLag {
             if count > 0 {
                 summary += &format!(", {label}: {count}");
             }
+        }
+
+        if self.paused {
+            summary += ", paused";
         }
 
         let mut behind = Vec::from_iter(self.partitions.iter().filter(|(_, lag)| **lag > 0));

@@ -11,7 +11,8 @@ use crate::config::parse;
 use crate::consumer::StreamSetup;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
-Adds a subject transform to an empty stream. A stream that has messages or consumers needs --into.
+--consume reads any stream as it is. Use this command only if one node cannot read all messages.
+It adds a subject transform to an empty stream. A stream that is in use needs --into.
 
 Examples:
   nats-ring prepare-stream ORDERS --dry-run
@@ -53,12 +54,16 @@ pub(in crate::cli) async fn run(args: PrepareStreamArgs) -> CommandResult {
     let partitions = plan.partitions().get();
     let is_ready = !args.dry_run || plan.changes().is_empty();
     if output.json {
-        return output.document(
-            &json!({ "stream": stream, "partitions": partitions, "changes": plan.changes(), "ready": is_ready }),
-        );
+        return output.document(&json!({
+            "stream": stream, "partitions": partitions, "ready": is_ready,
+            "changes": plan.changes(), "warnings": plan.warnings(),
+        }));
     }
     for change in plan.changes() {
         output.line(&format!("{} {change}", if args.dry_run { "would" } else { "done:" }))?;
+    }
+    for warning in plan.warnings() {
+        output.line(&format!("warning: {warning}"))?;
     }
     if is_ready {
         output.line(&format!("{stream} is ready: start sidecars with --consume {stream} --partitions {partitions}"))?;

@@ -35,7 +35,7 @@ fn adapt_node_flag(flag: Arg) -> Arg {
         "platform" => flag.help("Ring name and NATS subject prefix; required"),
         "wait" => flag.help("How long to wait for NATS, and for the worker to start [default: 30s]"),
         "key-hash" => {
-            flag.help("Key hash, fixed at ring creation: xxh3 or nats [default: xxh3, or nats with --consume]")
+            flag.help("Key hash, fixed at ring creation: xxh3 or nats [default: xxh3, or nats for a prepared stream]")
         }
         "memory" => flag.help("Memory limit for state and its replicas [default: 1GiB, or less to fit a container]").help_heading(STATE),
         "data-dir" => flag.help("Keep a write-ahead log and snapshots here (unencrypted), so that state survives a restart of all nodes").help_heading(STATE),

@@ -10,13 +10,13 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::launch::{own_url, start_error, worker_process};
-use super::settings::{ConsumeConfig, SidecarConfig};
+use super::settings::SidecarConfig;
 use crate::cache::Limits;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::serve::{NodeRole, retain_freed_pages, startup};
 use crate::config::{Config, ExtendedConfig};
 use crate::connect::Connections;
-use crate::consumer::Consumer;
+use crate::consumer::{Consumer, StreamOptions};
 use crate::coord::nats::NatsStore;
 use crate::http::front::count_events;
 use crate::http::{Access, App, BrowserPolicy, SidecarQueries, SidecarState};
@@ -139,15 +139,9 @@ async fn reject_cache_ring(nats: &Connections, ring: &RingName) -> Result<(), Cl
     Ok(())
 }
 
-fn consumer(consume: ConsumeConfig, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
-    let consumer = Consumer::new(consume.stream, WorkerHandler::new(Arc::clone(&service), consume.message_timeout))
-        .service(service)
-        .concurrency(consume.concurrency)
-        .max_attempts(consume.max_attempts)
-        .retry_delay(consume.retry_delay)
-        .message_timeout(consume.message_timeout)
-        .timeout_margin(consume.message_timeout.saturating_add(worker_timeout))
-        .lag_alert(consume.lag_alert);
+fn consumer(options: StreamOptions, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
+    let handler = WorkerHandler::new(Arc::clone(&service), options.message_timeout);
+    let timeout_margin = options.message_timeout.saturating_add(worker_timeout);
 
-    consume.dead_letter.into_iter().fold(consumer, Consumer::dead_letter)
+    Consumer::with_options(StreamOptions { timeout_margin, ..options }, handler).service(service)
 }

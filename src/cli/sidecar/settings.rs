@@ -8,9 +8,10 @@ use hyper::header::HeaderName;
 
 use crate::cli::common::exit::{CliError, Code};
 use crate::config::{ResolvedSettings, SETTINGS, Setting, SettingGroup, SettingScope, parse};
+use crate::consumer::{ConsumerError, StreamOptions, is_subject_pattern};
 use crate::rpc::WRITE_TIMEOUT;
 use crate::sidecar::{CallLimits, Passthrough, WorkerUrl};
-use crate::state::{DEDUP_WINDOWS, StateSettings, is_subject_pattern};
+use crate::state::{DEDUP_WINDOWS, StateSettings};
 
 const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each call takes a connection, and so a local port.
@@ -30,7 +31,7 @@ const UNPASSABLE_HEADERS: [&str; 9] = [
 
 /// Settings that apply only to a worker that keeps its own state.
 const PLAIN_SETTINGS: [&str; 6] =
-    ["calls-per-key", "consume", "content-types", "hook-timeout", "pass-headers", "pass-status"];
+    ["calls-per-key", "content-types", "hook-timeout", "message-timeout", "pass-headers", "pass-status"];
 
 pub(in crate::cli) struct SidecarConfig {
     pub(super) worker: WorkerUrl,
@@ -38,18 +39,8 @@ pub(in crate::cli) struct SidecarConfig {
     pub(super) hook_timeout: Duration,
     pub(super) calls: CallLimits,
     pub(super) passthrough: Passthrough,
-    pub(super) consume: Option<ConsumeConfig>,
+    pub(super) consume: Option<StreamOptions>,
     pub(super) state: Option<StateSettings>,
-}
-
-pub(super) struct ConsumeConfig {
-    pub(super) stream: String,
-    pub(super) concurrency: usize,
-    pub(super) max_attempts: u32,
-    pub(super) retry_delay: Duration,
-    pub(super) message_timeout: Duration,
-    pub(super) dead_letter: Option<String>,
-    pub(super) lag_alert: u64,
 }
 
 impl SidecarConfig {
@@ -71,7 +62,7 @@ impl SidecarConfig {
                 headers: settings.optional("pass-headers", header_names)?.unwrap_or_default(),
                 content_types: settings.value("content-types", parse::boolean)?,
             },
-            consume: settings.text("consume")?.map(|stream| ConsumeConfig::new(stream, settings)).transpose()?,
+            consume: settings.text("consume")?.map(|stream| stream_options(stream, settings)).transpose()?,
             state: keeps_state.then(|| state_settings(settings, calls)).transpose()?,
         };
 
@@ -103,8 +94,6 @@ impl SidecarConfig {
             format!("--{} requires --consume", setting.name)
         } else if settings.origin("platform").is_none() {
             "a sidecar needs the name of its ring: add --platform NAME".to_owned()
-        } else if self.consume.is_some() && settings.text("key-hash")?.is_some_and(|hash| hash.trim() != "nats") {
-            "--consume needs the hash of the stream's subject transform: use --key-hash nats".to_owned()
         } else {
             return Ok(());
         };
@@ -113,18 +102,27 @@ impl SidecarConfig {
     }
 }
 
-impl ConsumeConfig {
-    fn new(stream: String, settings: &ResolvedSettings) -> Result<Self, CliError> {
-        Ok(Self {
-            stream,
-            concurrency: settings.value("concurrency", count)?,
-            max_attempts: settings.value("max-attempts", count)?,
-            retry_delay: settings.value("retry-delay", any_duration)?,
-            message_timeout: settings.value("message-timeout", any_duration)?,
-            dead_letter: settings.text("dead-letter")?,
-            lag_alert: settings.value("lag-alert", count)?,
-        })
-    }
+fn stream_options(stream: String, settings: &ResolvedSettings) -> Result<StreamOptions, CliError> {
+    Ok(StreamOptions {
+        key: settings.optional("message-key", stream_setting)?,
+        filters: settings.optional("filter", subject_patterns)?.unwrap_or_default(),
+        start: settings.optional("start-at", stream_setting)?,
+        concurrency: settings.value("concurrency", count)?,
+        max_attempts: settings.value("max-attempts", count)?,
+        retry_delay: settings.value("retry-delay", any_duration)?,
+        message_timeout: settings.value("message-timeout", any_duration)?,
+        dead_letter: settings.text("dead-letter")?,
+        lag_alert: settings.value("lag-alert", count)?,
+        keeps_key_hash: settings.text("key-hash")?.is_some_and(|hash| !hash.trim().eq_ignore_ascii_case("nats")),
+        ..StreamOptions::new(stream)
+    })
+}
+
+fn stream_setting<T: FromStr<Err = ConsumerError>>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|error| match error {
+        ConsumerError::Unsuitable { remedy, .. } => remedy,
+        other => other.to_string(),
+    })
 }
 
 fn state_settings(settings: &ResolvedSettings, calls: CallLimits) -> Result<StateSettings, CliError> {

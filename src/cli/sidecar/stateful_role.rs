@@ -44,7 +44,7 @@ impl StatefulRole {
         let nats = startup::connect(config).await?;
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
 
-        let worker = Arc::new(StatefulWorker::new(sidecar.worker.clone(), sidecar.calls));
+        let worker = Arc::new(StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, sidecar.consume.is_some()));
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
         let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
 
@@ -58,7 +58,10 @@ impl StatefulRole {
             .queries(SidecarQueries::NAMES.into());
 
         let state = StateSettings { memory_bytes: config.memory_bytes, ..state };
-        let (ring, service) = state.start(worker, node).await?;
+        let (ring, service) = match sidecar.consume {
+            Some(stream) => state.start_consuming(worker, stream, node).await?,
+            None => state.start(worker, node).await?,
+        };
 
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         tokio::spawn(count_events(&ring, Arc::clone(&metrics)));

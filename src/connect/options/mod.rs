@@ -19,7 +19,8 @@ pub use error::{ConnectError, SERVER_VERSION_MIN};
 pub(super) use resolved::ResolvedOptions;
 pub use tls::Tls;
 pub(super) use tls::tls_failure;
-pub(crate) use version::{check_version, key_loss_warning};
+pub(super) use version::parse_version;
+pub(crate) use version::{ServerVersion, check_version, key_loss_warning};
 
 /// Time limit for reading credentials or certificates again before a connection attempt.
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);

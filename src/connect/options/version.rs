@@ -2,13 +2,13 @@
 
 use super::error::{ConnectError, SERVER_VERSION_MIN};
 
-type ServerVersion = (u64, u64, u64);
+pub(crate) type ServerVersion = (u64, u64, u64);
 
 /// Inclusive range of releases that, on restart, lose keys of a bucket with a history of one. A rewritten claim (the
 /// record of a partition's owner) is then not found by its subject, and the owner can no longer update it.
 const KEY_LOSING_VERSIONS: (ServerVersion, ServerVersion) = ((2, 12, 7), (2, 12, 9));
 
-fn parse_version(version: &str) -> Option<ServerVersion> {
+pub(in crate::connect) fn parse_version(version: &str) -> Option<ServerVersion> {
     let mut numbers = version.split(['.', '-']).map(|part| part.parse::<u64>().ok());
     let mut next = || numbers.next().flatten();
     Some((next()?, next()?, next()?))

@@ -61,7 +61,7 @@ pub(super) async fn find_capturing(
 }
 
 /// Whether any subject matches both patterns.
-fn overlap(left: &str, right: &str) -> bool {
+pub(crate) fn overlap(left: &str, right: &str) -> bool {
     let mut left = left.split('.');
     let mut right = right.split('.');
     loop {

@@ -48,6 +48,7 @@ use crate::coord::store::{
 use crate::types::RingName;
 
 pub use bucket::bucket_name;
+pub(crate) use capturing_streams::overlap;
 pub use watch::WatchTuning;
 
 /// Finds a stream that captures any of `subjects`, which must share their first token. Usable before the store is

@@ -138,7 +138,7 @@ pub(in crate::http) fn verdict_metric(verdict: HealthStatus) -> String {
 }
 
 /// Metrics for the stream that this node consumes.
-pub(super) fn consumer_metrics(report: &ConsumerReport) -> [SampledMetric; 5] {
+pub(super) fn consumer_metrics(report: &ConsumerReport) -> [SampledMetric; 7] {
     let lag = report.partitions.iter().map(|(partition, lag)| (partition.get(), *lag as f64)).collect();
     [
         SampledMetric::by_partition(
@@ -146,6 +146,12 @@ pub(super) fn consumer_metrics(report: &ConsumerReport) -> [SampledMetric; 5] {
             "Messages of an owned partition that are not yet handled",
             lag,
         ),
+        SampledMetric::gauge(
+            "consumer_relay_lag_messages",
+            "Messages that this node has yet to read and pass to their owners",
+            report.relay_lag as f64,
+        ),
+        SampledMetric::counter("consumer_missed", "Messages that were removed before they were handled", report.missed),
         SampledMetric::counter("consumer_messages", "Messages that were handled successfully", report.handled),
         SampledMetric::counter("consumer_failures", "Failed attempts to handle a message", report.failures),
         SampledMetric::counter(

@@ -393,6 +393,10 @@ impl NodeBuilder {
         &self.ring
     }
 
+    pub(crate) fn execution_timeout(&self) -> Duration {
+        self.limits.execution
+    }
+
     pub(crate) fn partition_count(&self) -> PartitionCount {
         self.partitions
     }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use crate::consumer::StreamMessage;
 use crate::sidecar::contract::check_operations;
 use crate::state::{OutgoingMessage, TurnEffects, TurnEvent, TurnInput, TurnOutput, Update};
 
@@ -36,7 +37,8 @@ pub(super) struct OfferedOperations {
 }
 
 impl OfferedOperations {
-    pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
+    /// A worker that `consumes` a stream need not have operations.
+    pub(super) fn parse(body: &[u8], consumes: bool) -> Result<Self, String> {
         let expected = r#"expected JSON such as {"operations":["add"]}"#;
         let mut offered: Self = parse_object(body).map_err(|reason| format!("{expected}: {reason}"))?;
 
@@ -49,7 +51,7 @@ impl OfferedOperations {
             return Err(r#"the worker lists "hooks", which --state never calls: remove them, or the flag"#.to_owned());
         }
 
-        if offered.operations.is_empty() {
+        if offered.operations.is_empty() && !consumes {
             return Err(format!("{expected}, with at least one operation"));
         }
 
@@ -62,6 +64,7 @@ pub(super) fn encode_request(input: &TurnInput) -> Result<(String, Bytes), serde
     let state = input.state.as_deref().unwrap_or("null");
     let payload = match &input.event {
         TurnEvent::Call(request) => &request.payload[..],
+        TurnEvent::Message(message) => &message.payload[..],
         TurnEvent::Timer => &[],
     };
 
@@ -75,6 +78,10 @@ pub(super) fn encode_request(input: &TurnInput) -> Result<(String, Bytes), serde
         TurnEvent::Call(request) => {
             push_body(&mut json, payload)?;
             ["/call/", &request.operation].concat()
+        }
+        TurnEvent::Message(message) => {
+            push_message(&mut json, message)?;
+            "/message".to_owned()
         }
         TurnEvent::Timer => "/timer".to_owned(),
     };
@@ -94,6 +101,20 @@ fn push_field(json: &mut Vec<u8>, name: &str, value: &(impl Serialize + ?Sized))
     json.push(b',');
 
     Ok(())
+}
+
+fn push_message(json: &mut Vec<u8>, message: &StreamMessage) -> Result<(), serde_json::Error> {
+    let mut headers = BTreeMap::<&str, String>::new();
+    for (name, value) in &message.headers {
+        headers.entry(name).and_modify(|values| values.extend([", ", value])).or_insert_with(|| value.clone());
+    }
+
+    push_field(json, "subject", &message.subject)?;
+    push_field(json, "sequence", &message.sequence)?;
+    push_field(json, "timestamp", &message.timestamp_text())?;
+    push_field(json, "attempt", &message.attempt)?;
+    push_field(json, "headers", &headers)?;
+    push_body(json, &message.payload)
 }
 
 fn push_body(json: &mut Vec<u8>, payload: &[u8]) -> Result<(), serde_json::Error> {
@@ -321,7 +342,8 @@ mod tests {
 
     #[test]
     fn a_health_response_needs_valid_operations_and_no_hooks() {
-        let offered = OfferedOperations::parse(br#"{"operations":["b","a"],"reads":["c","a"],"status":"ok"}"#).unwrap();
+        let offered =
+            OfferedOperations::parse(br#"{"operations":["b","a"],"reads":["c","a"],"status":"ok"}"#, false).unwrap();
         assert_eq!(offered.operations, ["a", "b", "c"]);
 
         for (body, cause) in [
@@ -330,7 +352,7 @@ mod tests {
             (r#"{"reads":["$get"]}"#, "invalid operation '$get'"),
             (r#"{"operations":["add"],"hooks":["own"]}"#, "never calls"),
         ] {
-            let error = OfferedOperations::parse(body.as_bytes()).unwrap_err();
+            let error = OfferedOperations::parse(body.as_bytes(), false).unwrap_err();
             assert!(error.contains(cause), "{body}: {error}");
         }
     }

@@ -17,6 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use super::contract::{OfferedOperations, decode_response, encode_request};
+use super::suspects::CrashSuspects;
 use super::timer_window::TimerWindow;
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
@@ -65,12 +66,14 @@ pub(crate) struct StatefulWorker {
     /// Whether the last health check timed out.
     is_behind: AtomicBool,
     timer_window: TimerWindow,
+    /// `None` unless the worker consumes a stream.
+    suspects: Option<CrashSuspects>,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
 }
 
 impl StatefulWorker {
-    pub(crate) fn new(url: WorkerUrl, limits: CallLimits) -> Self {
+    pub(crate) fn new(url: WorkerUrl, limits: CallLimits, consumes: bool) -> Self {
         Self {
             pool: ConnectionPool::new(url.parsed.clone()),
             url,
@@ -80,6 +83,7 @@ impl StatefulWorker {
             has_responded: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
             timer_window: TimerWindow::default(),
+            suspects: consumes.then(CrashSuspects::new),
             failure: Mutex::default(),
         }
     }
@@ -140,9 +144,8 @@ impl StatefulWorker {
         let misconfigured = |reason: &str| ProbeError::Misconfigured(self.describe_check(reason));
 
         match response.status() {
-            status if status.is_success() => {
-                OfferedOperations::parse(response.body()).map_err(|reason| misconfigured(&reason))
-            }
+            status if status.is_success() => OfferedOperations::parse(response.body(), self.suspects.is_some())
+                .map_err(|reason| misconfigured(&reason)),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
             }
@@ -166,6 +169,18 @@ impl StatefulWorker {
         let reads = offered.reads.into_iter().map(intern).collect();
 
         *self.operations.write().unwrap_or_else(PoisonError::into_inner) = KnownOperations { all, reads };
+    }
+
+    async fn run_turn(&self, input: &TurnInput, start_by: Time) -> Result<TurnOutput, ServiceError> {
+        let (path, body) = encode_request(input).map_err(ServiceError::internal)?;
+        let response = self.send(input, &path, &body, start_by).await?;
+
+        // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
+        if !matches!(response.status().as_u16(), 429 | 502..=504) {
+            self.has_responded.store(true, Ordering::Relaxed);
+        }
+
+        read_response(&path, body.len(), &response)
     }
 
     /// Sends the request once the worker can take it. Waits for that until `start_by`, which covers a quick restart.
@@ -222,7 +237,7 @@ fn exchange_error(input: &TurnInput, path: &str, error: &ExchangeError) -> Servi
             tracing::warn!(key = ?input.key, path, reason = error.reason, "the worker failed during a turn");
 
             match input.event {
-                TurnEvent::Timer => ServiceError::new(HANDLER_CRASHED, &error.reason),
+                TurnEvent::Timer | TurnEvent::Message(_) => ServiceError::new(HANDLER_CRASHED, &error.reason),
                 TurnEvent::Call(_) => not_executed(&error.reason),
             }
         }
@@ -283,24 +298,25 @@ impl RawHandler for StatefulWorker {
         let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
         let remaining = match &input.event {
             TurnEvent::Call(request) => request.remaining.min(limit),
-            TurnEvent::Timer => limit,
+            TurnEvent::Timer | TurnEvent::Message(_) => limit,
         };
 
         let _running_timer = matches!(input.event, TurnEvent::Timer).then(|| self.timer_window.enter());
 
         // Half of the caller's time is left for the worker.
         let start_by = BootClock.now() + remaining / 2;
-        let (path, body) = encode_request(&input).map_err(ServiceError::internal)?;
+        let turn = self.run_turn(&input, start_by);
+        let silence = || format!("the worker did not respond within {:?}", self.limits.timeout);
 
-        let timed_out = |_| not_executed(&format!("the worker did not respond within {:?}", self.limits.timeout));
-        let response = timeout(limit, self.send(&input, &path, &body, start_by)).await.map_err(timed_out)??;
-
-        // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
-        if !matches!(response.status().as_u16(), 429 | 502..=504) {
-            self.has_responded.store(true, Ordering::Relaxed);
+        if let TurnEvent::Message(message) = &input.event
+            && let Some(suspects) = &self.suspects
+        {
+            // A retryable error would keep a message that always hangs from being dead-lettered.
+            let turn = Box::pin(suspects.run(message, remaining / 4, turn));
+            return timeout(limit, turn).await.map_err(|_| ServiceError::internal(silence()))?;
         }
 
-        read_response(&path, body.len(), &response)
+        timeout(limit, turn).await.map_err(|_| not_executed(&silence()))?
     }
 
     fn operations(&self) -> Vec<&'static str> {

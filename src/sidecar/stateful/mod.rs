@@ -2,11 +2,13 @@
 //! run as several processes.
 //!
 //! `contract` encodes a turn as a request, and decodes the response. `handler` sends those, and `supervisor` checks the
-//! worker's health and restarts it. `timer_window` keeps a burst of timers from filling the worker's queue.
+//! worker's health and restarts it. `timer_window` keeps a burst of timers from filling the worker's queue, and
+//! `suspects` finds a message that crashes it.
 
 mod contract;
 mod handler;
 mod supervisor;
+mod suspects;
 mod timer_window;
 
 pub(crate) use handler::StatefulWorker;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::partition::{KeyEntry, PartitionState, Timer, message_bytes};
 use super::replies::record_bytes;
-use super::rows::{MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
+use super::rows::{MarkRow, MessageId, PendingMessage, ReplyRow, Row, TimerRow, remaining_ms};
 use crate::service::ServiceError;
 use crate::state::turn::{TurnEffects, Update};
 use crate::types::{ErrorCode, PartitionId, Time, Version};
@@ -21,6 +21,8 @@ pub(in crate::state) struct FinishedTurn {
     pub(in crate::state) effects: TurnEffects,
     /// `None` if the call has no request ID.
     pub(in crate::state) reply: Option<ReplyRow>,
+    /// `None` unless the event was a stream message.
+    pub(in crate::state) mark: Option<MarkRow>,
 }
 
 /// The rows of a change, with its effect on the quota.
@@ -35,7 +37,7 @@ pub(in crate::state) struct PlannedChange {
 impl PlannedChange {
     /// Plans the change that will have `version`. It has no rows if the turn changes and records nothing.
     pub(in crate::state) fn of(turn: FinishedTurn, partition: &PartitionState, version: Version) -> Self {
-        let FinishedTurn { key, effects, reply } = turn;
+        let FinishedTurn { key, effects, reply, mark } = turn;
         let old_entry = partition.entry(&key);
         let new_entry = updated_entry(&old_entry, &effects, version);
         let mut rows = Vec::new();
@@ -72,6 +74,8 @@ impl PlannedChange {
 
             rows.push(Row::Reply(reply));
         }
+
+        rows.extend(mark.map(Row::Mark));
 
         Self { rows, old_key_bytes: old_entry.bytes(&key), new_key_bytes: new_entry.bytes(&key), added_bytes }
     }

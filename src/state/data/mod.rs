@@ -1,13 +1,15 @@
 //! The data of a partition, without I/O.
 //!
 //! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, its `timers` and its `replies`.
-//! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition.
+//! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
+//! which messages of a consumed stream have taken effect.
 
 pub(super) mod change;
 pub(super) mod partition;
 pub(super) mod replies;
 pub(super) mod rows;
 pub(super) mod snapshot;
+pub(super) mod stream;
 pub(super) mod timers;
 
 #[cfg(test)]

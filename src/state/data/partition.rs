@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::replies::Replies;
 use super::rows::{MessageId, PendingMessage, Row};
+use super::stream::AppliedMessages;
 use super::timers::TimerIndex;
 use crate::types::{Time, Version};
 
@@ -94,6 +95,7 @@ pub(in crate::state) struct PartitionState {
     message_bytes: u64,
     pub(in crate::state) timers: TimerIndex,
     pub(in crate::state) replies: Replies,
+    pub(in crate::state) applied: AppliedMessages,
 }
 
 impl PartitionState {
@@ -156,6 +158,8 @@ impl PartitionState {
                     self.replies.mark_dropped_until(is_generated, encoded_at - Duration::from_millis(age_ms));
                 }
                 Row::Message { id, message } => self.replace_message(id, message),
+                Row::Mark(mark) => _ = self.applied.marks.insert(mark.lane, mark),
+                Row::Position(position) => self.applied.set_position(position),
                 Row::MessagesDiscarded { key } => {
                     let ids: Vec<MessageId> = self.messages_of(&key).collect();
                     ids.into_iter().for_each(|id| self.replace_message(id, None));

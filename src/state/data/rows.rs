@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::consumer::{LaneId, StreamPosition};
 use crate::service::ServiceError;
 use crate::types::{RequestId, Version};
 
@@ -51,6 +52,18 @@ pub(in crate::state) enum Row {
     MessagesDiscarded {
         key: Arc<str>,
     },
+    Mark(MarkRow),
+    /// The progress in a consumed stream. It deletes the marks that it covers.
+    Position(StreamPosition),
+}
+
+/// The last message of a key that has taken effect.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct MarkRow {
+    pub(in crate::state) lane: LaneId,
+    pub(in crate::state) sequence: u64,
+    /// The latest timestamp of the key's messages so far.
+    pub(in crate::state) newest_nanos: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

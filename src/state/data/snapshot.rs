@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::partition::PartitionState;
 use super::rows::{self, MessageId, Row, RowError, TimerRow, age_ms, remaining_ms};
+use crate::consumer::{LaneId, StreamPosition};
 use crate::types::Time;
 
 /// The partition is locked while a chunk is written, so chunks are larger only if one row is.
@@ -42,6 +43,7 @@ impl ChunkWriter {
 pub(in crate::state) enum SnapshotCursor {
     Keys(Bound<Arc<str>>),
     Messages(Bound<MessageId>),
+    Marks(Bound<LaneId>),
     /// Later replies than `end` are in the changes that follow the snapshot.
     Replies {
         is_generated: bool,
@@ -85,7 +87,8 @@ impl SnapshotCursor {
 
         match self {
             Self::Keys(_) => Self::Messages(Unbounded),
-            Self::Messages(_) => replies(false),
+            Self::Messages(_) => Self::Marks(Unbounded),
+            Self::Marks(_) => replies(false),
             Self::Replies { is_generated: false, .. } => replies(true),
             Self::Replies { is_generated: true, .. } | Self::Done => Self::Done,
         }
@@ -96,6 +99,7 @@ impl SnapshotCursor {
         match self {
             Self::Keys(start) => write_keys(start, state, chunk, now),
             Self::Messages(start) => write_messages(start, state, chunk),
+            Self::Marks(start) => write_marks(start, state, chunk),
             Self::Replies { is_generated, next, end } => write_replies(*is_generated, next, *end, state, chunk, now),
             Self::Done => Ok(true),
         }
@@ -139,6 +143,24 @@ fn write_messages(
     }
 
     Ok(true)
+}
+
+fn write_marks(start: &mut Bound<LaneId>, state: &PartitionState, chunk: &mut ChunkWriter) -> Result<bool, RowError> {
+    for (lane, mark) in state.applied.marks.range((*start, Unbounded)) {
+        if !chunk.try_add([Row::Mark(*mark)])? {
+            return Ok(false);
+        }
+
+        *start = Excluded(*lane);
+    }
+
+    // Written last, so that it also covers the marks that were dropped during the snapshot.
+    let position = &state.applied.position;
+    if *position == StreamPosition::default() {
+        return Ok(true);
+    }
+
+    chunk.try_add([Row::Position(position.clone())])
 }
 
 fn write_replies(

@@ -59,6 +59,7 @@ pages! {
     errors: "docs/reference/errors.md",
     guarantees: "docs/reference/guarantees.md",
     http: "docs/reference/http.md",
+    stream_reference: "docs/reference/streams.md",
     metrics: "docs/reference/metrics.md",
     nats: "docs/reference/nats.md",
     settings: "docs/reference/settings.md",

@@ -1,123 +1,18 @@
-//! The library's consumer: order, handoffs, failing messages, and changes to the stream or the connection.
+//! The library's consumer on a prepared stream: order, handoffs, failing messages, and changes to the stream or the
+//! connection.
 
-use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use nats_ring::connect::Nats;
-use nats_ring::consumer::{Consumer, Handler, StreamMessage};
-use nats_ring::{BoxError, ConnectOptions, Connections, Grant, NodeBuilder, NodeName, PartitionCount, Ring, RingName};
-use nats_ring::{ServiceError, Timing, async_trait};
+use nats_ring::{ConnectOptions, Connections};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use super::fixture::{LIMIT, WorkerRing, until};
-use crate::common::cluster::Cluster;
+use super::consumer_group::{ConsumerGroup, oldest_server};
+use super::fixture::{LIMIT, until};
 use crate::common::eventually::eventually;
-use crate::common::nats_server::{NatsServer, ServerOptions, old_server};
+use crate::common::nats_server::{NatsServer, ServerOptions};
 use crate::common::proxy::{Link, Proxy};
-
-/// Records the messages that succeed. Until it is repaired, a payload that names a failure causes that failure.
-#[derive(Default)]
-struct Recording {
-    handled: Mutex<Vec<StreamMessage>>,
-    running: Mutex<HashSet<String>>,
-    most_running: AtomicUsize,
-    has_overlapped: AtomicBool,
-    is_repaired: AtomicBool,
-}
-
-#[async_trait]
-impl Handler for Recording {
-    async fn handle(&self, _: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
-        match &message.payload[..] {
-            _ if self.is_repaired.load(SeqCst) => {}
-            b"fail" => return Err("poison\r\nmessage".into()),
-            b"unavailable" => return Err(ServiceError::new("unavailable", "database down").into()),
-            b"panic" => panic!("poison"),
-            b"hang" => std::future::pending().await,
-            _ => {}
-        }
-
-        self.handled.lock().unwrap().push(message.clone());
-        self.has_overlapped.fetch_or(!self.running.lock().unwrap().insert(message.key.clone()), SeqCst);
-        self.most_running.fetch_max(self.running.lock().unwrap().len(), SeqCst);
-        tokio::time::sleep(Duration::from_millis(if message.payload == "slow" { 5000 } else { message.sequence % 5 }))
-            .await;
-        self.running.lock().unwrap().remove(&message.key);
-
-        Ok(())
-    }
-}
-
-struct ConsumerGroup {
-    recording: Arc<Recording>,
-    partitions: u16,
-    billing: WorkerRing,
-    cluster: Cluster,
-}
-
-impl ConsumerGroup {
-    async fn new(partitions: u16) -> Self {
-        Self::on(NatsServer::start(), partitions, json!({})).await
-    }
-
-    async fn on(server: NatsServer, partitions: u16, stream: Value) -> Self {
-        let billing = WorkerRing::new(server.url()).await;
-        billing.add_orders(partitions, stream).await;
-        Self { recording: Arc::default(), partitions, billing, cluster: Cluster::new(server, []) }
-    }
-
-    fn consumer(&self) -> Consumer {
-        Consumer::new("ORDERS", self.recording.clone())
-            .concurrency(4)
-            .max_attempts(2)
-            .retry_delay(Duration::from_millis(10))
-    }
-
-    fn node(&self, name: &str, nats: impl Into<Nats>) -> NodeBuilder {
-        NodeBuilder::new(nats, RingName::new("billing").unwrap(), NodeName::new(name).unwrap())
-            .partitions(PartitionCount::new(self.partitions).unwrap())
-            .timing(Timing::for_lease(Duration::from_secs(30)))
-            .degraded_above(None)
-    }
-
-    async fn join(&self, name: &str) -> Ring {
-        let ring = self.consumer().start(self.node(name, self.cluster.server.connect_options())).await.unwrap();
-        ring.ready().await.unwrap();
-        ring
-    }
-
-    async fn handled(&self, count: usize) -> Vec<StreamMessage> {
-        let handled = || self.recording.handled.lock().unwrap();
-        eventually(LIMIT, &format!("{count} messages"), || async {
-            let length = handled().len();
-            (length >= count).then_some(()).ok_or(length)
-        })
-        .await;
-
-        handled().clone()
-    }
-
-    /// Waits for `count` messages, and checks that none was repeated or out of order.
-    async fn assert_once_in_order(&self, count: usize) {
-        let mut handled = self.handled(count).await;
-        handled.sort_by(|a, b| a.key.cmp(&b.key));
-
-        let wrong = handled.windows(2).find(|pair| pair[0].key == pair[1].key && pair[0].sequence >= pair[1].sequence);
-        assert!(wrong.is_none() && !self.recording.has_overlapped.load(SeqCst), "{wrong:?}");
-        assert_eq!(handled.len(), count);
-    }
-
-    async fn consumers(&self, count: u16) -> Value {
-        eventually(LIMIT, "the number of consumers", || async {
-            let list = self.billing.api("CONSUMER.LIST.ORDERS", Value::Null).await;
-            if list["total"] == count { Ok(list["consumers"].clone()) } else { Err(list["total"].clone()) }
-        })
-        .await
-    }
-}
 
 async fn assert_planned_moves_repeat_nothing(server: NatsServer, retention: &str) {
     let group = ConsumerGroup::on(server, 4, json!({ "retention": retention })).await;
@@ -152,8 +47,7 @@ async fn joins_drains_and_a_full_restart_repeat_nothing() {
 
 #[tokio::test]
 async fn moves_keep_the_backlog_of_an_interest_stream_on_server_2_11() {
-    let server = NatsServer::start_with(ServerOptions { program: Some(old_server("2.11.11")), ..Default::default() });
-    assert_planned_moves_repeat_nothing(server, "interest").await;
+    assert_planned_moves_repeat_nothing(oldest_server(), "interest").await;
 }
 
 #[tokio::test]

@@ -96,10 +96,23 @@ impl Load<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_message_is_lost_or_reordered_and_only_crashes_and_freezes_repeat_any() {
+    run_faults(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_message_of_a_prepared_stream_is_lost_or_reordered() {
+    run_faults(true).await;
+}
+
+async fn run_faults(is_prepared: bool) {
     let mut cluster = NatsCluster::start();
     let billing = WorkerRing::new(cluster.url()).await;
     let log = RequestLog::default();
-    billing.add_orders(64, json!({ "num_replicas": 3 })).await;
+    billing.add_stream("ORDERS", json!({ "num_replicas": 3 })).await;
+    if is_prepared {
+        billing.run("prepare-stream ORDERS", 0).await;
+    }
+
     let workers = futures::future::join_all((0..5).map(|_| FakeWorker::logging_to(log.clone()))).await;
     workers.iter().for_each(|worker| worker.state().message_ms = 100);
     let start = |index: usize| {

@@ -1,7 +1,9 @@
 //! Sidecars and stream consumers, with real NATS servers, processes and workers.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stderr)]
 
+mod any_stream;
 mod consumer;
+mod consumer_group;
 mod examples;
 mod exclusive;
 mod fake_worker;
@@ -11,5 +13,6 @@ mod prepare;
 mod rolling_deploy;
 mod sidecar;
 mod stateful;
+mod stream_changes;
 mod upgrade;
 mod worker_process;

@@ -293,6 +293,7 @@ async fn a_blocked_key_shows_in_status_metrics_and_alerts() {
         [&headers["ring-subject"], &headers["ring-sequence"], &headers["ring-attempt"]],
         ["orders.k0", "1", "2"]
     );
+    assert!(humantime::parse_rfc3339(&headers["ring-timestamp"]).unwrap().elapsed().unwrap() < 10 * LIMIT);
     assert!(headers["ring-headers"].starts_with("Nats-Msg-Id="));
     worker.state().faults.clear();
     shows(&node, "/metrics", "nats_ring_consumer_messages_total 3").await;

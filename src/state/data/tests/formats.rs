@@ -9,7 +9,7 @@ use proptest::test_runner::RngSeed;
 use crate::service::{Form, Request, ServiceError};
 use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::{CallIdentity, request_id};
-use crate::state::data::rows::{self, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
+use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
 use crate::state::data::snapshot::SnapshotCursor;
 use crate::types::{DedupInfo, Epoch, Time, Version};
 
@@ -47,6 +47,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
     let id = MessageId { version, index: 1 };
     let headers = vec![("A".to_owned(), "b".to_owned())];
     let content = OutgoingMessage { subject: "e.x".to_owned(), headers, body: Bytes::from("hi") };
+    let position = r#"{"version":[4,17],"generation":1,"newest_nanos":70,"checkpoint":{"through":9,"behind":{"7":3}}}"#;
     let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
 
     vec![
@@ -60,6 +61,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("message", vec![Row::Message { id, message: Some(PendingMessage { key: key(), content }) }]),
         ("message-stored", vec![Row::Message { id, message: None }]),
         ("messages-discarded", vec![Row::MessagesDiscarded { key: key() }]),
+        ("mark", vec![Row::Mark(MarkRow { lane: 7, sequence: 9, newest_nanos: 70 })]),
+        ("position", vec![Row::Position(serde_json::from_str(position).unwrap())]),
     ]
 }
 

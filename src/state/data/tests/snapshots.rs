@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde_json::json;
 
 use crate::service::ReplicatedChange;
 use crate::state::data::change::{FinishedTurn, PlannedChange};
@@ -30,6 +31,12 @@ impl Owner {
         let version = Version { epoch: Epoch::new(1), sequence: self.data.version().sequence + 1 };
         let change = match self.data.outbox().first_key_value() {
             Some((id, _)) if self.rng.hits(0.3) => vec![Row::Message { id: *id, message: None }],
+            _ if self.rng.hits(0.05) => {
+                let checkpoint = json!({ "through": version.sequence / 2, "behind": {} });
+                let position =
+                    json!({ "version": [1, 1], "generation": 0, "newest_nanos": 0, "checkpoint": checkpoint });
+                vec![Row::Position(serde_json::from_value(position).unwrap())]
+            }
             _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,
         };
 
@@ -54,7 +61,12 @@ impl Owner {
             if rng.hits(0.5) { RequestId::generate(rng) } else { RequestId::from_u128(u128::MAX - self.draw_u128()) };
         let reply = ReplyRow { id, fingerprint: 1, age_ms: 0, remaining_ms: 3_600_000, outcome: Ok(Box::from(*b"1")) };
 
-        FinishedTurn { key: format!("key-{}", rng.up_to(20)).into(), effects, reply: rng.hits(0.7).then_some(reply) }
+        FinishedTurn {
+            key: format!("key-{}", rng.up_to(20)).into(),
+            effects,
+            reply: rng.hits(0.7).then_some(reply),
+            mark: self.data.applied.mark_for(rng.up_to(60), self.data.version().sequence + 1, 0),
+        }
     }
 
     fn draw_u128(&self) -> u128 {
@@ -111,6 +123,7 @@ fn a_snapshot_taken_during_changes_plus_those_changes_equals_the_owners_data() {
 
         assert_eq!(replica.version(), data.version(), "seed {seed}");
         assert_eq!(replica.keys(), data.keys(), "seed {seed}");
+        assert_eq!(replica.applied, data.applied, "seed {seed}");
         assert_eq!(replica.outbox(), data.outbox(), "seed {seed}");
         assert_eq!(replies(&replica, *now), replies(data, *now), "seed {seed}");
         assert_eq!(replica.usage(), data.usage(), "seed {seed}");

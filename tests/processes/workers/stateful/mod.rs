@@ -5,4 +5,5 @@ mod examples;
 mod faults;
 mod fixture;
 mod operators;
+mod streams;
 mod supervision;

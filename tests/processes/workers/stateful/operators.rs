@@ -99,7 +99,7 @@ async fn mistakes_in_the_settings_or_the_worker_are_named_at_startup() {
 
     for (flags, worker, cause) in [
         ("--sync", SCRIPTED, "--sync requires --data-dir"),
-        ("--consume ORDERS", SCRIPTED, "--consume cannot be used with --state"),
+        ("--consume ORDERS --message-timeout 1s", SCRIPTED, "--message-timeout cannot be used with --state"),
         ("--calls-per-key 4", SCRIPTED, "--calls-per-key cannot be used with --state"),
         ("--near-cache 1MB", SCRIPTED, "--near-cache applies only to cache nodes"),
         ("--publish a..b", SCRIPTED, "'a..b'"),

@@ -35,7 +35,9 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')
         elif self.path in ("/call/respond", "/call/peek"):
             self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
-        elif self.path == "/call/crash":
+        elif body == "keep the turn":
+            self.respond(200, json.dumps({"state": turn}))
+        elif self.path == "/call/crash" or body == "crash":
             os._exit(1)
         else:
             time.sleep(body.get("sleep", 0))

@@ -2,18 +2,23 @@
 
 use serde_json::{Value, json};
 
-use super::error::ConsumerError;
-use super::layout::{KeyPattern, SubjectLayout, covers};
-use super::stream::{StreamInfo, consumers_needed, is_within_limit};
-use crate::connect::{Connection, StreamClient};
+use super::suitability::{check_limit_can_change, consumers_needed, is_within_limit};
+use crate::connect::{Connection, ServerVersion, StreamClient};
+use crate::consumer::error::ConsumerError;
+use crate::consumer::jetstream::stream::{StreamInfo, items};
+use crate::consumer::layout::{KeyPattern, SubjectLayout, covers};
 use crate::types::PartitionCount;
 
 /// The settings that a mirror takes from its origin.
-const MIRRORED_SETTINGS: [&str; 5] = ["storage", "num_replicas", "placement", "compression", "max_age"];
+const MIRRORED_SETTINGS: [&str; 6] =
+    ["storage", "num_replicas", "placement", "compression", "max_age", "allow_rollup_hdrs"];
 /// The limits at which a mirror drops old messages. It takes them only from an origin that does the same.
 const SIZE_LIMITS: [&str; 3] = ["max_bytes", "max_msgs", "max_msgs_per_subject"];
+/// An older server's mirror does not acknowledge, so a restart loses the messages that its origin has sent and deleted.
+const RELIABLE_MIRRORS_SINCE: ServerVersion = (2, 14, 0);
 
-/// Describes how to partition an existing stream. This is `nats-ring prepare-stream`.
+/// Describes how to partition an existing stream. This is `nats-ring prepare-stream`. A ring consumes any stream without
+/// it; use it only if one node cannot read all messages.
 ///
 /// ```no_run
 /// use nats_ring::consumer::StreamSetup;
@@ -42,6 +47,7 @@ pub struct StreamPlan {
     is_new: bool,
     config: Value,
     changes: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl StreamSetup {
@@ -81,7 +87,15 @@ impl StreamSetup {
         let current = layout.as_ref().and_then(|layout| PartitionCount::new(layout.partitions.try_into().ok()?));
         let partitions = self.partitions.or(current).unwrap_or(PartitionCount::DEFAULT);
         let config = target.as_ref().map_or_else(|| json!({ "name": stream }), |target| target.config().clone());
-        let mut plan = StreamPlan { client, stream, partitions, is_new: target.is_none(), config, changes: Vec::new() };
+        let mut plan = StreamPlan {
+            client,
+            stream,
+            partitions,
+            is_new: target.is_none(),
+            config,
+            changes: Vec::new(),
+            warnings: Vec::new(),
+        };
         let pattern = self.pattern(&origin, partitions);
         let wanted =
             pattern.as_ref().ok().and_then(|pattern| SubjectLayout::parse(&pattern.destination(partitions)).ok());
@@ -94,12 +108,19 @@ impl StreamSetup {
                 return Err(ConsumerError::unsuitable(problem, "give --into another name"));
             }
             Some(target) if is_partitioned => drop(target.check(&plan.client, partitions).await?),
-            Some(target) => plan.set_transform(target, &pattern?)?,
+            Some(target) => {
+                plan.set_transform(target, &pattern?)?;
+                reject_if_copied(&plan.client, &target.name).await?;
+            }
         }
 
         let needed = target.as_ref().map_or(0, |target| target.state("consumer_count")) + consumers_needed(partitions);
         let limit = target.as_ref().and_then(StreamInfo::max_consumers);
-        if !is_within_limit(needed, limit, origin.account_max_consumers(&plan.client).await?)? {
+        if !is_within_limit(&plan.client, needed, limit, origin.account_max_consumers(&plan.client).await?)? {
+            if !plan.is_new {
+                check_limit_can_change(&plan.client, &plan.stream, needed)?;
+            }
+
             plan.config["max_consumers"] = needed.into();
             plan.changes.push(format!("raise the consumer limit of {} to {needed}", plan.stream));
         }
@@ -129,6 +150,29 @@ impl StreamSetup {
     }
 }
 
+/// The consumers of mirrors and sourcing streams are hidden, but rely on the stored subjects like any other.
+async fn reject_if_copied(client: &StreamClient, name: &str) -> Result<(), ConsumerError> {
+    let mut offset = 0;
+
+    loop {
+        // This user may not be allowed to list streams. The plan's warning then has to suffice.
+        let page = client.call("STREAM.LIST", json!({ "offset": offset })).await.unwrap_or_default();
+        let configs = Vec::from_iter(items(&page["streams"]).map(|stream| &stream["config"]));
+
+        for config in &configs {
+            if items(&config["sources"]).chain(config.get("mirror")).any(|origin| origin["name"] == name) {
+                let problem = format!("stream {} copies {name}, and relies on its current subjects", config["name"]);
+                return Err(ConsumerError::unsuitable(problem, "consume the stream as it is, or add --into"));
+            }
+        }
+
+        offset += configs.len() as u64;
+        if configs.is_empty() || Some(offset) >= page["total"].as_u64() {
+            return Ok(());
+        }
+    }
+}
+
 fn mismatch(stream: &StreamInfo, pattern: &KeyPattern, subjects: &str) -> ConsumerError {
     let problem = format!("'{}' does not match {subjects} of stream {}", pattern.as_str(), stream.name);
     ConsumerError::unsuitable(problem, "change --subject")
@@ -144,6 +188,18 @@ impl StreamPlan {
         if !stored.is_empty() && !stored.iter().any(|subject| covers(subject, &source) || covers(&source, subject)) {
             return Err(mismatch(origin, pattern, &stored.join(", ")));
         }
+
+        if !origin.keeps_acked_messages() && !self.client.server_is_at_least(RELIABLE_MIRRORS_SINCE) {
+            let problem =
+                format!("before nats-server 2.14, a mirror can lose the messages that {} deletes", origin.name);
+            return Err(ConsumerError::unsuitable(problem, "consume the stream as it is, without prepare-stream"));
+        }
+
+        for subject in stored.iter().filter(|subject| !covers(&source, subject)) {
+            self.warnings.push(format!("messages on {subject} that do not match {source} are never consumed"));
+        }
+
+        self.warnings.push(format!("if {} is recreated, its mirror must be recreated too", origin.name));
 
         let drops_old = origin.config()["retention"] == "limits" && origin.config()["discard"] == "old";
         let mut settings = MIRRORED_SETTINGS.to_vec();
@@ -191,6 +247,7 @@ impl StreamPlan {
             [subject] if covers(subject, &source) => {
                 self.config["subjects"] = json!([source]);
                 self.changes.push(format!("make {} accept only {source} instead of {subject}", stream.name));
+                self.warnings.push(format!("publishing to any other subject of {subject} fails"));
             }
             ref subjects => {
                 return Err(mismatch(stream, pattern, &format!("all the subjects ({})", subjects.join(", "))));
@@ -199,6 +256,14 @@ impl StreamPlan {
 
         self.config["subject_transform"] = json!({ "src": source, "dest": destination });
         self.changes.push(format!("make {} store {source} as {destination}", stream.name));
+
+        let warnings = [
+            "filters of consumers and sourcing streams, and get and purge by subject, need the new stored subjects",
+            "publishers' Nats-Expected-Last-Subject-Sequence-Subject checks give wrong results",
+            "an application that declares the stream fails, or removes the transform and strands later messages",
+        ];
+        self.warnings.extend(warnings.map(str::to_owned));
+
         Ok(())
     }
 
@@ -215,6 +280,11 @@ impl StreamPlan {
     /// One sentence for each change. Empty if the stream is ready.
     pub fn changes(&self) -> &[String] {
         &self.changes
+    }
+
+    /// One sentence for each thing that the changes break.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Makes all the changes in one request, and checks the result. It overwrites edits made since the plan.

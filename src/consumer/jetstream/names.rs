@@ -1,50 +1,85 @@
 //! The names of a ring's JetStream consumers, and the subjects on which their messages are acknowledged.
 
-use crate::types::{PartitionId, RingName};
+use std::fmt::Display;
+
+use crate::types::{FencingToken, PartitionId, RingName};
+
+/// Takes the place of the partition in the name of a relay's consumer.
+pub(in crate::consumer) const RELAY_LABEL: &str = "relay";
 
 /// Identifies one of a partition's successive JetStream consumers. Those of one ring sort from oldest to newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct DurableId {
+pub(in crate::consumer) struct DurableId {
     /// The start of the ring's random ID. A ring that is created again under the same name repeats its epochs.
-    pub(super) ring: u32,
-    pub(super) epoch: u64,
+    pub(in crate::consumer) ring: u32,
+    pub(in crate::consumer) epoch: u64,
     /// Counts the consumers that the owner has created in this epoch.
-    pub(super) serial: u64,
+    pub(in crate::consumer) serial: u64,
 }
 
 impl DurableId {
-    pub(super) fn name(self, ring: &RingName, partition: PartitionId) -> String {
-        format!("{ring}-{partition}-{}-{}-{:08x}", self.epoch, self.serial, self.ring)
+    /// `reader` is a partition, or `RELAY_LABEL`.
+    pub(in crate::consumer) fn name(self, ring: &RingName, reader: impl Display) -> String {
+        format!("{ring}-{reader}-{}-{}-{:08x}", self.epoch, self.serial, self.ring)
     }
 
-    /// Returns `None` for the consumers of other rings and applications.
-    pub(super) fn parse(name: &str, ring: &RingName) -> Option<(PartitionId, Self)> {
+    /// The first ID of an owner.
+    pub(in crate::consumer) fn first_of(token: &FencingToken) -> Self {
+        Self { ring: token.ring.as_fields().0, epoch: token.epoch.get(), serial: 0 }
+    }
+
+    /// Parses the name of a partition's consumer. Returns `None` for those of other rings and applications.
+    pub(in crate::consumer) fn parse(name: &str, ring: &RingName) -> Option<(PartitionId, Self)> {
+        let (reader, id) = Self::split(name, ring)?;
+        Some((PartitionId::new(reader.parse().ok()?), id))
+    }
+
+    /// Like `parse`, for the consumer of a relay.
+    pub(in crate::consumer) fn parse_relay(name: &str, ring: &RingName) -> Option<Self> {
+        let (reader, id) = Self::split(name, ring)?;
+        (reader == RELAY_LABEL).then_some(id)
+    }
+
+    fn split<'a>(name: &'a str, ring: &RingName) -> Option<(&'a str, Self)> {
         let mut fields = name.strip_prefix(ring.as_str())?.strip_prefix('-')?.split('-');
-        let partition = PartitionId::new(fields.next()?.parse().ok()?);
+        let reader = fields.next()?;
         let epoch = fields.next()?.parse().ok()?;
         let serial = fields.next()?.parse().ok()?;
         let id = Self { epoch, serial, ring: u32::from_str_radix(fields.next()?, 16).ok()? };
 
-        (id.name(ring, partition) == name).then_some((partition, id))
+        (id.name(ring, reader) == name).then_some((reader, id))
+    }
+
+    /// Raises the serial above those that this owner has used. Fails if a later owner has created a consumer.
+    pub(in crate::consumer) fn advance_past(&mut self, existing: &[Self]) -> Result<(), String> {
+        match existing.iter().filter(|id| id.ring == self.ring && **id >= *self).max() {
+            Some(id) if id.epoch > self.epoch => {
+                return Err(format!("a consumer of epoch {} belongs to a later owner", id.epoch));
+            }
+            Some(id) => self.serial = id.serial + 1,
+            None => {}
+        }
+
+        Ok(())
     }
 }
 
 /// The reply subject of a delivered message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct AckSubject<'a> {
+pub(in crate::consumer) struct AckSubject<'a> {
     /// The part that names the consumer, with its final dot.
-    pub(super) prefix: &'a str,
-    pub(super) deliveries: u64,
-    pub(super) stream_sequence: u64,
-    pub(super) consumer_sequence: u64,
-    pub(super) timestamp_nanos: u64,
+    pub(in crate::consumer) prefix: &'a str,
+    pub(in crate::consumer) deliveries: u64,
+    pub(in crate::consumer) stream_sequence: u64,
+    pub(in crate::consumer) consumer_sequence: u64,
+    pub(in crate::consumer) timestamp_nanos: u64,
     /// Number of messages that the consumer has yet to deliver.
-    pub(super) pending: u64,
+    pub(in crate::consumer) pending: u64,
 }
 
 impl<'a> AckSubject<'a> {
     /// Parses `$JS.ACK.[<domain>.<account>.]<stream>.<consumer>.<deliveries>.<sequences>.<time>.<pending>`.
-    pub(super) fn parse(subject: &'a str) -> Option<Self> {
+    pub(in crate::consumer) fn parse(subject: &'a str) -> Option<Self> {
         let mut dots = memchr::memchr_iter(b'.', subject.as_bytes());
         let prefix_tokens = if dots.clone().count() == 8 { 4 } else { 6 };
         let (prefix, rest) = subject.split_at(dots.nth(prefix_tokens - 1)? + 1);

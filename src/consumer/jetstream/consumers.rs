@@ -1,0 +1,103 @@
+//! Creates, lists and deletes the consumers of a stream.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use crate::connect::{JetStreamError, StreamClient};
+
+pub(in crate::consumer) const CONSUMER_NOT_FOUND: u64 = 10014;
+pub(in crate::consumer) const TOO_MANY_CONSUMERS: u64 = 10026;
+const MAX_ACK_PENDING_TOO_HIGH: u64 = 10121;
+/// The server keeps a record of each unacknowledged message.
+const MAX_ACK_PENDING: u64 = 65_536;
+/// One year. The owner retries messages itself, and a redelivery by the server would be out of order.
+const ACK_WAIT_NANOS: u64 = 365 * 24 * 3600 * 1_000_000_000;
+/// Pages of consumer names overlap by this much, because deletions shift later names to earlier pages.
+const PAGE_OVERLAP: usize = 256;
+
+#[derive(Clone, Copy)]
+pub(in crate::consumer) struct ConsumerApi<'a> {
+    pub(in crate::consumer) client: &'a StreamClient,
+    pub(in crate::consumer) stream: &'a str,
+}
+
+impl ConsumerApi<'_> {
+    async fn call(self, action: &str, name: &str, request: Value) -> Result<Value, JetStreamError> {
+        self.client.call(&format!("CONSUMER.{action}.{}.{name}", self.stream), request).await
+    }
+
+    async fn write(self, action: &str, config: &Value) -> Result<Value, JetStreamError> {
+        let request = json!({ "stream_name": self.stream, "action": action, "config": config });
+        self.call("CREATE", config["name"].as_str().unwrap_or_default(), request).await
+    }
+
+    pub(in crate::consumer) async fn info(self, name: &str) -> Result<Value, JetStreamError> {
+        self.call("INFO", name, Value::Null).await
+    }
+
+    /// Creates a consumer that never redelivers, and returns its state.
+    pub(in crate::consumer) async fn create(self, mut config: Value) -> Result<Value, JetStreamError> {
+        if config["ack_policy"] != "none" {
+            config["ack_wait"] = ACK_WAIT_NANOS.into();
+            config["max_ack_pending"] = MAX_ACK_PENDING.into();
+        }
+
+        match self.write("create", &config).await {
+            Err(error) if error.code == Some(MAX_ACK_PENDING_TOO_HIGH) => {
+                // The server then applies its own limit.
+                config["max_ack_pending"] = 0.into();
+                self.write("create", &config).await
+            }
+            result => result,
+        }
+    }
+
+    /// Like `create`, for a name that only this node uses.
+    pub(in crate::consumer) async fn create_own(self, config: Value) -> Result<Value, JetStreamError> {
+        let name = config["name"].as_str().unwrap_or_default().to_owned();
+        let created = self.create(config).await;
+
+        // It may exist all the same, and repeated attempts must not use up the stream's consumer limit.
+        if created.is_err() {
+            let _ = self.delete(&name).await;
+        }
+
+        created
+    }
+
+    pub(in crate::consumer) async fn update(self, config: &Value) -> Result<(), JetStreamError> {
+        self.write("update", config).await.map(drop)
+    }
+
+    /// Also succeeds if the consumer does not exist.
+    pub(in crate::consumer) async fn delete(self, name: &str) -> Result<(), JetStreamError> {
+        match self.call("DELETE", name, Value::Null).await {
+            Err(error) if error.code != Some(CONSUMER_NOT_FOUND) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists the consumers, including every one that exists throughout the call.
+    pub(in crate::consumer) async fn names(self) -> Result<BTreeSet<String>, JetStreamError> {
+        let endpoint = format!("CONSUMER.NAMES.{}", self.stream);
+        let mut names = BTreeSet::<String>::new();
+        let mut offset = 0;
+
+        loop {
+            let response = self.client.call(&endpoint, json!({ "offset": offset })).await?;
+            let page = Vec::from_iter(response["consumers"].as_array().into_iter().flatten().filter_map(Value::as_str));
+            if names.last().is_some_and(|last| page.first().is_none_or(|first| *first > last.as_str())) {
+                return Err("the list of consumers changed while it was read".to_owned().into());
+            }
+
+            names.extend(page.iter().map(|name| (*name).to_owned()));
+
+            if (offset + page.len()) as u64 >= response["total"].as_u64().unwrap_or_default() || page.is_empty() {
+                return Ok(names);
+            }
+
+            offset += page.len() - PAGE_OVERLAP.min(page.len() / 2);
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Requests to JetStream. `stream` reads a stream's settings, `lookup` finds single messages, and `mirror` checks that
+//! a stream follows its origins. `consumers` manages the ring's consumers, whose `names` identify their owners.
+
+pub(super) mod consumers;
+pub(super) mod lookup;
+pub(super) mod mirror;
+pub(super) mod names;
+pub(super) mod stream;

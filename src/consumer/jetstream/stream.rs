@@ -1,0 +1,187 @@
+//! Reads a stream's settings and state.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde_json::{Value, json};
+
+use crate::connect::{JetStreamError, StreamClient};
+use crate::consumer::error::ConsumerError;
+use crate::consumer::layout::is_token;
+
+const STREAM_NOT_FOUND: u64 = 10059;
+
+/// A stream's configuration and state. It stays JSON, so that an update preserves the settings of newer servers.
+pub(in crate::consumer) struct StreamInfo {
+    pub(in crate::consumer) name: String,
+    info: Value,
+}
+
+pub(in crate::consumer) fn check_stream_name(name: &str) -> Result<(), ConsumerError> {
+    if is_token(name) && name.len() <= 255 && !name.contains(['/', '\\']) {
+        return Ok(());
+    }
+
+    let problem = format!("'{:.64}' is not a stream name", name.escape_debug().to_string());
+    Err(ConsumerError::unsuitable(problem, "use up to 255 bytes without spaces, dots, wildcards or slashes"))
+}
+
+pub(in crate::consumer) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn parse_time(time: &Value) -> Option<SystemTime> {
+    humantime::parse_rfc3339(time.as_str()?).ok()
+}
+
+/// Quotes the text for a shell, if necessary.
+pub(in crate::consumer) fn shell_word(text: &str) -> String {
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+impl StreamInfo {
+    pub(in crate::consumer) async fn find(client: &StreamClient, name: &str) -> Result<Option<Self>, ConsumerError> {
+        check_stream_name(name)?;
+
+        match client.call(&format!("STREAM.INFO.{name}"), Value::Null).await {
+            Err(error) if error.code == Some(STREAM_NOT_FOUND) => Ok(None),
+            result => Ok(Some(Self { name: name.to_owned(), info: result? })),
+        }
+    }
+
+    pub(in crate::consumer) async fn fetch(client: &StreamClient, name: &str) -> Result<Self, ConsumerError> {
+        Self::find(client, name).await?.ok_or_else(|| {
+            let remedy = format!("create it with: nats stream add {}", shell_word(name));
+            ConsumerError::unsuitable(format!("there is no stream {name}"), remedy)
+        })
+    }
+
+    pub(in crate::consumer) fn config(&self) -> &Value {
+        &self.info["config"]
+    }
+
+    pub(in crate::consumer) fn created(&self) -> &str {
+        self.info["created"].as_str().unwrap_or_default()
+    }
+
+    /// A number of the stream's state, such as `messages`.
+    pub(in crate::consumer) fn state(&self, field: &str) -> u64 {
+        self.info["state"][field].as_u64().unwrap_or_default()
+    }
+
+    /// A time of the stream's state, such as `last_ts`, since the Unix epoch. Zero if it has none.
+    pub(in crate::consumer) fn state_nanos(&self, field: &str) -> u64 {
+        let since_epoch = parse_time(&self.info["state"][field]).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        since_epoch.unwrap_or_default().as_nanos() as u64
+    }
+
+    /// When the server sent this information.
+    pub(in crate::consumer) fn server_time(&self) -> Option<SystemTime> {
+        parse_time(&self.info["ts"])
+    }
+
+    /// The stream has no message up to this sequence.
+    pub(in crate::consumer) fn removed_through(&self) -> u64 {
+        self.state("first_seq").saturating_sub(1)
+    }
+
+    pub(in crate::consumer) fn has_limit(&self, setting: &str) -> bool {
+        self.config()[setting].as_u64() > Some(0)
+    }
+
+    /// The server does not record why it removed a message, so this lists the possible causes.
+    pub(in crate::consumer) fn removal_causes(&self) -> String {
+        let limits = ["max_age", "max_msgs", "max_bytes", "max_msgs_per_subject"];
+        let limits = limits.iter().filter(|limit| self.has_limit(limit));
+        let mut causes: String = limits.map(|limit| format!("the limit {limit}, ")).collect();
+
+        for (applies, cause) in [
+            (self.config()["allow_msg_ttl"] == true, "a TTL, "),
+            (self.config()["allow_rollup_hdrs"] == true, "a rollup, "),
+            (self.config()["mirror"].is_object(), "the mirror's origin, "),
+            (!self.keeps_acked_messages(), "the loss of the ring's consumer, "),
+        ] {
+            causes.extend(applies.then_some(cause));
+        }
+
+        format!("by {causes}a purge or a deletion")
+    }
+
+    /// The state of each stream that this one mirrors or sources.
+    pub(in crate::consumer) fn origin_states(&self) -> impl Iterator<Item = &Value> {
+        items(&self.info["sources"]).chain(self.info.get("mirror"))
+    }
+
+    pub(in crate::consumer) fn has_interest_retention(&self) -> bool {
+        self.config()["retention"] == "interest"
+    }
+
+    pub(in crate::consumer) fn subjects(&self) -> Vec<&str> {
+        items(&self.config()["subjects"]).filter_map(Value::as_str).collect()
+    }
+
+    /// The streams that this one mirrors or sources.
+    pub(in crate::consumer) fn origins(&self) -> impl Iterator<Item = &Value> {
+        items(&self.config()["sources"]).chain(self.config().get("mirror"))
+    }
+
+    pub(in crate::consumer) fn is_work_queue(&self) -> bool {
+        self.config()["retention"] == "workqueue"
+    }
+
+    pub(in crate::consumer) fn keeps_acked_messages(&self) -> bool {
+        self.config()["retention"] == "limits"
+    }
+
+    pub(in crate::consumer) fn is_leaderless(&self) -> bool {
+        self.config()["num_replicas"].as_u64() > Some(1) && self.info["cluster"]["leader"].is_null()
+    }
+
+    /// Whether the server deletes idle consumers, and with them a stopped ring's progress.
+    pub(in crate::consumer) fn expires_consumers(&self) -> bool {
+        self.config()["consumer_limits"]["inactive_threshold"].as_u64() > Some(0)
+    }
+
+    /// The stream's own limit on consumers.
+    pub(in crate::consumer) fn max_consumers(&self) -> Option<u64> {
+        self.config()["max_consumers"].as_u64().filter(|limit| *limit > 0)
+    }
+
+    /// The account's limit on the consumers of this stream.
+    pub(in crate::consumer) async fn account_max_consumers(
+        &self,
+        client: &StreamClient,
+    ) -> Result<Option<u64>, JetStreamError> {
+        let account = client.call("INFO", Value::Null).await?;
+        let tier = account["tiers"].get(format!("R{}", self.config()["num_replicas"])).unwrap_or(&account);
+        Ok(tier["limits"]["max_consumers"].as_u64().filter(|limit| *limit > 0))
+    }
+}
+
+/// The name of the stream that stores messages on `subject`.
+pub(in crate::consumer) async fn stream_storing(
+    client: &StreamClient,
+    subject: &str,
+) -> Result<Option<String>, JetStreamError> {
+    let found = client.call("STREAM.NAMES", json!({ "subject": subject })).await?;
+    Ok(found["streams"][0].as_str().map(str::to_owned))
+}
+
+/// Checks that a stream stores the dead letters, and that they do not return to the consumed stream.
+pub(in crate::consumer) async fn check_dead_letter(
+    client: &StreamClient,
+    consumed: &StreamInfo,
+    subject: &str,
+) -> Result<(), ConsumerError> {
+    let Some(name) = stream_storing(client, subject).await? else {
+        let remedy = format!("to create one, run: nats stream add DEAD --subjects {} --defaults", shell_word(subject));
+        return Err(ConsumerError::unsuitable(format!("no stream stores the dead-letter subject {subject}"), remedy));
+    };
+
+    if name == consumed.name || consumed.origins().any(|origin| origin["name"] == name) {
+        let problem = format!("the dead-letter subject {subject} belongs to stream {name}, which this ring consumes");
+        return Err(ConsumerError::unsuitable(problem, "use a subject of another stream"));
+    }
+
+    Ok(())
+}

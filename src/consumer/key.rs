@@ -1,0 +1,182 @@
+//! Finds the key of a message in its subject, a header or its JSON body.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use serde_json::value::RawValue;
+
+use super::error::ConsumerError;
+use super::handler::StreamMessage;
+
+pub(super) const KEY_MAX_BYTES: usize = 1024;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The part of a message that is its key. Messages with the same key are handled in order, by the key's owner.
+///
+/// ```
+/// use nats_ring::consumer::MessageKey;
+///
+/// assert_eq!("token:2,3".parse::<MessageKey>()?, MessageKey::Tokens(vec![2, 3]));
+/// assert_eq!("json:customer.id".parse::<MessageKey>()?, MessageKey::JsonField("customer.id".into()));
+/// # Ok::<(), nats_ring::BoxError>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MessageKey {
+    /// The whole subject, as the stream stores it.
+    Subject,
+    /// The subject's tokens at these positions, counted from 1, joined by dots.
+    Tokens(Vec<usize>),
+    /// The first value of this header. The name is case-insensitive.
+    Header(String),
+    /// A string or number in a JSON body. Dots separate the names of nested fields.
+    JsonField(String),
+}
+
+impl MessageKey {
+    /// `None` if the key is missing, empty or too long.
+    pub(super) fn of(&self, message: &StreamMessage) -> Option<String> {
+        let key = match self {
+            Self::Subject => message.subject.clone(),
+            Self::Tokens(positions) => joined_tokens(&message.subject, positions)?,
+            Self::Header(name) => message.header(name)?.to_owned(),
+            Self::JsonField(path) => json_field(&message.payload, path)?,
+        };
+
+        (1..=KEY_MAX_BYTES).contains(&key.len()).then_some(key)
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        match self {
+            Self::Subject => true,
+            Self::Tokens(positions) => !positions.is_empty() && !positions.contains(&0),
+            Self::Header(name) => !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':'),
+            Self::JsonField(path) => path.split('.').all(|name| !name.is_empty() && name != "$"),
+        }
+    }
+}
+
+fn joined_tokens(subject: &str, positions: &[usize]) -> Option<String> {
+    let token = |position: &usize| subject.split('.').nth(position.checked_sub(1)?);
+    let tokens: Option<Vec<&str>> = positions.iter().map(token).collect();
+
+    Some(tokens?.join("."))
+}
+
+/// Values stay text, so that a large number is not rounded.
+fn json_field(body: &[u8], path: &str) -> Option<String> {
+    let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
+    let mut json = str::from_utf8(body).ok()?;
+
+    for name in path.split('.') {
+        let fields: BTreeMap<Cow<'_, str>, &RawValue> = serde_json::from_str(json).ok()?;
+        json = fields.get(name)?.get();
+    }
+
+    match json.as_bytes().first()? {
+        b'"' => serde_json::from_str(json).ok(),
+        b'-' | b'0'..=b'9' => Some(json.to_owned()),
+        _ => None,
+    }
+}
+
+impl FromStr for MessageKey {
+    type Err = ConsumerError;
+
+    fn from_str(text: &str) -> Result<Self, ConsumerError> {
+        let (kind, argument) = text.split_once(':').unwrap_or((text, ""));
+        let argument = argument.trim();
+
+        let key = match kind.trim().to_ascii_lowercase().as_str() {
+            "subject" if argument.is_empty() => Some(Self::Subject),
+            "token" | "tokens" => {
+                let positions: Option<_> = argument.split(',').map(|number| number.trim().parse().ok()).collect();
+                positions.map(Self::Tokens)
+            }
+            "header" => Some(Self::Header(argument.to_owned())),
+            "json" => Some(Self::JsonField(argument.to_owned())),
+            _ => None,
+        };
+
+        key.filter(Self::is_valid).ok_or_else(|| {
+            let remedy =
+                "expected subject, or a source such as token:2 (counted from 1), header:Tenant or json:user.id";
+            ConsumerError::unsuitable("invalid message key", remedy)
+        })
+    }
+}
+
+/// This text is part of the stored format.
+impl fmt::Display for MessageKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Subject => f.write_str("subject"),
+            Self::Tokens(positions) => {
+                let numbers = Vec::from_iter(positions.iter().map(usize::to_string));
+                write!(f, "token:{}", numbers.join(","))
+            }
+            Self::Header(name) => write!(f, "header:{}", name.to_ascii_lowercase()),
+            Self::JsonField(path) => write!(f, "json:{path}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::RandomSource;
+
+    fn key_of(source: &str, body: &str) -> Option<String> {
+        let message = StreamMessage {
+            subject: "orders.eu.7".to_owned(),
+            headers: vec![("Tenant".to_owned(), "a b".to_owned())],
+            payload: body.to_owned().into(),
+            ..StreamMessage::default()
+        };
+
+        source.parse::<MessageKey>().unwrap().of(&message)
+    }
+
+    #[test]
+    fn each_source_gives_its_exact_key() {
+        for (source, body, key) in [
+            ("subject", "", "orders.eu.7"),
+            ("Token: 3, 2", "", "7.eu"),
+            ("header:tenant", "", "a b"),
+            ("json:a.b", "\u{feff} {\"a\": {\"\\u0062\": \"\\u00e9\"}}\r\n", "é"),
+            ("json:id", r#"{"id": 123456789012345678901234567890 }"#, "123456789012345678901234567890"),
+        ] {
+            assert_eq!(key_of(source, body).as_deref(), Some(key));
+        }
+    }
+
+    #[test]
+    fn a_missing_empty_or_oversized_key_is_none() {
+        let oversized = format!(r#"{{"id":"{}"}}"#, "x".repeat(KEY_MAX_BYTES + 1));
+        for body in ["", "7", "{}", r#"{"id":null}"#, r#"{"id":""}"#, r#"{"id":[1]}"#, r#"{"id":1"#, &oversized] {
+            assert_eq!(key_of("json:id", body), None, "{body}");
+        }
+
+        assert_eq!([key_of("token:2,4", ""), key_of("header:Other", "")], [None, None]);
+    }
+
+    #[test]
+    fn random_text_is_rejected_or_survives_being_stored() {
+        let pieces = ["token:", "header:", "json:", "subject", "0", "2", ",", ".", " ", "É", "A", ":"];
+        let random = RandomSource::seeded(1);
+        let mut accepted = 0;
+
+        for length in (0..20_000).map(|round| round % 6) {
+            let text: String = (0..length).map(|_| pieces[random.number() as usize % pieces.len()]).collect();
+            let Ok(key) = text.parse::<MessageKey>() else { continue };
+
+            let stored = key.to_string();
+            assert_eq!(stored.parse::<MessageKey>().unwrap().to_string(), stored);
+            accepted += 1;
+        }
+
+        assert!(accepted > 100, "{accepted}");
+    }
+}

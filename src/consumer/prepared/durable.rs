@@ -1,0 +1,280 @@
+//! Creates a partition's durable JetStream consumer from its predecessors, and stores checkpoints in it.
+//!
+//! Each owner creates a consumer under a new name and deletes the older ones, which fences their readers. It creates
+//! before it deletes: the consumers hold the only record of progress, and a stream with interest retention drops
+//! messages that no consumer wants.
+
+use std::sync::atomic::Ordering;
+
+use serde_json::{Value, json};
+
+use super::shared::PreparedStream;
+use crate::connect::JetStreamError;
+use crate::consumer::checkpoint::Checkpoint;
+use crate::consumer::context::PartitionContext;
+use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS};
+use crate::consumer::jetstream::lookup::MessageLookup;
+use crate::consumer::jetstream::names::DurableId;
+use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::layout::covers;
+use crate::consumer::scheduler::Scheduler;
+use crate::service::BoxError;
+
+/// The key in a consumer's metadata.
+const CHECKPOINT_KEY: &str = "nats-ring.checkpoint";
+/// The key of `Durable::caught_up_through`. Release 0.3 does not write it.
+const CAUGHT_UP_KEY: &str = "nats-ring.caught-up";
+
+/// The stream has been recreated or has lost its latest messages, so this node's progress no longer applies.
+#[derive(Debug, thiserror::Error)]
+#[error("the stream was recreated or rolled back")]
+pub(super) struct StreamReplaced;
+
+/// The JetStream consumers of one partition.
+pub(super) struct Durable<'a> {
+    pub(super) partition: &'a PartitionContext,
+    pub(super) prepared: &'a PreparedStream,
+    /// The stream's creation time. `None` until the predecessors' progress is in the scheduler.
+    stream_created: Option<String>,
+    /// The name to use next. None is used twice, because a request that timed out may still be executed.
+    next_id: DurableId,
+    /// The configuration of the last consumer that this node created.
+    config: Option<Value>,
+    /// The partition had no unread message up to this sequence. It only keeps the removal of other partitions' messages
+    /// from raising an alert, and never skips any.
+    caught_up_through: u64,
+    /// Cumulative acknowledgements are much cheaper, but safe only if the stream keeps acknowledged messages.
+    pub(super) acks_cumulatively: bool,
+}
+
+impl<'a> Durable<'a> {
+    pub(super) fn new(partition: &'a PartitionContext, prepared: &'a PreparedStream) -> Self {
+        Self {
+            partition,
+            prepared,
+            stream_created: None,
+            next_id: DurableId::first_of(&partition.grant.token),
+            config: None,
+            caught_up_through: 0,
+            acks_cumulatively: false,
+        }
+    }
+
+    fn name(&self, id: DurableId) -> String {
+        id.name(&self.partition.consumer.ring, self.partition.grant.partition)
+    }
+
+    fn consumers(&self) -> ConsumerApi<'a> {
+        self.partition.consumer.consumers()
+    }
+
+    /// Rewinds the scheduler, creates a consumer that starts at its floor, and returns that consumer's state.
+    pub(super) async fn replace(&mut self) -> Result<Value, BoxError> {
+        let _permit = self.prepared.replacement_permits.acquire().await?;
+        let older = self.list_older().await?;
+
+        self.load(&older).await?;
+        let name = self.name(self.next_id);
+        self.next_id.serial += 1;
+
+        let checkpoint = self.partition.progress().scheduler.rewind();
+        let created = self.create(&name, &checkpoint).await?;
+
+        // A consumer that remains is deleted by the next replacement.
+        for id in older {
+            if let Err(error) = self.consumers().delete(&self.name(id)).await {
+                self.partition.warn("cannot delete an old consumer", &error.to_string());
+            }
+        }
+
+        Ok(created)
+    }
+
+    /// Lists the partition's consumers. Fails if a later owner has created one.
+    async fn list_older(&mut self) -> Result<Vec<DurableId>, BoxError> {
+        let PartitionContext { consumer, grant, .. } = self.partition;
+        let names = self.consumers().names().await?;
+        let ids = names.iter().filter_map(|name| DurableId::parse(name, &consumer.ring));
+        let ids: Vec<_> = ids.filter(|(partition, _)| *partition == grant.partition).map(|(_, id)| id).collect();
+
+        self.next_id.advance_past(&ids)?;
+
+        // Checked after the listing, so that it cannot include a consumer of a ring that has replaced this one.
+        if grant.is_current() { Ok(ids) } else { Err("this node's lease has lapsed".into()) }
+    }
+
+    /// Gives the scheduler the progress of the `older` consumers, or checks that its own progress still applies.
+    async fn load(&mut self, older: &[DurableId]) -> Result<(), BoxError> {
+        let mut predecessors = Vec::new();
+        if self.stream_created.is_none() {
+            for id in older {
+                predecessors.push(self.consumers().info(&self.name(*id)).await?);
+            }
+        }
+
+        let stream = self.partition.consumer.fetch_stream().await?;
+        stream.check_unchanged(&self.prepared.layout)?;
+
+        let through = self.partition.progress().scheduler.through();
+        match &self.stream_created {
+            None => self.inherit(&predecessors, &stream).await?,
+            // Some servers change the creation time at a restart, but then the consumers remain.
+            Some(created)
+                if (older.is_empty() && created != stream.created()) || stream.state("last_seq") < through =>
+            {
+                return Err(StreamReplaced.into());
+            }
+            Some(_) => self.report_removed_after(through.max(self.caught_up_through), &stream),
+        }
+
+        self.acks_cumulatively = stream.keeps_acked_messages();
+        self.prepared.observe(&stream);
+        self.stream_created = Some(stream.created().to_owned());
+
+        Ok(())
+    }
+
+    async fn inherit(&mut self, predecessors: &[Value], stream: &StreamInfo) -> Result<(), JetStreamError> {
+        let mut inherited = Checkpoint::default();
+        for info in predecessors {
+            inherited = inherited.union(&self.stored_checkpoint(info, stream).await?);
+        }
+
+        match predecessors.iter().filter_map(|info| stored_caught_up(&info["config"])).max() {
+            Some(_) if !inherited.behind.is_empty() => self.report_removed_after(inherited.floor(), stream),
+            Some(caught_up) => self.report_removed_after(inherited.through.max(caught_up), stream),
+            None => self.caught_up_through = stream.removed_through(),
+        }
+
+        self.partition.progress().scheduler = Scheduler::new(&inherited.truncated(stream.state("last_seq")));
+        Ok(())
+    }
+
+    /// The progress that a consumer has recorded.
+    async fn stored_checkpoint(&self, info: &Value, stream: &StreamInfo) -> Result<Checkpoint, JetStreamError> {
+        let PartitionContext { consumer, grant, .. } = self.partition;
+        let saved =
+            info["config"]["metadata"][CHECKPOINT_KEY].as_str().and_then(|text| serde_json::from_str(text).ok());
+        let saved: Checkpoint = saved.unwrap_or_default();
+        let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
+
+        // When the stream removes a delivered message, the server acknowledges it, and with it any unfinished ones
+        // before it. Only a floor at a message that still exists is certainly the owner's.
+        let has_removed_any = stream.removed_through() > 0 || stream.state("num_deleted") > 0;
+        if floor > saved.floor() && info["config"]["ack_policy"] == "all" && has_removed_any {
+            let filter = self.prepared.layout.filter(grant.partition);
+            let found = MessageLookup { client: &consumer.client, stream }.next_head(floor).await?;
+
+            if !found.is_some_and(|message| message.sequence == floor && covers(&filter, &message.subject)) {
+                return Ok(saved);
+            }
+        }
+
+        Ok(saved.union(&Checkpoint::at(floor)))
+    }
+
+    async fn create(&mut self, name: &str, checkpoint: &Checkpoint) -> Result<Value, BoxError> {
+        let config = json!({
+            "name": name,
+            "durable_name": name,
+            "filter_subject": self.prepared.layout.filter(self.partition.grant.partition),
+            "deliver_policy": "by_start_sequence",
+            "opt_start_seq": checkpoint.floor() + 1,
+            "ack_policy": if self.acks_cumulatively { "all" } else { "explicit" },
+        });
+
+        let created = match self.consumers().create_own(self.with_progress(config, checkpoint)).await {
+            Err(error) if error.code == Some(TOO_MANY_CONSUMERS) => {
+                let remedy = "raise the stream's max_consumers, or the server's default_max_consumers";
+                return Err(format!("{error}; each partition needs two: {remedy}").into());
+            }
+            created => created?,
+        };
+
+        self.config = Some(created["config"].clone());
+        Ok(created)
+    }
+
+    fn with_progress(&self, mut config: Value, checkpoint: &Checkpoint) -> Value {
+        config["metadata"][CHECKPOINT_KEY] = json!(checkpoint).to_string().into();
+        config["metadata"][CAUGHT_UP_KEY] = self.caught_up_through.to_string().into();
+
+        config
+    }
+
+    async fn store_progress(&mut self) -> Result<(), JetStreamError> {
+        // Without a consumer, nothing was handled.
+        let Some(config) = self.config.clone() else { return Ok(()) };
+
+        let checkpoint = self.partition.progress().scheduler.checkpoint();
+        let config = self.with_progress(config, &checkpoint);
+        self.consumers().update(&config).await?;
+        self.config = Some(config);
+
+        Ok(())
+    }
+
+    /// Stores the scheduler's checkpoint for the next owner. Acknowledgements cannot do that: they are unconfirmed,
+    /// and cover only the floor.
+    pub(super) async fn save(&mut self) -> Result<(), BoxError> {
+        let _ = self.refresh_caught_up().await;
+
+        if self.store_progress().await.is_err() {
+            self.replace().await?;
+        }
+
+        Ok(())
+    }
+
+    async fn refresh_caught_up(&mut self) -> Option<()> {
+        let name = self.config.as_ref()?["name"].as_str()?;
+        let stream = self.partition.consumer.fetch_stream().await.ok()?;
+        let info = self.consumers().info(name).await.ok()?;
+
+        if info["num_pending"] == 0 && self.partition.progress().unread == 0 {
+            self.caught_up_through = stream.state("last_seq");
+        }
+
+        Some(())
+    }
+
+    /// Records that the partition has read all of its messages up to `sequence`.
+    pub(super) async fn record_caught_up(&mut self, sequence: u64) {
+        self.caught_up_through = self.caught_up_through.max(sequence);
+
+        // After a crash, the next owner would otherwise report the removed messages. The next check retries a failure.
+        let stored = self.config.as_ref().and_then(stored_caught_up);
+        if self.acks_cumulatively && stored < Some(self.prepared.removed_through.load(Ordering::Relaxed)) {
+            let _ = self.store_progress().await;
+        }
+    }
+
+    pub(super) async fn report_if_overtaken(&mut self) {
+        let Ok(stream) = self.partition.consumer.fetch_stream().await else { return };
+
+        let through = self.partition.progress().scheduler.through();
+        self.report_removed_after(through.max(self.caught_up_through), &stream);
+    }
+
+    /// Raises an alert if the start of the stream has passed `sequence`.
+    fn report_removed_after(&mut self, sequence: u64, stream: &StreamInfo) {
+        let removed = stream.removed_through();
+        self.caught_up_through = sequence.max(removed);
+
+        // An interest stream removes the messages that other partitions have finished.
+        if removed > sequence && stream.keeps_acked_messages() {
+            let detail = format!(
+                "any messages of partition {} among the sequences {} to {removed} were removed unhandled, {}",
+                self.partition.grant.partition,
+                sequence + 1,
+                stream.removal_causes()
+            );
+
+            self.partition.consumer.report_missed(0, detail);
+        }
+    }
+}
+
+fn stored_caught_up(config: &Value) -> Option<u64> {
+    config["metadata"][CAUGHT_UP_KEY].as_str()?.parse().ok()
+}

@@ -1,0 +1,319 @@
+//! Pulls the messages of one JetStream consumer, in order and without gaps.
+//!
+//! Deliveries can be lost, as during a reconnect or a leader election. The puller detects that from the consumer's
+//! sequence numbers and fails, and its caller continues with a new consumer.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
+
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use serde_json::{Value, json};
+use tokio::sync::SemaphorePermit;
+use tokio::time::Instant;
+
+use super::context::ConsumerContext;
+use super::handler::StreamMessage;
+use super::jetstream::consumers::CONSUMER_NOT_FOUND;
+use super::jetstream::names::AckSubject;
+use super::jetstream::stream::StreamInfo;
+use crate::connect::{PullInbox, Pulled, StreamDelivery};
+
+/// A larger message is pulled by itself.
+const PULL_BYTES: usize = 256 * 1024;
+const PULL_EXPIRY: Duration = Duration::from_secs(2);
+/// A pull without any response for this long is presumed lost.
+const PULL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for one large message, which can take long on a slow link.
+const LARGE_PULL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay after a pull that the server has rejected.
+const PULL_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Number of failed queries in a row after which the consumer is replaced.
+const FAILED_CHECKS_MAX: u32 = 3;
+
+/// Has room for a pull that was presumed lost beside the next one.
+pub(super) const fn inbox_capacity(batch: u64) -> usize {
+    4 * batch as usize
+}
+
+/// Why the server ended a pull request.
+#[derive(PartialEq, Eq)]
+enum PullEnd {
+    /// The next message does not fit in the request's remaining bytes.
+    ByteLimit,
+    Expired,
+    Failed,
+}
+
+impl PullEnd {
+    /// Parses the server's status line. Code 409 has several causes, which only its description tells apart.
+    fn parse(status: &str) -> Self {
+        if status.contains("Exceeds MaxBytes") {
+            Self::ByteLimit
+        } else if status.starts_with("408") {
+            Self::Expired
+        } else {
+            Self::Failed
+        }
+    }
+}
+
+/// The remaining message and byte limits of the current pull request.
+struct PendingPull<'a> {
+    reply: String,
+    messages: u64,
+    bytes: usize,
+    large_permit: Option<SemaphorePermit<'a>>,
+}
+
+pub(super) struct PulledMessage {
+    /// Has the stored subject, and no key yet.
+    pub(super) message: StreamMessage,
+    pub(super) consumer_sequence: u64,
+    pub(super) bytes: usize,
+}
+
+/// Messages that the consumer had counted, and will not deliver.
+#[derive(Clone, Copy)]
+struct Shortfall {
+    count: u64,
+    /// All of them had later sequences than this.
+    after: u64,
+}
+
+pub(super) struct Puller<'a> {
+    consumer: &'a ConsumerContext,
+    /// `<stream>.<consumer>`.
+    address: String,
+    inbox: PullInbox,
+    batch: u64,
+    pull: Option<PendingPull<'a>>,
+    pulls: u64,
+    is_next_large: bool,
+    /// The consumer sequence of the last delivery.
+    received: u64,
+    ack_prefix: String,
+    failed_checks: u32,
+    /// The messages up to this sequence were read before, so their removal is no shortfall.
+    known_through: u64,
+    shortfall: Option<Shortfall>,
+    /// The stream sequence of the last delivery, or the one before the consumer's start.
+    pub(super) last_sequence: u64,
+    /// Number of messages that the server has yet to deliver.
+    pub(super) unread: u64,
+    /// Why the last pull has failed.
+    pub(super) problem: Option<String>,
+    /// When to call `check`, unless something arrives first.
+    pub(super) check_at: Instant,
+    /// For the caller to take.
+    pub(super) pulled: Vec<PulledMessage>,
+}
+
+impl<'a> Puller<'a> {
+    /// `created` is the server's description of the new consumer.
+    pub(super) fn new(
+        consumer: &'a ConsumerContext,
+        created: &Value,
+        inbox: PullInbox,
+        batch: u64,
+        known_through: u64,
+    ) -> Self {
+        let max_batch = created["config"]["max_batch"].as_u64().filter(|limit| *limit > 0);
+
+        Self {
+            consumer,
+            address: format!("{}.{}", consumer.settings.stream, created["name"].as_str().unwrap_or_default()),
+            inbox,
+            batch: batch.min(max_batch.unwrap_or(u64::MAX)),
+            pull: None,
+            pulls: 0,
+            is_next_large: false,
+            received: 0,
+            ack_prefix: String::new(),
+            failed_checks: 0,
+            known_through,
+            shortfall: None,
+            last_sequence: created["delivered"]["stream_seq"].as_u64().unwrap_or_default(),
+            unread: created["num_pending"].as_u64().unwrap_or_default(),
+            problem: None,
+            check_at: Instant::now() + PULL_TIMEOUT,
+            pulled: Vec::new(),
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.pull.is_none()
+    }
+
+    pub(super) fn ack_subject(&self, sequence: u64, consumer_sequence: u64) -> String {
+        format!("{}1.{sequence}.{consumer_sequence}.0.0", self.ack_prefix)
+    }
+
+    fn timeout(&self) -> Duration {
+        let is_large = self.pull.as_ref().is_some_and(|pull| pull.large_permit.is_some());
+        if is_large { LARGE_PULL_TIMEOUT } else { PULL_TIMEOUT }
+    }
+
+    pub(super) async fn send_pull(&mut self) {
+        self.pulls += 1;
+
+        let reply = format!("{}.{}", self.inbox.prefix, self.pulls);
+        let mut request = json!({ "expires": PULL_EXPIRY.as_nanos() as u64 });
+        let pull = if std::mem::take(&mut self.is_next_large) {
+            let large_permit = self.consumer.large_pull_permits.acquire().await.ok();
+            PendingPull { reply, messages: 1, bytes: usize::MAX, large_permit }
+        } else {
+            request["max_bytes"] = PULL_BYTES.into();
+            PendingPull { reply, messages: self.batch, bytes: PULL_BYTES, large_permit: None }
+        };
+
+        request["batch"] = pull.messages.into();
+        self.consumer.client.pull(&self.address, pull.reply.clone(), request).await;
+        self.pull = Some(pull);
+        self.check_at = Instant::now() + self.timeout();
+    }
+
+    /// Waits for a response, and also takes those that are buffered. Cancelling it loses nothing.
+    pub(super) async fn receive(&mut self) -> Result<(), String> {
+        let response = self.inbox.responses.next().await.ok_or("the subscription has ended")?;
+        self.check_at = Instant::now() + self.timeout();
+        self.on_response(response)?;
+
+        while let Some(Some(response)) = self.inbox.responses.next().now_or_never() {
+            self.on_response(response)?;
+        }
+
+        Ok(())
+    }
+
+    fn on_response(&mut self, response: Pulled) -> Result<(), String> {
+        match response {
+            Pulled::Delivery(delivery) => return self.accept(delivery),
+            Pulled::Status { subject, status, headers } => self.end_pull(&subject, &status, &headers),
+        }
+
+        Ok(())
+    }
+
+    fn accept(&mut self, delivery: StreamDelivery) -> Result<(), String> {
+        let StreamDelivery { subject, ack_subject, headers, payload, bytes } = delivery;
+        let ack = AckSubject::parse(&ack_subject).ok_or_else(|| format!("unexpected reply subject {ack_subject}"))?;
+        let sequence = ack.stream_sequence;
+
+        let is_repeated = ack.deliveries != 1 || (self.received > 0 && sequence <= self.last_sequence);
+        if ack.consumer_sequence != self.received + 1 || is_repeated {
+            return Err(format!("deliveries before message {sequence} were lost or repeated"));
+        }
+
+        if self.received == 0 {
+            ack.prefix.clone_into(&mut self.ack_prefix);
+        }
+
+        self.unread = self.unread.saturating_sub(1);
+        self.set_unread(ack.pending);
+        self.received = ack.consumer_sequence;
+        self.last_sequence = sequence;
+        self.problem = None;
+        self.pull.take_if(|pull| {
+            pull.messages -= 1;
+            pull.bytes = pull.bytes.saturating_sub(bytes);
+            pull.messages == 0 || pull.bytes == 0
+        });
+
+        let timestamp_nanos = ack.timestamp_nanos;
+        let message =
+            StreamMessage { subject, sequence, timestamp_nanos, headers, payload, ..StreamMessage::default() };
+        self.pulled.push(PulledMessage { message, consumer_sequence: ack.consumer_sequence, bytes });
+
+        Ok(())
+    }
+
+    fn set_unread(&mut self, unread: u64) {
+        if unread < self.unread && self.last_sequence >= self.known_through {
+            let shortfall = self.shortfall.get_or_insert(Shortfall { count: 0, after: self.last_sequence });
+            shortfall.count += self.unread - unread;
+        }
+
+        self.unread = unread;
+    }
+
+    fn end_pull(&mut self, reply: &str, status: &str, headers: &[(String, String)]) {
+        let Some(pull) = self.pull.as_ref().filter(|pull| pull.reply == reply) else { return };
+
+        let unsent = headers.iter().find(|(name, _)| name == "Nats-Pending-Messages");
+        let has_all = unsent.is_some_and(|(_, count)| count.parse() == Ok(pull.messages));
+
+        let end = PullEnd::parse(status);
+        if end == PullEnd::ByteLimit {
+            self.is_next_large = pull.bytes == PULL_BYTES;
+        } else if end == PullEnd::Failed {
+            self.problem = Some(format!("a pull request to {} ended with {status}", self.address));
+            self.check_at = Instant::now() + PULL_RETRY_DELAY;
+            return;
+        } else if !has_all || self.unread > 0 {
+            self.check_at = Instant::now();
+        }
+
+        self.pull = None;
+        self.problem = None;
+    }
+
+    /// Gives up the current pull, and returns the consumer's state once all of its deliveries have arrived. `None` if
+    /// the server did not respond. Fails if the consumer is gone, or deliveries were lost.
+    pub(super) async fn check(&mut self) -> Result<Option<Value>, String> {
+        if self.pull.is_some() {
+            let reason = format!("no response to a pull request to {}; check this user's permissions", self.address);
+            self.problem.get_or_insert(reason);
+        }
+
+        let response = self.consumer.client.call(&format!("CONSUMER.INFO.{}", self.address), Value::Null).await;
+        match &response {
+            Ok(info) => {
+                self.failed_checks = 0;
+                self.catch_up_with(info).await?;
+            }
+            Err(error) => {
+                self.failed_checks += 1;
+
+                if error.code == Some(CONSUMER_NOT_FOUND) || self.failed_checks == FAILED_CHECKS_MAX {
+                    return Err(error.to_string());
+                }
+            }
+        }
+
+        self.pull = None;
+        self.check_at = Instant::now() + PULL_TIMEOUT;
+        Ok(response.ok())
+    }
+
+    /// The deliveries take another connection than `info`.
+    async fn catch_up_with(&mut self, info: &Value) -> Result<(), String> {
+        let delivered = info["delivered"]["consumer_seq"].as_u64().unwrap_or_default();
+
+        while self.received < delivered {
+            let response = tokio::time::timeout(self.timeout(), self.inbox.responses.next()).await;
+            self.on_response(response.ok().flatten().ok_or("the latest deliveries were lost")?)?;
+        }
+
+        if self.received == delivered {
+            self.set_unread(info["num_pending"].as_u64().unwrap_or_default());
+        }
+
+        Ok(())
+    }
+
+    /// Reports the messages that have left the server's count without a delivery. With a filter, nothing else tells
+    /// them from the messages that it skips.
+    pub(super) async fn report_shortfall(&mut self) {
+        let Some(Shortfall { count, after }) = self.shortfall else { return };
+        let Ok(stream) = StreamInfo::fetch(&self.consumer.client, &self.consumer.settings.stream).await else { return };
+        self.shortfall = None;
+
+        // The count can also drop because the server corrects it.
+        let last = stream.state("last_seq");
+        let last_removed = if stream.state("num_deleted") > 0 { last } else { stream.removed_through() };
+        if last_removed > after {
+            let missed = format!("about {count} of the sequences {} to {last_removed}", after + 1);
+            self.consumer.report_missed(count, format!("{missed} were removed unread, {}", stream.removal_causes()));
+        }
+    }
+}

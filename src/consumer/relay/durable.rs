@@ -1,0 +1,89 @@
+//! The relay's JetStream consumer.
+//!
+//! Each relay creates one under a new name and deletes the older ones, which fences their readers. The consumer's
+//! metadata has a summary of the record, from which a ring continues if its bucket is lost.
+
+use serde_json::{Value, json};
+
+use super::record::RelayRecord;
+use crate::connect::JetStreamError;
+use crate::consumer::jetstream::consumers::ConsumerApi;
+use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
+use crate::consumer::jetstream::stream::StreamInfo;
+use crate::types::RingName;
+
+const SUMMARY_KEY: &str = "nats-ring.relay";
+
+#[derive(Clone, Copy)]
+pub(super) struct RelayConsumers<'a> {
+    pub(super) api: ConsumerApi<'a>,
+    pub(super) ring: &'a RingName,
+}
+
+impl RelayConsumers<'_> {
+    pub(super) async fn list(self) -> Result<Vec<DurableId>, JetStreamError> {
+        let names = self.api.names().await?;
+        Ok(names.iter().filter_map(|name| DurableId::parse_relay(name, self.ring)).collect())
+    }
+
+    pub(super) async fn delete(self, ids: &[DurableId]) -> Result<(), JetStreamError> {
+        for id in ids {
+            self.api.delete(&id.name(self.ring, RELAY_LABEL)).await?;
+        }
+
+        Ok(())
+    }
+
+    pub(super) async fn read_summary(self) -> Result<Option<RelayRecord>, JetStreamError> {
+        let Some(id) = self.list().await?.into_iter().max() else { return Ok(None) };
+        let info = self.api.info(&id.name(self.ring, RELAY_LABEL)).await?;
+
+        Ok(info["config"]["metadata"][SUMMARY_KEY].as_str().and_then(|text| serde_json::from_str(text).ok()))
+    }
+
+    /// Does nothing if the consumer with this configuration has the summary already.
+    pub(super) async fn write_summary(self, config: &mut Value, summary: &RelayRecord) -> Result<(), JetStreamError> {
+        let mut updated = config.clone();
+        updated["metadata"][SUMMARY_KEY] = json!(summary).to_string().into();
+
+        if updated != *config {
+            self.api.update(&updated).await?;
+            *config = updated;
+        }
+
+        Ok(())
+    }
+
+    /// The configuration of a consumer that starts at `first_sequence` or earlier.
+    pub(super) fn config(
+        self,
+        id: DurableId,
+        stream: &StreamInfo,
+        first_sequence: u64,
+        summary: &RelayRecord,
+    ) -> Value {
+        let name = id.name(self.ring, RELAY_LABEL);
+        let mut config = json!({
+            "name": name,
+            "durable_name": name,
+            "ack_policy": if stream.keeps_acked_messages() { "none" } else { "explicit" },
+            "deliver_policy": "all",
+            "metadata": { SUMMARY_KEY: json!(summary).to_string() },
+        });
+
+        // An interest stream would delete the schedules before the consumer's start.
+        let keeps_schedules = stream.has_interest_retention() && stream.config()["allow_msg_schedules"] == true;
+        if !stream.is_work_queue() && !keeps_schedules {
+            config["deliver_policy"] = "by_start_sequence".into();
+            config["opt_start_seq"] = first_sequence.into();
+        }
+
+        // Without a filter, every gap is a missed message. But the other kinds of stream would keep or delete messages
+        // that this ring does not want.
+        if !stream.keeps_acked_messages() && !summary.selection.filters.is_empty() {
+            config["filter_subjects"] = json!(summary.selection.filters);
+        }
+
+        config
+    }
+}

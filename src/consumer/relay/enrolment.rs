@@ -1,0 +1,137 @@
+//! Finds a ring's record before its node starts, or creates the ring's first consumer.
+//!
+//! That consumer fixes the start position, makes an interest stream keep its messages, and shows at once whether the
+//! server allows the ring to consume.
+
+use super::bucket::ProgressBucket;
+use super::durable::RelayConsumers;
+use super::record::{ExpectedGaps, RelayRecord, StreamSelection};
+use crate::connect::JetStreamError;
+use crate::consumer::error::ConsumerError;
+use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS};
+use crate::consumer::jetstream::lookup::MessageLookup;
+use crate::consumer::jetstream::names::DurableId;
+use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::options::StartPosition;
+use crate::types::RingName;
+
+const FIRST_ID: DurableId = DurableId { ring: 0, epoch: 0, serial: 0 };
+const WORK_QUEUE_TAKEN: [u64; 2] = [10099, 10100];
+const OVERLAPPING_FILTERS: u64 = 10138;
+
+pub(in crate::consumer) struct Enrolment<'a> {
+    consumers: RelayConsumers<'a>,
+    bucket: &'a ProgressBucket,
+}
+
+impl<'a> Enrolment<'a> {
+    pub(in crate::consumer) fn new(api: ConsumerApi<'a>, ring: &'a RingName, bucket: &'a ProgressBucket) -> Self {
+        Self { consumers: RelayConsumers { api, ring }, bucket }
+    }
+
+    async fn stored_record(&self) -> Result<Option<RelayRecord>, ConsumerError> {
+        self.bucket.read_record().await.map_err(|error| ConsumerError::JetStream(error.to_string()))
+    }
+
+    /// `None` if the ring has not consumed through a relay.
+    pub(in crate::consumer) async fn find(&self) -> Result<Option<RelayRecord>, ConsumerError> {
+        if let Some(record) = self.stored_record().await? {
+            return Ok(Some(record));
+        }
+
+        match self.consumers.read_summary().await? {
+            // A relay may have stored its first record and deleted the consumer meanwhile.
+            None => self.stored_record().await,
+            summary => Ok(summary),
+        }
+    }
+
+    pub(in crate::consumer) async fn create(
+        &self,
+        stream: &StreamInfo,
+        selection: StreamSelection,
+        position: StartPosition,
+    ) -> Result<RelayRecord, ConsumerError> {
+        let ConsumerApi { client, .. } = self.consumers.api;
+        self.check(stream, position).await?;
+
+        let start = MessageLookup { client, stream }.sequence_before(position).await?;
+        let mut record = RelayRecord {
+            selection,
+            start,
+            through: start,
+            newest_nanos: stream.state_nanos("last_ts"),
+            expected_gaps: gaps_after(start, 0, stream),
+            ..RelayRecord::default()
+        };
+
+        let config = self.consumers.config(FIRST_ID, stream, start + 1, &record);
+        let mut created = match self.consumers.api.create(config).await {
+            Ok(created) => created,
+            // Another node was first. The caller retries, and finds its record.
+            Err(error) if self.find().await?.is_some() => return Err(error.into()),
+            Err(error) => return Err(explain_rejection(stream, error)),
+        };
+
+        // Messages may have been removed until the consumer existed.
+        let stream = StreamInfo::fetch(client, &stream.name).await?;
+        record.expected_gaps = gaps_after(start, created["num_pending"].as_u64().unwrap_or_default(), &stream);
+        self.consumers.write_summary(&mut created["config"], &record).await?;
+
+        Ok(record)
+    }
+
+    async fn check(&self, stream: &StreamInfo, position: StartPosition) -> Result<(), ConsumerError> {
+        if stream.is_work_queue() && position != StartPosition::Oldest {
+            let problem =
+                format!("stream {} is a work queue, which is always read from its oldest message", stream.name);
+            return Err(ConsumerError::unsuitable(problem, "remove --start-at"));
+        }
+
+        // Its backlog would be deleted between one relay's consumer and the next.
+        if stream.has_interest_retention() {
+            let limit = stream.max_consumers().or(stream.account_max_consumers(self.consumers.api.client).await?);
+            let needed = stream.state("consumer_count") + 2;
+
+            if limit.is_some_and(|limit| limit < needed) {
+                let problem =
+                    format!("interest stream {} must allow {needed} consumers, two for this ring", stream.name);
+                return Err(ConsumerError::unsuitable(problem, "raise max_consumers"));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Deletes the first consumer after the node has failed to start, unless another node has begun to use it.
+    pub(in crate::consumer) async fn withdraw(&self) {
+        if let Ok(None) = self.stored_record().await {
+            let _ = self.consumers.delete(&[FIRST_ID]).await;
+        }
+    }
+}
+
+/// An upper bound on the removed messages after `start`, given that at least `present` exist.
+fn gaps_after(start: u64, present: u64, stream: &StreamInfo) -> ExpectedGaps {
+    let through = stream.state("last_seq");
+    let removed = stream.state("num_deleted") + stream.removed_through().saturating_sub(start);
+
+    ExpectedGaps { through, count: removed.min(through.saturating_sub(start + present)) }
+}
+
+fn explain_rejection(stream: &StreamInfo, error: JetStreamError) -> ConsumerError {
+    let name = &stream.name;
+
+    match error.code {
+        Some(code) if WORK_QUEUE_TAKEN.contains(&code) => ConsumerError::unsuitable(
+            format!("stream {name} is a work queue, where the server forbids a second consumer of the same subjects"),
+            "delete the other consumer, or select other subjects with --filter",
+        ),
+        Some(TOO_MANY_CONSUMERS) => ConsumerError::unsuitable(
+            format!("the server allows no further consumer of stream {name}"),
+            "delete one, or raise max_consumers of the stream or account, or the server's default_max_consumers",
+        ),
+        Some(OVERLAPPING_FILTERS) => ConsumerError::unsuitable("the filters overlap", "change --filter"),
+        _ => error.into(),
+    }
+}

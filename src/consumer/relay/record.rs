@@ -1,0 +1,115 @@
+//! The stored progress of a ring that consumes through a relay, as JSON.
+
+use std::fmt;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::{Deserialize, Serialize};
+
+use super::position::{PositionVersion, StreamCut};
+
+/// More than a relay ever holds. It keeps a damaged record from exhausting the memory.
+const UNFINISHED_MAX: u64 = 1 << 20;
+
+/// The settings on which all nodes of a ring must agree, for as long as it exists.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::consumer) struct StreamSelection {
+    pub(in crate::consumer) stream: String,
+    pub(in crate::consumer) key: String,
+    /// Sorted, and none covers another.
+    pub(in crate::consumer) filters: Vec<String>,
+}
+
+impl fmt::Display for StreamSelection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--consume {} --message-key {}", self.stream, self.key)?;
+
+        if self.filters.is_empty() { Ok(()) } else { write!(f, " --filter '{}'", self.filters.join(",")) }
+    }
+}
+
+/// The messages that were gone before the ring began to read or replay them. They are not reported as missed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ExpectedGaps {
+    pub(super) through: u64,
+    pub(super) count: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::consumer) struct RelayRecord {
+    pub(in crate::consumer) selection: StreamSelection,
+    /// The ring began after this sequence.
+    pub(super) start: u64,
+    /// Messages up to this sequence are finished, except the `unfinished` ones.
+    pub(super) through: u64,
+    pub(super) unfinished: SequenceRuns,
+    /// The latest timestamp of those messages.
+    pub(super) newest_nanos: u64,
+    pub(super) expected_gaps: ExpectedGaps,
+    /// Oldest first.
+    pub(super) cuts: Vec<StreamCut>,
+    /// With state: the position of each partition by which messages were finished. Empty if they are not known.
+    pub(super) versions: Vec<PositionVersion>,
+    /// With state: a partition has lost the effects of messages up to this sequence.
+    pub(super) rebuild_through: u64,
+    pub(super) is_paused: bool,
+    /// Why the relay itself has paused the ring.
+    pub(super) pause_reason: Option<String>,
+}
+
+impl RelayRecord {
+    /// A small record that claims no more than this one.
+    pub(super) fn summary(mut self) -> Self {
+        if let Some(first) = self.unfinished.0.first() {
+            self.through = first - 1;
+        }
+
+        Self { unfinished: SequenceRuns::default(), versions: Vec::new(), ..self }
+    }
+}
+
+/// Ascending sequences. Stored as Base64 of a postcard list of runs, each with its distance from the last and its length.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct SequenceRuns(pub(super) Vec<u64>);
+
+impl Serialize for SequenceRuns {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut runs = Vec::new();
+        let mut end = 0;
+
+        for run in self.0.chunk_by(|earlier, later| earlier + 1 == *later) {
+            runs.push((run[0] - end - 1, run.len() as u64));
+            end = run[run.len() - 1];
+        }
+
+        let bytes = postcard::to_stdvec(&runs).map_err(serde::ser::Error::custom)?;
+        serializer.serialize_str(&BASE64.encode(bytes))
+    }
+}
+
+impl<'de> Deserialize<'de> for SequenceRuns {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        Self::decode(&text).ok_or_else(|| serde::de::Error::custom("invalid list of unfinished sequences"))
+    }
+}
+
+impl SequenceRuns {
+    fn decode(text: &str) -> Option<Self> {
+        let runs: Vec<(u64, u64)> = postcard::from_bytes(&BASE64.decode(text).ok()?).ok()?;
+        let mut sequences = Vec::new();
+        let mut end = 0_u64;
+
+        for (distance, length) in runs {
+            if length > UNFINISHED_MAX - sequences.len() as u64 {
+                return None;
+            }
+
+            let before = end.checked_add(distance)?;
+            end = before.checked_add(length)?;
+            sequences.extend((before..end).map(|previous| previous + 1));
+        }
+
+        Some(Self(sequences))
+    }
+}

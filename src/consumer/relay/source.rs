@@ -1,0 +1,349 @@
+//! Fills the relay's window from one JetStream consumer after another.
+#![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use serde_json::Value;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::shared::RelayContext;
+use super::window::ReadMessage;
+use super::wire::encode_message;
+use crate::consumer::checkpoint::lane_of;
+use crate::consumer::handler::StreamMessage;
+use crate::consumer::jetstream::consumers::TOO_MANY_CONSUMERS;
+use crate::consumer::jetstream::lookup::MessageLookup;
+use crate::consumer::jetstream::names::DurableId;
+use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::key::MessageKey;
+use crate::consumer::layout::covers;
+use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
+use crate::service::BoxError;
+
+const PULL_MESSAGES: u64 = 2048;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// In a cluster, each update of the consumer's summary is a change of the servers' shared metadata.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
+/// A new consumer is faster than reading this many finished messages.
+const SKIPPED_MESSAGES_MIN: u64 = 20_000;
+
+pub(super) struct RelaySource<'a> {
+    relay: &'a RelayContext,
+    /// The name to use next. None is used twice, because a request that timed out may still be executed.
+    next_id: DurableId,
+    /// The configuration of the current consumer.
+    config: Value,
+}
+
+/// The state of reading from one consumer.
+struct OpenConsumer<'a> {
+    puller: Puller<'a>,
+    id: DurableId,
+    needs_acks: bool,
+    /// These three are as of the consumer's creation.
+    rewinds: u64,
+    first_wanted: u64,
+    connects: u64,
+    /// Schedules are never acknowledged, because the stream would then delete them.
+    schedules: u64,
+    /// The server's ack floor, if it lacked acknowledgements at the last check.
+    suspect_floor: Option<Value>,
+}
+
+impl<'a> RelaySource<'a> {
+    pub(super) fn new(relay: &'a RelayContext) -> Self {
+        Self { relay, next_id: DurableId::first_of(&relay.grant.token), config: Value::Null }
+    }
+
+    /// Never returns.
+    pub(super) async fn run(&mut self) {
+        let mut delay = RETRY_DELAY;
+
+        // Until then, the consumer that this one replaces may have the only record.
+        let _ = self.relay.stored.subscribe().wait_for(Option::is_some).await;
+
+        loop {
+            let error = match self.open().await {
+                Ok(consumer) => {
+                    delay = RETRY_DELAY;
+                    let Err(error) = self.read(consumer).await else { continue };
+                    error
+                }
+                Err(error) => error,
+            };
+
+            tracing::warn!(%error, "cannot read the stream; retrying with a new consumer");
+            self.relay.read_problem.send_replace(Some(error.to_string()));
+            sleep(delay).await;
+            delay = (delay * 2).min(RETRY_DELAY_MAX);
+        }
+    }
+
+    async fn open(&mut self) -> Result<OpenConsumer<'a>, BoxError> {
+        let relay = self.relay;
+        let context = &relay.stream.consumer;
+        let consumers = relay.stream.consumers();
+
+        let connects = relay.node.bus.connects();
+        let inbox = context.client.open_inbox(inbox_capacity(PULL_MESSAGES)).await?;
+        let stream = context.fetch_stream().await?;
+        let older = self.list_older().await?;
+
+        // A work queue forbids two consumers. An interest stream drops the messages that no consumer wants.
+        if !stream.has_interest_retention() {
+            consumers.delete(&older).await?;
+        }
+
+        let rewinds = relay.window().rewinds;
+        let first_wanted = relay.window().next_wanted();
+        let first_sequence = self.first_sequence(&stream).await?;
+        let record = relay.window().to_record();
+        let known_through = record.through;
+
+        let id = self.next_id;
+        self.next_id.serial += 1;
+        let config = consumers.config(id, &stream, first_sequence, &record.summary());
+        let is_filtered = config["filter_subjects"].is_array();
+        let created = consumers.api.create_own(config).await?;
+
+        if stream.has_interest_retention() {
+            consumers.delete(&older).await?;
+        }
+
+        self.config = created["config"].clone();
+        relay.window().is_filtered = is_filtered;
+        relay.removal_causes.send_replace(stream.removal_causes());
+
+        Ok(OpenConsumer {
+            puller: Puller::new(context, &created, inbox, PULL_MESSAGES, known_through),
+            id,
+            needs_acks: !stream.keeps_acked_messages(),
+            rewinds,
+            first_wanted,
+            connects,
+            schedules: 0,
+            suspect_floor: None,
+        })
+    }
+
+    /// Lists the ring's consumers. Fails if a later relay has created one.
+    async fn list_older(&mut self) -> Result<Vec<DurableId>, BoxError> {
+        let ids = self.relay.stream.consumers().list().await?;
+        self.next_id.advance_past(&ids)?;
+
+        // Checked after the listing, so that it cannot include a consumer of a ring that has replaced this one.
+        if self.relay.grant.is_current() { Ok(ids) } else { Err("this node's lease has lapsed".into()) }
+    }
+
+    /// A consumer starts at the first message that the window needs. If the stream was recreated or rolled back, its
+    /// new messages have lower sequences, so they are found by their time.
+    async fn first_sequence(&self, stream: &StreamInfo) -> Result<u64, BoxError> {
+        let newest_nanos = self.relay.window().head().newest_nanos;
+        let wanted = match stream.keeps_acked_messages() {
+            true => self.relay.window().next_wanted(),
+            false => self.relay.window().oldest_unfinished(),
+        };
+
+        let wanted = wanted.min(stream.state("last_seq") + 1);
+        if stream.is_work_queue() || stream.state_nanos("last_ts") <= newest_nanos {
+            return Ok(wanted);
+        }
+
+        let lookup = MessageLookup { client: &self.relay.stream.consumer.client, stream };
+        match lookup.sequence_before_time(UNIX_EPOCH + Duration::from_nanos(newest_nanos + 1)).await {
+            Err(error) if error.code == Some(TOO_MANY_CONSUMERS) => Err(format!("{error}; raise max_consumers").into()),
+            before_new => Ok(wanted.min(before_new? + 1)),
+        }
+    }
+
+    /// Reads until the window needs another start, or fails with the reason that the consumer is unusable.
+    async fn read(&mut self, mut consumer: OpenConsumer<'_>) -> Result<(), BoxError> {
+        let relay = self.relay;
+        let mut periodic_check_at = Instant::now() + CHECK_INTERVAL;
+        let mut summary_at = Instant::now() + SUMMARY_INTERVAL;
+
+        while !self.needs_new_consumer(&consumer) {
+            relay.undelivered.store(consumer.puller.unread, Ordering::Relaxed);
+
+            let now = Instant::now();
+            if now >= consumer.puller.check_at || (consumer.puller.is_idle() && now >= periodic_check_at) {
+                self.check(&mut consumer).await?;
+                periodic_check_at = Instant::now() + CHECK_INTERVAL;
+                continue;
+            }
+
+            if consumer.puller.is_idle() && now >= summary_at {
+                self.tidy(consumer.id).await;
+                summary_at = Instant::now() + SUMMARY_INTERVAL;
+            }
+
+            if consumer.puller.is_idle() && relay.window().has_room() {
+                consumer.puller.send_pull().await;
+            }
+
+            let check_at = consumer.puller.check_at;
+            tokio::select! {
+                biased;
+                received = consumer.puller.receive() => {
+                    self.fill_window(&mut consumer)?;
+                    received?;
+                }
+                () = relay.wake_source.notified() => {}
+                () = sleep_until(check_at) => {}
+            }
+        }
+
+        Ok(())
+    }
+
+    fn needs_new_consumer(&self, consumer: &OpenConsumer<'_>) -> bool {
+        let window = self.relay.window();
+        let wanted = window.next_wanted();
+        let is_far_ahead =
+            wanted > consumer.first_wanted && wanted > consumer.puller.last_sequence + SKIPPED_MESSAGES_MIN;
+
+        // A server that has restarted may have lost messages, and its consumer would skip their successors.
+        let has_reconnected = self.relay.node.bus.connects() != consumer.connects;
+
+        window.rewinds != consumer.rewinds || has_reconnected || (is_far_ahead && !consumer.needs_acks)
+    }
+
+    fn fill_window(&self, consumer: &mut OpenConsumer<'_>) -> Result<(), BoxError> {
+        let mut window = self.relay.window();
+
+        for PulledMessage { message, consumer_sequence, .. } in std::mem::take(&mut consumer.puller.pulled) {
+            if window.rewinds != consumer.rewinds {
+                break;
+            }
+
+            let is_schedule = message.is_schedule();
+            consumer.schedules += u64::from(is_schedule);
+
+            let mut read = self.route(message)?;
+            if consumer.needs_acks && !is_schedule {
+                read.ack_subject = Some(consumer.puller.ack_subject(read.sequence, consumer_sequence));
+            }
+
+            window.receive(read);
+        }
+
+        self.relay.wake_server.notify_one();
+        self.relay.wake_recorder.notify_one();
+        Ok(())
+    }
+
+    /// A message without its key gets the empty key, which its owner dead-letters or reports.
+    fn route(&self, mut message: StreamMessage) -> Result<ReadMessage, postcard::Error> {
+        let RelayContext { stream, node, .. } = self.relay;
+        let settings = &stream.consumer.settings;
+
+        let StreamMessage { sequence, timestamp_nanos, .. } = message;
+        let skipped = ReadMessage {
+            sequence,
+            timestamp_nanos,
+            partition: None,
+            lane: 0,
+            encoded: Bytes::new(),
+            ack_subject: None,
+        };
+
+        // In a KV bucket, a marker says that a key has expired.
+        let is_marker = message.is_delete_marker() && !message.subject.starts_with("$KV.");
+        let is_selected =
+            settings.filters.is_empty() || settings.filters.iter().any(|filter| covers(filter, &message.subject));
+        if !is_selected || is_marker || message.is_schedule() {
+            return Ok(skipped);
+        }
+
+        message.key = settings.key.as_ref().unwrap_or(&MessageKey::Subject).of(&message).unwrap_or_default();
+        let partition = Some(node.key_hash.partition(message.key.as_bytes(), node.partitions));
+
+        Ok(ReadMessage { partition, lane: lane_of(&message.key), encoded: encode_message(&message)?, ..skipped })
+    }
+
+    /// Compares the stream and the consumer with the window.
+    async fn check(&self, consumer: &mut OpenConsumer<'_>) -> Result<(), BoxError> {
+        let read_through = consumer.puller.last_sequence;
+        let stream = self.relay.stream.consumer.fetch_stream().await?;
+        let last = stream.state("last_seq");
+        self.relay.removal_causes.send_replace(stream.removal_causes());
+
+        let checked = consumer.puller.check().await;
+        self.fill_window(consumer)?;
+        let Some(info) = checked? else { return Ok(()) };
+
+        if let Some(problem) = consumer.puller.problem.take() {
+            return Err(problem.into());
+        }
+
+        if last < read_through || stream.keeps_acked_messages() == consumer.needs_acks {
+            return Err("the stream has lost its latest messages, or changed its retention".into());
+        }
+
+        if self.relay.window().is_filtered {
+            consumer.puller.report_shortfall().await;
+        }
+
+        self.relay.read_problem.send_replace(self.describe_mismatch(&stream, consumer.first_wanted));
+
+        // No later message may come to reveal a gap at the stream's end.
+        let passed = info["delivered"]["stream_seq"].as_u64().unwrap_or_default();
+        let mut window = self.relay.window();
+        if window.rewinds == consumer.rewinds {
+            window.skip_to(passed.max(stream.removed_through()).min(last));
+        }
+
+        let unacked = (window.held_count() + window.output.ack_subjects.len()) as u64 + consumer.schedules;
+        check_acks(consumer, &info, unacked)
+    }
+
+    fn describe_mismatch(&self, stream: &StreamInfo, first_wanted: u64) -> Option<String> {
+        let last = stream.state("last_seq");
+
+        if last + 1 < first_wanted {
+            let gone = format!("any earlier messages from sequence {first_wanted} on are gone");
+            Some(format!("stream {} was recreated or rolled back to sequence {last}; {gone}", stream.name))
+        } else if self.relay.stream.positions.is_some() && !stream.keeps_acked_messages() {
+            Some(format!("stream {} no longer has limits retention, so it cannot rebuild lost state", stream.name))
+        } else {
+            None
+        }
+    }
+
+    /// Updates the summary, and deletes any consumer that a starting or frozen node has created late.
+    async fn tidy(&mut self, current: DurableId) {
+        self.write_summary().await;
+
+        if let Ok(mut strays) = self.list_older().await
+            && strays.contains(&current)
+        {
+            strays.retain(|id| *id != current);
+            let _ = self.relay.stream.consumers().delete(&strays).await;
+        }
+    }
+
+    /// After a failure, the older summary still holds.
+    pub(super) async fn write_summary(&mut self) {
+        let summary = self.relay.window().to_record().summary();
+
+        if !self.config.is_null() {
+            let _ = self.relay.stream.consumers().write_summary(&mut self.config, &summary).await;
+        }
+    }
+}
+
+/// Fails if the server waits for more than the `unacked` messages at two checks, and its floor has not moved.
+fn check_acks(consumer: &mut OpenConsumer<'_>, info: &Value, unacked: u64) -> Result<(), BoxError> {
+    let lacks_acks = info["num_ack_pending"].as_u64() > Some(unacked);
+    let floor = lacks_acks.then(|| info["ack_floor"].clone());
+
+    if std::mem::replace(&mut consumer.suspect_floor, floor) == consumer.suspect_floor && lacks_acks {
+        return Err("acknowledgements were lost".into());
+    }
+
+    Ok(())
+}

@@ -1,0 +1,412 @@
+//! The relay's unfinished messages, by partition. Does no I/O.
+//!
+//! The reader passes in every message from `next_wanted` on, in order. A message leaves when its partition's position
+//! covers it. A wanted sequence that never arrives is reported as missed. Start at `RelayWindow::receive`.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::position::{PositionVersion, StreamCut, StreamPosition};
+use super::record::{ExpectedGaps, RelayRecord, SequenceRuns};
+use super::wire::{FetchOutcome, FetchRequest, FetchResponse, MessagePiece, PartitionFetch, PieceStart};
+use crate::consumer::checkpoint::LaneId;
+use crate::consumer::scheduler::{BUFFERED_WEIGHT_MAX, weight_of};
+use crate::types::{PartitionCount, PartitionId};
+
+/// Limits the lanes that one response adds to a partition.
+const PIECES_PER_PARTITION: usize = 256;
+/// The encoded size of a piece apart from its bytes, or of an outcome, at most.
+const FRAMING_BYTES: usize = 32;
+const CUTS_MAX: usize = 64;
+/// Further ranges are merged into the last one.
+const MISSED_RANGES_MAX: usize = 64;
+/// Every reported position is older, and therefore counts as a rollback.
+const UNKNOWN_VERSION: PositionVersion = (u64::MAX, 0);
+
+/// A message as the reader passes it in.
+pub(super) struct ReadMessage {
+    pub(super) sequence: u64,
+    pub(super) timestamp_nanos: u64,
+    /// `None` if the ring does not consume this message.
+    pub(super) partition: Option<PartitionId>,
+    pub(super) lane: LaneId,
+    pub(super) encoded: Bytes,
+    /// Identifies the delivery, if it needs an acknowledgement.
+    pub(super) ack_subject: Option<String>,
+}
+
+/// Of the sequences `first` to `last`, `count` will never be handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MissedRange {
+    pub(super) first: u64,
+    pub(super) last: u64,
+    pub(super) count: u64,
+}
+
+/// The effects that wait for the relay's next record.
+#[derive(Debug, Default)]
+pub(super) struct WindowOutput {
+    pub(super) ack_subjects: Vec<String>,
+    pub(super) missed: Vec<MissedRange>,
+    /// Describes a stream that has reused its sequences.
+    pub(super) replacement: Option<String>,
+}
+
+#[derive(Default)]
+struct PartitionQueue {
+    messages: VecDeque<ReadMessage>,
+    /// The latest owner that has reported a position.
+    epoch: Option<u64>,
+    position: StreamPosition,
+    /// That owner has the messages up to this sequence.
+    fetched_through: u64,
+}
+
+impl PartitionQueue {
+    fn count_through(&self, sequence: u64) -> usize {
+        self.messages.partition_point(|message| message.sequence <= sequence)
+    }
+
+    /// Takes the next pieces from `room_bytes`. The relay has all messages up to `complete_through`.
+    fn next_pieces(
+        &self,
+        fetch: &PartitionFetch,
+        complete_through: u64,
+        room_bytes: &mut usize,
+    ) -> Option<FetchOutcome> {
+        let mut pieces = Vec::new();
+        let mut through = complete_through;
+
+        for message in self.messages.range(self.count_through(fetch.after)..) {
+            let is_full = !fetch.has_room || pieces.len() == PIECES_PER_PARTITION || *room_bytes == 0;
+            let piece = (!is_full).then(|| piece_of(message, fetch.partial, room_bytes));
+            let is_complete = piece.as_ref().is_some_and(|piece| piece.is_last);
+            pieces.extend(piece);
+
+            if !is_complete {
+                through = message.sequence - 1;
+                break;
+            }
+        }
+
+        (!pieces.is_empty() || through > fetch.after).then_some(FetchOutcome::Messages { pieces, through })
+    }
+}
+
+fn piece_of(message: &ReadMessage, partial: PieceStart, room_bytes: &mut usize) -> MessagePiece {
+    let length = message.encoded.len();
+    let whole = PieceStart { sequence: message.sequence, timestamp_nanos: message.timestamp_nanos, offset: 0 };
+    let is_continued = PieceStart { offset: 0, ..partial } == whole && partial.offset < length;
+
+    let start = if is_continued { partial } else { whole };
+    let end = length.min(start.offset + *room_bytes);
+    *room_bytes = room_bytes.saturating_sub(end - start.offset + FRAMING_BYTES);
+
+    MessagePiece { start, is_last: end == length, bytes: message.encoded.slice(start.offset..end) }
+}
+
+pub(super) struct RelayWindow {
+    /// Its list of unfinished messages is empty: they are in `queues` and `unread`.
+    record: RelayRecord,
+    queues: Vec<PartitionQueue>,
+    /// The previous relay's unfinished messages that this one has yet to read.
+    unread: VecDeque<u64>,
+    weight: usize,
+    is_stateful: bool,
+    /// Whether the server skips messages for a filter, so that a gap shows nothing.
+    pub(super) is_filtered: bool,
+    /// Counts the times that `next_wanted` has gone back. The reader must start again after each, and no owner may be
+    /// served until a record that includes it is stored.
+    pub(super) rewinds: u64,
+    pub(super) output: WindowOutput,
+}
+
+impl RelayWindow {
+    pub(super) fn new(mut record: RelayRecord, partitions: PartitionCount, is_stateful: bool) -> Self {
+        let unread = std::mem::take(&mut record.unfinished.0).into();
+
+        if is_stateful {
+            let missing = if record.through > record.start { UNKNOWN_VERSION } else { PositionVersion::default() };
+            record.versions.resize(partitions.get().into(), missing);
+        }
+
+        Self {
+            record,
+            queues: partitions.ids().map(|_| PartitionQueue::default()).collect(),
+            unread,
+            weight: 0,
+            is_stateful,
+            is_filtered: false,
+            rewinds: 0,
+            output: WindowOutput::default(),
+        }
+    }
+
+    /// The record without its unfinished messages.
+    pub(super) fn head(&self) -> &RelayRecord {
+        &self.record
+    }
+
+    pub(super) fn to_record(&self) -> RelayRecord {
+        let held = self.queues.iter().flat_map(|queue| &queue.messages).map(|message| message.sequence);
+        let mut unfinished = Vec::from_iter(held.chain(self.unread.iter().copied()));
+        unfinished.sort();
+
+        RelayRecord { unfinished: SequenceRuns(unfinished), ..self.record.clone() }
+    }
+
+    pub(super) fn next_wanted(&self) -> u64 {
+        self.unread.front().copied().unwrap_or(self.record.through + 1)
+    }
+
+    pub(super) fn oldest_unfinished(&self) -> u64 {
+        let held = self.queues.iter().filter_map(|queue| queue.messages.front());
+        held.map(|message| message.sequence).fold(self.next_wanted(), u64::min)
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.weight < BUFFERED_WEIGHT_MAX
+    }
+
+    pub(super) fn held_count(&self) -> usize {
+        self.queues.iter().map(|queue| queue.messages.len()).sum()
+    }
+
+    /// Number of held messages that no owner has yet.
+    pub(super) fn unfetched_count(&self) -> usize {
+        self.queues.iter().map(|queue| queue.messages.len() - queue.count_through(queue.fetched_through)).sum()
+    }
+
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.record.is_paused = is_paused;
+        self.record.pause_reason.take_if(|_| !is_paused);
+    }
+
+    /// Adds the stream's next message.
+    pub(super) fn receive(&mut self, message: ReadMessage) {
+        let ReadMessage { sequence, timestamp_nanos, .. } = message;
+        let position = message.partition.map(|partition| &self.queues[partition.index()].position);
+
+        let is_reused = sequence <= self.record.through && timestamp_nanos > self.record.newest_nanos;
+        if is_reused || position.is_some_and(|position| position.contradicts(sequence, timestamp_nanos)) {
+            return self.on_replaced(sequence, timestamp_nanos);
+        }
+
+        self.skip_to(sequence - 1);
+        if sequence < self.next_wanted() {
+            return self.receive_again(message);
+        }
+
+        self.unread.pop_front();
+        self.record.through = self.record.through.max(sequence);
+        self.record.newest_nanos = self.record.newest_nanos.max(timestamp_nanos);
+
+        match message.partition.map(|partition| &mut self.queues[partition.index()]) {
+            Some(queue) if !queue.position.is_finished(message.lane, sequence, timestamp_nanos) => {
+                self.weight += weight_of(message.encoded.len());
+                queue.messages.push_back(message);
+            }
+            _ => self.output.ack_subjects.extend(message.ack_subject),
+        }
+    }
+
+    /// A new consumer delivers held and finished messages again, and needs its own acknowledgements for them.
+    fn receive_again(&mut self, message: ReadMessage) {
+        if let Some(partition) = message.partition
+            && let held = &mut self.queues[partition.index()].messages
+            && let Ok(index) = held.binary_search_by_key(&message.sequence, |held| held.sequence)
+        {
+            held[index].ack_subject = message.ack_subject;
+        } else {
+            self.output.ack_subjects.extend(message.ack_subject);
+        }
+    }
+
+    /// Records that the stream has no further message up to `sequence`.
+    pub(super) fn skip_to(&mut self, sequence: u64) {
+        while let Some(gone) = self.unread.front().copied().filter(|wanted| *wanted <= sequence) {
+            self.unread.pop_front();
+            self.add_missed(MissedRange { first: gone, last: gone, count: 1 });
+        }
+
+        let through = self.record.through;
+        if sequence <= through {
+            return;
+        }
+
+        let gaps = &mut self.record.expected_gaps;
+        let expected = gaps.count.min(sequence.min(gaps.through).saturating_sub(through));
+        gaps.count -= expected;
+        self.record.through = sequence;
+
+        let count = sequence - through - expected;
+        if count > 0 && !self.is_filtered {
+            self.add_missed(MissedRange { first: through + 1, last: sequence, count });
+        }
+    }
+
+    fn add_missed(&mut self, range: MissedRange) {
+        if range.first <= self.record.rebuild_through {
+            self.record.rebuild_through = 0;
+            self.halt(format!(
+                "a partition has lost state, and the stream lacks sequence {} to rebuild it",
+                range.first
+            ));
+        }
+
+        let is_full = self.output.missed.len() == MISSED_RANGES_MAX;
+        match self.output.missed.last_mut() {
+            Some(previous) if is_full || previous.last + 1 == range.first => {
+                previous.first = previous.first.min(range.first);
+                previous.last = previous.last.max(range.last);
+                previous.count += range.count;
+            }
+            _ => self.output.missed.push(range),
+        }
+    }
+
+    /// Pauses a stateful ring whose state no longer matches the stream, so that an operator decides.
+    fn halt(&mut self, reason: String) {
+        if self.is_stateful {
+            self.record.is_paused = true;
+            self.record.pause_reason = Some(reason);
+        }
+    }
+
+    fn on_replaced(&mut self, sequence: u64, timestamp_nanos: u64) {
+        let event = format!("the stream was recreated or rolled back, and has new messages from sequence {sequence}");
+        let first_lost = self.oldest_unfinished();
+        self.output.replacement = Some(format!("{event}; any earlier ones from sequence {first_lost} on are gone"));
+        self.halt(event);
+
+        self.record.expected_gaps = ExpectedGaps::default();
+        self.record.rebuild_through = 0;
+        self.cut(sequence - 1, timestamp_nanos);
+    }
+
+    /// Makes the messages after `after` unfinished. The stream lacks up to `deleted` of them.
+    pub(super) fn replay(&mut self, after: u64, deleted: u64) {
+        let through = self.record.through.max(self.record.expected_gaps.through);
+        self.record.expected_gaps = ExpectedGaps { through, count: deleted };
+        self.cut(after, u64::MAX);
+    }
+
+    fn generation(&self) -> u64 {
+        self.record.cuts.last().map_or(0, |cut| cut.generation)
+    }
+
+    fn cut(&mut self, after: u64, before_nanos: u64) {
+        self.add_cut(StreamCut { generation: self.generation() + 1, after, before_nanos });
+        self.record.start = self.record.start.min(after);
+        self.rewind(after);
+    }
+
+    fn add_cut(&mut self, cut: StreamCut) {
+        let cuts = &mut self.record.cuts;
+        cuts.push(cut);
+
+        // A position that is this old is cut too far, which only repeats messages.
+        if cuts.len() > CUTS_MAX {
+            let oldest = cuts.remove(0);
+            cuts[0].after = cuts[0].after.min(oldest.after);
+            cuts[0].before_nanos = cuts[0].before_nanos.max(oldest.before_nanos);
+        }
+
+        self.queues.iter_mut().for_each(|queue| queue.position.apply(&[cut]));
+    }
+
+    /// Reads the messages after `after` again. The partitions' positions decide which of them are finished.
+    fn rewind(&mut self, after: u64) {
+        for queue in &mut self.queues {
+            let dropped = queue.messages.drain(queue.count_through(after)..);
+            self.weight -= dropped.map(|message| weight_of(message.encoded.len())).sum::<usize>();
+        }
+
+        self.unread.retain(|sequence| *sequence <= after);
+        self.record.through = self.record.through.min(after);
+        self.rewinds += 1;
+    }
+
+    /// Takes in the progress of an owner. Requests may be repeated or late.
+    pub(super) fn report(&mut self, fetch: &mut PartitionFetch) {
+        let index = fetch.partition.index();
+        let Some(queue) = self.queues.get_mut(index).filter(|queue| queue.epoch <= Some(fetch.epoch)) else { return };
+        queue.fetched_through = fetch.after;
+
+        let Some(mut position) = fetch.position.take() else { return };
+        if queue.epoch == Some(fetch.epoch) && position.version < queue.position.version {
+            return;
+        }
+
+        // The record has lost a cut. This one cuts nothing, and lets later ones have a higher number.
+        if position.generation > self.generation() {
+            self.add_cut(StreamCut { generation: position.generation, after: u64::MAX, before_nanos: 0 });
+        }
+
+        position.apply(&self.record.cuts);
+        if self.is_stateful {
+            self.rewind_if_rolled_back(index, &position);
+        }
+
+        self.queues[index].epoch = Some(fetch.epoch);
+        self.queues[index].position = position;
+        self.drop_finished(index);
+    }
+
+    /// State that has gone back needs messages that the relay has dropped.
+    fn rewind_if_rolled_back(&mut self, index: usize, position: &StreamPosition) {
+        let relied_on = std::mem::replace(&mut self.record.versions[index], position.version);
+
+        if position.version < relied_on {
+            self.record.rebuild_through = self.record.rebuild_through.max(self.record.through);
+            self.rewind(position.checkpoint.floor().max(self.record.start));
+        }
+    }
+
+    fn drop_finished(&mut self, index: usize) {
+        let PartitionQueue { messages, position, .. } = &mut self.queues[index];
+
+        messages.retain_mut(|message| {
+            let is_finished = position.is_finished(message.lane, message.sequence, message.timestamp_nanos);
+            if is_finished {
+                self.weight -= weight_of(message.encoded.len());
+                self.output.ack_subjects.extend(message.ack_subject.take());
+            }
+
+            !is_finished
+        });
+
+        let reused = messages.iter().find(|message| position.contradicts(message.sequence, message.timestamp_nanos));
+        if let Some(&ReadMessage { sequence, timestamp_nanos, .. }) = reused {
+            self.on_replaced(sequence, timestamp_nanos);
+        }
+    }
+
+    /// The response to a request whose progress has been reported, with about `room_bytes` of messages.
+    pub(super) fn respond(&self, request: &FetchRequest, mut room_bytes: usize) -> FetchResponse {
+        let is_paused = self.record.is_paused;
+        let mut response = FetchResponse { is_paused, newest_nanos: self.record.newest_nanos, ..Default::default() };
+
+        for fetch in &request.partitions {
+            let Some(queue) = self.queues.get(fetch.partition.index()) else { continue };
+
+            let outcome = if queue.epoch > Some(fetch.epoch) {
+                None
+            } else if queue.epoch < Some(fetch.epoch) {
+                Some(FetchOutcome::SendPosition)
+            } else if fetch.generation != self.generation() {
+                response.cuts.clone_from(&self.record.cuts);
+                Some(FetchOutcome::Restart)
+            } else if is_paused {
+                None
+            } else {
+                queue.next_pieces(fetch, self.next_wanted() - 1, &mut room_bytes)
+            };
+
+            response.outcomes.extend(outcome.map(|outcome| (fetch.partition, outcome)));
+        }
+
+        response
+    }
+}

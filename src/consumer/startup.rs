@@ -1,0 +1,262 @@
+//! Checks a stream before a node starts, and chooses between the relay and reading by partition.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::context::ConsumerContext;
+use super::error::ConsumerError;
+use super::handler::Handler;
+use super::jetstream::consumers::ConsumerApi;
+use super::jetstream::names::DurableId;
+use super::jetstream::stream::{StreamInfo, check_dead_letter};
+use super::key::MessageKey;
+use super::layout::{SubjectLayout, covers};
+use super::options::{StartPosition, StreamOptions};
+use super::prepared::shared::PreparedStream;
+use super::relay::bucket::ProgressBucket;
+use super::relay::enrolment::Enrolment;
+use super::relay::fetcher::Fetcher;
+use super::relay::record::{RelayRecord, StreamSelection};
+use super::relay::shared::{PositionStore, RelayedStream};
+use super::tasks::{MessageSource, PartitionTasks};
+use crate::connect::StreamClient;
+use crate::coord::nats::overlap;
+use crate::node::{NodeBuilder, Ring, StartError};
+use crate::service::Service;
+use crate::types::{BootClock, Clock, PartitionCount, RingName};
+
+const CHECK_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+enum ReadingPlan {
+    ByPartition(SubjectLayout),
+    Relay { record: Box<RelayRecord>, is_new: bool },
+}
+
+/// A stream that is ready for a node that has not started yet.
+pub(crate) struct OpenedStream {
+    pub(crate) tasks: Arc<PartitionTasks>,
+    /// Whether this node has created the ring's first consumer.
+    is_new: bool,
+}
+
+impl OpenedStream {
+    /// `positions` is given if the ring keeps the effects of the messages.
+    pub(crate) async fn open(
+        mut options: StreamOptions,
+        handler: Box<dyn Handler>,
+        positions: Option<Arc<dyn PositionStore>>,
+        node: &mut NodeBuilder,
+    ) -> Result<Self, ConsumerError> {
+        options.check()?;
+
+        let nats = node.connect().await?;
+        let client = StreamClient::new(nats.data());
+        let bucket = ProgressBucket::new(nats.data(), node.ring_name());
+
+        let check = StreamCheck {
+            options: &options,
+            client: &client,
+            bucket: &bucket,
+            ring: node.ring_name(),
+            partitions: node.partition_count(),
+            is_stateful: positions.is_some(),
+        };
+        let plan = check.plan_within(nats.data().startup_timeout()).await?;
+
+        let key = match &plan {
+            ReadingPlan::ByPartition(layout) => key_of(layout),
+            ReadingPlan::Relay { record, .. } => record.selection.key.parse()?,
+        };
+        log_key(&options, &key);
+        options.key = Some(key);
+
+        let context = Arc::new(ConsumerContext::new(options, handler, client, node.ring_name().clone()));
+        let is_new = matches!(plan, ReadingPlan::Relay { is_new: true, .. });
+        let source = match plan {
+            ReadingPlan::ByPartition(layout) => MessageSource::Prepared(Arc::new(PreparedStream::new(layout))),
+            ReadingPlan::Relay { record, .. } => {
+                let stream = RelayedStream::new(Arc::clone(&context), bucket, *record, positions);
+                MessageSource::Relay(Arc::new(Fetcher::new(stream)))
+            }
+        };
+
+        Ok(Self { tasks: Arc::new(PartitionTasks::new(context, source)), is_new })
+    }
+
+    /// Starts the node with a service that starts and stops the `tasks` from its hooks.
+    pub(crate) async fn start(self, node: NodeBuilder, service: Arc<dyn Service>) -> Result<Ring, StartError> {
+        let started = node.start(service).await;
+
+        match &started {
+            Ok(ring) => self.tasks.supervise(ring),
+            Err(_) => self.abandon().await,
+        }
+
+        started
+    }
+
+    /// An unused consumer would make an interest stream fill up.
+    async fn abandon(self) {
+        self.tasks.abort_all();
+
+        if let MessageSource::Relay(fetcher) = &self.tasks.source
+            && self.is_new
+        {
+            let context = &self.tasks.context;
+            Enrolment::new(context.consumers(), &context.ring, &fetcher.stream.bucket).withdraw().await;
+        }
+    }
+}
+
+fn key_of(layout: &SubjectLayout) -> MessageKey {
+    MessageKey::Tokens(vec![layout.key_index + 1])
+}
+
+fn log_key(options: &StreamOptions, key: &MessageKey) {
+    let stream = &options.stream;
+
+    match key {
+        MessageKey::Subject => tracing::info!(stream, "the key of a message is its whole subject; see --message-key"),
+        key => tracing::info!(stream, "the key of a message is {key}"),
+    }
+}
+
+struct StreamCheck<'a> {
+    options: &'a StreamOptions,
+    client: &'a StreamClient,
+    bucket: &'a ProgressBucket,
+    ring: &'a RingName,
+    partitions: PartitionCount,
+    is_stateful: bool,
+}
+
+impl StreamCheck<'_> {
+    async fn plan_within(&self, timeout: Duration) -> Result<ReadingPlan, ConsumerError> {
+        let deadline = BootClock.now() + timeout;
+
+        loop {
+            match self.plan().await {
+                Err(ConsumerError::JetStream(reason)) if BootClock.now() < deadline => {
+                    tracing::info!(reason, "waiting for the stream");
+                    tokio::time::sleep(CHECK_RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn plan(&self) -> Result<ReadingPlan, ConsumerError> {
+        let stream = StreamInfo::fetch(self.client, &self.options.stream).await?;
+
+        if let Some(subject) = &self.options.dead_letter {
+            check_dead_letter(self.client, &stream, subject).await?;
+        }
+
+        if self.is_stateful {
+            check_replayable(&stream)?;
+        }
+
+        // A ring keeps the way of reading that holds its progress, whatever has happened to the stream.
+        let consumers = ConsumerApi { client: self.client, stream: &stream.name };
+        let enrolment = Enrolment::new(consumers, self.ring, self.bucket);
+        if let Some(record) = enrolment.find().await? {
+            self.check_agrees(&record.selection)?;
+            return Ok(ReadingPlan::Relay { record: Box::new(record), is_new: false });
+        }
+
+        let layout = stream.layout().ok();
+        let is_prepared = layout.as_ref().is_some_and(|layout| layout.partitions == usize::from(self.partitions.get()));
+        let has_progress = consumers.names().await?.iter().any(|name| DurableId::parse(name, self.ring).is_some());
+
+        if has_progress || (is_prepared && !stream.is_work_queue() && !self.needs_relay()) {
+            return self.check_prepared(&stream).await.map(ReadingPlan::ByPartition);
+        }
+
+        self.check_filters(&stream)?;
+
+        let default_key = layout.as_ref().map_or(MessageKey::Subject, key_of);
+        let start = self.options.start.unwrap_or(StartPosition::Oldest);
+        let record = enrolment.create(&stream, self.selection(default_key.to_string()), start).await?;
+
+        Ok(ReadingPlan::Relay { record: Box::new(record), is_new: true })
+    }
+
+    fn needs_relay(&self) -> bool {
+        self.is_stateful || self.options.needs_relay()
+    }
+
+    fn selection(&self, default_key: String) -> StreamSelection {
+        let StreamOptions { stream, key, filters: given, .. } = self.options;
+        let is_redundant = |filter: &String| given.iter().any(|other| other != filter && covers(other, filter));
+
+        let mut filters = Vec::from_iter(given.iter().filter(|filter| !is_redundant(filter)).cloned());
+        filters.sort();
+        filters.dedup();
+
+        StreamSelection {
+            stream: stream.clone(),
+            key: key.as_ref().map_or(default_key, MessageKey::to_string),
+            filters,
+        }
+    }
+
+    /// A node that names no key takes the ring's.
+    fn check_agrees(&self, of_ring: &StreamSelection) -> Result<(), ConsumerError> {
+        if self.selection(of_ring.key.clone()) == *of_ring {
+            return Ok(());
+        }
+
+        let problem = format!("ring '{}' consumes with {of_ring}", self.ring);
+        Err(ConsumerError::unsuitable(problem, "use exactly these settings, or start a ring with another --platform"))
+    }
+
+    /// A misspelt filter would skip every message.
+    fn check_filters(&self, stream: &StreamInfo) -> Result<(), ConsumerError> {
+        let subjects = stream.subjects();
+        let stores_others = stream.origins().next().is_some() || stream.config()["subject_transform"].is_object();
+        let is_unmatched = |filter: &&String| !subjects.iter().any(|subject| overlap(subject, filter));
+
+        match self.options.filters.iter().find(is_unmatched) {
+            Some(filter) if !stores_others => Err(ConsumerError::unsuitable(
+                format!("the filter {filter} matches no subject of stream {} ({})", stream.name, subjects.join(", ")),
+                "change --filter",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn check_prepared(&self, stream: &StreamInfo) -> Result<SubjectLayout, ConsumerError> {
+        if self.needs_relay() {
+            let problem = format!("ring '{}' reads the prepared stream {} by partition", self.ring, stream.name);
+            let remedy = "remove --state, --message-key, --filter and --start-at, or use another --platform";
+            return Err(ConsumerError::unsuitable(problem, remedy));
+        }
+
+        if self.options.keeps_key_hash {
+            let problem = "--consume needs the hash of the stream's subject transform";
+            return Err(ConsumerError::unsuitable(problem, "use --key-hash nats"));
+        }
+
+        let layout = stream.check(self.client, self.partitions).await?;
+        stream.check_consumer_limits(self.client, self.ring, self.partitions).await?;
+
+        Ok(layout)
+    }
+}
+
+/// State that has rolled back is rebuilt from the stream, which must therefore outlast it.
+fn check_replayable(stream: &StreamInfo) -> Result<(), ConsumerError> {
+    let flaw = if !stream.keeps_acked_messages() {
+        "deletes the messages that were handled"
+    } else if stream.config()["storage"] == "memory" || stream.config()["persist_mode"] == "async" {
+        "can lose messages when its server stops"
+    } else {
+        return Ok(());
+    };
+
+    let problem = format!("stream {} {flaw}, so they could not take effect exactly once", stream.name);
+    Err(ConsumerError::unsuitable(
+        problem,
+        "with --state, use limits retention, file storage and the default persist mode",
+    ))
+}

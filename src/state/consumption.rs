@@ -1,0 +1,75 @@
+//! Connects a stream consumer to the state. Each message becomes a call to its key, and the position a row.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::data::rows::Row;
+use super::durability::{CommitRule, check_replicas, commit_wait};
+use super::executor::MESSAGE_OPERATION;
+use super::store::{MessageTicket, StateStore};
+use crate::consumer::{Handler, PositionStore, StreamMessage, StreamPosition};
+use crate::node::WeakRing;
+use crate::service::{BoxError, Grant, ServiceError};
+use crate::types::ErrorCode;
+
+pub(super) struct StateConsumer {
+    pub(super) store: Arc<StateStore>,
+    pub(super) ring: OnceLock<WeakRing>,
+    /// Covers the wait for the key, and the turn.
+    pub(super) timeout: Duration,
+}
+
+/// Withdraws a message when its attempt ends, so that a late turn cannot apply one that is being dead-lettered.
+struct OfferedMessage<'a> {
+    store: &'a StateStore,
+    grant: &'a Grant,
+    ticket: MessageTicket,
+}
+
+impl Drop for OfferedMessage<'_> {
+    fn drop(&mut self) {
+        self.store.slot(self.grant.partition).lock().offered.remove(&self.ticket);
+    }
+}
+
+#[async_trait]
+impl Handler for StateConsumer {
+    /// The call carries only a ticket. If the ring forwards it to the next owner, it therefore does nothing there.
+    async fn handle(&self, grant: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        let ring = self.ring.get().and_then(WeakRing::upgrade);
+        let ring = ring.ok_or_else(|| ServiceError::new(ErrorCode::Unavailable, "the node is starting or leaving"))?;
+
+        let ticket = MessageTicket { epoch: grant.epoch(), sequence: message.sequence, attempt: message.attempt };
+        self.store.owned(grant)?.offered.insert(ticket, Arc::new(message.clone()));
+        let _offered = OfferedMessage { store: &self.store, grant, ticket };
+
+        let result =
+            ring.call(&message.key, MESSAGE_OPERATION, postcard::to_stdvec(&ticket)?).timeout(self.timeout).await;
+        let Err(error) = result else { return Ok(()) };
+
+        // A call can fail after its turn was applied.
+        let mut held = self.store.owned(grant)?;
+        held.offered.remove(&ticket);
+
+        if held.mark_for(message).is_none() { Ok(()) } else { Err(ServiceError::from(error).into()) }
+    }
+}
+
+#[async_trait]
+impl PositionStore for StateConsumer {
+    fn load(&self, grant: &Grant) -> Result<StreamPosition, ServiceError> {
+        Ok(self.store.owned(grant)?.data.applied.position.clone())
+    }
+
+    async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError> {
+        check_replicas(grant, CommitRule::Replicated)?;
+        let version = self.store.commit_rows(grant, vec![Row::Position(position.clone())])?;
+
+        match commit_wait(grant, CommitRule::Replicated, version, false) {
+            Some(committed) => committed.await,
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Stream messages take effect on the state exactly once.
+
+use std::process::Command;
+use std::time::Duration;
+
+use futures::future::join_all;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing, signal_worker};
+use crate::common::eventually::eventually;
+use crate::common::node::NodeProcess;
+use crate::common::proxy::{Link, MBIT, Proxy};
+use crate::workers::fixture::{LIMIT, settled, shows};
+
+const CONSUME: &str = "--consume ORDERS --message-key token:2";
+const ONE: &str = r#"{"by":1}"#;
+
+async fn start_one(ring: &mut StatefulRing, flags: &str) {
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} {CONSUME} {flags}"), SCRIPTED);
+    ring.settled().await;
+}
+
+async fn ring_with_orders() -> StatefulRing {
+    let ring = StatefulRing::new().await;
+    ring.billing.add_stream("ORDERS", json!({})).await;
+
+    ring
+}
+
+#[tokio::test]
+async fn calls_and_messages_of_a_key_share_its_state() {
+    let mut ring = ring_with_orders().await;
+    start_one(&mut ring, "").await;
+
+    let messages = join_all((0..50).map(|_| ring.billing.publish("orders.a", r#"{"by":1,"sleep":0.005}"#)));
+    tokio::join!(messages, join_all((0..20).map(|_| ring.add("w1", "a", 100))));
+    ring.wait_for_state("w1", "a", json!(2050)).await;
+
+    ring.billing.publish("orders.b", r#""keep the turn""#).await;
+    shows(ring.node("w1"), "/v1/state/b", "keep the turn").await;
+
+    let turn = ring.state("w1", "b").await;
+    let stream = ring.billing.api("STREAM.INFO.ORDERS", Value::Null).await;
+    let time = |text: &Value| humantime::parse_rfc3339(text.as_str().unwrap()).unwrap();
+
+    assert_eq!(json!([turn["subject"], turn["sequence"], turn["attempt"]]), json!(["orders.b", 51, 1]));
+    assert_eq!(time(&turn["timestamp"]), time(&stream["state"]["last_ts"]));
+    assert!(turn["headers"]["Nats-Msg-Id"].is_string());
+    assert!(ring.billing.run("stream replay --from oldest", 2).await.contains("a second time"));
+}
+
+#[tokio::test]
+async fn a_stream_that_could_not_rebuild_the_state_is_rejected() {
+    let ring = StatefulRing::new().await;
+
+    for (name, config) in [
+        ("A", json!({ "retention": "interest" })),
+        ("B", json!({ "retention": "workqueue" })),
+        ("C", json!({ "storage": "memory" })),
+    ] {
+        ring.billing.add_stream(name, config).await;
+        let node = NodeProcess::spawn_command("w1", ring.command("w1", &format!("--consume {name}"), SCRIPTED));
+
+        assert_eq!(node.wait_exit(LIMIT).await, Some(2));
+        assert!(node.log().contains("could not take effect exactly once"), "{}", node.log());
+    }
+}
+
+#[tokio::test]
+async fn only_the_message_that_crashes_the_worker_is_dead_lettered() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+    ring.billing.publish("orders.innocent", r#"{"by":1,"sleep":0.5}"#).await;
+    ring.billing.publish("orders.poison", r#""crash""#).await;
+    start_one(&mut ring, "--dead-letter dead.x --max-attempts 1").await;
+
+    ring.wait_for_state("w1", "innocent", json!(1)).await;
+    assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""crash""#]);
+}
+
+#[tokio::test]
+async fn lost_state_is_rebuilt_and_the_ring_pauses_if_the_stream_no_longer_matches() {
+    let mut ring = ring_with_orders().await;
+
+    // Without a data directory, each start is empty.
+    for count in 1..=2 {
+        start_one(&mut ring, "").await;
+        ring.billing.publish("orders.a", ONE).await;
+        ring.wait_for_state("w1", "a", json!(count)).await;
+        ring.cluster.take("w1").drain(LIMIT).await;
+    }
+
+    ring.billing.api("STREAM.PURGE.ORDERS", json!({ "seq": 2 })).await;
+    start_one(&mut ring, "").await;
+    shows(ring.node("w1"), "/alerts", "the stream lacks sequence 1").await;
+    assert_eq!(ring.state("w1", "a").await, Value::Null);
+
+    ring.billing.run("stream resume", 0).await;
+    ring.wait_for_state("w1", "a", json!(1)).await;
+
+    ring.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.billing.publish("orders.a", r#"{"by":10}"#).await;
+    shows(ring.node("w1"), "/alerts", "new messages from sequence 1; to continue").await;
+    assert_eq!(ring.state("w1", "a").await, 1);
+
+    ring.billing.run("stream resume", 0).await;
+    ring.wait_for_state("w1", "a", json!(11)).await;
+}
+
+const KEYS: u64 = 1000;
+const ROUNDS_PER_FAULT: u64 = 10;
+
+/// Sidecars with data directories, behind one proxy.
+struct StreamFaults {
+    ring: StatefulRing,
+    proxy: Proxy,
+    rounds: u64,
+}
+
+impl StreamFaults {
+    async fn start(&mut self, names: &[&str]) {
+        for name in names {
+            let data_dir = self.ring.folder_of(name).display().to_string();
+            let flags = format!("{CONSUME} --nats {} --consistency quorum --data-dir {data_dir}", self.proxy.url());
+            self.ring.spawn(name, &flags, "node ../../tests/processes/workers/apps/ordered_totals.cjs");
+        }
+
+        self.ring.settled().await;
+    }
+
+    /// Publishes the next tenth of the messages, and returns once the workers have begun with it.
+    async fn next_part(&mut self, node: &str) {
+        let first = self.rounds;
+        self.rounds += ROUNDS_PER_FAULT;
+        self.ring.billing.publish_numbers(KEYS as usize, first..self.rounds).await;
+
+        eventually(LIMIT, "the part has begun", || async {
+            let state = self.ring.state(node, "k0").await;
+            (state["count"].as_u64() > Some(first)).then_some(()).ok_or(state)
+        })
+        .await;
+    }
+
+    fn signal_all(&self, signal: Signal) {
+        self.ring.cluster.nodes.iter().for_each(|node| node.signal(signal));
+    }
+
+    /// Kills all nodes, and takes their disks back by the work of one part.
+    async fn cut_power(&mut self, names: &[&str]) {
+        let copies = tempfile::tempdir().unwrap();
+        let folders = Vec::from_iter(names.iter().map(|name| self.ring.folder_of(name)));
+
+        self.signal_all(Signal::STOP);
+        assert!(Command::new("cp").arg("-a").args(&folders).arg(copies.path()).status().unwrap().success());
+        self.signal_all(Signal::CONT);
+
+        self.next_part(names[0]).await;
+        self.signal_all(Signal::KILL);
+
+        for (name, folder) in names.iter().zip(&folders) {
+            self.ring.node(name).wait_exit(LIMIT).await;
+            std::fs::remove_dir_all(folder).unwrap();
+            std::fs::rename(copies.path().join(name), folder).unwrap();
+        }
+
+        self.start(names).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn totals_are_exact_through_every_fault_and_a_power_failure_of_all_nodes() {
+    let ring = ring_with_orders().await;
+    let proxy = Proxy::to(ring.cluster.server.port()).await;
+    let mut faults = StreamFaults { ring, proxy, rounds: 0 };
+    faults.start(&["w1", "w2", "w3"]).await;
+
+    faults.next_part("w1").await;
+    faults.start(&["w4"]).await;
+
+    faults.next_part("w1").await;
+    faults.ring.cluster.take("w1").drain(LIMIT).await;
+    faults.ring.settled().await;
+
+    for name in ["w2", "w3"] {
+        faults.next_part(name).await;
+        faults.ring.node(name).kill9();
+        faults.start(&[name]).await;
+    }
+
+    faults.next_part("w4").await;
+    faults.ring.node("w4").sigstop();
+    settled(&[faults.ring.node("w2"), faults.ring.node("w3")]).await;
+    faults.ring.node("w4").sigcont();
+    faults.ring.settled().await;
+
+    faults.proxy.set(Link::Slow(Duration::from_millis(20)));
+    faults.proxy.set_bandwidth(Some(20 * MBIT));
+    faults.next_part("w2").await;
+    faults.proxy.set(Link::Open);
+    faults.proxy.set_bandwidth(None);
+
+    faults.next_part("w2").await;
+    faults.ring.cluster.nodes.iter().for_each(|node| signal_worker(node, Signal::KILL));
+
+    faults.next_part("w2").await;
+    faults.ring.settled().await;
+    faults.cut_power(&["w2", "w3", "w4"]).await;
+
+    faults.next_part("w2").await;
+    faults.ring.cluster.server.restart();
+
+    assert_eq!(faults.rounds * KEYS, 100_000);
+    for key in 0..KEYS {
+        faults.ring.wait_for_state("w2", &format!("k{key}"), json!({ "count": faults.rounds, "misplaced": 0 })).await;
+    }
+}

@@ -62,6 +62,8 @@ impl FetchCursor {
             epoch: self.epoch,
             generation: self.published.generation,
             after: scheduler.cursor(),
+            through: scheduler.through(),
+            newest_nanos: self.newest_nanos,
             partial: self.partial,
             has_room: scheduler.has_room_for_lanes(),
             position: reports.then(|| self.published.clone()),

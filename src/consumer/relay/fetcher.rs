@@ -2,6 +2,7 @@
 //! a time.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -80,6 +81,8 @@ type FetchedPartitions = BTreeMap<PartitionId, Arc<FetchedPartition>>;
 pub(in crate::consumer) struct Fetcher {
     pub(in crate::consumer) stream: Arc<RelayedStream>,
     partitions: Mutex<BTreeMap<PartitionId, Weak<FetchedPartition>>>,
+    /// Of the relay that has responded last.
+    relay_epoch: AtomicU64,
     has_news: Notify,
     /// Why the last fetch has failed.
     pub(in crate::consumer) problem: watch::Sender<Option<String>>,
@@ -88,7 +91,13 @@ pub(in crate::consumer) struct Fetcher {
 impl Fetcher {
     pub(in crate::consumer) fn new(stream: RelayedStream) -> Self {
         let stream = Arc::new(stream);
-        Self { stream, partitions: Mutex::default(), has_news: Notify::new(), problem: watch::Sender::default() }
+        Self {
+            stream,
+            partitions: Mutex::default(),
+            relay_epoch: AtomicU64::new(0),
+            has_news: Notify::new(),
+            problem: watch::Sender::default(),
+        }
     }
 
     /// Fetches the partition's messages after `position`, until the result is dropped.
@@ -119,7 +128,7 @@ impl Fetcher {
         let partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
         let live = partitions.iter().filter_map(|(id, partition)| Some((*id, partition.upgrade()?)));
 
-        live.filter(|(_, partition)| partition.cuts.get().is_none() && !partition.context.grant.is_revoked()).collect()
+        live.filter(|(_, partition)| partition.cuts.get().is_none() && partition.context.grant.is_current()).collect()
     }
 
     /// Never returns.
@@ -131,7 +140,9 @@ impl Fetcher {
             let partitions = self.active_partitions();
             if partitions.is_empty() {
                 self.problem.send_replace(None);
-                self.has_news.notified().await;
+
+                // A grant does not notify its holder when it is current again.
+                let _ = timeout(RETRY_DELAY, self.has_news.notified()).await;
                 continue;
             }
 
@@ -172,6 +183,8 @@ impl Fetcher {
             never = self.interrupt_on_news(node, &without_room) => match never {},
         };
 
+        self.relay_epoch.store(response.relay_epoch, Ordering::Relaxed);
+
         let is_paused = response.is_paused;
         self.stream.consumer.is_paused.send_if_modified(|known| std::mem::replace(known, is_paused) != is_paused);
 
@@ -203,6 +216,7 @@ impl Fetcher {
         FetchRequest {
             node: node.name.clone(),
             selection: self.stream.initial.selection.clone(),
+            relay_epoch: self.relay_epoch.load(Ordering::Relaxed),
             is_paused: *self.stream.consumer.is_paused.borrow(),
             partitions: fetches,
         }

@@ -94,9 +94,7 @@ impl FetchServer<'_> {
                 self.send(reply_to, Err(format!("this ring consumes with {selection}"))).await;
             }
             RelayRequest::Fetch(mut request) => {
-                let mut window = self.relay.window();
-                request.partitions.iter_mut().for_each(|fetch| window.report(fetch));
-
+                self.relay.window().report(&mut request);
                 self.relay.wake_source.notify_one();
                 self.relay.wake_recorder.notify_one();
 

@@ -156,7 +156,12 @@ impl RelayContext {
         local_requests: mpsc::Sender<LocalRequest>,
     ) -> Self {
         Self {
-            window: Mutex::new(RelayWindow::new(record, node.partitions, stream.positions.is_some())),
+            window: Mutex::new(RelayWindow::new(
+                record,
+                node.partitions,
+                grant.epoch().get(),
+                stream.positions.is_some(),
+            )),
             stream,
             node,
             grant,

@@ -9,7 +9,7 @@ use super::cursor::FetchCursor;
 use super::position::{StreamCut, StreamPosition};
 use super::record::{ExpectedGaps, RelayRecord, SequenceRuns, StreamSelection};
 use super::window::{MissedRange, ReadMessage, RelayWindow};
-use super::wire::{FetchOutcome, FetchRequest, PartitionFetch, encode_message};
+use super::wire::{FetchOutcome, FetchRequest, encode_message};
 use crate::consumer::checkpoint::{Checkpoint, LaneId, lane_of};
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::scheduler::Scheduler;
@@ -18,8 +18,8 @@ use crate::types::{PartitionCount, PartitionId, RandomSource};
 const PARTITIONS: u16 = 3;
 const FAULTY_STEPS: usize = 2500;
 
-fn window_of(record: RelayRecord, is_stateful: bool) -> RelayWindow {
-    RelayWindow::new(record, PartitionCount::new(PARTITIONS).unwrap(), is_stateful)
+fn window_of(record: RelayRecord, epoch: u64, is_stateful: bool) -> RelayWindow {
+    RelayWindow::new(record, PartitionCount::new(PARTITIONS).unwrap(), epoch, is_stateful)
 }
 
 /// The timestamp identifies a message, and determines its contents.
@@ -122,7 +122,8 @@ struct RelaySimulation {
     /// The consumer's next sequence, and the rewinds at its creation.
     consumer: Option<(u64, u64)>,
     owners: Vec<SimulatedOwner>,
-    late_fetch: Option<PartitionFetch>,
+    late_fetch: Option<FetchRequest>,
+    relay_epoch: u64,
 }
 
 impl RelaySimulation {
@@ -135,12 +136,13 @@ impl RelaySimulation {
             published: 0,
             removed: BTreeSet::new(),
             reported: BTreeSet::new(),
-            window: window_of(RelayRecord::default(), fault == ExtraFault::StateRollbacks),
+            window: window_of(RelayRecord::default(), 1, fault == ExtraFault::StateRollbacks),
             stored: serde_json::to_string(&RelayRecord::default()).unwrap(),
             stored_rewinds: 0,
             consumer: None,
             owners: (0..PARTITIONS).map(PartitionId::new).map(SimulatedOwner::new).collect(),
             late_fetch: None,
+            relay_epoch: 1,
         };
 
         for step in 0..3 * FAULTY_STEPS {
@@ -180,7 +182,10 @@ impl RelaySimulation {
     }
 
     fn crash_relay(&mut self) {
-        self.window = window_of(serde_json::from_str(&self.stored).unwrap(), self.fault == ExtraFault::StateRollbacks);
+        let record = serde_json::from_str(&self.stored).unwrap();
+
+        self.relay_epoch += 1;
+        self.window = window_of(record, self.relay_epoch, self.fault == ExtraFault::StateRollbacks);
         self.stored_rewinds = 0;
         self.consumer = None;
     }
@@ -242,7 +247,8 @@ impl RelaySimulation {
 
     fn fetch(&mut self, index: usize, has_faults: bool) {
         let owner = &mut self.owners[index];
-        let mut fetch = owner.cursor.request(&owner.scheduler, true);
+        let partitions = vec![owner.cursor.request(&owner.scheduler, true)];
+        let mut fetch = FetchRequest { relay_epoch: self.relay_epoch, partitions, ..FetchRequest::default() };
 
         if has_faults && self.random.hits(0.1) {
             self.late_fetch = Some(fetch);
@@ -256,8 +262,7 @@ impl RelaySimulation {
             return;
         }
 
-        let request = FetchRequest { partitions: vec![fetch], ..FetchRequest::default() };
-        let response = self.window.respond(&request, self.random.up_to(200) as usize);
+        let response = self.window.respond(&fetch, self.random.up_to(200) as usize);
 
         for (_, outcome) in response.outcomes {
             match outcome {
@@ -323,7 +328,7 @@ fn messages_that_reuse_the_sequences_of_a_rolled_back_stream_are_handled() {
 #[test]
 fn only_the_gaps_beyond_those_that_the_ring_began_with_are_missed() {
     let record = RelayRecord { expected_gaps: ExpectedGaps { through: 10, count: 3 }, ..RelayRecord::default() };
-    let mut window = window_of(record, false);
+    let mut window = window_of(record, 1, false);
 
     for sequence in [1, 4, 8, 9, 10, 12] {
         window.receive(read_message(sequence, sequence));
@@ -335,7 +340,7 @@ fn only_the_gaps_beyond_those_that_the_ring_began_with_are_missed() {
 
 #[test]
 fn the_window_is_full_at_65536_small_messages() {
-    let mut window = window_of(RelayRecord::default(), false);
+    let mut window = window_of(RelayRecord::default(), 1, false);
 
     while window.has_room() {
         window.receive(read_message(window.next_wanted(), 1));

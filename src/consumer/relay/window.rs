@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::position::{PositionVersion, StreamCut, StreamPosition};
 use super::record::{ExpectedGaps, RelayRecord, SequenceRuns};
 use super::wire::{FetchOutcome, FetchRequest, FetchResponse, MessagePiece, PartitionFetch, PieceStart};
-use crate::consumer::checkpoint::LaneId;
+use crate::consumer::checkpoint::{Checkpoint, LaneId};
 use crate::consumer::scheduler::{BUFFERED_WEIGHT_MAX, weight_of};
 use crate::types::{PartitionCount, PartitionId};
 
@@ -59,6 +59,8 @@ struct PartitionQueue {
     /// The latest owner that has reported a position.
     epoch: Option<u64>,
     position: StreamPosition,
+    /// As if that owner had finished every message that it has seen.
+    seen: StreamPosition,
     /// That owner has the messages up to this sequence.
     fetched_through: u64,
 }
@@ -113,6 +115,7 @@ pub(super) struct RelayWindow {
     /// The previous relay's unfinished messages that this one has yet to read.
     unread: VecDeque<u64>,
     weight: usize,
+    epoch: u64,
     is_stateful: bool,
     /// Whether the server skips messages for a filter, so that a gap shows nothing.
     pub(super) is_filtered: bool,
@@ -123,7 +126,7 @@ pub(super) struct RelayWindow {
 }
 
 impl RelayWindow {
-    pub(super) fn new(mut record: RelayRecord, partitions: PartitionCount, is_stateful: bool) -> Self {
+    pub(super) fn new(mut record: RelayRecord, partitions: PartitionCount, epoch: u64, is_stateful: bool) -> Self {
         let unread = std::mem::take(&mut record.unfinished.0).into();
 
         if is_stateful {
@@ -136,6 +139,7 @@ impl RelayWindow {
             queues: partitions.ids().map(|_| PartitionQueue::default()).collect(),
             unread,
             weight: 0,
+            epoch,
             is_stateful,
             is_filtered: false,
             rewinds: 0,
@@ -186,10 +190,10 @@ impl RelayWindow {
     /// Adds the stream's next message.
     pub(super) fn receive(&mut self, message: ReadMessage) {
         let ReadMessage { sequence, timestamp_nanos, .. } = message;
-        let position = message.partition.map(|partition| &self.queues[partition.index()].position);
+        let seen = message.partition.map(|partition| &self.queues[partition.index()].seen);
 
         let is_reused = sequence <= self.record.through && timestamp_nanos > self.record.newest_nanos;
-        if is_reused || position.is_some_and(|position| position.contradicts(sequence, timestamp_nanos)) {
+        if is_reused || seen.is_some_and(|seen| seen.contradicts(sequence, timestamp_nanos)) {
             return self.on_replaced(sequence, timestamp_nanos);
         }
 
@@ -313,7 +317,10 @@ impl RelayWindow {
             cuts[0].before_nanos = cuts[0].before_nanos.max(oldest.before_nanos);
         }
 
-        self.queues.iter_mut().for_each(|queue| queue.position.apply(&[cut]));
+        for queue in &mut self.queues {
+            queue.position.apply(&[cut]);
+            queue.seen.apply(&[cut]);
+        }
     }
 
     /// Reads the messages after `after` again. The partitions' positions decide which of them are finished.
@@ -329,13 +336,47 @@ impl RelayWindow {
     }
 
     /// Takes in the progress of an owner. Requests may be repeated or late.
-    pub(super) fn report(&mut self, fetch: &mut PartitionFetch) {
-        let index = fetch.partition.index();
-        let Some(queue) = self.queues.get_mut(index).filter(|queue| queue.epoch <= Some(fetch.epoch)) else { return };
-        queue.fetched_through = fetch.after;
+    pub(super) fn report(&mut self, request: &mut FetchRequest) {
+        // A request from before this relay's time may describe state that has since been lost.
+        if request.relay_epoch != self.epoch {
+            return;
+        }
 
-        let Some(mut position) = fetch.position.take() else { return };
-        if queue.epoch == Some(fetch.epoch) && position.version < queue.position.version {
+        for fetch in &mut request.partitions {
+            let index = fetch.partition.index();
+            if self.queues.get(index).is_none_or(|queue| queue.epoch > Some(fetch.epoch)) {
+                continue;
+            }
+
+            if let Some(position) = fetch.position.take() {
+                self.set_position(index, fetch.epoch, position);
+            }
+
+            self.set_seen(index, fetch);
+        }
+    }
+
+    /// An owner can have seen messages that are newer than the stored record, and that the stream has since replaced.
+    fn set_seen(&mut self, index: usize, fetch: &PartitionFetch) {
+        let PartitionFetch { generation, newest_nanos, through, .. } = *fetch;
+        let queue = &mut self.queues[index];
+
+        queue.fetched_through = fetch.after;
+        queue.seen =
+            StreamPosition { generation, newest_nanos, checkpoint: Checkpoint::at(through), ..Default::default() };
+        queue.seen.apply(&self.record.cuts);
+
+        let seen = queue.messages.range(..queue.count_through(queue.seen.checkpoint.through));
+        let first_reused = seen.rev().take_while(|message| message.timestamp_nanos > newest_nanos).last();
+
+        if let Some(&ReadMessage { sequence, timestamp_nanos, .. }) = first_reused {
+            self.on_replaced(sequence, timestamp_nanos);
+        }
+    }
+
+    fn set_position(&mut self, index: usize, epoch: u64, mut position: StreamPosition) {
+        let queue = &self.queues[index];
+        if queue.epoch == Some(epoch) && position.version < queue.position.version {
             return;
         }
 
@@ -349,7 +390,7 @@ impl RelayWindow {
             self.rewind_if_rolled_back(index, &position);
         }
 
-        self.queues[index].epoch = Some(fetch.epoch);
+        self.queues[index].epoch = Some(epoch);
         self.queues[index].position = position;
         self.drop_finished(index);
     }
@@ -376,24 +417,24 @@ impl RelayWindow {
 
             !is_finished
         });
-
-        let reused = messages.iter().find(|message| position.contradicts(message.sequence, message.timestamp_nanos));
-        if let Some(&ReadMessage { sequence, timestamp_nanos, .. }) = reused {
-            self.on_replaced(sequence, timestamp_nanos);
-        }
     }
 
     /// The response to a request whose progress has been reported, with about `room_bytes` of messages.
     pub(super) fn respond(&self, request: &FetchRequest, mut room_bytes: usize) -> FetchResponse {
         let is_paused = self.record.is_paused;
-        let mut response = FetchResponse { is_paused, newest_nanos: self.record.newest_nanos, ..Default::default() };
+        let mut response = FetchResponse {
+            relay_epoch: self.epoch,
+            is_paused,
+            newest_nanos: self.record.newest_nanos,
+            ..Default::default()
+        };
 
         for fetch in &request.partitions {
             let Some(queue) = self.queues.get(fetch.partition.index()) else { continue };
 
             let outcome = if queue.epoch > Some(fetch.epoch) {
                 None
-            } else if queue.epoch < Some(fetch.epoch) {
+            } else if queue.epoch < Some(fetch.epoch) || request.relay_epoch != self.epoch {
                 Some(FetchOutcome::SendPosition)
             } else if fetch.generation != self.generation() {
                 response.cuts.clone_from(&self.record.cuts);

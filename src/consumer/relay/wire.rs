@@ -30,7 +30,8 @@ pub(super) enum RelayRequest {
 pub(super) struct FetchRequest {
     pub(super) node: String,
     pub(super) selection: StreamSelection,
-    /// As far as the node knows.
+    /// These two are from the last response.
+    pub(super) relay_epoch: u64,
     pub(super) is_paused: bool,
     pub(super) partitions: Vec<PartitionFetch>,
 }
@@ -42,6 +43,9 @@ pub(super) struct PartitionFetch {
     pub(super) generation: u64,
     /// The owner has the partition's messages up to this sequence.
     pub(super) after: u64,
+    /// The highest sequence and the latest timestamp that it has seen, which may be ahead of its position.
+    pub(super) through: u64,
+    pub(super) newest_nanos: u64,
     /// The part of the next message that it has.
     pub(super) partial: PieceStart,
     pub(super) has_room: bool,
@@ -51,6 +55,7 @@ pub(super) struct PartitionFetch {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct FetchResponse {
+    pub(super) relay_epoch: u64,
     pub(super) is_paused: bool,
     /// The latest timestamp that the relay has read.
     pub(super) newest_nanos: u64,

@@ -311,8 +311,10 @@ impl RawHandler for StatefulWorker {
         if let TurnEvent::Message(message) = &input.event
             && let Some(suspects) = &self.suspects
         {
+            let is_up = async { self.get_health().await.is_ok() };
+            let turn = Box::pin(suspects.run(message, remaining / 4, is_up, turn));
+
             // A retryable error would keep a message that always hangs from being dead-lettered.
-            let turn = Box::pin(suspects.run(message, remaining / 4, turn));
             return timeout(limit, turn).await.map_err(|_| ServiceError::internal(silence()))?;
         }
 

@@ -32,11 +32,12 @@ impl CrashSuspects {
         self.crashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs the message's `turn`, after waiting for other messages for up to `patience`.
+    /// Runs the message's `turn`, after waiting for other messages and for `is_up` for up to `patience` each.
     pub(super) async fn run(
         &self,
         message: &StreamMessage,
         patience: Duration,
+        is_up: impl Future<Output = bool>,
         turn: impl Future<Output = Result<TurnOutput, ServiceError>>,
     ) -> Result<TurnOutput, ServiceError> {
         let id = (message.timestamp_nanos, message.sequence);
@@ -51,6 +52,11 @@ impl CrashSuspects {
         let permits = self.turns.acquire_many(if seen >= FAILURES_TO_RUN_ALONE { ALL_TURNS } else { 1 });
         let _permits =
             timeout(patience, permits).await.map_err(|_| not_executed("another message is running alone"))?;
+
+        // A worker that the previous message has crashed still accepts connections for a moment.
+        if seen >= FAILURES_TO_RUN_ALONE && timeout(patience, is_up).await != Ok(true) {
+            return Err(not_executed("the worker is down"));
+        }
 
         let result = turn.await;
         let mut crashes = self.crashes();

@@ -79,6 +79,17 @@ async fn only_the_message_that_crashes_the_worker_is_dead_lettered() {
     assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""crash""#]);
 }
 
+/// Waits until the relay has stored that the messages up to `sequence` are finished.
+async fn wait_until_recorded(ring: &StatefulRing, sequence: u64) {
+    let bucket = ring.billing.jetstream.get_key_value("ring-billing").await.unwrap();
+
+    eventually(LIMIT, "the progress is stored", || async {
+        let record: Value = serde_json::from_slice(&bucket.get("stream.relay").await.unwrap().unwrap()).unwrap();
+        (record["through"] == sequence && record["unfinished"] == "AA==").then_some(()).ok_or(record)
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn lost_state_is_rebuilt_and_the_ring_pauses_if_the_stream_no_longer_matches() {
     let mut ring = ring_with_orders().await;
@@ -88,6 +99,7 @@ async fn lost_state_is_rebuilt_and_the_ring_pauses_if_the_stream_no_longer_match
         start_one(&mut ring, "").await;
         ring.billing.publish("orders.a", ONE).await;
         ring.wait_for_state("w1", "a", json!(count)).await;
+        wait_until_recorded(&ring, count).await;
         ring.cluster.take("w1").drain(LIMIT).await;
     }
 

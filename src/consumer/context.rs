@@ -5,15 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::Checkpoint;
+use super::congestion::CongestionControl;
 use super::error::ConsumerError;
 use super::handler::{Handler, StreamMessage};
 use super::jetstream::consumers::ConsumerApi;
 use super::jetstream::stream::StreamInfo;
 use super::options::StreamOptions;
+use super::relay::position_store::PositionStore;
 use super::scheduler::Scheduler;
 use crate::connect::StreamClient;
 use crate::service::{BoxError, Grant};
@@ -32,9 +34,12 @@ const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct ConsumerContext {
     pub(super) settings: StreamOptions,
     pub(super) handler: Box<dyn Handler>,
+    /// `None` without state.
+    pub(super) positions: Option<Arc<dyn PositionStore>>,
     pub(super) client: StreamClient,
     pub(super) ring: RingName,
     pub(super) handler_permits: Semaphore,
+    congestion: Mutex<CongestionControl>,
     pub(super) large_pull_permits: Semaphore,
     pub(super) is_paused: watch::Sender<bool>,
     pub(super) handled: AtomicU64,
@@ -50,14 +55,17 @@ impl ConsumerContext {
     pub(super) fn new(
         settings: StreamOptions,
         handler: Box<dyn Handler>,
+        positions: Option<Arc<dyn PositionStore>>,
         client: StreamClient,
         ring: RingName,
     ) -> Self {
         Self {
             handler_permits: Semaphore::new(settings.concurrency),
+            congestion: Mutex::new(CongestionControl::new(settings.message_timeout, settings.concurrency)),
             large_pull_permits: Semaphore::new(CONCURRENT_LARGE_PULLS),
             settings,
             handler,
+            positions,
             client,
             ring,
             is_paused: watch::Sender::default(),
@@ -68,6 +76,24 @@ impl ConsumerContext {
             missed_reports: Mutex::default(),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
+    }
+
+    /// Releases the permit of an attempt, and adapts the concurrency. Returns whether the attempt has failed only
+    /// because the handler is overloaded.
+    pub(super) fn end_attempt(&self, permit: SemaphorePermit<'_>, started_at: Time, has_succeeded: bool) -> bool {
+        let now = BootClock.now();
+        let mut congestion = self.congestion.lock().unwrap_or_else(PoisonError::into_inner);
+
+        if has_succeeded && congestion.on_success(started_at, now) {
+            self.handler_permits.add_permits(1);
+        }
+
+        let was_queued = !has_succeeded && congestion.was_queued(started_at, now);
+        if was_queued && congestion.withhold(now) {
+            permit.forget();
+        }
+
+        was_queued
     }
 
     pub(super) fn consumers(&self) -> ConsumerApi<'_> {

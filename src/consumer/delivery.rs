@@ -18,7 +18,7 @@ use super::key::{KEY_MAX_BYTES, MessageKey};
 use crate::connect::JetStreamError;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
-use crate::types::lazy_timeout;
+use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -51,8 +51,13 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
         let Some(permit) = acquire_turn(partition, stop).await else { return };
 
         message.attempt = message.attempt.saturating_add(1);
-        let result = call_handler(partition, &message).await;
-        drop(permit);
+        let started_at = BootClock.now();
+        let mut result = call_handler(partition, &message).await;
+
+        if partition.consumer.end_attempt(permit, started_at, result.is_ok()) {
+            let reason = "it timed out behind other messages, so fewer are sent at once; lower --concurrency";
+            result = Err(ServiceError::new(ErrorCode::Overloaded, reason).into());
+        }
 
         let Err(error) = result else {
             partition.consumer.handled.fetch_add(1, Ordering::Relaxed);
@@ -154,6 +159,11 @@ async fn handle_failure(
         && is_exhausted
     {
         let Err(error) = dead_letter(partition, subject, message, &reason).await else {
+            // This fails only if the partition has moved. Its next owner then tries the message again.
+            if let Some(positions) = &consumer.positions {
+                let _ = positions.skip(&partition.grant, message);
+            }
+
             consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
             partition.warn("message moved to the dead-letter subject", &describe(&reason));
             return true;

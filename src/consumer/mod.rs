@@ -29,12 +29,13 @@
 //!   transforms, `checkpoint` records progress, and `scheduler` orders a partition's messages by key.
 //! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer.
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
-//!   calls the handler, with retries. Their shared state is in `context`.
+//!   calls the handler, with retries, and `congestion` limits those calls. Their shared state is in `context`.
 //! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions' `tasks`
 //!   from the ring's hooks. `operator` has the actions of `nats-ring stream`.
 
 mod builder;
 mod checkpoint;
+mod congestion;
 mod context;
 mod delivery;
 mod error;
@@ -61,10 +62,11 @@ pub use key::MessageKey;
 pub(crate) use layout::{is_literal_token, is_subject_pattern};
 #[cfg(feature = "cli")]
 pub(crate) use operator::{Redrive, command_relay};
+pub(crate) use options::MESSAGE_TIMEOUT_MAX;
 pub use options::{StartPosition, StreamOptions};
 pub use prepared::setup::{StreamPlan, StreamSetup};
 pub(crate) use relay::position::StreamPosition;
-pub(crate) use relay::shared::PositionStore;
+pub(crate) use relay::position_store::PositionStore;
 #[cfg(feature = "cli")]
 pub(crate) use relay::wire::RelayCommand;
 pub(crate) use startup::OpenedStream;

@@ -13,7 +13,8 @@ use super::layout::{is_subject_pattern, is_token};
 const CONCURRENCY_MAX: usize = 65_536;
 const FILTERS_MAX: usize = 64;
 const SUBJECT_MAX_BYTES: usize = 1024;
-const DURATIONS: std::ops::RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(3600);
+pub(crate) const MESSAGE_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const DURATIONS: std::ops::RangeInclusive<Duration> = Duration::from_millis(1)..=MESSAGE_TIMEOUT_MAX;
 
 /// The first message that a ring consumes.
 ///

@@ -16,8 +16,9 @@ use super::prepared::shared::PreparedStream;
 use super::relay::bucket::ProgressBucket;
 use super::relay::enrolment::Enrolment;
 use super::relay::fetcher::Fetcher;
+use super::relay::position_store::PositionStore;
 use super::relay::record::{RelayRecord, StreamSelection};
-use super::relay::shared::{PositionStore, RelayedStream};
+use super::relay::shared::RelayedStream;
 use super::tasks::{MessageSource, PartitionTasks};
 use crate::connect::StreamClient;
 use crate::coord::nats::overlap;
@@ -70,12 +71,12 @@ impl OpenedStream {
         log_key(&options, &key);
         options.key = Some(key);
 
-        let context = Arc::new(ConsumerContext::new(options, handler, client, node.ring_name().clone()));
+        let context = Arc::new(ConsumerContext::new(options, handler, positions, client, node.ring_name().clone()));
         let is_new = matches!(plan, ReadingPlan::Relay { is_new: true, .. });
         let source = match plan {
             ReadingPlan::ByPartition(layout) => MessageSource::Prepared(Arc::new(PreparedStream::new(layout))),
             ReadingPlan::Relay { record, .. } => {
-                let stream = RelayedStream::new(Arc::clone(&context), bucket, *record, positions);
+                let stream = RelayedStream::new(Arc::clone(&context), bucket, *record);
                 MessageSource::Relay(Arc::new(Fetcher::new(stream)))
             }
         };
@@ -213,11 +214,10 @@ impl StreamCheck<'_> {
     /// A misspelt filter would skip every message.
     fn check_filters(&self, stream: &StreamInfo) -> Result<(), ConsumerError> {
         let subjects = stream.subjects();
-        let stores_others = stream.origins().next().is_some() || stream.config()["subject_transform"].is_object();
         let is_unmatched = |filter: &&String| !subjects.iter().any(|subject| overlap(subject, filter));
 
         match self.options.filters.iter().find(is_unmatched) {
-            Some(filter) if !stores_others => Err(ConsumerError::unsuitable(
+            Some(filter) if !stream.stores_other_subjects() => Err(ConsumerError::unsuitable(
                 format!("the filter {filter} matches no subject of stream {} ({})", stream.name, subjects.join(", ")),
                 "change --filter",
             )),

@@ -185,7 +185,7 @@ impl AlertKind {
                 "read the worker's log and restart it; the node serves again when the worker is healthy"
             }
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
-            Self::ConsumerStalled => "fix the cause, or use --dead-letter to skip messages that keep failing",
+            Self::ConsumerStalled => "fix the cause; if a message itself is at fault, delete it or use --dead-letter",
             Self::StateQuota => "delete state, or raise --memory or --state-quota",
             Self::ConsumerMissed => {
                 "publish those messages again, and raise the stream's limits if they were the cause"

@@ -15,7 +15,7 @@ use super::store::StateStore;
 use super::subjects::PublishRules;
 use super::timer_task::TimerTask;
 use crate::connect::StreamClient;
-use crate::consumer::{ConsumerError, OpenedStream, StreamOptions, is_subject_pattern};
+use crate::consumer::{ConsumerError, MESSAGE_TIMEOUT_MAX, OpenedStream, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
 use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_panic};
 
@@ -244,6 +244,7 @@ impl StateSettings {
 
         // The call enforces the limit itself, so that the consumer knows whether the turn was applied.
         let timeout = node.execution_timeout().saturating_mul(2);
+        options.message_timeout = node.execution_timeout().min(MESSAGE_TIMEOUT_MAX);
         options.timeout_margin = timeout;
 
         let store = Arc::clone(&service.executor.store);

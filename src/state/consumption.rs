@@ -63,6 +63,11 @@ impl PositionStore for StateConsumer {
         Ok(self.store.owned(grant)?.data.applied.position.clone())
     }
 
+    fn skip(&self, grant: &Grant, message: &StreamMessage) -> Result<(), ServiceError> {
+        let Some(mark) = self.store.owned(grant)?.mark_for(message) else { return Ok(()) };
+        self.store.commit_rows(grant, vec![Row::Mark(mark)]).map(drop)
+    }
+
     async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError> {
         check_replicas(grant, CommitRule::Replicated)?;
         let version = self.store.commit_rows(grant, vec![Row::Position(position.clone())])?;

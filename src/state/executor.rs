@@ -23,7 +23,7 @@ use super::handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
 use super::inspection::{self, DELETE_OPERATION, GET_OPERATION, LIST_OPERATION, time_to_timer};
 use super::stats::Counters;
 use super::store::StateStore;
-use super::subjects::PublishRules;
+use super::subjects::{MESSAGE_ID_HEADER, PublishRules};
 use super::turn::{TurnEffects, Update};
 use crate::rpc::FINAL_REJECTION_SUFFIX;
 use crate::service::{Form, Grant, Request, ServiceError};
@@ -241,8 +241,13 @@ impl TurnExecutor {
 
         let identity = [message.timestamp_nanos.to_le_bytes(), message.sequence.to_le_bytes()];
         let id = RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ grant.token.ring.as_u128());
-        let output = self.handler.run(self.input(&key, id, entry, TurnEvent::Message(message))).await?;
+        let mut output = self.handler.run(self.input(&key, id, entry, TurnEvent::Message(message))).await?;
         self.check_output(&output)?;
+
+        // A rebuild of lost state repeats the turn at another version, and must publish with the same IDs.
+        for (index, published) in output.effects.messages.iter_mut().enumerate() {
+            published.headers.push((MESSAGE_ID_HEADER.to_owned(), format!("{id}.{index}")));
+        }
 
         let held = self.store.owned(grant)?;
         held.offered_message(ticket)?;

@@ -18,11 +18,11 @@ use super::data::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::TurnExecutor;
 use super::store::{HeldPartition, StateSlot};
+use super::subjects::MESSAGE_ID_HEADER;
 use crate::connect::StreamClient;
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
 
-const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
 const BATCH_MESSAGES_MAX: usize = 256;
 /// Limits the unacknowledged bytes of a node's first attempts, and of its retries, so that a backlog does not delay its
 /// other traffic on a slow link.
@@ -254,9 +254,11 @@ impl<'a> Publisher<'a> {
         let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None };
 
         for (id, mut message) in messages {
-            // Epochs are never reused within a ring, even after metadata loss.
-            let message_id = format!("{}.{}.{id}", grant.token.ring.simple(), grant.partition);
-            message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id));
+            if message.headers.iter().all(|(name, _)| name != MESSAGE_ID_HEADER) {
+                // Epochs are never reused within a ring, even after metadata loss.
+                let message_id = format!("{}.{}.{id}", grant.token.ring.simple(), grant.partition);
+                message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id));
+            }
 
             let weight = message.body.len().clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);
             let _permit = budget.acquire_many(weight as u32).await;

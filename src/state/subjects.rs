@@ -5,6 +5,7 @@ use super::data::rows::OutgoingMessage;
 use crate::consumer::is_literal_token;
 use crate::types::RingName;
 
+pub(super) const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
 const SUBJECT_MAX_BYTES: usize = 1024;
 const HEADERS_MAX_BYTES: usize = 32 * 1024;
 

@@ -59,7 +59,11 @@ impl StatefulRole {
 
         let state = StateSettings { memory_bytes: config.memory_bytes, ..state };
         let (ring, service) = match sidecar.consume {
-            Some(stream) => state.start_consuming(worker, stream, node).await?,
+            Some(mut stream) => {
+                // Further messages would only wait for the worker, and keep calls from it.
+                stream.concurrency = stream.concurrency.min(sidecar.calls.max_calls);
+                state.start_consuming(worker, stream, node).await?
+            }
             None => state.start(worker, node).await?,
         };
 

@@ -101,3 +101,15 @@ impl ConsumerApi<'_> {
         }
     }
 }
+
+/// Why an interest stream must keep the predecessor of the consumer with this state.
+///
+/// A server that learns of both at once applies the deletion before the creation. In between, no consumer wants the
+/// backlog, so the server drops it.
+pub(in crate::consumer) fn reason_to_keep_predecessor(info: &Value) -> Option<String> {
+    let replicas = info["cluster"]["replicas"].as_array()?;
+    let has_consumer = |replica: &&Value| replica["current"] == true && replica["offline"] != true;
+    let server = &replicas.iter().find(|replica| !has_consumer(replica))?["name"];
+
+    Some(format!("the stream keeps handled messages until NATS server {server} has caught up or is removed"))
+}

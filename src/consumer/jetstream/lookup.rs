@@ -3,7 +3,7 @@
 //! `STREAM.MSG.GET` responds with the body in Base64. That can exceed `max_payload`, at which a leaf node closes its
 //! connection. A message of unknown size is therefore found with a short-lived consumer, which a work queue forbids.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::consumers::ConsumerApi;
 use super::names::AckSubject;
 use super::stream::StreamInfo;
-use crate::connect::{JetStreamError, Pulled, StreamClient, StreamDelivery};
+use crate::connect::{JetStreamError, Pulled, ServerVersion, StreamClient, StreamDelivery};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::options::StartPosition;
@@ -20,6 +20,8 @@ use crate::types::RandomSource;
 pub(in crate::consumer) const MESSAGE_NOT_FOUND: u64 = 10037;
 /// The start of the names of the short-lived consumers.
 pub(in crate::consumer) const LOOKUP_PREFIX: &str = "nats-ring-lookup-";
+/// An older server's search by time takes a deleted message for an earlier one, and so skips messages.
+const EXACT_TIME_SEARCH_SINCE: ServerVersion = (2, 12, 8);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of a sequence in a JSON list, at most.
 const LISTED_SEQUENCE_BYTES: u64 = 21;
@@ -49,14 +51,41 @@ impl MessageLookup<'_> {
         Ok((name, self.consumers().create(config).await?))
     }
 
-    /// The last sequence before the messages that were stored at or after `time`.
-    pub(in crate::consumer) async fn sequence_before_time(&self, time: SystemTime) -> Result<u64, JetStreamError> {
-        let time = humantime::format_rfc3339_nanos(time.max(SystemTime::UNIX_EPOCH)).to_string();
+    /// The last sequence before the messages that were stored at or after `time`, or `limit` if that is lower.
+    pub(in crate::consumer) async fn sequence_before_time(
+        &self,
+        time: SystemTime,
+        limit: u64,
+    ) -> Result<u64, JetStreamError> {
+        if self.stream.state("num_deleted") > 0 && !self.client.server_is_at_least(EXACT_TIME_SEARCH_SINCE) {
+            return self.search_time(time, limit).await;
+        }
+
+        let time = humantime::format_rfc3339_nanos(time.max(UNIX_EPOCH)).to_string();
         let (name, info) =
             self.create_consumer(json!({ "deliver_policy": "by_start_time", "opt_start_time": time })).await?;
         let _ = self.consumers().delete(&name).await;
 
-        Ok(info["delivered"]["stream_seq"].as_u64().unwrap_or_default())
+        Ok(info["delivered"]["stream_seq"].as_u64().unwrap_or_default().min(limit))
+    }
+
+    /// A binary search that tries `limit` first, because that is the usual result.
+    async fn search_time(&self, time: SystemTime, limit: u64) -> Result<u64, JetStreamError> {
+        let is_earlier = |message: &StreamMessage| UNIX_EPOCH + Duration::from_nanos(message.timestamp_nanos) < time;
+        let mut low = self.stream.removed_through();
+        let mut high = limit;
+        let mut middle = limit;
+
+        while low < high {
+            match self.next_head(middle).await?.filter(is_earlier) {
+                Some(earlier) => low = earlier.sequence,
+                None => high = middle - 1,
+            }
+
+            middle = (low + high).div_ceil(2);
+        }
+
+        Ok(low.min(limit))
     }
 
     /// The last sequence before `position`.
@@ -75,7 +104,7 @@ impl MessageLookup<'_> {
             StartPosition::Time(time) if self.stream.server_time().is_some_and(|now| time > now) => {
                 Err(ConsumerError::unsuitable("the time is in the future", "give an earlier one, or new"))
             }
-            StartPosition::Time(time) => Ok(self.sequence_before_time(time).await?.max(removed)),
+            StartPosition::Time(time) => Ok(self.sequence_before_time(time, last).await?.max(removed)),
         }
     }
 
@@ -133,7 +162,7 @@ impl MessageLookup<'_> {
 
 fn message_of(delivery: StreamDelivery) -> Option<StreamMessage> {
     let StreamDelivery { subject, ack_subject, headers, payload, .. } = delivery;
-    let sequence = AckSubject::parse(&ack_subject)?.stream_sequence;
+    let AckSubject { stream_sequence: sequence, timestamp_nanos, .. } = AckSubject::parse(&ack_subject)?;
 
-    Some(StreamMessage { subject, sequence, headers, payload, ..StreamMessage::default() })
+    Some(StreamMessage { subject, sequence, timestamp_nanos, headers, payload, ..StreamMessage::default() })
 }

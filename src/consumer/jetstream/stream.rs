@@ -1,6 +1,6 @@
 //! Reads a stream's settings and state.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ pub(in crate::consumer) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn parse_time(time: &Value) -> Option<SystemTime> {
+pub(in crate::consumer) fn parse_time(time: &Value) -> Option<SystemTime> {
     humantime::parse_rfc3339(time.as_str()?).ok()
 }
 
@@ -105,6 +105,29 @@ impl StreamInfo {
         }
 
         format!("by {causes}a purge or a deletion")
+    }
+
+    /// Whether a limit may have removed messages that were stored after `time`: they can have expired, or the stream is
+    /// nearly full.
+    pub(in crate::consumer) fn may_have_discarded_since(&self, time: SystemTime) -> bool {
+        let limit = |setting: &str| self.config()[setting].as_u64().filter(|limit| *limit > 0);
+        let is_nearly_full = |used, setting| limit(setting).is_some_and(|limit| self.state(used) >= limit - limit / 4);
+
+        let is_full = is_nearly_full("messages", "max_msgs") || is_nearly_full("bytes", "max_bytes");
+        let expires_at = limit("max_age").map(|nanos| time + Duration::from_nanos(nanos));
+
+        (is_full && self.config()["discard"] == "old") || (expires_at.is_some() && expires_at <= self.server_time())
+    }
+
+    /// Whether messages can be stored under other subjects than those that the stream accepts.
+    pub(in crate::consumer) fn stores_other_subjects(&self) -> bool {
+        self.origins().next().is_some() || self.config()["subject_transform"].is_object()
+    }
+
+    /// Whether it is a mirror that leaves gaps for the messages that it does not select.
+    pub(in crate::consumer) fn is_partial_mirror(&self) -> bool {
+        let mirror = &self.config()["mirror"];
+        mirror["filter_subject"].is_string() || mirror["subject_transforms"].is_array()
     }
 
     /// The state of each stream that this one mirrors or sources.

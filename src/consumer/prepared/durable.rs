@@ -5,6 +5,7 @@
 //! messages that no consumer wants.
 
 use std::sync::atomic::Ordering;
+use std::time::SystemTime;
 
 use serde_json::{Value, json};
 
@@ -12,10 +13,10 @@ use super::shared::PreparedStream;
 use crate::connect::JetStreamError;
 use crate::consumer::checkpoint::Checkpoint;
 use crate::consumer::context::PartitionContext;
-use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS};
+use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
-use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::jetstream::stream::{StreamInfo, parse_time};
 use crate::consumer::layout::covers;
 use crate::consumer::scheduler::Scheduler;
 use crate::service::BoxError;
@@ -38,11 +39,15 @@ pub(super) struct Durable<'a> {
     stream_created: Option<String>,
     /// The name to use next. None is used twice, because a request that timed out may still be executed.
     next_id: DurableId,
+    /// The consumer that keeps the backlog of a replicated interest stream until every server has its successor.
+    predecessor: Option<DurableId>,
     /// The configuration of the last consumer that this node created.
     config: Option<Value>,
     /// The partition had no unread message up to this sequence. It only keeps the removal of other partitions' messages
     /// from raising an alert, and never skips any.
     caught_up_through: u64,
+    /// When the partition was last known to be reading, by the server's clock.
+    pub(super) active_at: Option<SystemTime>,
     /// Cumulative acknowledgements are much cheaper, but safe only if the stream keeps acknowledged messages.
     pub(super) acks_cumulatively: bool,
 }
@@ -54,8 +59,10 @@ impl<'a> Durable<'a> {
             prepared,
             stream_created: None,
             next_id: DurableId::first_of(&partition.grant.token),
+            predecessor: None,
             config: None,
             caught_up_through: 0,
+            active_at: None,
             acks_cumulatively: false,
         }
     }
@@ -71,7 +78,7 @@ impl<'a> Durable<'a> {
     /// Rewinds the scheduler, creates a consumer that starts at its floor, and returns that consumer's state.
     pub(super) async fn replace(&mut self) -> Result<Value, BoxError> {
         let _permit = self.prepared.replacement_permits.acquire().await?;
-        let older = self.list_older().await?;
+        let mut older = self.list_older().await?;
 
         self.load(&older).await?;
         let name = self.name(self.next_id);
@@ -79,6 +86,12 @@ impl<'a> Durable<'a> {
 
         let checkpoint = self.partition.progress().scheduler.rewind();
         let created = self.create(&name, &checkpoint).await?;
+
+        // All servers have the oldest consumer, and only a later check shows whether they have the new one.
+        if !self.acks_cumulatively && created["cluster"]["replicas"].is_array() {
+            older.sort_unstable_by(|a, b| b.cmp(a));
+            self.predecessor = older.pop();
+        }
 
         // A consumer that remains is deleted by the next replacement.
         for id in older {
@@ -88,6 +101,18 @@ impl<'a> Durable<'a> {
         }
 
         Ok(created)
+    }
+
+    /// Deletes the predecessor, or returns why it must stay. `info` is the state of the current consumer.
+    pub(super) async fn release_predecessor(&mut self, info: &Value) -> Option<String> {
+        let name = self.name(self.predecessor?);
+        let obstacle = reason_to_keep_predecessor(info);
+
+        if obstacle.is_none() && self.partition.grant.is_current() && self.consumers().delete(&name).await.is_ok() {
+            self.predecessor = None;
+        }
+
+        obstacle
     }
 
     /// Lists the partition's consumers. Fails if a later owner has created one.
@@ -138,6 +163,9 @@ impl<'a> Durable<'a> {
         let mut inherited = Checkpoint::default();
         for info in predecessors {
             inherited = inherited.union(&self.stored_checkpoint(info, stream).await?);
+
+            let delivered_at = parse_time(&info["delivered"]["last_active"]);
+            self.active_at = self.active_at.max(delivered_at).max(parse_time(&info["created"]));
         }
 
         match predecessors.iter().filter_map(|info| stored_caught_up(&info["config"])).max() {
@@ -261,8 +289,10 @@ impl<'a> Durable<'a> {
         let removed = stream.removed_through();
         self.caught_up_through = sequence.max(removed);
 
-        // An interest stream removes the messages that other partitions have finished.
-        if removed > sequence && stream.keeps_acked_messages() {
+        // An interest stream also removes the messages that other partitions have finished.
+        let may_have_discarded = self.active_at.is_some_and(|time| stream.may_have_discarded_since(time));
+
+        if removed > sequence && (stream.keeps_acked_messages() || may_have_discarded) {
             let detail = format!(
                 "any messages of partition {} among the sequences {} to {removed} were removed unhandled, {}",
                 self.partition.grant.partition,

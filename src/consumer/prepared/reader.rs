@@ -12,6 +12,7 @@ use super::shared::PreparedStream;
 use crate::connect::PullInbox;
 use crate::consumer::checkpoint::{LaneId, lane_of};
 use crate::consumer::context::PartitionContext;
+use crate::consumer::jetstream::stream::parse_time;
 use crate::consumer::pull::{PulledMessage, Puller};
 use crate::consumer::scheduler::BUFFERED_WEIGHT_MAX;
 
@@ -39,6 +40,7 @@ pub(super) struct ConsumerReader<'a> {
     acked_earlier: u64,
     /// This partition's part of `PreparedStream::buffered_weight`.
     counted_weight: usize,
+    predecessor_problem: Option<String>,
     periodic_check_at: Instant,
     next_ack_at: Instant,
 }
@@ -63,6 +65,7 @@ impl<'a> ConsumerReader<'a> {
             acked: 0,
             acked_earlier: 0,
             counted_weight: 0,
+            predecessor_problem: None,
             periodic_check_at: Instant::now() + CHECK_INTERVAL,
             next_ack_at: Instant::now(),
         }
@@ -140,7 +143,7 @@ impl<'a> ConsumerReader<'a> {
         }
 
         progress.unread = self.puller.unread;
-        progress.read_error.clone_from(&self.puller.problem);
+        progress.read_error = self.puller.problem.as_ref().or(self.predecessor_problem.as_ref()).cloned();
         self.partition.received.notify_one();
     }
 
@@ -193,11 +196,13 @@ impl<'a> ConsumerReader<'a> {
         self.schedule_pulled();
         let Some(info) = info else { return Ok(()) };
 
+        self.predecessor_problem = durable.release_predecessor(&info).await;
         self.puller.report_shortfall().await;
 
         if was_interrupted || self.puller.unread > 0 {
             durable.report_if_overtaken().await;
         } else {
+            durable.active_at = parse_time(&info["ts"]);
             durable.record_caught_up(stream_end).await;
         }
 

@@ -41,6 +41,7 @@ impl FetchCursor {
         let (_, counter) = self.published.version;
 
         (checkpoint != self.published.checkpoint).then_some(StreamPosition {
+            selection: self.published.selection,
             version: (self.epoch, counter + 1),
             generation: self.published.generation,
             newest_nanos: self.newest_nanos,

@@ -10,6 +10,7 @@ use crate::connect::JetStreamError;
 use crate::consumer::jetstream::consumers::ConsumerApi;
 use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
 use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::layout::covers;
 use crate::types::RingName;
 
 const SUMMARY_KEY: &str = "nats-ring.relay";
@@ -80,10 +81,15 @@ impl RelayConsumers<'_> {
 
         // Without a filter, every gap is a missed message. But the other kinds of stream would keep or delete messages
         // that this ring does not want.
-        if !stream.keeps_acked_messages() && !summary.selection.filters.is_empty() {
+        if !stream.keeps_acked_messages() && !selects_all(&summary.selection.filters, stream) {
             config["filter_subjects"] = json!(summary.selection.filters);
         }
 
         config
     }
+}
+
+fn selects_all(filters: &[String], stream: &StreamInfo) -> bool {
+    let stored = if stream.stores_other_subjects() { vec![">"] } else { stream.subjects() };
+    filters.is_empty() || stored.iter().all(|subject| filters.iter().any(|filter| covers(filter, subject)))
 }

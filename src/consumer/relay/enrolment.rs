@@ -58,6 +58,7 @@ impl<'a> Enrolment<'a> {
         let start = MessageLookup { client, stream }.sequence_before(position).await?;
         let mut record = RelayRecord {
             selection,
+            created: stream.created().to_owned(),
             start,
             through: start,
             newest_nanos: stream.state_nanos("last_ts"),
@@ -116,7 +117,7 @@ fn gaps_after(start: u64, present: u64, stream: &StreamInfo) -> ExpectedGaps {
     let through = stream.state("last_seq");
     let removed = stream.state("num_deleted") + stream.removed_through().saturating_sub(start);
 
-    ExpectedGaps { through, count: removed.min(through.saturating_sub(start + present)) }
+    ExpectedGaps { through, count: removed.min(through.saturating_sub(start + present)), passed: 0 }
 }
 
 fn explain_rejection(stream: &StreamInfo, error: JetStreamError) -> ConsumerError {

@@ -9,6 +9,7 @@
 //! - The relay: `task` starts it and stores its record in the `bucket`. `source` reads the stream through `durable`, and
 //!   `server` responds to owners and operators. They have the state in `shared`.
 //! - Every node: `enrolment` fixes a ring's start, `fetcher` talks to the relay, and `partition` runs one partition.
+//!   With state, its position is in a `position_store`.
 
 pub(super) mod bucket;
 mod cursor;
@@ -17,6 +18,7 @@ pub(super) mod enrolment;
 pub(super) mod fetcher;
 pub(super) mod partition;
 pub(super) mod position;
+pub(super) mod position_store;
 pub(super) mod record;
 mod server;
 pub(super) mod shared;

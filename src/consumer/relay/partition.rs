@@ -47,15 +47,22 @@ pub(in crate::consumer) async fn run(context: &Arc<PartitionContext>, fetcher: &
 }
 
 async fn load(context: &PartitionContext, fetcher: &Fetcher) -> Result<StreamPosition, BoxError> {
-    match &fetcher.stream.positions {
-        Some(store) => Ok(store.load(&context.grant)?),
-        None => fetcher.stream.bucket.read_position(&context.grant).await,
+    let position = match &context.consumer.positions {
+        Some(store) => store.load(&context.grant)?,
+        None => fetcher.stream.bucket.read_position(&context.grant).await?,
+    };
+
+    let selection = fetcher.stream.initial.selection.fingerprint();
+    if ![0, selection].contains(&position.selection) {
+        return Err("its state was built with another --consume, --message-key or --filter".into());
     }
+
+    Ok(StreamPosition { selection, ..position })
 }
 
 /// Never returns.
 async fn publish_positions(context: &PartitionContext, fetcher: &Fetcher, partition: &FetchedPartition) {
-    let interval = if fetcher.stream.positions.is_some() { COMMIT_INTERVAL } else { REPORT_INTERVAL };
+    let interval = if context.consumer.positions.is_some() { COMMIT_INTERVAL } else { REPORT_INTERVAL };
 
     loop {
         let _ = timeout(IDLE_INTERVAL, context.advanced.notified()).await;
@@ -70,7 +77,7 @@ async fn publish_positions(context: &PartitionContext, fetcher: &Fetcher, partit
 async fn publish_position(context: &PartitionContext, fetcher: &Fetcher, partition: &FetchedPartition) {
     let Some(position) = partition.next_position() else { return };
 
-    if let Some(store) = &fetcher.stream.positions {
+    if let Some(store) = &context.consumer.positions {
         while !matches!(timeout(COMMIT_TIMEOUT, store.commit(&context.grant, &position)).await, Ok(Ok(()))) {
             context.progress().read_error = Some("its position cannot be replicated".to_owned());
             sleep(RETRY_DELAY).await;

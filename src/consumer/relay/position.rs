@@ -10,6 +10,8 @@ pub(super) type PositionVersion = (u64, u64);
 /// The messages of a partition that are finished. The names and the order of the fields are part of the stored formats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StreamPosition {
+    /// The fingerprint of the stream, key and filters that it refers to. Zero before the first message.
+    pub(super) selection: u64,
     pub(super) version: PositionVersion,
     /// The last cut that has been applied.
     pub(super) generation: u64,

@@ -5,6 +5,7 @@ use std::fmt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::position::{PositionVersion, StreamCut};
 
@@ -20,6 +21,13 @@ pub(in crate::consumer) struct StreamSelection {
     pub(in crate::consumer) filters: Vec<String>,
 }
 
+impl StreamSelection {
+    /// This hash is part of the stored format.
+    pub(super) fn fingerprint(&self) -> u64 {
+        xxh3_64(format!("{}\n{}\n{}", self.stream, self.key, self.filters.join("\n")).as_bytes())
+    }
+}
+
 impl fmt::Display for StreamSelection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--consume {} --message-key {}", self.stream, self.key)?;
@@ -33,11 +41,15 @@ impl fmt::Display for StreamSelection {
 pub(super) struct ExpectedGaps {
     pub(super) through: u64,
     pub(super) count: u64,
+    /// How many of them the relay has passed.
+    pub(super) passed: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::consumer) struct RelayRecord {
     pub(in crate::consumer) selection: StreamSelection,
+    /// The stream's creation time. Some servers change it at a restart.
+    pub(super) created: String,
     /// The ring began after this sequence.
     pub(super) start: u64,
     /// Messages up to this sequence are finished, except the `unfinished` ones.
@@ -46,6 +58,8 @@ pub(in crate::consumer) struct RelayRecord {
     /// The latest timestamp of those messages.
     pub(super) newest_nanos: u64,
     pub(super) expected_gaps: ExpectedGaps,
+    /// The messages that were unfinished when a replay began. Their absence is not expected.
+    pub(super) never_handled: SequenceRuns,
     /// Oldest first.
     pub(super) cuts: Vec<StreamCut>,
     /// With state: the position of each partition by which messages were finished. Empty if they are not known.
@@ -64,7 +78,12 @@ impl RelayRecord {
             self.through = first - 1;
         }
 
-        Self { unfinished: SequenceRuns::default(), versions: Vec::new(), ..self }
+        Self {
+            unfinished: SequenceRuns::default(),
+            never_handled: SequenceRuns::default(),
+            versions: Vec::new(),
+            ..self
+        }
     }
 }
 
@@ -95,6 +114,10 @@ impl<'de> Deserialize<'de> for SequenceRuns {
 }
 
 impl SequenceRuns {
+    pub(super) fn count_through(&self, sequence: u64) -> u64 {
+        self.0.partition_point(|listed| *listed <= sequence) as u64
+    }
+
     fn decode(text: &str) -> Option<Self> {
         let runs: Vec<(u64, u64)> = postcard::from_bytes(&BASE64.decode(text).ok()?).ok()?;
         let mut sequences = Vec::new();

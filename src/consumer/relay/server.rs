@@ -209,7 +209,7 @@ async fn execute(relay: &RelayContext, json: &[u8]) -> Result<RelayState, Consum
 
 /// Returns the first sequence of the replay.
 async fn replay(relay: &RelayContext, position: StartPosition) -> Result<u64, ConsumerError> {
-    if relay.stream.positions.is_some() {
+    if relay.stream.consumer.positions.is_some() {
         let problem = "a replay would apply messages to the ring's state a second time";
         return Err(ConsumerError::unsuitable(problem, "to rebuild the state, start a ring with another --platform"));
     }

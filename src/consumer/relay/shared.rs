@@ -3,12 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use async_trait::async_trait;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use super::bucket::ProgressBucket;
 use super::durable::RelayConsumers;
-use super::position::StreamPosition;
 use super::record::RelayRecord;
 use super::window::RelayWindow;
 use super::wire::{FetchResponse, RelayRequest};
@@ -16,20 +14,11 @@ use crate::consumer::context::ConsumerContext;
 use crate::health::ConsumerReport;
 use crate::node::{Ring, WeakRing};
 use crate::rpc::Bus;
-use crate::service::{Grant, ServiceError};
+use crate::service::Grant;
 use crate::types::{KeyHash, PartitionCount, PartitionId};
 
 /// The owner of this partition is the relay.
 pub(in crate::consumer) const RELAY_PARTITION: PartitionId = PartitionId::new(0);
-
-/// Keeps each partition's position together with the effects of its messages, so that both roll back together.
-#[async_trait]
-pub(crate) trait PositionStore: Send + Sync + 'static {
-    fn load(&self, grant: &Grant) -> Result<StreamPosition, ServiceError>;
-
-    /// Stores the position after the effects so far, and waits until it would survive a failover.
-    async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError>;
-}
 
 /// The parts of a node that exist once it has started.
 #[derive(Clone)]
@@ -46,8 +35,6 @@ pub(in crate::consumer) struct RelayedStream {
     pub(in crate::consumer) bucket: ProgressBucket,
     /// The record when this node started, in case every later one is lost.
     pub(super) initial: RelayRecord,
-    /// `None` without state.
-    pub(super) positions: Option<Arc<dyn PositionStore>>,
     node: watch::Sender<Option<StartedNode>>,
     pub(super) local_relay: watch::Sender<Weak<RelayContext>>,
 }
@@ -57,10 +44,9 @@ impl RelayedStream {
         consumer: Arc<ConsumerContext>,
         bucket: ProgressBucket,
         record: RelayRecord,
-        positions: Option<Arc<dyn PositionStore>>,
     ) -> Self {
         let initial = record.summary();
-        Self { consumer, bucket, initial, positions, node: Default::default(), local_relay: Default::default() }
+        Self { consumer, bucket, initial, node: Default::default(), local_relay: Default::default() }
     }
 
     pub(in crate::consumer) fn set_started(&self, ring: &Ring) {
@@ -160,7 +146,7 @@ impl RelayContext {
                 record,
                 node.partitions,
                 grant.epoch().get(),
-                stream.positions.is_some(),
+                stream.consumer.positions.is_some(),
             )),
             stream,
             node,

@@ -13,7 +13,7 @@ use super::window::ReadMessage;
 use super::wire::encode_message;
 use crate::consumer::checkpoint::lane_of;
 use crate::consumer::handler::StreamMessage;
-use crate::consumer::jetstream::consumers::TOO_MANY_CONSUMERS;
+use crate::consumer::jetstream::consumers::{TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::StreamInfo;
@@ -43,6 +43,7 @@ pub(super) struct RelaySource<'a> {
 struct OpenConsumer<'a> {
     puller: Puller<'a>,
     id: DurableId,
+    has_predecessor: bool,
     needs_acks: bool,
     /// These three are as of the consumer's creation.
     rewinds: u64,
@@ -91,12 +92,16 @@ impl<'a> RelaySource<'a> {
         let connects = relay.node.bus.connects();
         let inbox = context.client.open_inbox(inbox_capacity(PULL_MESSAGES)).await?;
         let stream = context.fetch_stream().await?;
-        let older = self.list_older().await?;
+        let mut older = self.list_older().await?;
 
-        // A work queue forbids two consumers. An interest stream drops the messages that no consumer wants.
-        if !stream.has_interest_retention() {
-            consumers.delete(&older).await?;
-        }
+        let is_all_gone = older.is_empty() && stream.removed_through() >= relay.window().head().through;
+        relay.window().set_created(stream.created(), is_all_gone);
+
+        // A work queue forbids two consumers. An interest stream drops the messages that no consumer wants, so it
+        // keeps the oldest, which all of its servers have.
+        older.sort_unstable_by(|a, b| b.cmp(a));
+        let retained = if stream.has_interest_retention() { older.pop() } else { None };
+        consumers.delete(&older).await?;
 
         let rewinds = relay.window().rewinds;
         let first_wanted = relay.window().next_wanted();
@@ -107,20 +112,24 @@ impl<'a> RelaySource<'a> {
         let id = self.next_id;
         self.next_id.serial += 1;
         let config = consumers.config(id, &stream, first_sequence, &record.summary());
-        let is_filtered = config["filter_subjects"].is_array();
+        let is_filtered = config["filter_subjects"].is_array() || stream.is_partial_mirror();
         let created = consumers.api.create_own(config).await?;
 
-        if stream.has_interest_retention() {
-            consumers.delete(&older).await?;
+        // Only a later check shows whether every server of a cluster has the new consumer.
+        let is_replicated = stream.config()["num_replicas"].as_u64() > Some(1);
+        if !is_replicated {
+            consumers.delete(retained.as_slice()).await?;
         }
 
         self.config = created["config"].clone();
         relay.window().is_filtered = is_filtered;
         relay.removal_causes.send_replace(stream.removal_causes());
+        self.report_if_overtaken(&stream);
 
         Ok(OpenConsumer {
             puller: Puller::new(context, &created, inbox, PULL_MESSAGES, known_through),
             id,
+            has_predecessor: is_replicated && retained.is_some(),
             needs_acks: !stream.keeps_acked_messages(),
             rewinds,
             first_wanted,
@@ -154,9 +163,9 @@ impl<'a> RelaySource<'a> {
         }
 
         let lookup = MessageLookup { client: &self.relay.stream.consumer.client, stream };
-        match lookup.sequence_before_time(UNIX_EPOCH + Duration::from_nanos(newest_nanos + 1)).await {
+        match lookup.sequence_before_time(UNIX_EPOCH + Duration::from_nanos(newest_nanos + 1), wanted - 1).await {
             Err(error) if error.code == Some(TOO_MANY_CONSUMERS) => Err(format!("{error}; raise max_consumers").into()),
-            before_new => Ok(wanted.min(before_new? + 1)),
+            before_new => Ok(before_new? + 1),
         }
     }
 
@@ -177,7 +186,13 @@ impl<'a> RelaySource<'a> {
             }
 
             if consumer.puller.is_idle() && now >= summary_at {
-                self.tidy(consumer.id).await;
+                self.write_summary().await;
+
+                // A starting or frozen node can create a consumer late.
+                if !consumer.has_predecessor {
+                    self.delete_others(consumer.id).await;
+                }
+
                 summary_at = Instant::now() + SUMMARY_INTERVAL;
             }
 
@@ -266,7 +281,7 @@ impl<'a> RelaySource<'a> {
     }
 
     /// Compares the stream and the consumer with the window.
-    async fn check(&self, consumer: &mut OpenConsumer<'_>) -> Result<(), BoxError> {
+    async fn check(&mut self, consumer: &mut OpenConsumer<'_>) -> Result<(), BoxError> {
         let read_through = consumer.puller.last_sequence;
         let stream = self.relay.stream.consumer.fetch_stream().await?;
         let last = stream.state("last_seq");
@@ -288,7 +303,16 @@ impl<'a> RelaySource<'a> {
             consumer.puller.report_shortfall().await;
         }
 
-        self.relay.read_problem.send_replace(self.describe_mismatch(&stream, consumer.first_wanted));
+        if consumer.puller.unread > 0 {
+            self.report_if_overtaken(&stream);
+        }
+
+        let obstacle = if consumer.has_predecessor { reason_to_keep_predecessor(&info) } else { None };
+        if consumer.has_predecessor && obstacle.is_none() {
+            consumer.has_predecessor = !self.delete_others(consumer.id).await;
+        }
+
+        self.relay.read_problem.send_replace(self.describe_mismatch(&stream, consumer.first_wanted).or(obstacle));
 
         // No later message may come to reveal a gap at the stream's end.
         let passed = info["delivered"]["stream_seq"].as_u64().unwrap_or_default();
@@ -301,29 +325,42 @@ impl<'a> RelaySource<'a> {
         check_acks(consumer, &info, unacked)
     }
 
+    /// Where gaps show nothing, a limit that has moved the stream's start past the relay is reason enough for an alert.
+    fn report_if_overtaken(&self, stream: &StreamInfo) {
+        let window = self.relay.window();
+        let first = window.head().through + 1;
+        let last = stream.removed_through();
+        let newest = UNIX_EPOCH + Duration::from_nanos(window.head().newest_nanos);
+
+        if window.is_filtered && first <= last && stream.may_have_discarded_since(newest) {
+            let missed = format!("any selected messages among the sequences {first} to {last}");
+            self.relay
+                .stream
+                .consumer
+                .report_missed(0, format!("{missed} were removed unread, {}", stream.removal_causes()));
+        }
+    }
+
     fn describe_mismatch(&self, stream: &StreamInfo, first_wanted: u64) -> Option<String> {
         let last = stream.state("last_seq");
 
         if last + 1 < first_wanted {
             let gone = format!("any earlier messages from sequence {first_wanted} on are gone");
             Some(format!("stream {} was recreated or rolled back to sequence {last}; {gone}", stream.name))
-        } else if self.relay.stream.positions.is_some() && !stream.keeps_acked_messages() {
+        } else if self.relay.stream.consumer.positions.is_some() && !stream.keeps_acked_messages() {
             Some(format!("stream {} no longer has limits retention, so it cannot rebuild lost state", stream.name))
         } else {
             None
         }
     }
 
-    /// Updates the summary, and deletes any consumer that a starting or frozen node has created late.
-    async fn tidy(&mut self, current: DurableId) {
-        self.write_summary().await;
+    /// Returns whether `current` is now the ring's only consumer.
+    async fn delete_others(&mut self, current: DurableId) -> bool {
+        let Ok(mut others) = self.list_older().await else { return false };
+        let Some(index) = others.iter().position(|id| *id == current) else { return false };
+        others.remove(index);
 
-        if let Ok(mut strays) = self.list_older().await
-            && strays.contains(&current)
-        {
-            strays.retain(|id| *id != current);
-            let _ = self.relay.stream.consumers().delete(&strays).await;
-        }
+        self.relay.stream.consumers().delete(&others).await.is_ok()
     }
 
     /// After a failure, the older summary still holds.

@@ -327,7 +327,8 @@ fn messages_that_reuse_the_sequences_of_a_rolled_back_stream_are_handled() {
 
 #[test]
 fn only_the_gaps_beyond_those_that_the_ring_began_with_are_missed() {
-    let record = RelayRecord { expected_gaps: ExpectedGaps { through: 10, count: 3 }, ..RelayRecord::default() };
+    let record =
+        RelayRecord { expected_gaps: ExpectedGaps { through: 10, count: 3, passed: 0 }, ..RelayRecord::default() };
     let mut window = window_of(record, 1, false);
 
     for sequence in [1, 4, 8, 9, 10, 12] {
@@ -336,6 +337,50 @@ fn only_the_gaps_beyond_those_that_the_ring_began_with_are_missed() {
 
     let missed = [MissedRange { first: 5, last: 7, count: 2 }, MissedRange { first: 11, last: 11, count: 1 }];
     assert_eq!(window.output.missed, missed);
+}
+
+#[test]
+fn a_replay_reports_a_removed_message_only_if_it_was_never_handled() {
+    let mut window = window_of(RelayRecord { through: 2, ..RelayRecord::default() }, 1, false);
+    window.receive(read_message(3, 3));
+    window.replay(0, 2);
+
+    window.receive(read_message(2, 2));
+    window.receive(read_message(4, 4));
+    assert_eq!(window.output.missed, [MissedRange { first: 3, last: 3, count: 1 }]);
+}
+
+fn report_position(window: &mut RelayWindow, epoch: u64, through: u64) {
+    let checkpoint = Checkpoint::at(through);
+    let scheduler = Scheduler::new(&checkpoint);
+    let position = StreamPosition { version: (1, through), newest_nanos: through, checkpoint, ..Default::default() };
+
+    let partitions = vec![FetchCursor::new(PartitionId::new(0), epoch, position).request(&scheduler, true)];
+    window.report(&mut FetchRequest { relay_epoch: 1, partitions, ..FetchRequest::default() });
+}
+
+#[test]
+fn state_that_is_behind_a_new_record_pauses_the_ring_at_the_gap() {
+    let mut window = window_of(RelayRecord { start: 12, through: 12, ..RelayRecord::default() }, 1, true);
+    report_position(&mut window, 1, 5);
+    window.receive(read_message(13, 13));
+
+    assert_eq!(window.output.missed, [MissedRange { first: 6, last: 12, count: 7 }]);
+    assert!(window.head().is_paused);
+}
+
+#[test]
+fn a_rebuild_passes_the_gaps_that_the_ring_began_with() {
+    let expected_gaps = ExpectedGaps { through: 2, count: 1, passed: 0 };
+    let mut window = window_of(RelayRecord { expected_gaps, ..RelayRecord::default() }, 1, true);
+    window.receive(read_message(2, 2));
+    report_position(&mut window, 1, 2);
+
+    report_position(&mut window, 2, 0);
+    assert_eq!(window.next_wanted(), 1);
+
+    window.receive(read_message(2, 2));
+    assert!(window.output.missed.is_empty() && !window.head().is_paused);
 }
 
 #[test]
@@ -357,7 +402,9 @@ fn the_stored_formats_are_stable() {
         through: 9,
         unfinished: SequenceRuns(vec![3, 4, 8]),
         newest_nanos: 70,
-        expected_gaps: ExpectedGaps { through: 5, count: 1 },
+        expected_gaps: ExpectedGaps { through: 5, count: 1, passed: 0 },
+        never_handled: SequenceRuns::default(),
+        created: "t".into(),
         cuts: vec![StreamCut { generation: 1, after: 2, before_nanos: 60 }],
         versions: vec![(4, 17)],
         rebuild_through: 6,
@@ -365,16 +412,21 @@ fn the_stored_formats_are_stable() {
         pause_reason: None,
     };
     let stored = concat!(
-        r#"{"selection":{"stream":"S","key":"token:2","filters":["a.>"]},"start":1,"through":9,"#,
-        r#""unfinished":"AgICAwE=","newest_nanos":70,"expected_gaps":{"through":5,"count":1},"#,
+        r#"{"selection":{"stream":"S","key":"token:2","filters":["a.>"]},"created":"t","start":1,"through":9,"#,
+        r#""unfinished":"AgICAwE=","newest_nanos":70,"expected_gaps":{"through":5,"count":1,"passed":0},"#,
+        r#""never_handled":"AA==","#,
         r#""cuts":[{"generation":1,"after":2,"before_nanos":60}],"versions":[[4,17]],"rebuild_through":6,"#,
         r#""is_paused":true,"pause_reason":null}"#
     );
 
+    assert_eq!(record.selection.fingerprint(), lane_of("S\ntoken:2\na.>"));
     assert_eq!(serde_json::to_string(&record).unwrap(), stored);
     assert_eq!(serde_json::from_str::<RelayRecord>(stored).unwrap(), record);
 
-    let stored = r#"{"version":[4,17],"generation":1,"newest_nanos":70,"checkpoint":{"through":9,"behind":{"7":3}}}"#;
+    let stored = concat!(
+        r#"{"selection":5,"version":[4,17],"generation":1,"newest_nanos":70,"#,
+        r#""checkpoint":{"through":9,"behind":{"7":3}}}"#
+    );
     assert_eq!(serde_json::to_string(&serde_json::from_str::<StreamPosition>(stored).unwrap()).unwrap(), stored);
 }
 

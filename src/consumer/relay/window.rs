@@ -157,7 +157,10 @@ impl RelayWindow {
         let mut unfinished = Vec::from_iter(held.chain(self.unread.iter().copied()));
         unfinished.sort();
 
-        RelayRecord { unfinished: SequenceRuns(unfinished), ..self.record.clone() }
+        let mut record = RelayRecord { unfinished: SequenceRuns(unfinished), ..self.record.clone() };
+        record.never_handled.0.retain(|sequence| *sequence > record.through);
+
+        record
     }
 
     pub(super) fn next_wanted(&self) -> u64 {
@@ -240,8 +243,12 @@ impl RelayWindow {
         }
 
         let gaps = &mut self.record.expected_gaps;
-        let expected = gaps.count.min(sequence.min(gaps.through).saturating_sub(through));
-        gaps.count -= expected;
+        let never_handled = &self.record.never_handled;
+        let unexpected = never_handled.count_through(sequence) - never_handled.count_through(through);
+        let may_be_expected = sequence.min(gaps.through).saturating_sub(through + unexpected);
+
+        let expected = may_be_expected.min(gaps.count - gaps.passed);
+        gaps.passed += expected;
         self.record.through = sequence;
 
         let count = sequence - through - expected;
@@ -278,10 +285,21 @@ impl RelayWindow {
         }
     }
 
+    /// Records the stream's creation time. `may_be_new` says that nothing is left of the stream that the ring has read,
+    /// so that no reused sequence can reveal a new one.
+    pub(super) fn set_created(&mut self, created: &str, may_be_new: bool) {
+        let previous = std::mem::replace(&mut self.record.created, created.to_owned());
+
+        if may_be_new && previous != created {
+            self.on_replaced(1, u64::MAX);
+        }
+    }
+
     fn on_replaced(&mut self, sequence: u64, timestamp_nanos: u64) {
         let event = format!("the stream was recreated or rolled back, and has new messages from sequence {sequence}");
         let first_lost = self.oldest_unfinished();
-        self.output.replacement = Some(format!("{event}; any earlier ones from sequence {first_lost} on are gone"));
+        self.output.replacement =
+            Some(format!("{event}; any old messages from sequence {first_lost} on are gone unhandled"));
         self.halt(event);
 
         self.record.expected_gaps = ExpectedGaps::default();
@@ -292,7 +310,12 @@ impl RelayWindow {
     /// Makes the messages after `after` unfinished. The stream lacks up to `deleted` of them.
     pub(super) fn replay(&mut self, after: u64, deleted: u64) {
         let through = self.record.through.max(self.record.expected_gaps.through);
-        self.record.expected_gaps = ExpectedGaps { through, count: deleted };
+        self.record.expected_gaps = ExpectedGaps { through, count: deleted, passed: 0 };
+
+        let RelayRecord { mut unfinished, never_handled, .. } = self.to_record();
+        unfinished.0.extend(never_handled.0);
+        self.record.never_handled = unfinished;
+
         self.cut(after, u64::MAX);
     }
 
@@ -398,10 +421,19 @@ impl RelayWindow {
     /// State that has gone back needs messages that the relay has dropped.
     fn rewind_if_rolled_back(&mut self, index: usize, position: &StreamPosition) {
         let relied_on = std::mem::replace(&mut self.record.versions[index], position.version);
+        let floor = position.checkpoint.floor();
 
-        if position.version < relied_on {
+        // State can outlive the record, and a new record begins at the start position.
+        let predates_record = position.checkpoint.through > 0 && floor < self.record.start;
+        if predates_record {
+            self.record.start = floor;
+            self.record.expected_gaps.count = 0;
+        }
+
+        if position.version < relied_on || predates_record {
+            self.record.expected_gaps.passed = 0;
             self.record.rebuild_through = self.record.rebuild_through.max(self.record.through);
-            self.rewind(position.checkpoint.floor().max(self.record.start));
+            self.rewind(floor.max(self.record.start));
         }
     }
 

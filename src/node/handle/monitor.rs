@@ -165,8 +165,9 @@ impl Monitor {
         let error = self.last_error(now);
         let signals = ring_signals(ring, self.hook_failures.describe(now));
         let mut vitals = catch_panic_sync(|| ring.inner.parts.service.vitals()).unwrap_or_default();
-        if let Some(consumer) = vitals.consumer.as_mut().filter(|consumer| consumer.stalled.is_none()) {
-            consumer.stalled = ring.inner.router.health().describe_non_consumer(&consumer.stream, now);
+        if let Some(consumer) = vitals.consumer.as_mut() {
+            let non_consumer = ring.inner.router.health().describe_non_consumer(&consumer.stream, now);
+            consumer.stalled = non_consumer.or(consumer.stalled.take());
         }
         let mut load =
             NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));

@@ -16,6 +16,9 @@ use crate::sidecar::messages::{ALL_TURNS, FAILURES_TO_REJECT, FAILURES_TO_RUN_AL
 use crate::sidecar::worker::not_executed;
 use crate::state::{HANDLER_CRASHED, TurnOutput};
 
+/// After one crash, messages run in small groups, so that few have to run alone.
+const SUSPECTS_AT_ONCE: u32 = 8;
+
 pub(super) struct CrashSuspects {
     /// A message takes one turn, or all of them to run alone.
     turns: Semaphore,
@@ -49,12 +52,16 @@ impl CrashSuspects {
             )));
         }
 
-        let permits = self.turns.acquire_many(if seen >= FAILURES_TO_RUN_ALONE { ALL_TURNS } else { 1 });
+        let permits = self.turns.acquire_many(match seen {
+            0 => 1,
+            FAILURES_TO_RUN_ALONE.. => ALL_TURNS,
+            _ => ALL_TURNS / SUSPECTS_AT_ONCE,
+        });
         let _permits =
             timeout(patience, permits).await.map_err(|_| not_executed("another message is running alone"))?;
 
         // A worker that the previous message has crashed still accepts connections for a moment.
-        if seen >= FAILURES_TO_RUN_ALONE && timeout(patience, is_up).await != Ok(true) {
+        if seen > 0 && timeout(patience, is_up).await == Ok(false) {
             return Err(not_executed("the worker is down"));
         }
 

@@ -51,7 +51,7 @@ async fn a_stream_with_any_settings_is_consumed_and_stays_unchanged(server: fn()
 }
 
 async fn mirrors_and_sourcing_streams_are_consumed(server: fn() -> NatsServer) {
-    let origin = json!({ "name": "ORIGIN" });
+    let origin = json!({ "name": "ORIGIN", "filter_subject": "orders.k1" });
 
     for config in [json!({ "subjects": [], "mirror": origin }), json!({ "subjects": [], "sources": [origin] })] {
         let group = ConsumerGroup::without_stream(server(), 4).await;
@@ -59,9 +59,12 @@ async fn mirrors_and_sourcing_streams_are_consumed(server: fn() -> NatsServer) {
         group.billing.add_stream("ORDERS", config).await;
         let before = group.stream_info().await;
 
-        let _ring = group.join("a").await;
-        group.billing.publish_numbers(5, 0..4).await;
+        let ring = group.join("a").await;
+        group.billing.publish_numbers(3, 0..20).await;
         group.assert_once_in_order(20).await;
+
+        ring.shutdown().await.unwrap();
+        assert_eq!(ring.consumer_report().unwrap().recently_missed, None);
         assert_eq!(group.stream_info().await["config"], before["config"]);
     }
 }

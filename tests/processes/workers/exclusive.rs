@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use serde_json::json;
 
 use super::fake_worker::{FakeWorker, RequestLog};
-use super::fixture::{WorkerRing, drain, settled, until};
+use super::fixture::{LIMIT, WorkerRing, drain, settled, shows, until};
+use crate::common::eventually::eventually;
 use crate::common::nats_server::NatsCluster;
 
 const KEYS: usize = 1000;
@@ -158,4 +159,48 @@ async fn run_faults(is_prepared: bool) {
     eprintln!("duplicates: {after_kill} after the kill, {after_freeze} after the freeze");
     // A member's share of one step is over 6,000 messages, so it did not start again from its last handoff.
     assert!(after_kill < 5000 && after_freeze < 5000);
+}
+
+/// A server that learns of a consumer's deletion together with its successor drops the backlog.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interest_stream_keeps_its_old_consumer_until_every_server_has_the_new_one() {
+    let mut cluster = NatsCluster::start();
+    let billing = WorkerRing::new(cluster.server(0).url()).await;
+    billing.add_orders(1, json!({ "num_replicas": 3, "retention": "interest" })).await;
+
+    let workers = [FakeWorker::start().await, FakeWorker::start().await];
+    let start = || {
+        let flags = "--consume ORDERS --partitions 1 --lease 20s --worker-timeout 20s";
+        let relayed = format!("{flags} --platform relayed --message-key subject");
+
+        [billing.sidecar("w1", &workers[0].url, flags), billing.sidecar("w1", &workers[1].url, &relayed)]
+    };
+    let wait_for_state = async |field: &str, count: u64| {
+        eventually(LIMIT, field, || async {
+            let state = billing.api("STREAM.INFO.ORDERS", json!({})).await["state"].clone();
+            (state[field] == count).then_some(()).ok_or(state)
+        })
+        .await;
+    };
+
+    for node in start() {
+        settled(&[&node]).await;
+        wait_for_state("consumer_count", 2).await;
+        drain(&node).await;
+    }
+
+    cluster.server(2).stop();
+    billing.publish_numbers(1, 0..3).await;
+
+    let nodes = start();
+    for node in &nodes {
+        eventually(LIMIT, "the node has started", || async { node.known_address().ok_or_else(|| node.log()) }).await;
+        shows(node, "/alerts", "keeps handled messages until NATS server").await;
+        shows(node, "/metrics", "consumer_messages_total 3").await;
+    }
+
+    wait_for_state("consumer_count", 4).await;
+    cluster.server(2).start_again();
+    wait_for_state("consumer_count", 2).await;
+    wait_for_state("messages", 0).await;
 }

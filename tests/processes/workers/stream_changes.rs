@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use nats_ring::ConnectOptions;
+use nats_ring::consumer::StartPosition;
 use serde_json::{Value, json};
 
 use super::consumer_group::{ConsumerGroup, on_each_server, wait_for_missed, wait_for_stall};
@@ -13,6 +14,8 @@ use crate::common::proxy::{Link, MBIT, Proxy};
 
 on_each_server!(
     messages_that_a_limit_removes_unread_are_reported,
+    a_limit_is_also_reported_where_the_server_filters,
+    a_start_time_skips_nothing_before_a_deleted_message,
     deleted_and_purged_messages_are_reported_by_sequence,
     a_recreated_stream_is_reported_and_read_from_its_start,
     a_mirror_whose_origin_is_recreated_is_reported,
@@ -30,6 +33,35 @@ async fn messages_that_a_limit_removes_unread_are_reported(server: fn() -> NatsS
         assert_eq!(group.handled_sequences(8).await, [1, 2, 3, 8, 9, 10, 11, 12]);
         assert!(wait_for_missed(&ring, "sequences 4 to 7").await.contains("max_msgs"));
     }
+}
+
+async fn a_limit_is_also_reported_where_the_server_filters(server: fn() -> NatsServer) {
+    let [unprepared, prepared] =
+        ConsumerGroup::both_ways(server, json!({ "retention": "interest", "max_msgs": 5 })).await;
+
+    for (group, filter) in [(unprepared, Some("orders.k0")), (prepared, None)] {
+        let consumer = || filter.into_iter().fold(group.consumer(), |consumer, filter| consumer.filter(filter));
+        let ring = group.start("a", consumer()).await.unwrap();
+        group.consumers(1).await;
+        group.billing.publish("orders.k0", "").await;
+        group.handled(1).await;
+        ring.shutdown().await.unwrap();
+
+        group.billing.publish_numbers(1, 1..12).await;
+        wait_for_missed(&group.start("a", consumer()).await.unwrap(), "sequences 2 to 7").await;
+    }
+}
+
+async fn a_start_time_skips_nothing_before_a_deleted_message(server: fn() -> NatsServer) {
+    let group = ConsumerGroup::unprepared(server(), 1, json!({})).await;
+    group.billing.publish_numbers(1, 0..20).await;
+    group.billing.api("STREAM.MSG.DELETE.ORDERS", json!({ "seq": 11 })).await;
+
+    let third = group.billing.api("STREAM.MSG.GET.ORDERS", json!({ "seq": 3 })).await;
+    let start: StartPosition = third["message"]["time"].as_str().unwrap().parse().unwrap();
+    let _ring = group.start("a", group.consumer().start_at(start)).await.unwrap();
+
+    assert_eq!(group.handled_sequences(17).await, Vec::from_iter((3..=10).chain(12..=20)));
 }
 
 async fn deleted_and_purged_messages_are_reported_by_sequence(server: fn() -> NatsServer) {
@@ -65,11 +97,17 @@ async fn a_recreated_stream_is_reported_and_read_from_its_start(server: fn() -> 
     group.handle_and_stop(3).await;
     recreate(5).await;
     let ring = group.join("a").await;
-    wait_for_missed(&ring, "any earlier ones from sequence 4 on are gone").await;
+    wait_for_missed(&ring, "any old messages from sequence 4 on are gone").await;
     group.handled(8).await;
 
     recreate(2).await;
     assert_eq!(group.handled_sequences(10).await, [1, 2, 3, 1, 2, 3, 4, 5, 1, 2]);
+    ring.shutdown().await.unwrap();
+
+    // No sequence that the ring knows is used again.
+    recreate(6).await;
+    group.billing.api("STREAM.PURGE.ORDERS", json!({ "seq": 6 })).await;
+    wait_for_missed(&group.join("a").await, "sequences 1 to 5").await;
 }
 
 async fn a_mirror_whose_origin_is_recreated_is_reported(server: fn() -> NatsServer) {

@@ -47,7 +47,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
     let id = MessageId { version, index: 1 };
     let headers = vec![("A".to_owned(), "b".to_owned())];
     let content = OutgoingMessage { subject: "e.x".to_owned(), headers, body: Bytes::from("hi") };
-    let position = r#"{"version":[4,17],"generation":1,"newest_nanos":70,"checkpoint":{"through":9,"behind":{"7":3}}}"#;
+    let position = r#"{"selection":5,"version":[4,17],"generation":1,"newest_nanos":70,
+        "checkpoint":{"through":9,"behind":{"7":3}}}"#;
     let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
 
     vec![

@@ -33,8 +33,9 @@ impl Owner {
             Some((id, _)) if self.rng.hits(0.3) => vec![Row::Message { id: *id, message: None }],
             _ if self.rng.hits(0.05) => {
                 let checkpoint = json!({ "through": version.sequence / 2, "behind": {} });
-                let position =
-                    json!({ "version": [1, 1], "generation": 0, "newest_nanos": 0, "checkpoint": checkpoint });
+                let position = json!({
+                    "selection": 1, "version": [1, 1], "generation": 0, "newest_nanos": 0, "checkpoint": checkpoint,
+                });
                 vec![Row::Position(serde_json::from_value(position).unwrap())]
             }
             _ => PlannedChange::of(self.draw_turn(), &self.data, version).rows,

@@ -5,11 +5,13 @@ In the folder CONTROL, the file `down` makes it fail its health checks, and `ope
 
 import json
 import os
+import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 CONTROL = Path(os.environ["CONTROL"])
+ONE_THREAD = threading.Lock()
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -35,11 +37,16 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')
         elif self.path in ("/call/respond", "/call/peek"):
             self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
+        elif body == "announce":
+            self.respond(200, json.dumps({"publish": [{"subject": "seen.x", "body": turn["sequence"]}]}))
         elif body == "keep the turn":
             self.respond(200, json.dumps({"state": turn}))
         elif self.path == "/call/crash" or body == "crash":
             os._exit(1)
         else:
+            with ONE_THREAD:
+                time.sleep(body.get("work", 0))
+
             time.sleep(body.get("sleep", 0))
             count = (turn["state"] or 0) + body["by"]
             self.respond(200, json.dumps({"state": count, "reply": {"count": count}}))

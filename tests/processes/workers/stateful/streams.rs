@@ -79,6 +79,34 @@ async fn only_the_message_that_crashes_the_worker_is_dead_lettered() {
     assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""crash""#]);
 }
 
+#[tokio::test]
+async fn messages_that_time_out_in_the_workers_queue_are_not_dead_lettered() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+
+    for key in 0..40 {
+        ring.billing.publish(&format!("orders.k{key}"), r#"{"by":1,"work":0.2}"#).await;
+    }
+
+    start_one(&mut ring, "--dead-letter dead.x --max-attempts 1 --call-timeout 5s").await;
+    shows(ring.node("w1"), "/metrics", "consumer_messages_total 40").await;
+    assert!(ring.node("w1").log().contains("timed out behind other messages"));
+}
+
+#[tokio::test]
+async fn a_rebuild_publishes_with_the_same_message_ids() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("SEEN", json!({})).await;
+
+    for expected in [&["1"][..], &["1", "2"]] {
+        start_one(&mut ring, "--publish seen.x").await;
+        ring.billing.publish("orders.a", r#""announce""#).await;
+
+        assert_eq!(ring.stored_messages("SEEN", expected.len() as u64).await, expected);
+        ring.cluster.take("w1").drain(LIMIT).await;
+    }
+}
+
 /// Waits until the relay has stored that the messages up to `sequence` are finished.
 async fn wait_until_recorded(ring: &StatefulRing, sequence: u64) {
     let bucket = ring.billing.jetstream.get_key_value("ring-billing").await.unwrap();
@@ -121,7 +149,27 @@ async fn lost_state_is_rebuilt_and_the_ring_pauses_if_the_stream_no_longer_match
     ring.wait_for_state("w1", "a", json!(11)).await;
 }
 
+#[tokio::test]
+async fn state_does_not_take_its_position_to_another_stream() {
+    let mut ring = ring_with_orders().await;
+    let data_dir = format!("--data-dir {}", ring.folder_of("w1").display());
+    start_one(&mut ring, &data_dir).await;
+    ring.billing.publish("orders.a", ONE).await;
+    ring.wait_for_state("w1", "a", json!(1)).await;
+    wait_until_recorded(&ring, 1).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    ring.billing.api("STREAM.PURGE.KV_ring-billing", json!({ "filter": "$KV.ring-billing.stream.relay" })).await;
+    ring.billing.add_stream("OTHER", json!({})).await;
+
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} {data_dir} --consume OTHER"), SCRIPTED);
+    ring.settled().await;
+    shows(ring.node("w1"), "/alerts", "built with another --consume").await;
+}
+
 const KEYS: u64 = 1000;
+/// A node syncs its log once a second.
+const UNSYNCED_TIME: Duration = Duration::from_millis(900);
 const ROUNDS_PER_FAULT: u64 = 10;
 
 /// Sidecars with data directories, behind one proxy.
@@ -144,10 +192,20 @@ impl StreamFaults {
 
     /// Publishes the next tenth of the messages, and returns once the workers have begun with it.
     async fn next_part(&mut self, node: &str) {
+        let first = self.publish_part().await;
+        self.wait_until_begun(node, first).await;
+    }
+
+    /// Returns the part's first number.
+    async fn publish_part(&mut self) -> u64 {
         let first = self.rounds;
         self.rounds += ROUNDS_PER_FAULT;
         self.ring.billing.publish_numbers(KEYS as usize, first..self.rounds).await;
 
+        first
+    }
+
+    async fn wait_until_begun(&self, node: &str, first: u64) {
         eventually(LIMIT, "the part has begun", || async {
             let state = self.ring.state(node, "k0").await;
             (state["count"].as_u64() > Some(first)).then_some(()).ok_or(state)
@@ -159,16 +217,21 @@ impl StreamFaults {
         self.ring.cluster.nodes.iter().for_each(|node| node.signal(signal));
     }
 
-    /// Kills all nodes, and takes their disks back by the work of one part.
+    /// Kills all nodes, and takes their disks back to their last sync, under full load.
     async fn cut_power(&mut self, names: &[&str]) {
         let copies = tempfile::tempdir().unwrap();
         let folders = Vec::from_iter(names.iter().map(|name| self.ring.folder_of(name)));
+
+        self.ring.billing.run("stream pause", 0).await;
+        let first = self.publish_part().await;
+        self.ring.billing.run("stream resume", 0).await;
+        self.wait_until_begun(names[0], first).await;
 
         self.signal_all(Signal::STOP);
         assert!(Command::new("cp").arg("-a").args(&folders).arg(copies.path()).status().unwrap().success());
         self.signal_all(Signal::CONT);
 
-        self.next_part(names[0]).await;
+        tokio::time::sleep(UNSYNCED_TIME).await;
         self.signal_all(Signal::KILL);
 
         for (name, folder) in names.iter().zip(&folders) {

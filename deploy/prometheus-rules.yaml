@@ -186,6 +186,14 @@ groups:
         annotations:
           summary: "A partition of the stream is far behind"
           description: "Add nodes or raise --concurrency"
+      - alert: NatsRingConsumerMissed
+        expr: "nats_ring_alert_active{alert=\"consumer-missed\"} == 1"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The stream has removed messages before they were handled"
+          description: "Read their sequences from nats-ring alerts"
       - alert: NatsRingConsumerStalled
         expr: "nats_ring_alert_active{alert=\"consumer-stalled\"} == 1"
         for: 1m

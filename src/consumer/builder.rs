@@ -40,8 +40,8 @@ impl Consumer {
         Self { settings: self.settings.message_key(key), ..self }
     }
 
-    /// Adds a subject to consume, with or without wildcards; all subjects by default. The filters are fixed when the ring
-    /// first consumes.
+    /// Adds a subject to consume, with or without wildcards; all subjects by default. The filters are fixed when the
+    /// ring first consumes.
     pub fn filter(self, subject: impl Into<String>) -> Self {
         Self { settings: self.settings.filter(subject), ..self }
     }
@@ -96,7 +96,8 @@ impl Consumer {
     }
 
     /// Checks the stream, which is never changed, and starts the node. Its hook limit is extended so that handoffs can
-    /// wait for the handler. A node that reads a prepared stream by partition uses [`KeyHash::Nats`], as the stream does.
+    /// wait for the handler. A node that reads a prepared stream by partition uses [`KeyHash::Nats`], as the stream
+    /// does.
     ///
     /// # Errors
     /// [`ConsumerError`] if a setting is invalid, the stream is unsuitable or unreadable, or the node cannot start.

@@ -30,8 +30,8 @@
 //! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer.
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
 //!   calls the handler, with retries, and `congestion` limits those calls. Their shared state is in `context`.
-//! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions' `tasks`
-//!   from the ring's hooks. `operator` has the actions of `nats-ring stream`.
+//! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions'
+//!   `tasks` from the ring's hooks. `operator` has the actions of `nats-ring stream`.
 
 mod builder;
 mod checkpoint;

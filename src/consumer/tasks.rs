@@ -71,7 +71,8 @@ impl PartitionTasks {
         self.context.settings.attempt_timeout() + SAVE_TIMEOUT
     }
 
-    /// Runs the node's shared tasks until it has ended, then aborts all partitions: a node that gives up calls no hooks.
+    /// Runs the node's shared tasks until it has ended, then aborts all partitions: a node that gives up calls no
+    /// hooks.
     pub(super) fn supervise(self: Arc<Self>, ring: &Ring) {
         if let MessageSource::Relay(fetcher) = self.source.clone() {
             fetcher.stream.set_started(ring);

@@ -41,8 +41,8 @@ pub trait StateHandler: Send + Sync + 'static {
         Err(ServiceError::internal("a timer has fired, but the handler does not implement StateHandler::timer"))
     }
 
-    /// Handles a message of the stream that the ring [consumes](super::Stateful::consume). The messages of a key come in
-    /// stream order, and each changes the state exactly once.
+    /// Handles a message of the stream that the ring [consumes](super::Stateful::consume). The messages of a key come
+    /// in stream order, and each changes the state exactly once.
     ///
     /// # Errors
     /// The message is retried or dead-lettered, as for [`Handler::handle`](crate::consumer::Handler::handle). The

@@ -1,4 +1,5 @@
-//! The task that consumes one partition: it reads and handles messages concurrently, and saves its progress at a handoff.
+//! The task that consumes one partition: it reads and handles messages concurrently, and saves its progress at a
+//! handoff.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ pub(in crate::consumer) async fn run(partition: &PartitionContext, prepared: &Pr
             biased;
             replaced = read(partition, &mut durable) => {
                 let floor = partition.progress().scheduler.floor();
-                let missed = format!("any earlier messages of partition {} after sequence {floor}", partition.grant.partition);
+                let id = partition.grant.partition;
+                let missed = format!("any earlier messages of partition {id} after sequence {floor}");
                 partition.consumer.report_missed(0, format!("{replaced}, so {missed} are gone"));
             }
             () = handle_until(partition, &partition.stopping) => break durable,

@@ -17,8 +17,8 @@ const SIZE_LIMITS: [&str; 3] = ["max_bytes", "max_msgs", "max_msgs_per_subject"]
 /// An older server's mirror does not acknowledge, so a restart loses the messages that its origin has sent and deleted.
 const RELIABLE_MIRRORS_SINCE: ServerVersion = (2, 14, 0);
 
-/// Describes how to partition an existing stream. This is `nats-ring prepare-stream`. A ring consumes any stream without
-/// it; use it only if one node cannot read all messages.
+/// Describes how to partition an existing stream. This is `nats-ring prepare-stream`. A ring consumes any stream
+/// without it; use it only if one node cannot read all messages.
 ///
 /// ```no_run
 /// use nats_ring::consumer::StreamSetup;

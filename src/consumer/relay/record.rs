@@ -87,7 +87,8 @@ impl RelayRecord {
     }
 }
 
-/// Ascending sequences. Stored as Base64 of a postcard list of runs, each with its distance from the last and its length.
+/// Ascending sequences. Stored as Base64 of a postcard list of runs, each with its distance from the last and its
+/// length.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct SequenceRuns(pub(super) Vec<u64>);
 

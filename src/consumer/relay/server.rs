@@ -69,7 +69,9 @@ pub(super) async fn serve_fetches(relay: &RelayContext, mut local_requests: mpsc
                     server.accept(request, FetchReplyTo::Subject(message.reply)).await;
                 }
             }
-            Some(local) = local_requests.recv() => server.accept(local.request, FetchReplyTo::Local(local.response)).await,
+            Some(local) = local_requests.recv() => {
+                server.accept(local.request, FetchReplyTo::Local(local.response)).await;
+            }
             () = relay.wake_server.notified() => {}
             () = sleep_until(wake_at) => {}
         }

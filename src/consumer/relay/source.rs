@@ -8,8 +8,8 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::queue::ReadMessage;
 use super::shared::RelayContext;
-use super::window::ReadMessage;
 use super::wire::encode_message;
 use crate::consumer::checkpoint::lane_of;
 use crate::consumer::handler::StreamMessage;

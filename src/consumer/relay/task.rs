@@ -1,7 +1,7 @@
 //! Runs the relay while this node owns its partition, and stores its record.
 //!
-//! A message is acknowledged only after a stored record has it as finished. The next relay therefore knows that any other
-//! message that is gone was missed.
+//! A message is acknowledged only after a stored record has it as finished. The next relay therefore knows that any
+//! other message that is gone was missed.
 
 use std::sync::Arc;
 use std::time::Duration;

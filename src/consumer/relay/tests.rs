@@ -7,8 +7,9 @@ use proptest::test_runner::RngSeed;
 
 use super::cursor::FetchCursor;
 use super::position::{StreamCut, StreamPosition};
+use super::queue::ReadMessage;
 use super::record::{ExpectedGaps, RelayRecord, SequenceRuns, StreamSelection};
-use super::window::{MissedRange, ReadMessage, RelayWindow};
+use super::window::{MissedRange, RelayWindow};
 use super::wire::{FetchOutcome, FetchRequest, encode_message};
 use crate::consumer::checkpoint::{Checkpoint, LaneId, lane_of};
 use crate::consumer::handler::StreamMessage;
@@ -431,7 +432,7 @@ fn the_stored_formats_are_stable() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2048, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 2048, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn any_accepted_list_of_sequences_is_ascending(text in "A[Qgw][A-Za-z0-9/]{14}") {

@@ -5,36 +5,19 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use super::position::{PositionVersion, StreamCut, StreamPosition};
+use super::queue::{PartitionQueue, ReadMessage};
 use super::record::{ExpectedGaps, RelayRecord, SequenceRuns};
-use super::wire::{FetchOutcome, FetchRequest, FetchResponse, MessagePiece, PartitionFetch, PieceStart};
-use crate::consumer::checkpoint::{Checkpoint, LaneId};
+use super::wire::{FetchOutcome, FetchRequest, FetchResponse, PartitionFetch};
+use crate::consumer::checkpoint::Checkpoint;
 use crate::consumer::scheduler::{BUFFERED_WEIGHT_MAX, weight_of};
-use crate::types::{PartitionCount, PartitionId};
+use crate::types::PartitionCount;
 
-/// Limits the lanes that one response adds to a partition.
-const PIECES_PER_PARTITION: usize = 256;
-/// The encoded size of a piece apart from its bytes, or of an outcome, at most.
-const FRAMING_BYTES: usize = 32;
 const CUTS_MAX: usize = 64;
 /// Further ranges are merged into the last one.
 const MISSED_RANGES_MAX: usize = 64;
 /// Every reported position is older, and therefore counts as a rollback.
 const UNKNOWN_VERSION: PositionVersion = (u64::MAX, 0);
-
-/// A message as the reader passes it in.
-pub(super) struct ReadMessage {
-    pub(super) sequence: u64,
-    pub(super) timestamp_nanos: u64,
-    /// `None` if the ring does not consume this message.
-    pub(super) partition: Option<PartitionId>,
-    pub(super) lane: LaneId,
-    pub(super) encoded: Bytes,
-    /// Identifies the delivery, if it needs an acknowledgement.
-    pub(super) ack_subject: Option<String>,
-}
 
 /// Of the sequences `first` to `last`, `count` will never be handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,61 +34,6 @@ pub(super) struct WindowOutput {
     pub(super) missed: Vec<MissedRange>,
     /// Describes a stream that has reused its sequences.
     pub(super) replacement: Option<String>,
-}
-
-#[derive(Default)]
-struct PartitionQueue {
-    messages: VecDeque<ReadMessage>,
-    /// The latest owner that has reported a position.
-    epoch: Option<u64>,
-    position: StreamPosition,
-    /// As if that owner had finished every message that it has seen.
-    seen: StreamPosition,
-    /// That owner has the messages up to this sequence.
-    fetched_through: u64,
-}
-
-impl PartitionQueue {
-    fn count_through(&self, sequence: u64) -> usize {
-        self.messages.partition_point(|message| message.sequence <= sequence)
-    }
-
-    /// Takes the next pieces from `room_bytes`. The relay has all messages up to `complete_through`.
-    fn next_pieces(
-        &self,
-        fetch: &PartitionFetch,
-        complete_through: u64,
-        room_bytes: &mut usize,
-    ) -> Option<FetchOutcome> {
-        let mut pieces = Vec::new();
-        let mut through = complete_through;
-
-        for message in self.messages.range(self.count_through(fetch.after)..) {
-            let is_full = !fetch.has_room || pieces.len() == PIECES_PER_PARTITION || *room_bytes == 0;
-            let piece = (!is_full).then(|| piece_of(message, fetch.partial, room_bytes));
-            let is_complete = piece.as_ref().is_some_and(|piece| piece.is_last);
-            pieces.extend(piece);
-
-            if !is_complete {
-                through = message.sequence - 1;
-                break;
-            }
-        }
-
-        (!pieces.is_empty() || through > fetch.after).then_some(FetchOutcome::Messages { pieces, through })
-    }
-}
-
-fn piece_of(message: &ReadMessage, partial: PieceStart, room_bytes: &mut usize) -> MessagePiece {
-    let length = message.encoded.len();
-    let whole = PieceStart { sequence: message.sequence, timestamp_nanos: message.timestamp_nanos, offset: 0 };
-    let is_continued = PieceStart { offset: 0, ..partial } == whole && partial.offset < length;
-
-    let start = if is_continued { partial } else { whole };
-    let end = length.min(start.offset + *room_bytes);
-    *room_bytes = room_bytes.saturating_sub(end - start.offset + FRAMING_BYTES);
-
-    MessagePiece { start, is_last: end == length, bytes: message.encoded.slice(start.offset..end) }
 }
 
 pub(super) struct RelayWindow {

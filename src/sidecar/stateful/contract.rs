@@ -19,9 +19,9 @@ use crate::state::{OutgoingMessage, TurnEffects, TurnEvent, TurnInput, TurnOutpu
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for the field names, the ID and the timer.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
-const UNSET_FIELDS_ERROR: &str = "\"publish\" is null, so the worker seems to send its unset fields as null, which would \
-                                  delete the state or timer; omit them (FastAPI: response_model_exclude_unset=True; \
-                                  Go: omitempty)";
+const UNSET_FIELDS_ERROR: &str = "\"publish\" is null, so the worker seems to send its unset fields as null, which \
+                                  would delete the state or timer; omit them (FastAPI: \
+                                  response_model_exclude_unset=True; Go: omitempty)";
 
 /// The body of the response to `GET /health`.
 #[derive(Debug, PartialEq, Eq, Deserialize)]

@@ -1,7 +1,7 @@
 //! Finds the stream message that crashes a worker.
 //!
-//! A crash fails all running messages, and most are innocent. A message that has seen two crashes therefore runs without
-//! other messages, and after a third it is no longer sent.
+//! A crash fails all running messages, and most are innocent. A message that has seen two crashes therefore runs
+//! without other messages, and after a third it is no longer sent.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

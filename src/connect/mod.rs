@@ -32,10 +32,11 @@ mod stream_client;
 pub use async_nats;
 pub use connection::Connection;
 pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, backlog_time_after};
+pub(crate) use options::ServerVersion;
+#[cfg(feature = "cli")]
+pub(crate) use options::check_version;
 pub(crate) use options::key_loss_warning;
 pub use options::{ConnectError, ConnectOptions, Credentials, SERVER_VERSION_MIN, Tls};
-#[cfg(feature = "cli")]
-pub(crate) use options::{ServerVersion, check_version};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use raw::protocol::RawMessage;
 pub(crate) use raw::text::{decode_text, read_headers};

@@ -246,6 +246,14 @@ impl StreamCheck<'_> {
 
 /// State that has rolled back is rebuilt from the stream, which must therefore outlast it.
 fn check_replayable(stream: &StreamInfo) -> Result<(), ConsumerError> {
+    if stream.is_partial_mirror() {
+        let problem = format!(
+            "the gaps in the filtered mirror {} hide lost messages, so they could not take effect exactly once",
+            stream.name
+        );
+        return Err(ConsumerError::unsuitable(problem, "with --state, consume its origin with --filter"));
+    }
+
     let flaw = if !stream.keeps_acked_messages() {
         "deletes the messages that were handled"
     } else if stream.config()["storage"] == "memory" || stream.config()["persist_mode"] == "async" {

@@ -33,6 +33,11 @@ pub(in crate::consumer) fn parse_time(time: &Value) -> Option<SystemTime> {
     humantime::parse_rfc3339(time.as_str()?).ok()
 }
 
+pub(in crate::consumer) fn unix_nanos(time: Option<SystemTime>) -> u64 {
+    let since_epoch = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    since_epoch.unwrap_or_default().as_nanos() as u64
+}
+
 /// Quotes the text for a shell, if necessary.
 pub(in crate::consumer) fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
@@ -71,8 +76,7 @@ impl StreamInfo {
 
     /// A time of the stream's state, such as `last_ts`, since the Unix epoch. Zero if it has none.
     pub(in crate::consumer) fn state_nanos(&self, field: &str) -> u64 {
-        let since_epoch = parse_time(&self.info["state"][field]).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        since_epoch.unwrap_or_default().as_nanos() as u64
+        unix_nanos(parse_time(&self.info["state"][field]))
     }
 
     /// When the server sent this information.
@@ -127,7 +131,10 @@ impl StreamInfo {
     /// Whether it is a mirror that leaves gaps for the messages that it does not select.
     pub(in crate::consumer) fn is_partial_mirror(&self) -> bool {
         let mirror = &self.config()["mirror"];
-        mirror["filter_subject"].is_string() || mirror["subject_transforms"].is_array()
+        let is_partial = |filter: &Value| !matches!(filter.as_str(), None | Some("" | ">"));
+
+        is_partial(&mirror["filter_subject"])
+            || items(&mirror["subject_transforms"]).any(|each| is_partial(&each["src"]))
     }
 
     /// The state of each stream that this one mirrors or sources.

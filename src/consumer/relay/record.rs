@@ -57,6 +57,8 @@ pub(in crate::consumer) struct RelayRecord {
     pub(super) unfinished: SequenceRuns,
     /// The latest timestamp of those messages.
     pub(super) newest_nanos: u64,
+    /// If the server filters and messages expire: its time when the relay last had nothing to read.
+    pub(super) caught_up_nanos: u64,
     pub(super) expected_gaps: ExpectedGaps,
     /// The messages that were unfinished when a replay began. Their absence is not expected.
     pub(super) never_handled: SequenceRuns,

@@ -16,7 +16,7 @@ use crate::consumer::handler::StreamMessage;
 use crate::consumer::jetstream::consumers::{TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
-use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::jetstream::stream::{StreamInfo, unix_nanos};
 use crate::consumer::key::MessageKey;
 use crate::consumer::layout::covers;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
@@ -321,6 +321,10 @@ impl<'a> RelaySource<'a> {
             window.skip_to(passed.max(stream.removed_through()).min(last));
         }
 
+        if window.is_filtered && consumer.puller.unread == 0 && stream.has_limit("max_age") {
+            window.set_caught_up(unix_nanos(stream.server_time()));
+        }
+
         let unacked = (window.held_count() + window.output.ack_subjects.len()) as u64 + consumer.schedules;
         check_acks(consumer, &info, unacked)
     }
@@ -330,9 +334,10 @@ impl<'a> RelaySource<'a> {
         let window = self.relay.window();
         let first = window.head().through + 1;
         let last = stream.removed_through();
-        let newest = UNIX_EPOCH + Duration::from_nanos(window.head().newest_nanos);
+        let read_until =
+            UNIX_EPOCH + Duration::from_nanos(window.head().newest_nanos.max(window.head().caught_up_nanos));
 
-        if window.is_filtered && first <= last && stream.may_have_discarded_since(newest) {
+        if window.is_filtered && first <= last && stream.may_have_discarded_since(read_until) {
             let missed = format!("any selected messages among the sequences {first} to {last}");
             self.relay
                 .stream

@@ -342,13 +342,16 @@ fn only_the_gaps_beyond_those_that_the_ring_began_with_are_missed() {
 
 #[test]
 fn a_replay_reports_a_removed_message_only_if_it_was_never_handled() {
-    let mut window = window_of(RelayRecord { through: 2, ..RelayRecord::default() }, 1, false);
-    window.receive(read_message(3, 3));
-    window.replay(0, 2);
+    for is_filtered in [false, true] {
+        let mut window = window_of(RelayRecord { through: 2, ..RelayRecord::default() }, 1, false);
+        window.is_filtered = is_filtered;
+        window.receive(read_message(3, 3));
+        window.replay(0, 2);
 
-    window.receive(read_message(2, 2));
-    window.receive(read_message(4, 4));
-    assert_eq!(window.output.missed, [MissedRange { first: 3, last: 3, count: 1 }]);
+        window.receive(read_message(2, 2));
+        window.receive(read_message(4, 4));
+        assert_eq!(window.output.missed, [MissedRange { first: 3, last: 3, count: 1 }]);
+    }
 }
 
 fn report_position(window: &mut RelayWindow, epoch: u64, through: u64) {
@@ -403,6 +406,7 @@ fn the_stored_formats_are_stable() {
         through: 9,
         unfinished: SequenceRuns(vec![3, 4, 8]),
         newest_nanos: 70,
+        caught_up_nanos: 80,
         expected_gaps: ExpectedGaps { through: 5, count: 1, passed: 0 },
         never_handled: SequenceRuns::default(),
         created: "t".into(),
@@ -414,7 +418,8 @@ fn the_stored_formats_are_stable() {
     };
     let stored = concat!(
         r#"{"selection":{"stream":"S","key":"token:2","filters":["a.>"]},"created":"t","start":1,"through":9,"#,
-        r#""unfinished":"AgICAwE=","newest_nanos":70,"expected_gaps":{"through":5,"count":1,"passed":0},"#,
+        r#""unfinished":"AgICAwE=","newest_nanos":70,"caught_up_nanos":80,"#,
+        r#""expected_gaps":{"through":5,"count":1,"passed":0},"#,
         r#""never_handled":"AA==","#,
         r#""cuts":[{"generation":1,"after":2,"before_nanos":60}],"versions":[[4,17]],"rebuild_through":6,"#,
         r#""is_paused":true,"pause_reason":null}"#

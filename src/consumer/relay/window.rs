@@ -118,6 +118,10 @@ impl RelayWindow {
         self.record.pause_reason.take_if(|_| !is_paused);
     }
 
+    pub(super) fn set_caught_up(&mut self, server_time_nanos: u64) {
+        self.record.caught_up_nanos = server_time_nanos;
+    }
+
     /// Adds the stream's next message.
     pub(super) fn receive(&mut self, message: ReadMessage) {
         let ReadMessage { sequence, timestamp_nanos, .. } = message;
@@ -179,8 +183,8 @@ impl RelayWindow {
         gaps.passed += expected;
         self.record.through = sequence;
 
-        let count = sequence - through - expected;
-        if count > 0 && !self.is_filtered {
+        let count = if self.is_filtered { unexpected } else { sequence - through - expected };
+        if count > 0 {
             self.add_missed(MissedRange { first: through + 1, last: sequence, count });
         }
     }

@@ -58,6 +58,7 @@ async fn a_stream_that_could_not_rebuild_the_state_is_rejected() {
         ("A", json!({ "retention": "interest" })),
         ("B", json!({ "retention": "workqueue" })),
         ("C", json!({ "storage": "memory" })),
+        ("D", json!({ "subjects": [], "mirror": { "name": "C", "filter_subject": "c.x" } })),
     ] {
         ring.billing.add_stream(name, config).await;
         let node = NodeProcess::spawn_command("w1", ring.command("w1", &format!("--consume {name}"), SCRIPTED));

@@ -15,7 +15,7 @@ use super::context::PartitionContext;
 use super::handler::StreamMessage;
 use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
-use crate::connect::JetStreamError;
+use super::relay::position_store::AlreadyFailed;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
@@ -23,6 +23,7 @@ use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const REASON_MAX_CHARS: usize = 200;
+const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the messages that the scheduler releases. Returns once `stop` is cancelled and the running calls have ended.
 pub(super) async fn handle_until(partition: &PartitionContext, stop: &CancellationToken) {
@@ -150,7 +151,7 @@ async fn handle_failure(
     let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
     *counted_failures = counted_failures.saturating_add(counts.into());
 
-    let max_attempts = if message.key.is_empty() { 1 } else { settings.max_attempts };
+    let max_attempts = if message.key.is_empty() || error.is::<AlreadyFailed>() { 1 } else { settings.max_attempts };
     let is_exhausted = counts && *counted_failures >= max_attempts;
     let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
@@ -158,18 +159,15 @@ async fn handle_failure(
     if let Some(subject) = settings.dead_letter.as_ref()
         && is_exhausted
     {
-        let Err(error) = dead_letter(partition, subject, message, &reason).await else {
-            // This fails only if the partition has moved. Its next owner then tries the message again.
-            if let Some(positions) = &consumer.positions {
-                let _ = positions.skip(&partition.grant, message);
+        match dead_letter(partition, subject, message, &reason).await {
+            Ok(true) => {
+                consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
+                partition.warn("message moved to the dead-letter subject", &describe(&reason));
+                return true;
             }
-
-            consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
-            partition.warn("message moved to the dead-letter subject", &describe(&reason));
-            return true;
-        };
-
-        reason = format!("cannot store the dead letter ({error}) after: {reason}");
+            Ok(false) => return true,
+            Err(error) => reason = format!("cannot store the dead letter ({error}) after: {reason}"),
+        }
     }
 
     if is_exhausted
@@ -196,14 +194,25 @@ async fn handle_failure(
     false
 }
 
+/// Returns false if the ring's state shows that the message is finished already.
 async fn dead_letter(
     partition: &PartitionContext,
     subject: &str,
     message: &StreamMessage,
     reason: &str,
-) -> Result<(), JetStreamError> {
+) -> Result<bool, BoxError> {
     let consumer = &partition.consumer;
     let stream = &partition.consumer.settings.stream;
+
+    // Otherwise a later attempt could succeed beside a stored letter, and a redrive would apply the message twice.
+    if let Some(positions) = &consumer.positions {
+        let marked = tokio::time::timeout(MARK_TIMEOUT, positions.mark_failed(&partition.grant, message)).await;
+        let is_marked = marked.map_err(|_| "the partition's state cannot be replicated and synced")??;
+
+        if !is_marked {
+            return Ok(false);
+        }
+    }
 
     // The time distinguishes the messages of a stream that was recreated.
     let id = format!("{}.{stream}.{}.{}", consumer.ring, message.sequence, message.timestamp_nanos);
@@ -220,5 +229,6 @@ async fn dead_letter(
     let mut headers: Vec<_> = message.headers.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
     headers.extend(added.map(|(name, value)| (name.to_owned(), value)));
 
-    consumer.client.store(subject, &headers, message.payload.clone()).await
+    consumer.client.store(subject, &headers, message.payload.clone()).await?;
+    Ok(true)
 }

@@ -66,7 +66,7 @@ pub(crate) use options::MESSAGE_TIMEOUT_MAX;
 pub use options::{StartPosition, StreamOptions};
 pub use prepared::setup::{StreamPlan, StreamSetup};
 pub(crate) use relay::position::StreamPosition;
-pub(crate) use relay::position_store::PositionStore;
+pub(crate) use relay::position_store::{AlreadyFailed, PositionStore};
 #[cfg(feature = "cli")]
 pub(crate) use relay::wire::RelayCommand;
 pub(crate) use startup::OpenedStream;

@@ -74,7 +74,7 @@ impl OpenedStream {
         let context = Arc::new(ConsumerContext::new(options, handler, positions, client, node.ring_name().clone()));
         let is_new = matches!(plan, ReadingPlan::Relay { is_new: true, .. });
         let source = match plan {
-            ReadingPlan::ByPartition(layout) => MessageSource::Prepared(Arc::new(PreparedStream::new(layout))),
+            ReadingPlan::ByPartition(layout) => MessageSource::Prepared(Arc::new(PreparedStream::new(layout, bucket))),
             ReadingPlan::Relay { record, .. } => {
                 let stream = RelayedStream::new(Arc::clone(&context), bucket, *record);
                 MessageSource::Relay(Arc::new(Fetcher::new(stream)))

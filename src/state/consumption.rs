@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::data::rows::Row;
+use super::data::rows::{MarkRow, Row};
 use super::durability::{CommitRule, check_replicas, commit_wait};
 use super::executor::MESSAGE_OPERATION;
 use super::store::{MessageTicket, StateStore};
-use crate::consumer::{Handler, PositionStore, StreamMessage, StreamPosition};
+use crate::consumer::{AlreadyFailed, Handler, PositionStore, StreamMessage, StreamPosition};
 use crate::node::WeakRing;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::ErrorCode;
@@ -41,6 +41,10 @@ impl Handler for StateConsumer {
         let ring = self.ring.get().and_then(WeakRing::upgrade);
         let ring = ring.ok_or_else(|| ServiceError::new(ErrorCode::Unavailable, "the node is starting or leaving"))?;
 
+        if self.store.owned(grant)?.dead_letter_mark(message).is_some() {
+            return Err(AlreadyFailed.into());
+        }
+
         let ticket = MessageTicket { epoch: grant.epoch(), sequence: message.sequence, attempt: message.attempt };
         self.store.owned(grant)?.offered.insert(ticket, Arc::new(message.clone()));
         let _offered = OfferedMessage { store: &self.store, grant, ticket };
@@ -63,16 +67,30 @@ impl PositionStore for StateConsumer {
         Ok(self.store.owned(grant)?.data.applied.position.clone())
     }
 
-    fn skip(&self, grant: &Grant, message: &StreamMessage) -> Result<(), ServiceError> {
-        let Some(mark) = self.store.owned(grant)?.mark_for(message) else { return Ok(()) };
-        self.store.commit_rows(grant, vec![Row::Mark(mark)]).map(drop)
+    async fn mark_failed(&self, grant: &Grant, message: &StreamMessage) -> Result<bool, ServiceError> {
+        let mark = {
+            let held = self.store.owned(grant)?;
+            held.mark_for(message).or_else(|| held.dead_letter_mark(message))
+        };
+
+        let Some(mark) = mark else { return Ok(false) };
+
+        // A dead letter cannot be taken back, so its mark must survive even a power failure.
+        self.commit_row(grant, Row::Mark(MarkRow { is_dead_letter: true, ..mark }), CommitRule::Synced).await?;
+        Ok(true)
     }
 
     async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError> {
-        check_replicas(grant, CommitRule::Replicated)?;
-        let version = self.store.commit_rows(grant, vec![Row::Position(position.clone())])?;
+        self.commit_row(grant, Row::Position(position.clone()), CommitRule::Replicated).await
+    }
+}
 
-        match commit_wait(grant, CommitRule::Replicated, version, false) {
+impl StateConsumer {
+    async fn commit_row(&self, grant: &Grant, row: Row, rule: CommitRule) -> Result<(), ServiceError> {
+        check_replicas(grant, CommitRule::Replicated)?;
+        let version = self.store.commit_rows(grant, vec![row])?;
+
+        match commit_wait(grant, rule, version, false) {
             Some(committed) => committed.await,
             None => Ok(()),
         }

@@ -56,6 +56,10 @@ impl HeldPartition {
         self.data.applied.mark_for(lane_of(&message.key), message.sequence, message.timestamp_nanos)
     }
 
+    pub(super) fn dead_letter_mark(&self, message: &StreamMessage) -> Option<MarkRow> {
+        self.data.applied.dead_letter_mark(lane_of(&message.key), message.sequence, message.timestamp_nanos)
+    }
+
     pub(super) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {
         let ended =
             || ServiceError::new(ErrorCode::Unavailable, "not executed: the attempt for this message has ended");

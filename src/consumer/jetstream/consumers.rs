@@ -15,6 +15,8 @@ const MAX_ACK_PENDING: u64 = 65_536;
 const ACK_WAIT_NANOS: u64 = 365 * 24 * 3600 * 1_000_000_000;
 /// Pages of consumer names overlap by this much, because deletions shift later names to earlier pages.
 const PAGE_OVERLAP: usize = 256;
+/// The key in a consumer's metadata of its position when the ring stopped reading.
+const STOPPED_AT_KEY: &str = "nats-ring.stopped-at";
 
 #[derive(Clone, Copy)]
 pub(in crate::consumer) struct ConsumerApi<'a> {
@@ -112,4 +114,19 @@ pub(in crate::consumer) fn reason_to_keep_predecessor(info: &Value) -> Option<St
     let server = &replicas.iter().find(|replica| !has_consumer(replica))?["name"];
 
     Some(format!("the stream keeps handled messages until NATS server {server} has caught up or is removed"))
+}
+
+/// Records in a consumer's configuration that the ring will acknowledge nothing after `sequence`.
+pub(in crate::consumer) fn set_stopped_at(config: &mut Value, sequence: u64) {
+    config["metadata"][STOPPED_AT_KEY] = sequence.to_string().into();
+}
+
+/// The last sequence that was purged since the ring stopped reading from the consumer with this state.
+///
+/// A purge moves the consumer's position and its ack floor together. Where the server filters, that is its only trace.
+pub(in crate::consumer) fn purged_since_stop(info: &Value) -> Option<u64> {
+    let stopped_at: u64 = info["config"]["metadata"][STOPPED_AT_KEY].as_str()?.parse().ok()?;
+    let floor = info["ack_floor"]["stream_seq"].as_u64()?;
+
+    (floor > stopped_at && info["delivered"]["stream_seq"] == floor).then_some(floor)
 }

@@ -146,6 +146,11 @@ impl StreamInfo {
         self.config()["retention"] == "interest"
     }
 
+    /// Whether the stream would delete the schedules before a consumer's start.
+    pub(in crate::consumer) fn drops_unwanted_schedules(&self) -> bool {
+        self.has_interest_retention() && self.config()["allow_msg_schedules"] == true
+    }
+
     pub(in crate::consumer) fn subjects(&self) -> Vec<&str> {
         items(&self.config()["subjects"]).filter_map(Value::as_str).collect()
     }

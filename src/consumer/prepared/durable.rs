@@ -13,7 +13,9 @@ use super::shared::PreparedStream;
 use crate::connect::JetStreamError;
 use crate::consumer::checkpoint::Checkpoint;
 use crate::consumer::context::PartitionContext;
-use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
+use crate::consumer::jetstream::consumers::{
+    ConsumerApi, TOO_MANY_CONSUMERS, purged_since_stop, reason_to_keep_predecessor, set_stopped_at,
+};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::{StreamInfo, parse_time};
@@ -50,6 +52,8 @@ pub(super) struct Durable<'a> {
     pub(super) active_at: Option<SystemTime>,
     /// Cumulative acknowledgements are much cheaper, but safe only if the stream keeps acknowledged messages.
     pub(super) acks_cumulatively: bool,
+    /// Whether consumers must start at the oldest message, so that the stream keeps its schedules.
+    starts_at_oldest: bool,
 }
 
 impl<'a> Durable<'a> {
@@ -64,6 +68,7 @@ impl<'a> Durable<'a> {
             caught_up_through: 0,
             active_at: None,
             acks_cumulatively: false,
+            starts_at_oldest: false,
         }
     }
 
@@ -153,6 +158,7 @@ impl<'a> Durable<'a> {
         }
 
         self.acks_cumulatively = stream.keeps_acked_messages();
+        self.starts_at_oldest = stream.drops_unwanted_schedules();
         self.prepared.observe(&stream);
         self.stream_created = Some(stream.created().to_owned());
 
@@ -166,6 +172,14 @@ impl<'a> Durable<'a> {
 
             let delivered_at = parse_time(&info["delivered"]["last_active"]);
             self.active_at = self.active_at.max(delivered_at).max(parse_time(&info["created"]));
+
+            // On other streams, the start of the stream shows a purge.
+            if let Some(purged) = purged_since_stop(info)
+                && purged <= stream.removed_through()
+                && !stream.keeps_acked_messages()
+            {
+                self.report_removed(saved_checkpoint(info).floor() + 1, purged, stream);
+            }
         }
 
         match predecessors.iter().filter_map(|info| stored_caught_up(&info["config"])).max() {
@@ -181,9 +195,7 @@ impl<'a> Durable<'a> {
     /// The progress that a consumer has recorded.
     async fn stored_checkpoint(&self, info: &Value, stream: &StreamInfo) -> Result<Checkpoint, JetStreamError> {
         let PartitionContext { consumer, grant, .. } = self.partition;
-        let saved =
-            info["config"]["metadata"][CHECKPOINT_KEY].as_str().and_then(|text| serde_json::from_str(text).ok());
-        let saved: Checkpoint = saved.unwrap_or_default();
+        let saved = saved_checkpoint(info);
         let floor = info["ack_floor"]["stream_seq"].as_u64().unwrap_or_default();
 
         // When the stream removes a delivered message, the server acknowledges it, and with it any unfinished ones
@@ -202,14 +214,18 @@ impl<'a> Durable<'a> {
     }
 
     async fn create(&mut self, name: &str, checkpoint: &Checkpoint) -> Result<Value, BoxError> {
-        let config = json!({
+        let mut config = json!({
             "name": name,
             "durable_name": name,
             "filter_subject": self.prepared.layout.filter(self.partition.grant.partition),
-            "deliver_policy": "by_start_sequence",
-            "opt_start_seq": checkpoint.floor() + 1,
+            "deliver_policy": "all",
             "ack_policy": if self.acks_cumulatively { "all" } else { "explicit" },
         });
+
+        if !self.starts_at_oldest {
+            config["deliver_policy"] = "by_start_sequence".into();
+            config["opt_start_seq"] = (checkpoint.floor() + 1).into();
+        }
 
         let created = match self.consumers().create_own(self.with_progress(config, checkpoint)).await {
             Err(error) if error.code == Some(TOO_MANY_CONSUMERS) => {
@@ -230,7 +246,7 @@ impl<'a> Durable<'a> {
         config
     }
 
-    async fn store_progress(&mut self) -> Result<(), JetStreamError> {
+    pub(super) async fn store_progress(&mut self) -> Result<(), JetStreamError> {
         // Without a consumer, nothing was handled.
         let Some(config) = self.config.clone() else { return Ok(()) };
 
@@ -245,7 +261,7 @@ impl<'a> Durable<'a> {
     /// Stores the scheduler's checkpoint for the next owner. Acknowledgements cannot do that: they are unconfirmed,
     /// and cover only the floor.
     pub(super) async fn save(&mut self) -> Result<(), BoxError> {
-        let _ = self.refresh_caught_up().await;
+        let _ = self.note_last_position().await;
 
         if self.store_progress().await.is_err() {
             self.replace().await?;
@@ -254,7 +270,8 @@ impl<'a> Durable<'a> {
         Ok(())
     }
 
-    async fn refresh_caught_up(&mut self) -> Option<()> {
+    /// Lets the next owner tell which removed messages this one has not read.
+    async fn note_last_position(&mut self) -> Option<()> {
         let name = self.config.as_ref()?["name"].as_str()?;
         let stream = self.partition.consumer.fetch_stream().await.ok()?;
         let info = self.consumers().info(name).await.ok()?;
@@ -262,6 +279,11 @@ impl<'a> Durable<'a> {
         if info["num_pending"] == 0 && self.partition.progress().unread == 0 {
             self.caught_up_through = stream.state("last_seq");
         }
+
+        // An unfinished message keeps the ack floor below the last delivery.
+        let is_floor_held = info["num_ack_pending"] != 0 && self.partition.progress().scheduler.backlog() > 0;
+        let delivered = info["delivered"]["stream_seq"].as_u64()?;
+        set_stopped_at(self.config.as_mut()?, delivered.saturating_sub(is_floor_held.into()));
 
         Some(())
     }
@@ -293,16 +315,22 @@ impl<'a> Durable<'a> {
         let may_have_discarded = self.active_at.is_some_and(|time| stream.may_have_discarded_since(time));
 
         if removed > sequence && (stream.keeps_acked_messages() || may_have_discarded) {
-            let detail = format!(
-                "any messages of partition {} among the sequences {} to {removed} were removed unhandled, {}",
-                self.partition.grant.partition,
-                sequence + 1,
-                stream.removal_causes()
-            );
-
-            self.partition.consumer.report_missed(0, detail);
+            self.report_removed(sequence + 1, removed, stream);
         }
     }
+
+    fn report_removed(&self, first: u64, last: u64, stream: &StreamInfo) {
+        let partition = self.partition.grant.partition;
+        let missed = format!("any messages of partition {partition} among the sequences {first} to {last}");
+        let detail = format!("{missed} were removed unhandled, {}", stream.removal_causes());
+
+        self.partition.consumer.report_missed(0, detail);
+    }
+}
+
+fn saved_checkpoint(info: &Value) -> Checkpoint {
+    let text = info["config"]["metadata"][CHECKPOINT_KEY].as_str();
+    text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
 fn stored_caught_up(config: &Value) -> Option<u64> {

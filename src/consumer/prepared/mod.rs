@@ -2,8 +2,10 @@
 //!
 //! `setup` prepares such a stream, and `suitability` checks one. `partition` is the task that runs one partition:
 //! `durable` replaces its JetStream consumer, and `reader` reads from that. All partitions have the state in `shared`.
+//! `identity` notices that the consumers are lost.
 
 mod durable;
+mod identity;
 pub(super) mod partition;
 mod reader;
 pub(super) mod setup;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::durable::{Durable, StreamReplaced};
+use super::identity;
 use super::reader::{ConsumerReader, PULL_MESSAGES};
 use super::shared::PreparedStream;
 use crate::consumer::checkpoint::Checkpoint;
@@ -19,6 +20,11 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Returns once a handoff has begun, the running handlers have returned and the checkpoint is stored. The caller limits
 /// that wait.
 pub(in crate::consumer) async fn run(partition: &PartitionContext, prepared: &PreparedStream) {
+    if partition.grant.partition.index() == 0 {
+        let check = || identity::check(partition, prepared);
+        let Some(()) = partition.retry_until_stopping("cannot check the stream", check).await else { return };
+    }
+
     let mut durable = loop {
         partition.progress().scheduler = Scheduler::new(&Checkpoint::default());
         let mut durable = Durable::new(partition, prepared);

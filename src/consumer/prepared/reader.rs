@@ -38,6 +38,8 @@ pub(super) struct ConsumerReader<'a> {
     /// A sequence that was acknowledged with all earlier ones, now and at the previous periodic check.
     acked: u64,
     acked_earlier: u64,
+    /// An interest stream would delete an acknowledged schedule, so the ack floor stays below the first one.
+    holds_schedule: bool,
     /// This partition's part of `PreparedStream::buffered_weight`.
     counted_weight: usize,
     predecessor_problem: Option<String>,
@@ -64,6 +66,7 @@ impl<'a> ConsumerReader<'a> {
             unacked: Vec::new(),
             acked: 0,
             acked_earlier: 0,
+            holds_schedule: false,
             counted_weight: 0,
             predecessor_problem: None,
             periodic_check_at: Instant::now() + CHECK_INTERVAL,
@@ -133,7 +136,12 @@ impl<'a> ConsumerReader<'a> {
 
             let lane = lane_of(&message.key);
             let sequence = message.sequence;
-            self.unacked.push(UnackedMessage { lane, sequence, consumer_sequence });
+
+            if message.is_schedule() && !self.acks_cumulatively {
+                self.holds_schedule = true;
+            } else {
+                self.unacked.push(UnackedMessage { lane, sequence, consumer_sequence });
+            }
 
             if message.is_schedule() || message.is_delete_marker() {
                 progress.scheduler.skip_to(sequence);
@@ -213,8 +221,13 @@ impl<'a> ConsumerReader<'a> {
             return Err("the server has moved the ack floor, as it does at a purge".to_owned());
         }
 
-        if floor < expected_floor {
+        if floor < expected_floor && !self.holds_schedule {
             return Err("acknowledgements were lost".to_owned());
+        }
+
+        // The floor cannot record this progress. The next check retries a failure.
+        if floor < expected_floor {
+            let _ = durable.store_progress().await;
         }
 
         Ok(())

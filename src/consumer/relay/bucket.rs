@@ -43,7 +43,7 @@ impl ProgressBucket {
         Ok(self.store.get())
     }
 
-    async fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, BoxError> {
+    pub(in crate::consumer) async fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, BoxError> {
         let Some(store) = self.store().await? else { return Ok(None) };
         let Some(value) = store.get_latest(key).await?.and_then(|entry| entry.value) else { return Ok(None) };
 
@@ -52,7 +52,7 @@ impl ProgressBucket {
     }
 
     /// `known` is the revision of this owner's last write, if that succeeded.
-    async fn write(
+    pub(in crate::consumer) async fn write(
         &self,
         grant: &Grant,
         key: &str,

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::record::RelayRecord;
 use crate::connect::JetStreamError;
-use crate::consumer::jetstream::consumers::ConsumerApi;
+use crate::consumer::jetstream::consumers::{ConsumerApi, purged_since_stop, set_stopped_at};
 use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::layout::covers;
@@ -55,6 +55,22 @@ impl RelayConsumers<'_> {
         Ok(())
     }
 
+    /// Lets `purged_through` detect a purge from now on.
+    pub(super) async fn mark_stopped(self, config: &mut Value) -> Result<(), JetStreamError> {
+        let info = self.api.info(config["name"].as_str().unwrap_or_default()).await?;
+        set_stopped_at(config, info["delivered"]["stream_seq"].as_u64().unwrap_or_default());
+
+        self.api.update(config).await
+    }
+
+    /// The last sequence that was purged since the relay of the newest of these consumers stopped, or zero.
+    pub(super) async fn purged_through(self, ids: &[DurableId]) -> Result<u64, JetStreamError> {
+        let Some(id) = ids.iter().max() else { return Ok(0) };
+        let info = self.api.info(&id.name(self.ring, RELAY_LABEL)).await?;
+
+        Ok(purged_since_stop(&info).unwrap_or_default())
+    }
+
     /// The configuration of a consumer that starts at `first_sequence` or earlier.
     pub(super) fn config(
         self,
@@ -72,21 +88,28 @@ impl RelayConsumers<'_> {
             "metadata": { SUMMARY_KEY: json!(summary).to_string() },
         });
 
-        // An interest stream would delete the schedules before the consumer's start.
-        let keeps_schedules = stream.has_interest_retention() && stream.config()["allow_msg_schedules"] == true;
-        if !stream.is_work_queue() && !keeps_schedules {
+        if !stream.is_work_queue() && !stream.drops_unwanted_schedules() {
             config["deliver_policy"] = "by_start_sequence".into();
             config["opt_start_seq"] = first_sequence.into();
         }
 
-        // Without a filter, every gap is a missed message. But the other kinds of stream would keep or delete messages
-        // that this ring does not want.
-        if !stream.keeps_acked_messages() && !selects_all(&summary.selection.filters, stream) {
+        if needs_consumer_filter(&summary.selection.filters, stream) {
             config["filter_subjects"] = json!(summary.selection.filters);
         }
 
         config
     }
+}
+
+/// Whether the relay sees gaps that are not missed messages.
+pub(super) fn is_filtered_by_server(filters: &[String], stream: &StreamInfo) -> bool {
+    needs_consumer_filter(filters, stream) || stream.is_partial_mirror()
+}
+
+/// Without a filter, every gap is a missed message. But the other kinds of stream would keep or delete messages that
+/// this ring does not want.
+fn needs_consumer_filter(filters: &[String], stream: &StreamInfo) -> bool {
+    !stream.keeps_acked_messages() && !selects_all(filters, stream)
 }
 
 fn selects_all(filters: &[String], stream: &StreamInfo) -> bool {

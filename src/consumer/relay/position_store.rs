@@ -14,6 +14,11 @@ pub(crate) trait PositionStore: Send + Sync + 'static {
     /// Stores the position after the effects so far, and waits until it would survive a failover.
     async fn commit(&self, grant: &Grant, position: &StreamPosition) -> Result<(), ServiceError>;
 
-    /// Records that a message must no longer take effect, because it was dead-lettered.
-    fn skip(&self, grant: &Grant, message: &StreamMessage) -> Result<(), ServiceError>;
+    /// Records durably that a message must never take effect. From then on its attempts fail with [`AlreadyFailed`], on
+    /// any owner, until its key moves on. Returns false if the message is finished already.
+    async fn mark_failed(&self, grant: &Grant, message: &StreamMessage) -> Result<bool, ServiceError>;
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the message has failed before, and waits to be stored at --dead-letter")]
+pub(crate) struct AlreadyFailed;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::durable::is_filtered_by_server;
 use super::queue::ReadMessage;
 use super::shared::RelayContext;
 use super::wire::encode_message;
@@ -97,6 +98,12 @@ impl<'a> RelaySource<'a> {
         let is_all_gone = older.is_empty() && stream.removed_through() >= relay.window().head().through;
         relay.window().set_created(stream.created(), is_all_gone);
 
+        let is_filtered = is_filtered_by_server(&relay.stream.initial.selection.filters, &stream);
+        if is_filtered {
+            let purged_through = consumers.purged_through(&older).await?;
+            self.report_removed_through(purged_through.min(stream.removed_through()), &stream);
+        }
+
         // A work queue forbids two consumers. An interest stream drops the messages that no consumer wants, so it
         // keeps the oldest, which all of its servers have.
         older.sort_unstable_by(|a, b| b.cmp(a));
@@ -112,7 +119,6 @@ impl<'a> RelaySource<'a> {
         let id = self.next_id;
         self.next_id.serial += 1;
         let config = consumers.config(id, &stream, first_sequence, &record.summary());
-        let is_filtered = config["filter_subjects"].is_array() || stream.is_partial_mirror();
         let created = consumers.api.create_own(config).await?;
 
         // Only a later check shows whether every server of a cluster has the new consumer.
@@ -332,17 +338,23 @@ impl<'a> RelaySource<'a> {
     /// Where gaps show nothing, a limit that has moved the stream's start past the relay is reason enough for an alert.
     fn report_if_overtaken(&self, stream: &StreamInfo) {
         let window = self.relay.window();
-        let first = window.head().through + 1;
-        let last = stream.removed_through();
         let read_until =
             UNIX_EPOCH + Duration::from_nanos(window.head().newest_nanos.max(window.head().caught_up_nanos));
+        let is_filtered = window.is_filtered;
+        drop(window);
 
-        if window.is_filtered && first <= last && stream.may_have_discarded_since(read_until) {
+        if is_filtered && stream.may_have_discarded_since(read_until) {
+            self.report_removed_through(stream.removed_through(), stream);
+        }
+    }
+
+    fn report_removed_through(&self, last: u64, stream: &StreamInfo) {
+        let first = self.relay.window().head().through + 1;
+
+        if first <= last {
             let missed = format!("any selected messages among the sequences {first} to {last}");
-            self.relay
-                .stream
-                .consumer
-                .report_missed(0, format!("{missed} were removed unread, {}", stream.removal_causes()));
+            let detail = format!("{missed} were removed unread, {}", stream.removal_causes());
+            self.relay.stream.consumer.report_missed(0, detail);
         }
     }
 
@@ -374,6 +386,13 @@ impl<'a> RelaySource<'a> {
 
         if !self.config.is_null() {
             let _ = self.relay.stream.consumers().write_summary(&mut self.config, &summary).await;
+        }
+    }
+
+    /// Call this after the last acknowledgement.
+    pub(super) async fn mark_stopped(&mut self) {
+        if !self.config.is_null() && self.relay.window().is_filtered {
+            let _ = self.relay.stream.consumers().mark_stopped(&mut self.config).await;
         }
     }
 }

@@ -62,7 +62,12 @@ pub(in crate::consumer) async fn run_beside(
         () = stop => {}
     }
 
-    let _ = timeout(LAST_RECORD_TIMEOUT, async { tokio::join!(writer.write(), source.write_summary()) }).await;
+    let finish = async {
+        let _ = tokio::join!(writer.write(), source.write_summary());
+        source.mark_stopped().await;
+    };
+
+    let _ = timeout(LAST_RECORD_TIMEOUT, finish).await;
 }
 
 async fn load(stream: &RelayedStream) -> Result<RelayRecord, BoxError> {

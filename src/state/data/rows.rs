@@ -57,13 +57,15 @@ pub(in crate::state) enum Row {
     Position(StreamPosition),
 }
 
-/// The last message of a key that has taken effect.
+/// The last message of a key that has taken effect, or never will.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::state) struct MarkRow {
     pub(in crate::state) lane: LaneId,
     pub(in crate::state) sequence: u64,
     /// The latest timestamp of the key's messages so far.
     pub(in crate::state) newest_nanos: u64,
+    /// The message had no effect, and its dead letter may not be stored yet.
+    pub(in crate::state) is_dead_letter: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,7 +22,19 @@ impl AppliedMessages {
         let is_marked = sequence <= last.sequence && timestamp_nanos <= last.newest_nanos;
         let is_applied = is_marked || self.position.is_finished(lane, sequence, timestamp_nanos);
 
-        (!is_applied).then_some(MarkRow { lane, sequence, newest_nanos: timestamp_nanos.max(last.newest_nanos) })
+        let newest_nanos = timestamp_nanos.max(last.newest_nanos);
+        (!is_applied).then_some(MarkRow { lane, sequence, newest_nanos, is_dead_letter: false })
+    }
+
+    /// The mark of this message, if it says that the message belongs in the dead letters.
+    pub(in crate::state) fn dead_letter_mark(
+        &self,
+        lane: LaneId,
+        sequence: u64,
+        timestamp_nanos: u64,
+    ) -> Option<MarkRow> {
+        let last = self.marks.get(&lane).copied();
+        last.filter(|last| last.is_dead_letter && last.sequence == sequence && timestamp_nanos <= last.newest_nanos)
     }
 
     pub(in crate::state) fn set_position(&mut self, position: StreamPosition) {

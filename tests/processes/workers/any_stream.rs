@@ -288,3 +288,29 @@ async fn schedules_and_delete_markers_do_not_reach_the_handler() {
     assert_eq!(group.handled_keys(3).await, ["orders.due", "orders.first", "orders.last"]);
     assert!(group.handled_sequences(3).await[2] >= 5);
 }
+
+#[tokio::test]
+async fn an_interest_stream_keeps_its_schedules_through_restarts_of_the_ring() {
+    let config = json!({ "retention": "interest", "allow_msg_schedules": true });
+
+    for group in ConsumerGroup::both_ways(NatsServer::start, config).await {
+        let ring = group.join("a").await;
+        group.consumers(1).await;
+
+        let mut headers = async_nats::HeaderMap::new();
+        headers.insert("Nats-Schedule", "@at 2100-01-01T00:00:00Z");
+        headers.insert("Nats-Schedule-Target", "orders.due");
+        group.billing.jetstream.publish_with_headers("orders.plan", headers, "".into()).await.unwrap().await.unwrap();
+
+        group.billing.publish("orders.k", "").await;
+        group.handled(1).await;
+        ring.shutdown().await.unwrap();
+
+        let _ring = group.join("b").await;
+        group.billing.publish("orders.k", "").await;
+        assert_eq!(group.handled_sequences(2).await, [2, 3]);
+
+        group.wait_for_stored(1).await;
+        assert_eq!(group.stream_info().await["state"]["first_seq"], 1);
+    }
+}

@@ -15,6 +15,9 @@ use crate::common::proxy::{Link, MBIT, Proxy};
 on_each_server!(
     messages_that_a_limit_removes_unread_are_reported,
     a_limit_is_also_reported_where_the_server_filters,
+    a_purge_while_the_ring_is_stopped_is_reported_where_the_server_filters,
+    unselected_messages_raise_no_alert_after_a_restart,
+    a_prepared_stream_that_is_recreated_while_the_ring_is_stopped_is_reported,
     a_start_time_skips_nothing_before_a_deleted_message,
     deleted_and_purged_messages_are_reported_by_sequence,
     a_recreated_stream_is_reported_and_read_from_its_start,
@@ -50,6 +53,56 @@ async fn a_limit_is_also_reported_where_the_server_filters(server: fn() -> NatsS
         group.billing.publish_numbers(1, 1..12).await;
         wait_for_missed(&group.start("a", consumer()).await.unwrap(), "sequences 2 to 7").await;
     }
+}
+
+async fn a_purge_while_the_ring_is_stopped_is_reported_where_the_server_filters(server: fn() -> NatsServer) {
+    let [unprepared, prepared] = ConsumerGroup::both_ways(server, json!({ "retention": "interest" })).await;
+    let queue = ConsumerGroup::unprepared(server(), 1, json!({ "retention": "workqueue" })).await;
+
+    for (group, filter) in [(unprepared, Some("orders.k0")), (queue, Some("orders.k0")), (prepared, None)] {
+        let consumer = || filter.into_iter().fold(group.consumer(), |consumer, filter| consumer.filter(filter));
+        let ring = group.start("a", consumer()).await.unwrap();
+        group.consumers(1).await;
+        group.billing.publish("orders.k0", "").await;
+        group.handled(1).await;
+        ring.shutdown().await.unwrap();
+
+        group.billing.publish_numbers(1, 1..4).await;
+        group.billing.api("STREAM.PURGE.ORDERS", Value::Null).await;
+        wait_for_missed(&group.start("a", consumer()).await.unwrap(), "sequences 2 to 4").await;
+    }
+}
+
+async fn unselected_messages_raise_no_alert_after_a_restart(server: fn() -> NatsServer) {
+    let group = ConsumerGroup::unprepared(server(), 1, json!({ "retention": "interest" })).await;
+
+    for count in 1..=3 {
+        let ring = group.start("a", group.consumer().filter("orders.k0")).await.unwrap();
+        group.billing.publish("orders.k0", "").await;
+        group.publish_many("orders.other", "", 100).await;
+        group.handled(count).await;
+
+        assert_eq!(ring.consumer_report().unwrap().recently_missed, None);
+        ring.shutdown().await.unwrap();
+        group.publish_many("orders.other", "", 100).await;
+    }
+}
+
+async fn a_prepared_stream_that_is_recreated_while_the_ring_is_stopped_is_reported(server: fn() -> NatsServer) {
+    let group = ConsumerGroup::on(server(), 4, json!({})).await;
+    let ring = group.join("a").await;
+    group.consumers(4).await;
+    group.billing.publish_numbers(1, 0..3).await;
+    group.handled(3).await;
+    ring.shutdown().await.unwrap();
+
+    group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.billing.add_orders(4, json!({})).await;
+    group.billing.publish_numbers(1, 0..2).await;
+
+    let ring = group.join("a").await;
+    wait_for_missed(&ring, "the stream was recreated").await;
+    assert_eq!(group.handled_sequences(5).await, [1, 2, 3, 1, 2]);
 }
 
 async fn a_start_time_skips_nothing_before_a_deleted_message(server: fn() -> NatsServer) {

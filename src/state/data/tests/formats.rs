@@ -62,7 +62,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("message", vec![Row::Message { id, message: Some(PendingMessage { key: key(), content }) }]),
         ("message-stored", vec![Row::Message { id, message: None }]),
         ("messages-discarded", vec![Row::MessagesDiscarded { key: key() }]),
-        ("mark", vec![Row::Mark(MarkRow { lane: 7, sequence: 9, newest_nanos: 70 })]),
+        ("mark", vec![Row::Mark(MarkRow { lane: 7, sequence: 9, newest_nanos: 70, is_dead_letter: true })]),
         ("position", vec![Row::Position(serde_json::from_str(position).unwrap())]),
     ]
 }

@@ -37,6 +37,8 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(200, f'{{"reply":{{"type":"{self.headers["Content-Type"]}","turn":{text}}}}}')
         elif self.path in ("/call/respond", "/call/peek"):
             self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
+        elif body == "fail once":
+            self.respond(500 if turn["attempt"] == 1 else 200, json.dumps({"state": 1000}))
         elif body == "announce":
             self.respond(200, json.dumps({"publish": [{"subject": "seen.x", "body": turn["sequence"]}]}))
         elif body == "keep the turn":

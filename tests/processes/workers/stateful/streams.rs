@@ -80,6 +80,22 @@ async fn only_the_message_that_crashes_the_worker_is_dead_lettered() {
     assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""crash""#]);
 }
 
+/// The letter is stored but not acknowledged, which leaves the owner as a crash at that moment would.
+#[tokio::test]
+async fn a_message_has_no_effect_once_its_dead_letter_may_be_stored() {
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("DEAD", json!({ "no_ack": true })).await;
+    ring.billing.publish("orders.a", r#""fail once""#).await;
+    ring.billing.publish("orders.a", ONE).await;
+
+    start_one(&mut ring, "--dead-letter dead.x --max-attempts 1").await;
+    shows(ring.node("w1"), "/alerts", "has failed before").await;
+
+    ring.billing.api("STREAM.UPDATE.DEAD", json!({ "name": "DEAD", "subjects": ["dead.*"] })).await;
+    ring.wait_for_state("w1", "a", json!(1)).await;
+    assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""fail once""#]);
+}
+
 #[tokio::test]
 async fn messages_that_time_out_in_the_workers_queue_are_not_dead_lettered() {
     let mut ring = ring_with_orders().await;

@@ -25,6 +25,14 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const REASON_MAX_CHARS: usize = 200;
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The failed attempts of one message on this owner.
+#[derive(Default)]
+struct FailureHistory {
+    /// Those that count towards the limit.
+    counted: u32,
+    last_reason: String,
+}
+
 /// Runs the messages that the scheduler releases. Returns once `stop` is cancelled and the running calls have ended.
 pub(super) async fn handle_until(partition: &PartitionContext, stop: &CancellationToken) {
     let mut running = FuturesUnordered::new();
@@ -47,7 +55,7 @@ pub(super) async fn handle_until(partition: &PartitionContext, stop: &Cancellati
 
 /// Finishes the message in the scheduler, unless `stop` comes first. A call that has begun is not interrupted.
 async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: LaneId, mut message: StreamMessage) {
-    let mut counted_failures = 0;
+    let mut failures = FailureHistory::default();
     loop {
         let Some(permit) = acquire_turn(partition, stop).await else { return };
 
@@ -66,7 +74,7 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
         };
 
         // Boxed, because this future is created and moved for every message.
-        if Box::pin(handle_failure(partition, stop, lane, &message, error, &mut counted_failures)).await {
+        if Box::pin(handle_failure(partition, stop, lane, &message, error, &mut failures)).await {
             break;
         }
     }
@@ -141,7 +149,7 @@ async fn handle_failure(
     lane: LaneId,
     message: &StreamMessage,
     error: BoxError,
-    counted_failures: &mut u32,
+    failures: &mut FailureHistory,
 ) -> bool {
     let consumer = &partition.consumer;
     let settings = &partition.consumer.settings;
@@ -149,11 +157,17 @@ async fn handle_failure(
 
     // A write that was fenced, or a timeout while this process was frozen, says nothing about the message.
     let counts = partition.grant.is_current() && !error.downcast_ref().is_some_and(ServiceError::is_retryable);
-    *counted_failures = counted_failures.saturating_add(counts.into());
+    failures.counted = failures.counted.saturating_add(counts.into());
 
     let max_attempts = if message.key.is_empty() || error.is::<AlreadyFailed>() { 1 } else { settings.max_attempts };
-    let is_exhausted = counts && *counted_failures >= max_attempts;
-    let mut reason: String = error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
+    let is_exhausted = counts && failures.counted >= max_attempts;
+
+    if !error.is::<AlreadyFailed>() || failures.last_reason.is_empty() {
+        failures.last_reason =
+            error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
+    }
+
+    let mut reason = failures.last_reason.clone();
     let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
 
     if let Some(subject) = settings.dead_letter.as_ref()

@@ -102,6 +102,7 @@ impl StreamInfo {
         for (applies, cause) in [
             (self.config()["allow_msg_ttl"] == true, "a TTL, "),
             (self.config()["allow_rollup_hdrs"] == true, "a rollup, "),
+            (self.config()["allow_msg_schedules"] == true, "the end of a schedule, "),
             (self.config()["mirror"].is_object(), "the mirror's origin, "),
             (!self.keeps_acked_messages(), "the loss of the ring's consumer, "),
         ] {

@@ -84,6 +84,7 @@ impl<'a> Durable<'a> {
     pub(super) async fn replace(&mut self) -> Result<Value, BoxError> {
         let _permit = self.prepared.replacement_permits.acquire().await?;
         let mut older = self.list_older().await?;
+        older.sort_unstable_by(|a, b| b.cmp(a));
 
         self.load(&older).await?;
         let name = self.name(self.next_id);
@@ -94,7 +95,6 @@ impl<'a> Durable<'a> {
 
         // All servers have the oldest consumer, and only a later check shows whether they have the new one.
         if !self.acks_cumulatively && created["cluster"]["replicas"].is_array() {
-            older.sort_unstable_by(|a, b| b.cmp(a));
             self.predecessor = older.pop();
         }
 
@@ -133,7 +133,7 @@ impl<'a> Durable<'a> {
         if grant.is_current() { Ok(ids) } else { Err("this node's lease has lapsed".into()) }
     }
 
-    /// Gives the scheduler the progress of the `older` consumers, or checks that its own progress still applies.
+    /// Gives the scheduler the progress of the `older` consumers, newest first, or checks that its own progress still applies.
     async fn load(&mut self, older: &[DurableId]) -> Result<(), BoxError> {
         let mut predecessors = Vec::new();
         if self.stream_created.is_none() {
@@ -172,14 +172,15 @@ impl<'a> Durable<'a> {
 
             let delivered_at = parse_time(&info["delivered"]["last_active"]);
             self.active_at = self.active_at.max(delivered_at).max(parse_time(&info["created"]));
+        }
 
-            // On other streams, the start of the stream shows a purge.
-            if let Some(purged) = purged_since_stop(info)
-                && purged <= stream.removed_through()
-                && !stream.keeps_acked_messages()
-            {
-                self.report_removed(saved_checkpoint(info).floor() + 1, purged, stream);
-            }
+        // On other streams, the start of the stream shows a purge.
+        if let Some(newest) = predecessors.first()
+            && let Some(purged) = purged_since_stop(newest)
+            && purged <= stream.removed_through()
+            && !stream.keeps_acked_messages()
+        {
+            self.report_removed(saved_checkpoint(newest).floor() + 1, purged, stream);
         }
 
         match predecessors.iter().filter_map(|info| stored_caught_up(&info["config"])).max() {

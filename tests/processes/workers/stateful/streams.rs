@@ -89,11 +89,12 @@ async fn a_message_has_no_effect_once_its_dead_letter_may_be_stored() {
     ring.billing.publish("orders.a", ONE).await;
 
     start_one(&mut ring, "--dead-letter dead.x --max-attempts 1").await;
-    shows(ring.node("w1"), "/alerts", "has failed before").await;
+    shows(ring.node("w1"), "/metrics", "consumer_failures_total 2").await;
 
     ring.billing.api("STREAM.UPDATE.DEAD", json!({ "name": "DEAD", "subjects": ["dead.*"] })).await;
     ring.wait_for_state("w1", "a", json!(1)).await;
     assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""fail once""#]);
+    assert!(!ring.node("w1").log().contains("an earlier owner"), "the worker's own error stays the reason");
 }
 
 #[tokio::test]

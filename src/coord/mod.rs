@@ -11,6 +11,7 @@ mod compat;
 mod drains;
 mod generation_start;
 pub mod mem;
+mod member_memory;
 pub mod nats;
 mod record_watcher;
 mod records;
@@ -21,6 +22,7 @@ mod store;
 
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
 pub(crate) use generation_start::GenerationStart;
+pub(crate) use member_memory::MemberMemory;
 pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{read_entry, read_leases, read_meta_value, read_records};
 pub use records::{

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::coord::{Claim, Key, Lease, LeaseState, Member, PlanRecord, Record, Revision, RingConfig, Update};
+use crate::coord::{
+    Claim, Key, Lease, LeaseState, Member, MemberMemory, PlanRecord, Record, Revision, RingConfig, Update,
+};
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
@@ -217,6 +219,11 @@ impl View {
     /// The planned owner of a partition.
     pub(crate) fn planned_owner(&self, partition: PartitionId) -> Option<&NodeName> {
         self.plan.as_ref()?.record.rows.get(partition.index())?.first()
+    }
+
+    /// The memory that the node has last announced, in any incarnation.
+    pub(crate) fn memory_of(&self, node: &NodeName) -> Option<MemberMemory> {
+        MemberMemory::of(&self.members.get(node)?.record)
     }
 
     /// A plan member by name.

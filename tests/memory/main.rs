@@ -66,6 +66,7 @@ mod rest;
 mod service_kinds;
 mod sliding;
 mod slow_drain;
+mod small_nodes;
 mod state;
 mod takeover;
 mod testing_faults;

@@ -5,6 +5,7 @@
 //! its outcome returns as an input. Start at `runner`.
 
 mod executor;
+mod memory;
 mod node_persistence;
 mod operations;
 mod runner;

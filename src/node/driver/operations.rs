@@ -14,19 +14,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Starts the label of an operation, among the capabilities in a member's version.
 const LABEL_PREFIX: &str = "op-";
 
+#[derive(Default)]
 pub(super) struct OperationsTracker {
-    /// The member's version without the operations.
-    base_version: String,
     /// `None` until the first poll, and always for a service whose operations are fixed.
     next_poll_at: Option<Time>,
     operations: Vec<&'static str>,
 }
 
 impl OperationsTracker {
-    pub(super) fn new(base_version: String) -> Self {
-        Self { base_version, next_poll_at: None, operations: Vec::new() }
-    }
-
     pub(super) fn operations(&self) -> &[&'static str] {
         &self.operations
     }
@@ -46,13 +41,14 @@ impl OperationsTracker {
         true
     }
 
-    /// Exchanges the operations with the other members.
-    pub(super) fn exchange(&self, machine: &mut Machine, table: &RouteTable) {
+    /// The text to append to the member's version.
+    pub(super) fn labels(&self) -> String {
         // A dot separates the labels. A name with one fits only `<ring>.<operation>`, which needs no announcement.
         let names = self.operations.iter().filter(|operation| !operation.contains('.'));
-        let labels: String = names.map(|operation| format!(".{LABEL_PREFIX}{operation}")).collect();
-        machine.set_version(format!("{}{labels}", self.base_version));
+        names.map(|operation| format!(".{LABEL_PREFIX}{operation}")).collect()
+    }
 
+    pub(super) fn share_peer_operations(machine: &Machine, table: &RouteTable) {
         let peer_labels = machine.live_peer_versions().flat_map(|version| version.split('.'));
         let offered: BTreeSet<&str> = peer_labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).collect();
         table.set_peer_operations(offered.into_iter().map(str::to_owned).collect());

@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::executor::Executor;
+use super::memory::MemoryTracker;
 use super::operations::OperationsTracker;
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{GenerationStart, Position, StoreIdentity, WatchScope};
@@ -120,7 +121,8 @@ impl Session {
             executor: None,
             lease_watch: WatchSlot::default(),
             commands: self.commands.clone(),
-            operations: OperationsTracker::new(self.node_identity.version.clone()),
+            operations: OperationsTracker::default(),
+            memory: MemoryTracker::new(self.parts.returning.keep.is_some()),
             session: self,
             machine,
             receiver,
@@ -226,6 +228,7 @@ struct SessionLoop {
     /// Passes lost partitions to the routing table, and ring-wide settings to the replica manager.
     publisher: StatePublisher,
     operations: OperationsTracker,
+    memory: MemoryTracker,
 }
 
 impl SessionLoop {
@@ -289,6 +292,7 @@ impl SessionLoop {
             self.machine.lock().record_store_revision(self.session.position.get());
             self.extend_busy_handoffs();
             self.follow_operations();
+            self.follow_memory();
 
             for input in batch.drain(..) {
                 self.explain_silence(&input);
@@ -331,11 +335,26 @@ impl SessionLoop {
             return;
         }
 
-        self.operations.exchange(&mut self.machine.lock(), router.table());
+        self.announce_labels();
+        OperationsTracker::share_peer_operations(&self.machine.lock(), router.table());
 
         if let Some(executor) = &self.executor {
             executor.subscriptions.open_operations(&parts.ring, self.operations.operations());
         }
+    }
+
+    fn follow_memory(&mut self) {
+        let parts = &self.session.parts;
+        let has_changed = self.memory.poll(parts.clock.now(), &*parts.service, &self.machine.lock());
+
+        if has_changed {
+            self.announce_labels();
+        }
+    }
+
+    fn announce_labels(&self) {
+        let base = &self.session.node_identity.version;
+        self.machine.lock().set_version(format!("{base}{}{}", self.operations.labels(), self.memory.labels()));
     }
 
     /// Tells the machine if a silent member needs a full sync. `Input` is a released type, and has no field for that.

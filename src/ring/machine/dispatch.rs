@@ -7,7 +7,7 @@ use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
 use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
-use crate::coord::{CasError, Key, Record, Revision, Update};
+use crate::coord::{CasError, Key, MemberMemory, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
@@ -119,6 +119,8 @@ fn apply_update(state: &mut MachineState, update: Update) {
 
     let is_config = key == Key::Config;
     let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
+    let has_evicted =
+        matches!(&record, Record::Member(member) if MemberMemory::of(member).is_some_and(|memory| memory.has_evicted));
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
 
@@ -128,6 +130,10 @@ fn apply_update(state: &mut MachineState, update: Update) {
 
     if is_config {
         config_changed(state);
+    }
+
+    if has_evicted {
+        state.coordination.invalidate_plan();
     }
 
     // Partitions may be waiting for that node's files, or for its return.

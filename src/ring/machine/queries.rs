@@ -7,9 +7,9 @@ use super::Machine;
 use super::coordinator::{crash_loops, failure_detector, reservations};
 use super::generation::fencing;
 use super::initial_sync;
-use super::partition::takeover;
+use super::partition::{room, takeover};
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
-use crate::coord::{ClaimState, LeaseState, Member, MemberState, Revision, RingConfig, WatchScope};
+use crate::coord::{ClaimState, LeaseState, Member, MemberMemory, MemberState, Revision, RingConfig, WatchScope};
 use crate::ring::lease::OwnLease;
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
@@ -107,6 +107,16 @@ impl Machine {
     /// This incarnation's UUID and its number of lease renewals.
     pub(crate) fn renewals(&self) -> Option<(uuid::Uuid, u64)> {
         self.state.lease.as_ref().map(|lease| (lease.incarnation.id, lease.beat))
+    }
+
+    /// See [`room::synced_plan`].
+    pub(crate) fn synced_plan(&self, limit_bytes: u64) -> Option<u64> {
+        room::synced_plan(&self.state, limit_bytes)
+    }
+
+    /// The memory in this node's stored record, which may be that of an earlier incarnation.
+    pub(crate) fn announced_memory(&self) -> Option<MemberMemory> {
+        self.state.view.memory_of(&self.state.identity.node)
     }
 
     /// The number of partitions owned here that the plan assigns to other nodes.

@@ -1,17 +1,19 @@
 //! Adjusts a plan so that nodes that are *unable to serve*, such as a sidecar whose worker is down, own no partition
-//! that another node could own.
+//! that another node could own. Likewise, a node that is *too small* gains no partition from an owner with more memory,
+//! because it has had to evict and may lack that owner's entries.
 //!
 //! Ownership passes to another replica where possible. No data moves then, and the node keeps its replicas. As in a
 //! drain, this overrides pins, cordons and a pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::coord::{Claim, PlanMember, RingConfig};
+use crate::coord::{Claim, MemberMemory, PlanMember, RingConfig};
 use crate::types::{NodeName, PartitionId};
 
-/// Chooses other owners than the `unable` nodes.
+/// Chooses other owners than the nodes that are `unable` or too small.
 pub(crate) struct OwnerSubstitution<'a> {
     pub(crate) unable: &'a BTreeSet<NodeName>,
+    pub(crate) memory: &'a BTreeMap<&'a NodeName, MemberMemory>,
     pub(crate) frozen: &'a BTreeSet<NodeName>,
     pub(crate) members: &'a [PlanMember],
     pub(crate) config: &'a RingConfig,
@@ -21,6 +23,9 @@ pub(crate) struct OwnerSubstitution<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_unable: bool,
+    is_too_small: bool,
+    /// If the planned owner is merely too small, the partition can stay where it is.
+    moves_needlessly: bool,
     gains_despite_cordon: bool,
     is_outside_row: bool,
     needs_handoff: bool,
@@ -30,9 +35,9 @@ struct Rank {
 }
 
 impl OwnerSubstitution<'_> {
-    /// Replaces the planned owner in each row that has an unable one. `claim` returns a partition's claim.
+    /// Replaces the planned owner in each row that has an unsuitable one. `claim` returns a partition's claim.
     pub(crate) fn apply<'a>(&self, rows: &mut [Vec<NodeName>], claim: impl Fn(PartitionId) -> Option<&'a Claim>) {
-        if self.unable.is_empty() {
+        if self.unable.is_empty() && !self.memory.values().any(|memory| memory.has_evicted) {
             return;
         }
 
@@ -42,7 +47,8 @@ impl OwnerSubstitution<'_> {
         }
 
         for (partition, row) in (0..).map(PartitionId::new).zip(rows) {
-            if !row.first().is_some_and(|planned| self.unable.contains(planned)) {
+            let is_unsuitable = |node| self.unable.contains(node) || self.is_too_small(node, claim(partition));
+            if !row.first().is_some_and(is_unsuitable) {
                 continue;
             }
 
@@ -51,6 +57,11 @@ impl OwnerSubstitution<'_> {
                 self.put_first(row, owner);
             }
         }
+    }
+
+    fn is_too_small(&self, node: &NodeName, claim: Option<&Claim>) -> bool {
+        let of_owner = claim.and_then(Claim::holder).and_then(|owner| self.memory.get(&owner.node));
+        self.memory.get(node).zip(of_owner).is_some_and(|(memory, of_owner)| memory.is_too_small_for(*of_owner))
     }
 
     /// The best member that can serve. If there is none, the current owner, because a move would not help.
@@ -67,12 +78,15 @@ impl OwnerSubstitution<'_> {
             !member.draining && !member.excluded.contains(&partition) && (holds(member) || may_gain(&member.id.node))
         };
 
+        let is_planned_able = row.first().is_some_and(|planned| !self.unable.contains(planned));
         let rank = |member: &&PlanMember| {
             let node = &member.id.node;
             let count = owned.get(node).copied().unwrap_or(0) + 1;
 
             Rank {
                 is_unable: self.unable.contains(node),
+                is_too_small: self.is_too_small(node, claim),
+                moves_needlessly: is_planned_able && !holds(member),
                 gains_despite_cordon: self.config.cordoned.contains(node) && !holds(member),
                 is_outside_row: !row.contains(node),
                 needs_handoff: !holds(member),

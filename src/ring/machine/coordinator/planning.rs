@@ -171,8 +171,10 @@ fn plan_rows(
         .map_err(|error| error.to_string())?;
 
     let frozen = members.iter().filter(|member| frozen(member)).map(|member| member.id.node.clone()).collect();
-    let substitution =
-        OwnerSubstitution { unable: &state.coordination.unable_to_serve, frozen: &frozen, members, config };
+    let memory = state.view.members.keys().filter_map(|node| Some((node, state.view.memory_of(node)?))).collect();
+    let unable = &state.coordination.unable_to_serve;
+
+    let substitution = OwnerSubstitution { unable, memory: &memory, frozen: &frozen, members, config };
     substitution.apply(&mut planned.rows, claim);
 
     Ok(planned)

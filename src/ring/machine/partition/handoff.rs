@@ -6,7 +6,7 @@
 //! [`begin_if_planned`].
 
 use super::claim::{self, ClaimRequest};
-use super::{exclusion, probation, release, replica_set};
+use super::{exclusion, probation, release, replica_set, room};
 use crate::coord::{ClaimState, MemberState, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::failure::{FailureKind, StepFailure};
@@ -42,6 +42,10 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
 
     // With replication, the target must first join the in-sync set.
     if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
+        return;
+    }
+
+    if state.is_replicating() && to.as_ref().is_some_and(|target| room::awaits_room(state, partition, target)) {
         return;
     }
 

@@ -11,6 +11,7 @@
 //! - `replica_set`: the in-sync set and learners.
 //! - `keeper`: the node that holds an unreplicated partition's state until a new owner has started.
 //! - `probation`: limiting handoffs to a node whose hooks keep failing.
+//! - `room`: delaying handoffs to a node with less memory.
 //! - `exclusion`: the backoff from a partition that failed to start.
 //! - `release`: releasing or losing a partition.
 //! - `recovery`: collecting the survivors' state after a takeover.
@@ -32,6 +33,7 @@ pub(super) mod recovery;
 pub(super) mod release;
 mod removal;
 pub(super) mod replica_set;
+pub(super) mod room;
 mod start;
 pub(super) mod takeover;
 

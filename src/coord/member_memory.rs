@@ -1,0 +1,73 @@
+//! A member's memory, as labels in the version of its record. Planned moves use it to avoid losing entries.
+
+use super::records::Member;
+
+const LIMIT_PREFIX: &str = "memory-";
+const SYNCED_PREFIX: &str = "synced-";
+const EVICTED_LABEL: &str = "evicted";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemberMemory {
+    pub(crate) limit_bytes: u64,
+    /// Its replicas may lack entries.
+    pub(crate) has_evicted: bool,
+    /// The latest plan of which it has held every assignment without evicting. Announced only while another member has
+    /// more memory.
+    pub(crate) synced_plan: Option<u64>,
+}
+
+impl MemberMemory {
+    /// `None` if the member's service has no memory limit, or its release is older than 0.4.
+    pub(crate) fn of(member: &Member) -> Option<Self> {
+        Self::parse(&member.version)
+    }
+
+    fn parse(version: &str) -> Option<Self> {
+        let labels = version.split_once('+')?.1.split('.');
+        let number = |prefix| labels.clone().find_map(|label| label.strip_prefix(prefix)?.parse().ok());
+
+        Some(Self {
+            limit_bytes: number(LIMIT_PREFIX)?,
+            has_evicted: labels.clone().any(|label| label == EVICTED_LABEL),
+            synced_plan: number(SYNCED_PREFIX),
+        })
+    }
+
+    /// The text to append to the member's version.
+    pub(crate) fn labels(self) -> String {
+        let limit = format!(".{LIMIT_PREFIX}{}", self.limit_bytes);
+
+        match self.synced_plan {
+            _ if self.has_evicted => format!("{limit}.{EVICTED_LABEL}"),
+            Some(version) => format!("{limit}.{SYNCED_PREFIX}{version}"),
+            None => limit,
+        }
+    }
+
+    /// Whether this member may lack entries that `owner` has room for.
+    pub(crate) fn is_too_small_for(self, owner: Self) -> bool {
+        self.has_evicted && self.limit_bytes < owner.limit_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_labels_are_stable_and_an_older_release_has_none() {
+        let new = MemberMemory { limit_bytes: 1024, has_evicted: false, synced_plan: None };
+
+        for (memory, labels) in [
+            (new, ".memory-1024"),
+            (MemberMemory { synced_plan: Some(7), ..new }, ".memory-1024.synced-7"),
+            (MemberMemory { has_evicted: true, ..new }, ".memory-1024.evicted"),
+        ] {
+            assert_eq!(memory.labels(), labels);
+            assert_eq!(MemberMemory::parse(&format!("0.4.0+tags{labels}.wal")), Some(memory));
+        }
+
+        assert_eq!(MemberMemory::parse("0.3.0+tags.wal"), None);
+        assert_eq!(MemberMemory::parse("0.1.0"), None);
+    }
+}

@@ -1,0 +1,71 @@
+//! Delays a handoff to a node with less memory until that node has shown that its whole share fits.
+//!
+//! A replica that is complete now proves nothing, because the node may evict its entries for the next full sync. If the
+//! node does evict, the planner chooses another owner; see `plan::OwnerSubstitution`.
+
+use std::time::Duration;
+
+use crate::coord::{MemberMemory, PlanMember};
+use crate::ring::machine::state::MachineState;
+use crate::types::{NodeId, PartitionId};
+
+const RECHECK_DELAY: Duration = Duration::from_millis(100);
+/// A drain that has made no progress for this fraction (1/n) of its timeout waits no longer.
+const DRAIN_TIMEOUT_DIVISOR: u32 = 4;
+
+/// Whether a handoff to `target` must wait. If so, schedules the partition's next attempt.
+pub(super) fn awaits_room(state: &mut MachineState, partition: PartitionId, target: &NodeId) -> bool {
+    let must_wait = may_lack_room(state, target) && !is_drain_stalled(state);
+
+    if must_wait {
+        state.slots[partition.index()].move_retry_at = state.now + RECHECK_DELAY;
+    }
+
+    must_wait
+}
+
+fn may_lack_room(state: &MachineState, target: &NodeId) -> bool {
+    let view = &state.view;
+    let Some(plan) = &view.plan else { return false };
+    let Some(own) = view.memory_of(&state.identity.node) else { return false };
+    let Some(target) = view.memory_of(&target.node) else { return false };
+
+    if !target.has_evicted {
+        return target.limit_bytes < own.limit_bytes && target.synced_plan != Some(plan.record.version);
+    }
+
+    let is_too_small = |memory: MemberMemory| memory.is_too_small_for(own);
+    let could_own =
+        |member: &PlanMember| !member.draining && !view.memory_of(&member.id.node).is_some_and(is_too_small);
+
+    is_too_small(target) && plan.record.members.iter().any(could_own)
+}
+
+fn is_drain_stalled(state: &MachineState) -> bool {
+    let Some(requested_at) = state.drain_requested_at else { return false };
+    let stalled_for = state.now.since(requested_at.max(state.drain_progress_at));
+
+    stalled_for >= state.timing.drain_timeout / DRAIN_TIMEOUT_DIVISOR
+}
+
+/// The plan's version, if some member has more memory than `limit_bytes` and this node holds all that the plan assigns
+/// to it.
+pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64> {
+    let view = &state.view;
+    let plan = &view.plan.as_ref().filter(|_| state.plan_is_current())?.record;
+
+    let mut memories = plan.members.iter().filter_map(|member| view.memory_of(&member.id.node));
+    if !memories.any(|memory| memory.limit_bytes > limit_bytes) {
+        return None;
+    }
+
+    let holds = |partition: PartitionId| {
+        let Some(seen) = view.claims.get(&partition) else { return false };
+        seen.record.holder().into_iter().chain(&seen.record.replicas).any(|id| state.is_me(id))
+    };
+
+    let rows = state.identity.partitions.ids().zip(&plan.rows);
+    let mut assigned = rows.filter(|(_, row)| row.contains(&state.identity.node));
+
+    assigned.all(|(partition, _)| holds(partition)).then_some(plan.version)
+}

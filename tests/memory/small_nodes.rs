@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::testing::TestRing;
+use nats_ring::node::RejoinSettings;
+use nats_ring::testing::{TestRing, TestRingBuilder};
 use nats_ring::types::Factor;
 use nats_ring::{Bytes, NodeName, PartitionId};
 
@@ -25,7 +26,11 @@ struct Fixture {
 impl Fixture {
     /// A ring of 16 partitions with 2 MB of entries.
     async fn filled(seed: u64, nodes: &[&str], replicas: u8) -> Self {
-        let ring = TestRing::builder().partitions(16).seed(seed).build();
+        Self::filled_from(TestRing::builder().seed(seed), nodes, replicas).await
+    }
+
+    async fn filled_from(builder: TestRingBuilder, nodes: &[&str], replicas: u8) -> Self {
+        let ring = builder.partitions(16).build();
         for node in nodes {
             add(&ring, node, LARGE).await;
         }
@@ -100,6 +105,20 @@ async fn a_smaller_node_whose_share_fits_gets_that_share() {
 
         assert_eq!((fixture.missing().await, fixture.owned("smaller")), (0, 4), "{replicas} replicas");
     }
+}
+
+/// Its files hold only the entries that fitted, so loading them evicts nothing.
+#[tokio::test(start_paused = true)]
+async fn a_small_node_that_resumes_from_its_files_is_still_too_small() {
+    let folder = tempfile::tempdir().unwrap();
+    let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
+    let fixture = Fixture::filled_from(TestRing::builder().rejoin_settings(rejoin), &["a", "b"], 3).await;
+    fixture.join("small", SMALL).await;
+
+    fixture.ring.leave("small").await.unwrap();
+    fixture.join("small", SMALL).await;
+
+    assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]

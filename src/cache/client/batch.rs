@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::future::{join, poll_immediate};
 use tokio::time::Instant;
 
-use super::batch_request::{BatchItem, BatchRequest, parse_items};
+pub(crate) use super::batch_request::{BatchItem, BatchRequest, parse_items};
 use super::batch_results::{BatchResults, overflow, render_error};
 use super::cache_client::{CacheClient, missing_result};
 use super::decode::decode_response;

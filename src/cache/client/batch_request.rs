@@ -21,9 +21,9 @@ use crate::types::{Consistency, RequestId};
 const EXPECTED: &str = r#"{"commands":[{"command":"get","key":…},…]}"#;
 
 /// A batch whose commands are split into fields, but not yet validated.
-pub(super) struct BatchRequest<'a> {
+pub(crate) struct BatchRequest<'a> {
     /// A malformed command fails alone.
-    pub(super) commands: Vec<Result<RequestFields<'a>, ServiceError>>,
+    pub(crate) commands: Vec<Result<RequestFields<'a>, ServiceError>>,
     pub(super) request_id: Option<String>,
 }
 
@@ -39,7 +39,7 @@ impl<'a> BatchRequest<'a> {
     ///
     /// # Errors
     /// `bad_request` if the body is malformed, `too_large` if it has too many commands.
-    pub(super) fn parse(body: &'a [u8]) -> Result<Self, ServiceError> {
+    pub(crate) fn parse(body: &'a [u8]) -> Result<Self, ServiceError> {
         let body = strip_bom(body);
 
         // Every valid command is an object, so this bounds their number and the list is never moved.
@@ -141,11 +141,11 @@ impl<'a> BatchRequest<'a> {
 }
 
 /// A parsed command of a batch.
-pub(super) struct BatchItem<'a> {
-    pub(super) command: Command<'a>,
+pub(crate) struct BatchItem<'a> {
+    pub(crate) command: Command<'a>,
     /// Boxed because few commands have any.
     options: Option<Box<ItemOptions>>,
-    pub(super) key: Cow<'a, [u8]>,
+    pub(crate) key: Cow<'a, [u8]>,
 }
 
 /// The options of one command, which take precedence over those of the batch.
@@ -201,7 +201,7 @@ impl BatchItem<'_> {
 }
 
 /// Builds and validates each command.
-pub(super) fn parse_items<'a>(
+pub(crate) fn parse_items<'a>(
     batch_client: &CacheClient,
     commands: &'a [Result<RequestFields<'a>, ServiceError>],
 ) -> Vec<Result<BatchItem<'a>, ServiceError>> {

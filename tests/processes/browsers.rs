@@ -90,6 +90,14 @@ async fn an_allowed_page_gets_preflights_without_a_token_and_can_read_every_resp
         assert!(names.split(", ").any(|name| name == exposed), "{line}: {names}");
     }
 
+    for (line, expected) in [
+        ("GET /v1/keys/k?cacheable=60", "Authorization, Consistency, Nats-Ring-Consistency, Read-From, Origin"),
+        ("GET /metrics", "Accept, Origin"),
+    ] {
+        let response = send(&node, line, &[SHOP, TOKEN]).await;
+        assert_eq!(Vec::from_iter(response.headers.get_all("vary")), [expected], "{line}");
+    }
+
     for line in ["GET /v1/keys/k", "GET /stats"] {
         let accepted = send(&node, line, &[TOKEN, ("host", "localhost:1")]).await;
         assert!(accepted.status == 200 && accepted.headers["vary"].to_str().unwrap().ends_with("Origin"), "{line}");

@@ -156,9 +156,11 @@ impl BrowserPolicy {
             return;
         }
 
-        // A single line, because nginx 1.22 honours only the last one.
-        let vary = list(headers.get_all(header::VARY).iter().filter_map(|line| line.to_str().ok()).chain(["Origin"]));
-        headers.extend(vary.map(|vary| (header::VARY, vary)));
+        // A single line, because nginx 1.22 honours only the last one, and later versions cache nothing above 128 bytes.
+        let varies_with = headers.get_all(header::VARY).iter().filter_map(|line| line.to_str().ok());
+        if let Some(vary) = list(varies_with.chain(["Origin"])) {
+            headers.insert(header::VARY, vary);
+        }
 
         let Some(origin) = origin else { return };
 

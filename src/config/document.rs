@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 8;
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
 #[derive(Clone)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Null,
     /// A string, or a number or boolean as it was written.
     Text(String),
@@ -25,10 +25,10 @@ pub(super) enum Value {
 }
 
 #[derive(Clone)]
-pub(super) struct MapEntry {
-    pub(super) key: String,
-    pub(super) line: usize,
-    pub(super) value: Value,
+pub(crate) struct MapEntry {
+    pub(crate) key: String,
+    pub(crate) line: usize,
+    pub(crate) value: Value,
 }
 
 fn line_at(text: &str, offset: usize) -> usize {
@@ -60,7 +60,7 @@ fn too_deep(line: usize) -> String {
     format!("line {line}: the value is nested too deeply")
 }
 
-pub(super) fn from_toml(text: &str) -> Result<Value, String> {
+pub(crate) fn from_toml(text: &str) -> Result<Value, String> {
     let table = DeTable::parse(text).map_err(|error| match error.span() {
         Some(span) => syntax_error(text, line_at(text, span.start), &format!("invalid TOML: {}", error.message())),
         None => format!("invalid TOML: {}", error.message()),

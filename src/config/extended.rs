@@ -24,6 +24,8 @@ pub(crate) struct ExtendedConfig {
     pub(crate) drain_delay: Duration,
     /// Credentials required from HTTP clients.
     pub(crate) http_login: HttpLogin,
+    /// The file of named tokens that HTTP clients may present instead.
+    pub(crate) http_tokens: Option<PathBuf>,
     /// Certificate and key files, if HTTP uses TLS.
     pub(crate) http_tls: Option<(PathBuf, PathBuf)>,
     /// The items of `cors-origin`. The HTTP layer validates them.
@@ -107,6 +109,9 @@ impl ExtendedConfig {
             _ => return invalid_redacted("http-user", "set both http-user (without a colon) and http-password"),
         };
 
+        let http_tokens =
+            settings.text("http-tokens")?.map(|file| parse::key_file("http-tokens", &file)).transpose()?;
+
         let http_tls = match (settings.text("http-cert")?, settings.text("http-key")?) {
             (None, None) => None,
             (Some(certificate), Some(key)) => {
@@ -135,6 +140,7 @@ impl ExtendedConfig {
             drain_delay: settings.value("drain-delay", parse::drain_delay)?,
             ui: settings.value("ui", parse::boolean)?,
             http_login,
+            http_tokens,
             http_tls,
             cors_origins: list_items(settings.text("cors-origin")?.as_deref()),
             allowed_hosts: list_items(settings.text("allowed-host")?.as_deref()),

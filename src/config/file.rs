@@ -93,7 +93,7 @@ fn scalars(fields: Vec<MapEntry>, names: &[&str]) -> Result<Values, String> {
             Value::Text(text) if kind == ValueKind::Number => _ = values.insert(key, decimal(text)),
             Value::Text(text) => _ = values.insert(key, text),
             // Treating it as unset would turn authentication off.
-            Value::Null if setting.is_some_and(Setting::is_secret) => {
+            Value::Null if setting.is_some_and(Setting::holds_credentials) => {
                 return Err(format!(
                     "line {line}: {key} has no value: give it one or remove the key; in YAML, put a value that starts \
                      with '#' or '&' in quotes"

@@ -10,7 +10,7 @@
 
 mod command;
 mod context_values;
-mod document;
+pub(crate) mod document;
 mod error;
 mod extended;
 mod file;

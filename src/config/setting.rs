@@ -105,6 +105,11 @@ impl Setting {
     pub(crate) fn is_secret(&self) -> bool {
         self.secret_file.is_some()
     }
+
+    /// Whether ignoring an empty value could turn authentication off.
+    pub(crate) fn holds_credentials(&self) -> bool {
+        self.is_secret() || self.name == "http-tokens"
+    }
 }
 
 /// The environment variable for one of a setting's names.

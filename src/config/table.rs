@@ -48,6 +48,10 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .help("TOKEN", "Require this bearer token, except for /health and /ready")
         .secret("http-token-file")
         .described_default("no authentication"),
+    Setting::new("http-tokens", Http, AnyNode).help(
+        "FILE",
+        "Accept the named tokens in this TOML file, each with a role and key prefixes; reloaded on change",
+    ),
     Setting::new("http-user", Http, AnyNode)
         .help("USER", "Require basic authentication as this user; requires --http-password"),
     Setting::new("http-password", Http, AnyNode)

@@ -76,6 +76,8 @@ pub enum AlertKind {
     StateStalled,
     /// A consumed stream has removed messages before they were handled.
     ConsumerMissed,
+    /// A node cannot reload its file of HTTP tokens, and still accepts the previous tokens.
+    TokensInvalid,
 }
 
 impl AlertKind {
@@ -103,6 +105,7 @@ impl AlertKind {
         Self::StateQuota,
         Self::StateStalled,
         Self::ConsumerMissed,
+        Self::TokensInvalid,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -130,6 +133,7 @@ impl AlertKind {
             Self::StateQuota => "state-quota",
             Self::StateStalled => "state-stalled",
             Self::ConsumerMissed => "consumer-missed",
+            Self::TokensInvalid => "tokens-invalid",
         }
     }
 
@@ -154,6 +158,8 @@ impl AlertKind {
             Self::HookFailing | Self::ServiceDown => 0,
             Self::ConsumerLag | Self::ConsumerStalled | Self::StateStalled => 10,
             Self::StateQuota | Self::ConsumerMissed => 0,
+            // A reload can find a file that is still being written.
+            Self::TokensInvalid => 2,
         })
     }
 
@@ -191,6 +197,7 @@ impl AlertKind {
                 "publish those messages again, and raise the stream's limits if they were the cause"
             }
             Self::StateStalled => "read the worker's log, and check that a stream stores the published subjects",
+            Self::TokensInvalid => "correct the file of --http-tokens; until then, the previous tokens stay valid",
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Stores each node's last health report. The load is used while the report is fresh, and the alerts for an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -129,9 +129,15 @@ type Reports = BTreeMap<NodeName, ReceivedReport>;
 pub(crate) struct HealthBoard {
     reports: RwLock<Reports>,
     history: Mutex<ActivityHistory>,
+    /// Why this node cannot reload its HTTP tokens. The program sets it, for the node's next report.
+    token_file_error: Mutex<Option<String>>,
 }
 
 impl HealthBoard {
+    pub(crate) fn token_file_error(&self) -> MutexGuard<'_, Option<String>> {
+        self.token_file_error.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn reports(&self) -> RwLockReadGuard<'_, Reports> {
         self.reports.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -101,6 +101,8 @@ pub(crate) struct RingSignals {
     pub(crate) hook_failures: Option<String>,
     /// The reason that the node has withdrawn from the ring.
     pub(crate) withdrawal_reason: Option<String>,
+    /// The reason that the file of HTTP tokens cannot be reloaded.
+    pub(crate) token_file_error: Option<String>,
 }
 
 /// One second's sample.
@@ -164,6 +166,7 @@ impl AlertRules {
             AlertKind::ConsumerMissed => vitals.consumer.as_ref()?.recently_missed.clone(),
             AlertKind::StateQuota => vitals.quota_pressure.clone(),
             AlertKind::StateStalled => vitals.state_stall.clone(),
+            AlertKind::TokensInvalid => ring.token_file_error.clone(),
         };
 
         AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()

@@ -33,10 +33,12 @@ pub use handlers::{AppState, WatchHub};
 pub(crate) use introspection::sidecar::SidecarQueries;
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
 #[cfg(feature = "cli")]
+pub(crate) use protocol::rights::{Rights, Role};
+#[cfg(feature = "cli")]
 pub(crate) use protocol::state_json;
 pub use protocol::{ApiError, RequestLimits};
 #[cfg(feature = "cli")]
-pub(crate) use router::{Access, App, AppSlot};
+pub(crate) use router::{Access, App, AppSlot, Login, NamedToken, TokenSet};
 pub use router::{BrowserPolicy, BrowserPolicyError, app};
 pub use server::{BindError, ConnectionLimits, ServeEnd, bind, serve};
 #[cfg(feature = "cli")]

@@ -16,7 +16,7 @@
 pub enum ErrorCode {
     /// The request is invalid.
     BadRequest,
-    /// The caller is not authenticated.
+    /// The caller is not authenticated, or lacks a right.
     Unauthorized,
     /// The resource does not exist.
     NotFound,

@@ -71,6 +71,7 @@ mod servers;
 mod sqlite_stores;
 mod stateful_members;
 mod streams;
+mod tokens;
 mod traces;
 mod unreadable;
 mod usage;

@@ -44,10 +44,18 @@ fn options(server: &NatsServer, user: &str) -> ConnectOptions {
 
 /// Connects as `user`. Also returns a list that collects the server's errors.
 async fn plain(server: &NatsServer, user: &str) -> (async_nats::Client, Arc<Mutex<Vec<String>>>) {
+    plain_with_inbox(server, user, "_INBOX_app").await
+}
+
+async fn plain_with_inbox(
+    server: &NatsServer,
+    user: &str,
+    inbox: &str,
+) -> (async_nats::Client, Arc<Mutex<Vec<String>>>) {
     let refusals = Arc::new(Mutex::new(Vec::new()));
     let heard = Arc::clone(&refusals);
     let options = async_nats::ConnectOptions::with_user_and_password(user.to_owned(), format!("change-me-{user}"))
-        .custom_inbox_prefix("_INBOX_app")
+        .custom_inbox_prefix(inbox)
         .request_timeout(Some(Duration::from_secs(10)))
         .event_callback(move |event| {
             if let async_nats::Event::ServerError(error) = event {
@@ -187,6 +195,90 @@ async fn a_client_that_writes_the_bucket_or_speaks_as_a_node_is_refused_by_the_s
     assert!(written.is_err(), "{written:?}");
     assert_eq!(reader.get("own.0").await.unwrap().unwrap().revision, claim.revision);
     assert_ne!(claim.revision, Revision::NONE);
+}
+
+/// A user with one of the roles of HTTP tokens.
+struct RoleUser {
+    client: async_nats::Client,
+    refusals: Arc<Mutex<Vec<String>>>,
+}
+
+impl RoleUser {
+    async fn connect(server: &NatsServer, user: &str) -> Self {
+        let (client, refusals) = plain_with_inbox(server, user, &format!("_INBOX_{user}")).await;
+
+        Self { client, refusals }
+    }
+
+    /// Whether a node responds, rather than the server rejecting the subject.
+    async fn may_send(&self, operation: &str, body: &str) -> bool {
+        let subject = format!("cache-platform.{operation}");
+        self.refusals.lock().unwrap().clear();
+
+        let is_rejected = || async {
+            let refusals = self.refusals.lock().unwrap().clone();
+            refusals.iter().any(|refusal| refusal.contains(&subject)).then_some(()).ok_or(refusals)
+        };
+
+        tokio::select! {
+            Ok(_) = self.client.request(subject.clone(), body.to_owned().into()) => true,
+            () = eventually(LIMIT, &subject, is_rejected) => false,
+        }
+    }
+}
+
+/// The names in the command table, which a node lists in the error for an unknown one.
+async fn commands(client: &async_nats::Client) -> Vec<String> {
+    let response = ask(client, "batch", json!([{ "command": "?", "key": "k" }])).await;
+    let message = response["answers"][0]["error"]["message"].as_str().unwrap();
+
+    message.split_once("one of: ").unwrap().1.split(", ").map(str::to_owned).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_users_with_roles_may_send_exactly_the_commands_of_their_role() {
+    let server = server();
+    let nodes = [NodeProcess::spawn("node-1", &server.url(), &[&NODE[..], &["--lease", "20s"]].concat())];
+    wait_settled(&nodes).await;
+
+    let reader = RoleUser::connect(&server, "reader").await;
+    let writer = RoleUser::connect(&server, "writer").await;
+    let admin = RoleUser::connect(&server, "admin").await;
+    let cart = RoleUser::connect(&server, "cart").await;
+
+    // The malformed body gets a response at once, and changes nothing.
+    let allowed = async |operation: &str| {
+        futures::future::join_all([&reader, &writer, &admin, &cart].map(|user| user.may_send(operation, "{"))).await
+    };
+
+    for command in commands(&admin.client).await {
+        let is_read = ["get", "exists", "inspect"].contains(&&*command);
+
+        for operation in [command.clone(), format!("key.{command}.other.1"), format!("p.0.{command}.other.1")] {
+            assert_eq!(allowed(&operation).await, [is_read, true, true, false], "{operation}");
+        }
+    }
+
+    for operation in ["keys", "count", "hot", "owner", "stats", "ring", "alerts", "journal"] {
+        assert_eq!(allowed(operation).await, [true, true, true, false], "{operation}");
+    }
+
+    assert_eq!(allowed("batch").await, [false, true, true, false]);
+    assert_eq!(allowed("invalidate").await, [false, false, true, false]);
+    assert_eq!(allowed("key.alerts.cart.1").await, [false, true, true, false]);
+    assert_eq!(allowed("node.node-1.1-x.call").await, [false; 4]);
+
+    // A payload changes neither the command nor the key of a subject.
+    assert_eq!(ask(&cart.client, "key.set.cart.1", json!(1)).await["success"], true);
+    assert_eq!(ask(&writer.client, "set", json!({ "key": "other", "value": 1 })).await["success"], true);
+
+    ask(&reader.client, "get", json!({ "command": "delete", "key": "other" })).await;
+    ask(&cart.client, "key.delete.cart.2", json!({ "key": "other" })).await;
+    for operation in ["p.0.invalidate", "p.0.invalidate.other", "key.invalidate.other"] {
+        assert!(ask(&writer.client, operation, json!({ "all": true })).await["error"].is_object(), "{operation}");
+    }
+
+    assert_eq!(ask(&reader.client, "count", json!({})).await["count"], 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

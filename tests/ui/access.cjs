@@ -1,5 +1,6 @@
 // Logins, the isolation of stored values, and --ui.
 const assert = require("node:assert/strict");
+const fs = require("node:fs");
 const { test } = require("node:test");
 const { Site, audit, shows } = require("./site.cjs");
 
@@ -44,6 +45,29 @@ test("access", async (t) => {
     await page.getByText("Log out").click();
     await shows(page, "#login", /--http-token/);
     assert.doesNotMatch(await page.content(), /shop/);
+  });
+
+  await t.test("a limited token can use its keys, and is told what it may not do", async () => {
+    const file = `${site.folder}/tokens.toml`;
+    fs.writeFileSync(file, 'tokens = [{ name = "viewer", secret = "v", role = "read", prefixes = ["cart:"] }]');
+    const named = await site.node("named", "--http-tokens", file);
+    await open.json("/set", { key: "cart:1", value: "tea" });
+
+    const page = await site.open(named.url);
+    await page.fill("#token", "v");
+    await page.keyboard.press("Enter");
+    await shows(page, "#rights", /viewer: read access to keys that start with cart:/);
+    await shows(page, "#timeline", /needs a token for all keys/);
+
+    await page.press("#search-text", "Enter");
+    await shows(page, "#search-status", /limited to keys that start with 'cart:'/);
+    await page.fill("#search-text", "cart:");
+    await page.keyboard.press("Enter");
+    await page.click('#key-list [data-key="cart:1"]');
+    await page.fill("#entry-value", '"coffee"');
+    await page.getByRole("button", { name: "Save", exact: true }).click();
+    await shows(page, "#entry", /needs the role write/);
+    await page.close();
   });
 
   await t.test("a user and password come from the browser", async () => {

@@ -3,6 +3,7 @@
 use clap::Args;
 
 use super::memory_limit;
+use super::token_file::TokenFile;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::setting_flags::{SettingArgs, setting_flags};
 use crate::config::parse::{self, quoted};
@@ -57,6 +58,7 @@ pub(in crate::cli) fn node_config(settings: &ResolvedSettings) -> Result<(Config
     let config = Config::new(basic)?;
     let extended = ExtendedConfig::new(settings, &config)?;
     browser_policy(&extended)?;
+    TokenFile::open(&extended)?;
 
     Ok((config, extended))
 }

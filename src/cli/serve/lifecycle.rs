@@ -17,12 +17,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::args::browser_policy;
 use super::supervisor::{IncarnationReporter, Parent};
+use super::token_file::TokenFile;
 use super::{memory_limit, startup};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::signals::Signals;
 use crate::config::{Config, ExtendedConfig, HttpLogin};
 use crate::host::container::is_container;
-use crate::http::{self, Access, App, AppSlot, BrowserPolicy, ConnectionLimits, ServeEnd, TlsFiles};
+use crate::http::{self, Access, App, AppSlot, BrowserPolicy, ConnectionLimits, Login, ServeEnd, TlsFiles};
 use crate::node::Ring;
 use crate::ring::Event;
 
@@ -57,6 +58,7 @@ struct HttpFrontEnd {
     app: watch::Sender<Option<App>>,
     /// Credentials required from clients.
     access: Option<Access>,
+    token_file: Option<TokenFile>,
     browser_policy: BrowserPolicy,
     serves_ui: bool,
     /// Cancelled when shutdown begins, to steer clients to other nodes.
@@ -77,15 +79,28 @@ impl HttpFrontEnd {
         let server_task =
             tokio::spawn(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
 
-        let access = match extended.http_login.clone() {
+        let login = match extended.http_login.clone() {
             HttpLogin::None => None,
-            HttpLogin::Token(token) => Some(Access::Token(token)),
-            HttpLogin::UserPassword(name, password) => Some(Access::User { name, password }),
+            HttpLogin::Token(token) => Some(Login::Token(token)),
+            HttpLogin::UserPassword(name, password) => Some(Login::User { name, password }),
         };
+
+        let token_file = TokenFile::open(extended)?;
+        let access = Access::new(login, token_file.as_ref().map(|file| Arc::clone(&file.tokens)));
 
         let browser_policy = browser_policy(extended)?;
         let drain_delay = extended.drain_delay;
-        Ok(Self { server_task, app, access, browser_policy, serves_ui: extended.ui, leaving, stop, drain_delay })
+        Ok(Self {
+            server_task,
+            app,
+            access,
+            token_file,
+            browser_policy,
+            serves_ui: extended.ui,
+            leaving,
+            stop,
+            drain_delay,
+        })
     }
 }
 
@@ -144,10 +159,10 @@ fn warn_about_exposure(address: SocketAddr, extended: &ExtendedConfig) {
     }
 
     match (&extended.http_login, &extended.http_tls) {
-        (HttpLogin::None, _) => tracing::warn!(
+        (HttpLogin::None, _) if extended.http_tokens.is_none() => tracing::warn!(
             %address,
             "HTTP has no authentication, so anyone who can reach it can read, change and delete all entries: set \
-             --http-token, or --http-user and --http-password"
+             --http-tokens, --http-token, or --http-user and --http-password"
         ),
         (_, None) => {
             tracing::warn!(%address, "HTTP credentials and data are unencrypted: set --http-cert and --http-key")
@@ -188,6 +203,7 @@ async fn run_until_left(
         result = wait_until_left(&ring, &mut signals, parent_exited, leaving, drain_delay) => result,
         () = report_incarnations(&ring, reporter) => Ok(()),
         () = node.supervise() => Ok(()),
+        () = reload_tokens(front_end.token_file.as_ref(), &ring) => Ok(()),
         server_result = &mut front_end.server_task => {
             let result = ring.shutdown().await;
             return Err(http_stopped_error(server_result, result.is_ok()));
@@ -206,6 +222,14 @@ async fn run_until_left(
 
     ring.flush_journal().await;
     result
+}
+
+/// Never returns.
+async fn reload_tokens(file: Option<&TokenFile>, ring: &Ring) {
+    match file {
+        Some(file) => file.keep_reloading(ring).await,
+        None => std::future::pending().await,
+    }
 }
 
 /// Reports each new incarnation to the parent and the `--life-file`. Never returns.

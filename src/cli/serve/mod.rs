@@ -3,7 +3,8 @@
 //! HTTP listens before the node joins the ring and until after it has left. By default the node is the child of a
 //! supervisor, which ends the node's lease if its process dies.
 //!
-//! - Settings: `args`, and `memory_limit` for the container's limit.
+//! - Settings: `args`, and `memory_limit` for the container's limit. `token_file` reloads the HTTP tokens, which
+//!   `token_format` parses.
 //! - `cache_role` assembles the node, with its backing databases from `stores`. `startup` has the steps that a sidecar
 //!   shares, and `lifecycle` serves and drains either.
 //! - `supervisor` is the parent process, `allocator` tunes jemalloc, and `otlp` exports spans as
@@ -21,6 +22,8 @@ pub(super) mod otlp;
 pub(super) mod startup;
 pub(super) mod stores;
 mod supervisor;
+mod token_file;
+mod token_format;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;

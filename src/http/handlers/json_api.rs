@@ -15,6 +15,7 @@ use serde_json::value::to_raw_value;
 
 use super::rest::{finish_read, is_modified, not_modified};
 use super::state::{AdmittedRead, AppState};
+use crate::cache::batch::{BatchRequest, parse_items};
 use crate::cache::command::{CacheResponse, Command};
 use crate::cache::fields::Field;
 use crate::cache::json::{self, BodyOptions, RequestFields, ResponseOrigin, strip_bom, wrong_encoding_hint};
@@ -22,13 +23,14 @@ use crate::cache::misnamed_fields::{has_field, reject_options_outside_body};
 use crate::cache::plain;
 use crate::cache::selection_params::SelectionParams;
 use crate::cache::table::find;
-use crate::cache::{self, decode_response};
+use crate::cache::{self, CacheClient, decode_response};
 use crate::http::protocol::headers::{self, CACHE_TAG, reject_encoded, reject_preconditions};
 use crate::http::protocol::parameters::{
     KeyParam, bool_parameter, condition, consistency, find_misspelling, parameter, parameter_names, reject_unknown,
     reject_unsupported, seconds_parameter,
 };
 use crate::http::protocol::response::with_permit;
+use crate::http::protocol::rights::{Principal, Role};
 use crate::http::protocol::{ApiError, reject_filter_in_body};
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
@@ -43,6 +45,7 @@ const VALUE_PARAMETERS: [&str; 2] = ["content_type", "encoding"];
 
 pub(in crate::http) async fn set(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -62,6 +65,8 @@ pub(in crate::http) async fn set(
     }
 
     let key = fields.key("set")?;
+    principal.require_key(&key)?;
+
     let request = fields.parse_command(find("set")?, &state.cache.limits())?;
     reject_misplaced("set", &uri, &headers, &body.bytes)?;
 
@@ -159,6 +164,7 @@ pub(in crate::http) async fn delete(
 /// Runs a JSON batch of commands.
 pub(in crate::http) async fn batch(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -169,38 +175,67 @@ pub(in crate::http) async fn batch(
     reject_misplaced("batch", &uri, &headers, b"")?;
 
     let cache = state.writer(&uri, &headers, &BodyOptions::default())?;
+    authorise_batch(&principal, &cache, &body.bytes)?;
+
     let (responses, permit) =
         cache::batch::run_until(state.budget(), &cache, &body.bytes, BATCH_RESPONSE_MAX_BYTES, deadline).await?;
     Ok(with_permit((StatusCode::OK, [(CONTENT_TYPE, "application/json")], responses).into_response(), Some(permit)))
 }
 
+/// Rejects the whole batch if any of its commands needs a right that the principal lacks.
+fn authorise_batch(principal: &Principal, cache: &CacheClient, body: &[u8]) -> Result<(), ApiError> {
+    if principal.has_role(Role::Write) && principal.has_all_keys() {
+        return Ok(());
+    }
+
+    let request = BatchRequest::parse(body)?;
+
+    // A malformed command is never executed.
+    for item in parse_items(cache, &request.commands).iter().flatten() {
+        principal.require_role(Role::for_operation(find(item.command.name())?.is_read_only))?;
+        principal.require_key(&item.key)?;
+    }
+
+    Ok(())
+}
+
 pub(in crate::http) async fn keys(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "keys", &uri, &headers).await
+    select(&state, &principal, "keys", &uri, &headers).await
 }
 
 pub(in crate::http) async fn count(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "count", &uri, &headers).await
+    select(&state, &principal, "count", &uri, &headers).await
 }
 
 pub(in crate::http) async fn hot(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<Value>, ApiError> {
-    select(&state, "hot", &uri, &headers).await
+    let mut response = select(&state, &principal, "hot", &uri, &headers).await?;
+
+    if let Some(keys) = response.0["keys"].as_array_mut() {
+        keys.retain(|hot| hot["key"].as_str().is_some_and(|key| principal.has_key(key.as_bytes())));
+    }
+
+    Ok(response)
 }
 
 /// Invalidates the selected entries. A selection is mandatory.
 pub(in crate::http) async fn invalidate(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -208,11 +243,17 @@ pub(in crate::http) async fn invalidate(
     let body = state.body_reader.read(&headers, body).await?;
     reject_filter_in_body(uri.query().unwrap_or(""), strip_bom(&body.bytes))?;
 
-    select(&state, "invalidate", &uri, &headers).await
+    select(&state, &principal, "invalidate", &uri, &headers).await
 }
 
 /// Runs a multi-key operation (`keys`, `count`, `hot` or `invalidate`) on the entries that the query selects.
-async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMap) -> Result<Json<Value>, ApiError> {
+async fn select(
+    state: &AppState,
+    principal: &Principal,
+    operation: &str,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> Result<Json<Value>, ApiError> {
     let query = uri.query().unwrap_or("");
     let allowed: &[&str] = match operation {
         "hot" => &["limit", "consistency"],
@@ -250,7 +291,26 @@ async fn select(state: &AppState, operation: &str, uri: &Uri, headers: &HeaderMa
         state.cache.clone()
     };
     let selection = SelectionParams { prefix, tag, all, limit: limit.transpose()?, cursor, consistency: level };
+    authorise_selection(principal, operation, &selection)?;
+
     Ok(Json(selection.execute(&cache, operation).await?))
+}
+
+fn authorise_selection(principal: &Principal, operation: &str, selection: &SelectionParams) -> Result<(), ApiError> {
+    // Hot keys have no selection, so `hot` filters its response instead.
+    if operation == "hot" {
+        return Ok(());
+    }
+
+    if operation == "invalidate" && (selection.all || selection.prefix.as_deref() == Some("")) {
+        principal.require_role(Role::Admin)?;
+    }
+
+    match selection {
+        SelectionParams { prefix: Some(prefix), tag: None, all: false, .. } => principal.require_prefix(prefix),
+        // Any entry can have any tag.
+        _ => principal.require_all_keys(),
+    }
 }
 
 /// Responds with the same JSON that the owner sends over NATS.

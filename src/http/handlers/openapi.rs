@@ -350,6 +350,11 @@ fn errors(codes: &[ErrorCode]) -> Value {
         responses.insert(status, json!({ "description": description, "content": content }));
     }
 
+    // Credentials that lack a right get the code of wrong ones, with another status.
+    if let Some(unauthorized) = responses.get("401").cloned() {
+        responses.insert("403".to_owned(), unauthorized);
+    }
+
     responses.into()
 }
 

@@ -27,6 +27,9 @@ pub(super) fn overview() -> Value {
 
     object(json!({
         "ring": "string", "node": "string", "service": { "enum": ["cache", "sidecar", "state"] },
+        "token?": object(json!({
+            "name": "string", "role": { "enum": ["read", "write", "admin"] }, "prefixes": ["array", "null"],
+        })),
         "health": object(json!({ "status": { "enum": ["healthy", "degraded", "unavailable"] }, "reasons": strings })),
         "stale": ["string", "null"], "replicas": "integer", "consistency": "string", "on_loss": "string",
         "default_ttl": ["number", "null"], "sliding": "boolean",

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::actions::{actions, run_action};
 use super::state::{AdmittedRead, AppState};
 use crate::cache::json::BodyOptions;
-use crate::cache::table::find;
+use crate::cache::table::{Spec, find};
 use crate::cache::{Condition, NewEntry, Version, after_local_attempt, decode_inspect_reply, put_local};
 use crate::http::protocol::headers::{
     MERGE_PATCH, allow_downstream_caching, etag, mark_stale, preconditions, sandbox, set_entry_headers, set_value_type,
@@ -27,6 +27,7 @@ use crate::http::protocol::parameters::{
     condition, key_in_path, key_in_query, parameter, reject_unsupported, seconds_parameter, ttl, value,
 };
 use crate::http::protocol::response::{key_not_found, response_to, typed_response, with_permit};
+use crate::http::protocol::rights::{Principal, Role};
 use crate::http::protocol::{ApiError, HeaderKinds, RequestBody};
 use crate::types::ErrorCode;
 
@@ -197,6 +198,7 @@ pub(in crate::http) async fn delete(
 /// Runs a command such as `…/touch`. The command is the last path segment, since keys may contain slashes.
 pub(in crate::http) async fn post(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -207,7 +209,10 @@ pub(in crate::http) async fn post(
         && let Some(name) = parameter(uri.query().unwrap_or_default(), "command")?
         && let Some(spec) = actions().find(|spec| spec.name.eq_ignore_ascii_case(&name))
     {
-        return run_action(&state, spec, key_in_query(&uri)?.into(), &uri, &headers, &body.bytes).await;
+        let key = key_in_query(&uri)?;
+        authorise_action(&principal, spec, &key)?;
+
+        return run_action(&state, spec, key.into(), &uri, &headers, &body.bytes).await;
     }
 
     let Some((resource, action)) = path.rsplit_once('/') else { return Ok(post_not_allowed(path)) };
@@ -220,6 +225,8 @@ pub(in crate::http) async fn post(
     };
 
     let key = key_in_path(&resource[KEYS_PREFIX.len()..])?;
+    authorise_action(&principal, spec, &key)?;
+
     let mut response = run_action(&state, spec, owned(key), &uri, &headers, &body.bytes).await?;
 
     // `Location` must name the entry, not the command URL.
@@ -232,6 +239,11 @@ pub(in crate::http) async fn post(
     }
 
     Ok(response)
+}
+
+fn authorise_action(principal: &Principal, spec: &Spec, key: &str) -> Result<(), ApiError> {
+    principal.require_role(Role::for_operation(spec.is_read_only))?;
+    principal.require_key(key.as_bytes())
 }
 
 /// Applies a JSON merge patch.
@@ -258,7 +270,7 @@ fn owned(key: Cow<'_, str>) -> Bytes {
     key.into_owned().into()
 }
 
-fn key_of(uri: &Uri) -> Result<Cow<'_, str>, ApiError> {
+pub(in crate::http) fn key_of(uri: &Uri) -> Result<Cow<'_, str>, ApiError> {
     match uri.path().strip_prefix(KEYS_PREFIX).unwrap_or_default() {
         "" => key_in_query(uri).map(Cow::Owned),
         rest => key_in_path(rest),

@@ -14,8 +14,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::status::StatusState;
 use crate::cache::check_key;
+use crate::cache::json::strip_bom;
 use crate::http::introspection::sidecar::{SidecarService, SidecarView};
 use crate::http::protocol::parameters::{parameter, reject_unknown};
+use crate::http::protocol::rights::{Principal, Role};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::metrics::Metrics;
 use crate::node::Ring;
@@ -58,6 +60,7 @@ impl SidecarState {
 /// `POST /v1/call/{operation}`.
 pub(in crate::http) async fn call(
     State(state): State<Arc<SidecarState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -75,6 +78,17 @@ pub(in crate::http) async fn call(
     };
 
     check_key(&key)?;
+
+    // Only a stateful worker can declare that an operation is a read.
+    principal.require_role(Role::Write)?;
+    principal.require_key(&key)?;
+
+    // A worker may take the key from the body, even if the call was routed by another.
+    if !principal.has_all_keys()
+        && let Ok(key_in_body) = state.service.plain_key(operation, strip_bom(&body.bytes))
+    {
+        principal.require_key(&key_in_body)?;
+    }
 
     // A client that sends this header would believe that its retries are safe.
     if headers.contains_key("idempotency-key") {

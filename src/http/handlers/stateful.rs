@@ -20,6 +20,7 @@ use crate::cache::json::{BodyOptions, strip_bom};
 use crate::http::introspection::sidecar::{SidecarService, SidecarView};
 use crate::http::protocol::headers::reject_encoded;
 use crate::http::protocol::parameters::{self, bool_parameter, key_in_path, key_in_query, parameter, reject_unknown};
+use crate::http::protocol::rights::{Principal, Role};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, state_json};
 use crate::metrics::Metrics;
 use crate::node::Ring;
@@ -65,6 +66,7 @@ impl StatefulState {
 /// `POST /v1/call/{operation}`. The call always has a request ID, so the ring retries it through a failover.
 pub(in crate::http) async fn call(
     State(state): State<Arc<StatefulState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
@@ -89,6 +91,11 @@ pub(in crate::http) async fn call(
         None => state.service.plain_key(operation, strip_bom(&body.bytes))?,
     };
     check_key(&key)?;
+
+    if !principal.has_role(Role::Write) {
+        principal.require_role(Role::for_operation(state.service.only_reads(operation)))?;
+    }
+    principal.require_key(&key)?;
 
     let call = state.ring.call(&key, operation, body.bytes.clone()).timeout(state.call_timeout);
     let call = match callers_request_id(&uri, &headers, operation, &key)? {
@@ -139,11 +146,17 @@ fn json_response(body: impl IntoResponse) -> Response {
 }
 
 /// `GET /v1/state?prefix=&limit=&cursor=`.
-pub(in crate::http) async fn list(State(state): State<Arc<StatefulState>>, uri: Uri) -> Result<Json<Value>, ApiError> {
+pub(in crate::http) async fn list(
+    State(state): State<Arc<StatefulState>>,
+    principal: Principal,
+    uri: Uri,
+) -> Result<Json<Value>, ApiError> {
     let query = uri.query().unwrap_or_default();
     reject_unknown(query, &["prefix", "limit", "cursor"])?;
 
     let prefix = parameter(query, "prefix")?.unwrap_or_default();
+    principal.require_prefix(&prefix)?;
+
     let cursor = parameter(query, "cursor")?;
     let limit = parameter(query, "limit")?.map_or(Ok(DEFAULT_LIST_LIMIT), |text| text.parse());
     let limit = limit.map_err(|_| ApiError::bad_request(r#"parameter "limit": expected a number from 1 to 1000"#))?;
@@ -156,8 +169,14 @@ pub(in crate::http) async fn list(State(state): State<Arc<StatefulState>>, uri: 
 }
 
 /// `GET /v1/state/{key}`.
-pub(in crate::http) async fn get(State(state): State<Arc<StatefulState>>, uri: Uri) -> Result<Response, ApiError> {
+pub(in crate::http) async fn get(
+    State(state): State<Arc<StatefulState>>,
+    principal: Principal,
+    uri: Uri,
+) -> Result<Response, ApiError> {
     let key = key_of(&uri, &[])?;
+    principal.require_key(key.as_bytes())?;
+
     let found = state.client.get(&key).await.map_err(ServiceError::from)?.ok_or_else(no_state)?;
 
     Ok(json_response(state_json::key_state(&key, &found)))
@@ -166,10 +185,12 @@ pub(in crate::http) async fn get(State(state): State<Arc<StatefulState>>, uri: U
 /// `DELETE /v1/state/{key}?purge=`.
 pub(in crate::http) async fn delete(
     State(state): State<Arc<StatefulState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, ApiError> {
     let key = key_of(&uri, &["purge"])?;
+    principal.require_key(key.as_bytes())?;
 
     // Ignoring a condition would do what the client meant to prevent.
     if let Some(name) = [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {

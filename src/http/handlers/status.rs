@@ -16,6 +16,7 @@ use crate::http::introspection::ring_health::{RingHealth, below_consistency};
 use crate::http::introspection::{NodeView, bodies, negotiate_format, overview, verdict_metric};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{KeyParam, parameter, reject_unknown};
+use crate::http::protocol::rights::Principal;
 use crate::journal::JournalQuery;
 use crate::node::{Ring, Status};
 use crate::rpc::status::SHUTTING_DOWN;
@@ -40,10 +41,13 @@ impl StatusState {
     }
 }
 
-pub(in crate::http) async fn overview(State(state): State<StatusState>) -> Result<Response, ApiError> {
+pub(in crate::http) async fn overview(
+    State(state): State<StatusState>,
+    principal: Principal,
+) -> Result<Response, ApiError> {
     let health = RingHealth::observe(state.view.as_ref(), state.view.status()).await;
 
-    Ok(json_text(overview::overview(state.ring()?, health, state.service)))
+    Ok(json_text(overview::overview(state.ring()?, health, state.service, &principal)))
 }
 
 pub(in crate::http) async fn history(State(state): State<StatusState>) -> Result<Response, ApiError> {

@@ -19,6 +19,7 @@ use crate::cache::selection_params::pattern_hint;
 use crate::cache::{EntryEvent, WatchFilter};
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::{parameter, reject_unknown};
+use crate::http::protocol::rights::Principal;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// After this many events that its filter excludes, a client is sent the current ID, so that the ID with which it
@@ -29,10 +30,16 @@ type SseEvents = BoxStream<'static, Result<Event, Infallible>>;
 
 pub(in crate::http) async fn watch(
     State(state): State<Arc<AppState>>,
+    principal: Principal,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let filter = parse_filter(uri.query().unwrap_or(""))?;
+    match &filter.key {
+        Some(key) => principal.require_key(key.as_bytes())?,
+        None => principal.require_prefix(filter.prefix.as_deref().unwrap_or_default())?,
+    }
+
     let hub = state.watch_hub.clone().ok_or_else(|| ApiError::unavailable("watching is not available on this node"))?;
     let last_id = last_event_id(&headers)?;
 
@@ -44,7 +51,7 @@ pub(in crate::http) async fn watch(
     };
 
     let events = client_events(subscription, filter).take_until(state.shutdown.clone().cancelled_owned());
-    Ok(sse_response(events.map(Ok).boxed()))
+    Ok(sse_response(events.take_until(principal.revoked()).map(Ok).boxed()))
 }
 
 /// The events that match the filter, and keep-alives in between. A keep-alive is an ID without data.

@@ -9,16 +9,22 @@ use serde::Serialize;
 use super::bodies::to_json;
 use super::ring_health::{RingHealth, is_suspended};
 use crate::health::{Alert, HealthReport, HealthVerdict, NodeLoad};
+use crate::http::protocol::rights::{Principal, Rights};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
 use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
 
 const HOT_KEYS_MAX: usize = 10;
+/// Replaces a description that may quote any key.
+const HIDDEN_DETAIL: &str = "details need a token for all keys";
 
 #[derive(Serialize)]
 struct OverviewBody<'a> {
     ring: &'a str,
     node: &'a NodeName,
     service: &'static str,
+    /// The rights of the request's token, if it is a named one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<&'a Rights>,
     health: HealthVerdict,
     stale: Option<String>,
     #[serde(flatten)]
@@ -134,22 +140,34 @@ impl<'a> ReportingMember<'a> {
     }
 }
 
-pub(in crate::http) fn overview(ring: &Ring, health: RingHealth, service: &'static str) -> String {
+pub(in crate::http) fn overview(
+    ring: &Ring,
+    health: RingHealth,
+    service: &'static str,
+    principal: &Principal,
+) -> String {
     let status = &health.status;
     let moves = ring.planned_moves(status);
     let config = ring.config();
     let mut alerts = ring.health().alerts;
 
     alerts.retain(Alert::is_active);
-    let members = Vec::from_iter(status.members.iter().map(|member| ReportingMember::new(ring, member)));
+    let mut members = Vec::from_iter(status.members.iter().map(|member| ReportingMember::new(ring, member)));
+
+    if !principal.has_all_keys() {
+        hide_details(&mut alerts, &mut members);
+    }
+
     let mut hot_keys = Vec::from_iter(members.iter().flat_map(ReportingMember::hot_keys));
 
+    hot_keys.retain(|hot| principal.has_key(hot.key.as_bytes()));
     hot_keys.sort_by_key(|hot| Reverse(hot.per_second));
     hot_keys.truncate(HOT_KEYS_MAX);
     to_json(&OverviewBody {
         ring: status.ring.as_str(),
         node: &status.node,
         service,
+        token: principal.rights(),
         health: health.verdict,
         stale: health.staleness,
         replication: status.rules,
@@ -164,6 +182,23 @@ pub(in crate::http) fn overview(ring: &Ring, health: RingHealth, service: &'stat
             .map(|partition| PartitionOverview::new(status, partition, &moves))
             .collect(),
     })
+}
+
+fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {
+    let mut details = Vec::from_iter(alerts.iter_mut().map(|alert| &mut alert.detail));
+
+    for report in members.iter_mut().filter_map(|member| member.report.as_mut()) {
+        details.extend(&mut report.load.degraded);
+
+        if let Some(consumer) = &mut report.load.consumer {
+            details.extend(&mut consumer.stalled);
+            details.extend(&mut consumer.recently_missed);
+        }
+    }
+
+    for detail in details {
+        HIDDEN_DETAIL.clone_into(detail);
+    }
 }
 
 pub(in crate::http) fn history(ring: &Ring) -> String {

@@ -34,6 +34,11 @@ impl ApiError {
         Self::new(ErrorCode::BadRequest, message)
     }
 
+    /// The rejection of a request whose sender is known, but not allowed to send it.
+    pub(in crate::http) fn forbidden(message: impl Into<String>) -> Self {
+        Self { status: StatusCode::FORBIDDEN, ..Self::new(ErrorCode::Unauthorized, message) }
+    }
+
     pub(in crate::http) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::Unavailable, message)
     }

@@ -2,6 +2,7 @@
 //!
 //! Parsing is strict: input that would otherwise be ignored or altered is rejected with an [`ApiError`]. Start at
 //! `error`, then read `parameters`, `headers` and `body` for the parts of a request, and `response` for the reply.
+//! `rights` checks a request against the rights of its token.
 
 mod body;
 mod error;
@@ -11,6 +12,7 @@ mod invalidation_body;
 mod limits;
 pub(super) mod parameters;
 pub(super) mod response;
+pub(super) mod rights;
 #[cfg(feature = "cli")]
 pub(crate) mod state_json;
 

@@ -30,7 +30,13 @@ impl<S: Send + Sync> FromRequestParts<S> for KeyParam {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let key = parameter(parts.uri.query().unwrap_or(""), "key")?;
+        Self::parse(&parts.uri)
+    }
+}
+
+impl KeyParam {
+    pub(in crate::http) fn parse(uri: &Uri) -> Result<Self, ApiError> {
+        let key = parameter(uri.query().unwrap_or(""), "key")?;
         let key = key.ok_or_else(|| ApiError::bad_request("parameter \"key\" is missing; add ?key=…"))?;
         check_key(key.as_bytes())?;
 

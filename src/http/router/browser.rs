@@ -14,7 +14,6 @@ use axum::response::{IntoResponse, Response};
 
 use crate::http::handlers::rest::KEYS_PREFIX;
 use crate::http::protocol::{ApiError, HeaderKinds};
-use crate::types::ErrorCode;
 
 static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const ANY: &str = "*";
@@ -156,7 +155,7 @@ impl BrowserPolicy {
             return;
         }
 
-        // A single line, because nginx 1.22 honours only the last one, and later versions cache nothing above 128 bytes.
+        // A single line, because nginx 1.22 honours only the last one, and later versions allow 128 bytes in all.
         let varies_with = headers.get_all(header::VARY).iter().filter_map(|line| line.to_str().ok());
         if let Some(vary) = list(varies_with.chain(["Origin"])) {
             headers.insert(header::VARY, vary);
@@ -315,7 +314,7 @@ fn list<'a>(items: impl Iterator<Item = &'a str>) -> Option<HeaderValue> {
 }
 
 fn forbidden(message: &str) -> Response {
-    (StatusCode::FORBIDDEN, ApiError::new(ErrorCode::Unauthorized, message)).into_response()
+    ApiError::forbidden(message).into_response()
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ impl FastPath {
     pub(super) fn accepts<B>(&self, request: &Request<B>) -> bool {
         let is_for_entry = matches!(*request.method(), Method::GET | Method::PUT)
             && request.uri().path().starts_with(rest::KEYS_PREFIX);
-        let is_authorised = || self.access.as_ref().is_none_or(|access| access.is_authorised(request.headers()));
+        let is_authorised = || self.access.as_ref().is_none_or(|access| access.admits(request, rest::KEYS_PREFIX));
         is_for_entry && !Span::is_recording() && is_authorised()
     }
 

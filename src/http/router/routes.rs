@@ -1,4 +1,4 @@
-//! The route table, and the responses to unknown paths and methods.
+//! The route table, and the responses to unknown paths and methods. A new route also needs a row in `route_rights`.
 
 use std::sync::Arc;
 #[cfg(feature = "cli")]

@@ -294,6 +294,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
         self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
         hook_failures,
         withdrawal_reason: ring.inner.withdrawal.latest().reason,
+        token_file_error: ring.inner.router.health().token_file_error().clone(),
     }
 }
 

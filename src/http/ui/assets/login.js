@@ -1,5 +1,6 @@
 // Asks for the token when the node rejects a request. The browser itself asks for a user and password.
 
+/** @import { Overview } from "./types.js" */
 import { authentication } from "./api.js";
 import { byId, dialog, field, onSubmit, render } from "./dom.js";
 
@@ -22,6 +23,12 @@ function setToken(token) {
   byId("log-out").hidden = !token;
 }
 
+/** @param {Overview} overview @returns {void} */
+export function renderRights({ token }) {
+  const keys = token?.prefixes ? `keys that start with ${token.prefixes.join(" or ")}` : "all keys";
+  render("rights", token && `Token ${token.name}: ${token.role} access to ${keys}`);
+}
+
 /** @returns {boolean} */
 export const isLoginNeeded = () => !byId("login").hidden;
 
@@ -31,7 +38,8 @@ export function setUpLogin(onChange) {
   let wasEditing = false;
   authentication.onChallenge = (challenge) => {
     const wantsToken = /^bearer/i.test(challenge);
-    render("login-help", wantsToken ? "Enter the node's --http-token." : "This node needs a user name and password.");
+    const tokenHelp = "Enter the node's --http-token, or one of its --http-tokens.";
+    render("login-help", wantsToken ? tokenHelp : "This node needs a user name and password.");
     render("login-error", authentication.token && "The node rejected the token.");
     setToken("");
     wasEditing ||= dialog("entry").open;

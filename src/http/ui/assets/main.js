@@ -7,7 +7,7 @@ import { setUpCommands } from "./commands.js";
 import { byId, onClick, render } from "./dom.js";
 import { renderAlerts, renderHealth } from "./health.js";
 import { renderHotKeys, setUpKeys } from "./keys.js";
-import { isLoginNeeded, setUpLogin } from "./login.js";
+import { isLoginNeeded, renderRights, setUpLogin } from "./login.js";
 import { renderNodes, renderWorkers } from "./nodes.js";
 import { renderPartitions, setUpPartitions } from "./partitions.js";
 import { setUpState } from "./state.js";
@@ -81,6 +81,7 @@ function renderOverview(next) {
   for (const element of document.querySelectorAll("[data-service]")) {
     element.toggleAttribute("hidden", !element.getAttribute("data-service")?.split(" ").includes(next.service));
   }
+  renderRights(next);
   renderAlerts(next);
   renderNodes(next);
   renderPartitions(next);

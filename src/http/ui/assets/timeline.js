@@ -58,9 +58,9 @@ async function refresh() {
         : "The journal has no such events in the last 24 hours.";
   } catch (error) {
     journal = undefined;
-    const reason = hasCode(error, "not_found")
-      ? "Start nodes with --journal to keep a history."
-      : "The journal cannot be read.";
+    let reason = "The journal cannot be read.";
+    if (hasCode(error, "not_found")) reason = "Start nodes with --journal to keep a history.";
+    if (hasCode(error, "unauthorized")) reason = "The journal needs a token for all keys.";
     source = `Changes seen while this page is open. ${reason}`;
   }
   isReading = false;

@@ -7,6 +7,7 @@
  * @property {"cache" | "sidecar" | "state"} service
  * @property {{status: "healthy" | "degraded" | "unavailable", reasons: string[]}} health
  * @property {string | null} stale
+ * @property {{name: string, role: "read" | "write" | "admin", prefixes: string[] | null}} [token]
  * @property {number} replicas
  * @property {string} consistency
  * @property {number | null} default_ttl

@@ -1,0 +1,86 @@
+//! Keeps the named HTTP tokens in sync with the file of `--http-tokens`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::token_format;
+use crate::config::{ConfigError, ExtendedConfig};
+use crate::host::redact::HIDDEN;
+use crate::host::text_file;
+use crate::http::{NamedToken, TokenSet};
+use crate::node::Ring;
+
+/// The file is read each time, because a swap of symbolic links or a quick edit can leave its modification time as it
+/// was.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct TokenFile {
+    path: PathBuf,
+    pub(super) tokens: Arc<TokenSet>,
+}
+
+impl TokenFile {
+    /// Loads the file, if the settings name one.
+    ///
+    /// # Errors
+    /// The file is unreadable or invalid. The error omits the path, which may be a token given to the wrong setting.
+    pub(super) fn open(extended: &ExtendedConfig) -> Result<Option<Self>, ConfigError> {
+        let Some(path) = extended.http_tokens.clone() else { return Ok(None) };
+
+        let invalid = |limit| ConfigError::Invalid { field: "http-tokens", given: HIDDEN.to_owned(), limit };
+        let tokens = TokenSet::new(load(&path).map_err(invalid)?);
+
+        Ok(Some(Self { path, tokens: Arc::new(tokens) }))
+    }
+
+    /// Applies each valid version of the file, and raises an alert while it is invalid. Never returns.
+    pub(super) async fn keep_reloading(&self, ring: &Ring) {
+        loop {
+            let path = self.path.clone();
+            let mut loading = tokio::task::spawn_blocking(move || load(&path));
+
+            let loaded = match timeout(READ_TIMEOUT, &mut loading).await {
+                Ok(loaded) => loaded,
+                Err(_) => {
+                    report(ring, Some(format!("reading the file takes longer than {READ_TIMEOUT:?}")));
+
+                    // A further read of a hung file system would only hold a further thread.
+                    loading.await
+                }
+            };
+
+            match loaded.unwrap_or_else(|_| Err("internal error while reading the file".to_owned())) {
+                Ok(tokens) => {
+                    self.apply(tokens);
+                    report(ring, None);
+                }
+                Err(reason) => report(ring, Some(reason)),
+            }
+
+            sleep(RELOAD_INTERVAL).await;
+        }
+    }
+
+    fn apply(&self, tokens: Vec<NamedToken>) {
+        let count = tokens.len();
+
+        if self.tokens.replace(tokens) {
+            tracing::info!(count, "reloaded the HTTP tokens");
+        }
+    }
+}
+
+fn load(path: &Path) -> Result<Vec<NamedToken>, String> {
+    token_format::parse(&text_file::read(path)?)
+}
+
+/// Sets or clears the condition of the alert `tokens-invalid`.
+fn report(ring: &Ring, error: Option<String>) {
+    let (board, _) = ring.health_board();
+
+    *board.token_file_error() = error;
+}

@@ -146,6 +146,14 @@ groups:
         annotations:
           summary: "The node moved aside files that it could not use"
           description: "Run nats-ring restore if entries are missing, then delete the directory"
+      - alert: NatsRingTokensInvalid
+        expr: "nats_ring_alert_active{alert=\"tokens-invalid\"} == 1"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node still accepts its previous HTTP tokens"
+          description: "Read the cause from nats-ring alerts"
       - alert: NatsRingJournalFailing
         expr: "nats_ring_alert_active{alert=\"journal-failing\"} == 1"
         for: 5m

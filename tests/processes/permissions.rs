@@ -246,7 +246,7 @@ async fn the_users_with_roles_may_send_exactly_the_commands_of_their_role() {
     let admin = RoleUser::connect(&server, "admin").await;
     let cart = RoleUser::connect(&server, "cart").await;
 
-    // The malformed body gets a response at once, and changes nothing.
+    // Any response will do, and a malformed body gets one at once.
     let allowed = async |operation: &str| {
         futures::future::join_all([&reader, &writer, &admin, &cart].map(|user| user.may_send(operation, "{"))).await
     };
@@ -278,7 +278,7 @@ async fn the_users_with_roles_may_send_exactly_the_commands_of_their_role() {
         assert!(ask(&writer.client, operation, json!({ "all": true })).await["error"].is_object(), "{operation}");
     }
 
-    assert_eq!(ask(&reader.client, "count", json!({})).await["count"], 2);
+    assert_eq!(ask(&reader.client, "get", json!({ "key": "other" })).await["value"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

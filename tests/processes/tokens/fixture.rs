@@ -60,7 +60,7 @@ impl Site {
 
         let mut command = std::process::Command::new(PROGRAM);
         command.args(arguments).args(["--node", "node-1", "--nats", &server.url(), "--http", ":0"]);
-        command.args(["--partitions", "4", "--lease", "20s", "--http-tokens"]).arg(&file);
+        command.args(["--platform", "shop", "--partitions", "4", "--lease", "20s", "--http-tokens"]).arg(&file);
 
         let site = Self {
             node: NodeProcess::spawn_command("node-1", command),
@@ -163,7 +163,7 @@ impl Worker {
         let respond = move |uri: Uri, _: Bytes| {
             let body = match uri.path() {
                 "/health" if is_stateful => json!({ "operations": ["add"], "reads": ["peek"] }),
-                "/health" => json!({ "operations": ["add"] }),
+                "/health" => json!({ "operations": ["add"], "hooks": [] }),
                 "/call/add" => json!({ "state": 1, "reply": 1 }),
                 _ => json!({ "reply": 1 }),
             };

@@ -34,8 +34,8 @@ async fn a_denied_request_names_the_missing_right_and_is_not_executed() {
         ("POST /v1/keys/also/take", "", 403),
         ("DELETE /v1/keys?prefix=own:&tag=t", "", 403),
         ("POST /set", r#"{"key":"\u006fther:1","value":1}"#, 403),
-        ("POST /set", r#"{"key":"own:1","KEY":"other:1","value":1}"#, 400),
-        ("POST /v1/batch", &format!(r#"[{own_write},{{"command":"DELETE","KEY":"\u006fther:1"}}]"#), 403),
+        ("POST /set", r#"{"key":"own:1","key":"other:1","value":1}"#, 400),
+        ("POST /v1/batch", &format!(r#"[{own_write},{{"command":"DELETE","key":"\u006fther:1"}}]"#), 403),
         (
             "POST /v1/batch",
             &format!("\u{feff}{{\"commands\":[{own_write},{{\"command\":\"get\",\"key\":\"a\"}}]}}"),

@@ -54,7 +54,7 @@ fn empty_secret_warnings(command: &Command, matches: &ArgMatches) -> Vec<String>
 
     let secrets = command
         .get_arguments()
-        .filter(|argument| argument.get_long().and_then(find_setting).is_some_and(Setting::is_secret));
+        .filter(|argument| argument.get_long().and_then(find_setting).is_some_and(Setting::holds_credentials));
 
     let warning = |name| {
         let effect = if is_unset(name) { "it is ignored" } else { "the password is empty" };

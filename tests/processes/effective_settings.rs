@@ -119,7 +119,7 @@ fn the_defaults_shown_are_the_real_ones_and_every_setting_is_a_key_of_the_file()
     let shown = home.settings(&[], &[]);
     let mut values: serde_json::Map<_, _> =
         shown.as_object().unwrap().iter().map(|(name, row)| (name.clone(), row["value"].clone())).collect();
-    values.retain(|name, _| name != "config" && !name.ends_with("-token") && !name.ends_with("-password"));
+    values.retain(|name, _| name != "config" && !name.contains("-token") && !name.ends_with("-password"));
     // The first may depend on the container, and the others default to the values of an existing ring.
     for name in ["memory", "replicas", "consistency", "on-loss"] {
         assert!(values.remove(name).unwrap().is_string(), "{name}");

@@ -1,6 +1,8 @@
 //! Reads what the host provides: the container's resource limits, and the files that users name in settings.
-//! `redact` keeps the secrets in those settings out of messages.
+//! `redact` keeps the secrets in those settings out of messages, and `certificate` verifies TLS peers against those
+//! files.
 
+pub(crate) mod certificate;
 pub(crate) mod container;
 pub(crate) mod pem;
 #[cfg(any(feature = "sqlite", feature = "postgres"))]

@@ -7,11 +7,13 @@
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use nkeys::KeyPair;
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyUsagePurpose, SigningKey};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use x509_cert::der::asn1::BitString;
+use x509_cert::der::{Decode, Encode};
 
 /// A private certificate authority. Its files are deleted on drop.
 pub struct Authority {
@@ -27,11 +29,22 @@ pub struct Identity {
     pub key: PathBuf,
 }
 
+/// The contents of a certificate.
+pub fn named(common_name: &str, alternative_names: &[&str]) -> CertificateParams {
+    let alternative_names: Vec<String> = alternative_names.iter().map(|name| (*name).to_owned()).collect();
+    let mut params = CertificateParams::new(alternative_names).unwrap();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+}
+
 impl Authority {
     pub fn new(name: &str) -> Self {
+        Self::with(named(name, &[]))
+    }
+
+    /// A self-signed certificate that is marked as a CA, as `openssl req -x509` makes it.
+    pub fn with(mut params: CertificateParams) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
 
@@ -42,11 +55,39 @@ impl Authority {
         Self { folder, file, issuer: Issuer::new(params, key) }
     }
 
+    /// The authority's own certificate and key.
+    pub fn identity(&self) -> Identity {
+        let key = self.folder.path().join("ca.key");
+        std::fs::write(&key, self.issuer.key().serialize_pem()).unwrap();
+
+        Identity { certificate: self.file.clone(), key }
+    }
+
     /// Issues a certificate for this host name or address.
     pub fn issue(&self, host: &str) -> Identity {
-        let mut params = CertificateParams::new(vec![host.to_owned()]).unwrap();
-        params.distinguished_name.push(DnType::CommonName, host);
+        self.issue_with(host, &named(host, &[host]))
+    }
 
+    /// Issues a certificate of X.509 version 1, as `openssl x509 -req` of OpenSSL 3.0 does.
+    pub fn issue_version_1(&self, common_name: &str) -> Identity {
+        let identity = self.issue_with(common_name, &named(common_name, &[]));
+        let pem = std::fs::read_to_string(&identity.certificate).unwrap();
+        let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
+        let mut certificate = x509_cert::Certificate::from_der(&STANDARD.decode(base64).unwrap()).unwrap();
+
+        certificate.tbs_certificate.version = x509_cert::Version::V1;
+        certificate.tbs_certificate.extensions = None;
+        let signature = self.issuer.key().sign(&certificate.tbs_certificate.to_der().unwrap()).unwrap();
+        certificate.signature = BitString::from_bytes(&signature).unwrap();
+
+        let lines: Vec<String> = certificate.to_der().unwrap().chunks(48).map(|line| STANDARD.encode(line)).collect();
+        let pem = format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"));
+        std::fs::write(&identity.certificate, pem).unwrap();
+        identity
+    }
+
+    /// Issues a certificate with these contents, in files named after `host`.
+    pub fn issue_with(&self, host: &str, params: &CertificateParams) -> Identity {
         let key = rcgen::KeyPair::generate().unwrap();
         let identity = Identity {
             certificate: self.folder.path().join(format!("{host}.pem")),

@@ -116,7 +116,7 @@ impl Connection {
             if resolved.client_reads_system_certificates() { Some(ClientThread::start().await?) } else { None };
 
         // The client may outlive this connection, so the client is what keeps its thread running.
-        let client_options = events.install(resolved.client_options()?, thread.clone());
+        let client_options = events.install(resolved.client_options()?, Arc::clone(&resolved), thread.clone());
         let max_wait = options.wait;
         let target = Arc::clone(&resolved);
         let connecting =

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::lost_subscriptions::{LostSubscriptions, Resubscribe};
 use super::resubscribe::{ResubscribeRequests, RetryCounts};
 use super::server_rotation::ServerRotation;
+use crate::connect::options::ResolvedOptions;
 use crate::connect::raw::protocol::{SubscriptionError, denied_publish};
 use crate::types::{BootClock, Clock, Throttle};
 
@@ -76,11 +77,20 @@ impl ConnectionEvents {
     pub(in crate::connect) fn install(
         self: &Arc<Self>,
         options: ConnectOptions,
+        resolved: Arc<ResolvedOptions>,
         guard: impl Send + Sync + 'static,
     ) -> ConnectOptions {
+        // The client's only hook before a connection attempt. A second call would replace this callback.
         let events = Arc::clone(self);
-        let options =
-            options.reconnect_to_server_callback(move |pool, _| std::future::ready(events.rotation.pick(pool)));
+        let options = options.reconnect_to_server_callback(move |pool, _| {
+            let server = events.rotation.pick(pool);
+            let resolved = Arc::clone(&resolved);
+
+            async move {
+                resolved.reload_client_tls().await;
+                server
+            }
+        });
 
         let events = Arc::clone(self);
         options.event_callback(move |event| {

@@ -19,8 +19,7 @@ pub use error::{ConnectError, SERVER_VERSION_MIN};
 pub(super) use resolved::ResolvedOptions;
 pub use tls::Tls;
 pub(super) use tls::tls_failure;
-pub(super) use version::parse_version;
-pub(crate) use version::{ServerVersion, check_version, key_loss_warning};
+pub(crate) use version::{ServerVersion, check_version, key_loss_warning, parse_version};
 
 /// Time limit for reading credentials or certificates again before a connection attempt.
 const REREAD_TIMEOUT: Duration = Duration::from_secs(1);

@@ -80,30 +80,28 @@ impl ResolvedOptions {
             return Ok(client_options);
         }
 
-        let tls = Arc::clone(&self.tls);
-
-        // The client's only hook before a connection attempt. `None` leaves the choice of server to the client.
-        let reload = move |_, _| {
-            let tls = Arc::clone(&tls);
-            async move {
-                tls.reload().await;
-                None
-            }
-        };
-
         let config = self.tls.client_config().map_err(ConnectError::Client)?;
-        Ok(client_options.tls_client_config(config).reconnect_to_server_callback(reload))
+        Ok(client_options.tls_client_config(config))
+    }
+
+    /// Reads the TLS files again before the client connects, unless the client does that itself.
+    pub(in crate::connect) async fn reload_client_tls(&self) {
+        if self.client_uses_tls_context {
+            self.tls.reload().await;
+        }
     }
 }
 
-/// Whether the client's own TLS setup falls short: it checks a discovered server only against its address, and cannot
-/// parse a PEM file that starts with a byte order mark. Blocks on the file system if the settings name a file.
+/// Whether the client's own TLS setup may fall short: it checks a discovered server only against its address, cannot
+/// parse a PEM file that starts with a byte order mark, and rejects the certificates that `host::certificate`
+/// describes. Blocks on the file system if the settings name a file.
 fn client_needs_tls_context(tls: &TlsContext) -> bool {
     let settings = tls.settings();
+    let may_need = settings.is_required() || tls.dns_names().next().is_some();
 
     // Given a configuration, the client reads the system's certificates even if it needs none, and fails if it cannot.
     let would_fail = || settings.ca_file.is_some() && !rustls_native_certs::load_native_certs().errors.is_empty();
-    settings.files().any(|file| pem::has_bom(file)) || (tls.dns_names().next().is_some() && !would_fail())
+    settings.files().any(|file| pem::has_bom(file)) || (may_need && !would_fail())
 }
 
 #[cfg(test)]

@@ -7,17 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_nats::ServerAddr;
 use async_nats::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use async_nats::rustls::client::{
-    ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
-};
+use async_nats::rustls::client::{ResolvesClientCert, Resumption, verify_server_name};
 use async_nats::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use async_nats::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use async_nats::rustls::server::ParsedCertificate;
 use async_nats::rustls::sign::CertifiedKey;
-use async_nats::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use async_nats::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 use super::{REREAD_TIMEOUT, Tls};
-use crate::host::pem;
+use crate::host::certificate::{Authorities, read_identity, require_alternative_name};
 
 /// Verifies servers and supplies the client certificate, from files that can be reloaded.
 #[derive(Debug)]
@@ -32,7 +30,7 @@ pub(in crate::connect) struct TlsContext {
 
 #[derive(Debug)]
 struct Certificates {
-    roots: RootCertStore,
+    authorities: Authorities,
     client: Option<Arc<CertifiedKey>>,
 }
 
@@ -99,21 +97,13 @@ impl TlsContext {
     }
 
     fn read_files(&self) -> Result<Arc<Certificates>, String> {
-        let mut roots = RootCertStore::empty();
-        match &self.settings.ca_file {
-            Some(file) => roots.add_parsable_certificates(pem::certificates(file)?),
-            None => roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs),
-        };
-
+        let authorities = Authorities::read(self.settings.ca_file.as_deref())?;
         let client = match &self.settings.client_certificate {
-            Some((certificate, key)) => Some(Arc::new(
-                CertifiedKey::from_der(pem::certificates(certificate)?, pem::private_key(key)?, &self.provider)
-                    .map_err(|error| format!("certificate '{}' and its key: {error}", certificate.display()))?,
-            )),
+            Some((certificate, key)) => Some(Arc::new(read_identity(certificate, key, &self.provider)?)),
             None => None,
         };
 
-        let certificates = Arc::new(Certificates { roots, client });
+        let certificates = Arc::new(Certificates { authorities, client });
         *self.loaded() = Some(Arc::clone(&certificates));
         Ok(certificates)
     }
@@ -142,10 +132,12 @@ impl ServerCertVerifier for TlsContext {
 
         // Nothing is loaded yet if only the server requires TLS.
         let certificates = loaded.map_or_else(|| self.read_files(), Ok).map_err(Error::General)?;
-        let certificate = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.provider.signature_verification_algorithms.all;
 
-        verify_server_cert_signed_by_trust_anchor(&certificate, &certificates.roots, intermediates, now, algorithms)?;
+        certificates.authorities.verify(end_entity, intermediates, now, algorithms)?;
+        require_alternative_name(end_entity)?;
+
+        let certificate = ParsedCertificate::try_from(end_entity)?;
         let is_discovered_address =
             matches!(server_name, ServerName::IpAddress(_)) && !self.hosts.contains(&server_name.to_owned());
         if !(is_discovered_address && self.dns_names().any(|name| verify_server_name(&certificate, name).is_ok())) {

@@ -8,7 +8,7 @@ pub(crate) type ServerVersion = (u64, u64, u64);
 /// record of a partition's owner) is then not found by its subject, and the owner can no longer update it.
 const KEY_LOSING_VERSIONS: (ServerVersion, ServerVersion) = ((2, 12, 7), (2, 12, 9));
 
-pub(in crate::connect) fn parse_version(version: &str) -> Option<ServerVersion> {
+pub(crate) fn parse_version(version: &str) -> Option<ServerVersion> {
     let mut numbers = version.split(['.', '-']).map(|part| part.parse::<u64>().ok());
     let mut next = || numbers.next().flatten();
     Some((next()?, next()?, next()?))

@@ -8,6 +8,8 @@ use tokio_rustls::rustls;
 use crate::cache::WriteError;
 use crate::sql::model::CheckError;
 
+const HANDSHAKE_FAILURE: &str = "error performing TLS handshake";
+
 /// Parts of the messages with which PgBouncer rejects a login. It gives these the same SQLSTATE as an outage.
 const POOLER_REJECTIONS: [&str; 6] = [
     "no such database",
@@ -32,6 +34,14 @@ pub(super) fn to_check_error(error: &(dyn Error + 'static)) -> CheckError {
     }
 }
 
+/// Whether a connection failed in the TLS handshake or was denied its login, so that libpq would try without TLS.
+pub(super) fn may_work_without_tls(error: &tokio_postgres::Error) -> bool {
+    match error.as_db_error() {
+        Some(db_error) => db_error.code().code().starts_with("28"),
+        None => error.to_string().starts_with(HANDSHAKE_FAILURE),
+    }
+}
+
 fn is_configuration_error(error: &tokio_postgres::Error) -> bool {
     if let Some(db_error) = error.as_db_error() {
         return is_permanent(db_error);
@@ -43,7 +53,7 @@ fn is_configuration_error(error: &tokio_postgres::Error) -> bool {
         Some(_) => false,
         // The library reveals the kind of an error only in its message. These are a missing password, a login method
         // that cannot be used, and a server without TLS.
-        None => ["invalid configuration", "authentication error", "error performing TLS handshake"]
+        None => ["invalid configuration", "authentication error", HANDSHAKE_FAILURE]
             .iter()
             .any(|kind| error.to_string().starts_with(kind)),
     }

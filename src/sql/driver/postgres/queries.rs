@@ -3,26 +3,24 @@
 //! Statements are unnamed. Named statements of different nodes would collide behind a connection pooler, and would not
 //! survive a schema change.
 
-use std::future::poll_fn;
-use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use deadpool_postgres::{Manager, Object, Pool, PoolError, Runtime};
+use deadpool::Runtime;
+use deadpool::managed::{Object, Pool, PoolError};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{AsyncMessage, Config, Row, SimpleQueryMessage};
-use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
 use super::batch::{self, TransactionError};
 use super::connection_guard::ConnectionGuard;
 use super::errors::{describe_error, failed, to_check_error};
+use super::failover::Connector;
 use super::session::{AsText, LIMIT_BLOCKED_SEND, query};
-use super::url;
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::sql::model::statements::{self, RowStatements};
@@ -31,18 +29,13 @@ use crate::types::{Epoch, Version};
 
 /// Maximum number of buffered notifications. The server queues any more.
 const NOTIFICATIONS_MAX: usize = 1024;
-/// Timeout for connecting, and for waiting for a pooled connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that is unresponsive for this long counts as lost. A firewall may have dropped it silently.
-const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for waiting for a pooled connection, and for the response to `LISTEN`.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum retries of a transaction after a serialisation failure or deadlock.
 const CONFLICT_RETRIES: usize = 5;
 
 pub(in crate::sql) struct Postgres {
-    pool: Pool,
-    /// Used to open dedicated connections outside the pool.
-    config: Config,
-    tls: MakeRustlsConnect,
+    pool: Pool<Connector>,
     /// Whether the bookkeeping tables, `nats_ring_turns` (fences) and `nats_ring_refused` (rejected writes), are known
     /// to exist.
     has_tables: AtomicBool,
@@ -51,59 +44,30 @@ pub(in crate::sql) struct Postgres {
 impl Postgres {
     /// Creates the pool, which connects on first use.
     pub(in crate::sql) fn new(url: &str, connections: usize) -> Result<Self, String> {
-        let (url, tls) = url::translate(url)?;
-        let mut config = Config::from_str(&url).map_err(|error| describe_error(&error))?;
-        if config.get_application_name().is_none() {
-            config.application_name("nats-ring");
-        }
-
-        config.connect_timeout(CONNECT_TIMEOUT).tcp_user_timeout(UNRESPONSIVE_TIMEOUT);
-        config
-            .keepalives_idle(UNRESPONSIVE_TIMEOUT / 3)
-            .keepalives_interval(UNRESPONSIVE_TIMEOUT / 3)
-            .keepalives_retries(3);
-
-        let tls = MakeRustlsConnect::new(tls.config()?);
-        let manager = Manager::new(config.clone(), tls.clone());
-        let pool = Pool::builder(manager)
+        let pool = Pool::builder(Connector::new(url)?)
             // `connections` for reads, and as many for writes.
             .max_size(2 * connections)
             .runtime(Runtime::Tokio1)
-            .wait_timeout(Some(CONNECT_TIMEOUT))
-            .create_timeout(Some(CONNECT_TIMEOUT))
+            .wait_timeout(Some(WAIT_TIMEOUT))
             .build();
 
-        pool.map(|pool| Self { pool, config, tls, has_tables: AtomicBool::new(false) })
-            .map_err(|error| error.to_string())
+        pool.map(|pool| Self { pool, has_tables: AtomicBool::new(false) }).map_err(|error| error.to_string())
     }
 
     /// Streams the payloads of later notifications on `channel`, until the connection closes.
     pub(in crate::sql) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
-        let connecting = self.config.connect(self.tls.clone());
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await;
-        let (client, mut connection) =
-            connected.map_err(|_| "the connection timed out")?.map_err(|error| describe_error(&error))?;
         let (sender, receiver) = mpsc::channel(NOTIFICATIONS_MAX);
-
-        tokio::spawn(async move {
-            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                if let AsyncMessage::Notification(notification) = message
-                    && sender.send(notification.payload().to_owned()).await.is_err()
-                {
-                    return;
-                }
-            }
-        });
+        let connection = self.pool.manager().connect(Some(sender)).await?;
 
         let quoted = channel.replace('"', "\"\"");
         let listen = format!("LISTEN \"{quoted}\"");
-        let listening = tokio::time::timeout(CONNECT_TIMEOUT, client.batch_execute(&listen)).await;
+        let listening = tokio::time::timeout(WAIT_TIMEOUT, connection.client.batch_execute(&listen)).await;
 
         listening.map_err(|_| "the server did not respond to LISTEN")?.map_err(|error| describe_error(&error))?;
 
-        // The stream holds the client, because dropping it would close the connection.
-        Ok(futures::stream::unfold((receiver, client), |(mut receiver, client)| async move {
-            receiver.recv().await.map(|notification| (notification, (receiver, client)))
+        // The stream holds the connection, because dropping it would close it.
+        Ok(futures::stream::unfold((receiver, connection), |(mut receiver, connection)| async move {
+            receiver.recv().await.map(|notification| (notification, (receiver, connection)))
         })
         .boxed())
     }
@@ -111,7 +75,7 @@ impl Postgres {
     /// Returns the first row for each key. The queries are pipelined.
     pub(in crate::sql) async fn find(&self, sql: &str, keys: &[String]) -> Result<Vec<Option<ColumnValue>>, BoxError> {
         let sql = format!("SELECT *, {LIMIT_BLOCKED_SEND} FROM ({sql}) found");
-        let client = self.acquire().await.map_err(|error| describe_error(&error))?;
+        let client = self.acquire().await?;
 
         // Wait for every query even after an error, so that the connection is idle when it returns to the pool.
         let found = join_all(keys.iter().map(|key| find_one(&client, &sql, key))).await;
@@ -121,7 +85,7 @@ impl Postgres {
 
     /// Checks a query that takes a key. The key is null, which every type accepts.
     pub(in crate::sql) async fn check_query(&self, sql: &str) -> Result<(), CheckError> {
-        let client = self.acquire().await.map_err(|error| to_check_error(&error))?;
+        let client = self.acquire().await?;
         let checked = client.query_typed(&without_rows(sql), &[(&None::<AsText<'_>>, Type::UNKNOWN)]).await;
         client.release();
 
@@ -130,7 +94,7 @@ impl Postgres {
 
     /// Creates the bookkeeping tables, and checks that the role can write them and these rows.
     pub(in crate::sql) async fn check_writes(&self, statements: &RowStatements) -> Result<(), CheckError> {
-        let client = self.acquire().await.map_err(|error| to_check_error(&error))?;
+        let client = self.acquire().await?;
         let checked = async {
             self.ensure_tables(&client).await?;
             client.batch_execute(&batch::check(statements)).await.map_err(|error| to_check_error(&error))
@@ -143,7 +107,7 @@ impl Postgres {
 
     /// Checks that the server can deliver notifications.
     pub(in crate::sql) async fn check_listen(&self) -> Result<(), CheckError> {
-        let client = self.acquire().await.map_err(|error| to_check_error(&error))?;
+        let client = self.acquire().await?;
         let standby = query(&client, "SELECT 1 WHERE pg_is_in_recovery()", &[]).await;
         client.release();
 
@@ -155,8 +119,8 @@ impl Postgres {
     }
 
     /// Takes a pooled connection whose query is cancelled if the caller gives up.
-    async fn acquire(&self) -> Result<ConnectionGuard, PoolError> {
-        Ok(ConnectionGuard::new(self.pool.get().await?, self.tls.clone()))
+    async fn acquire(&self) -> Result<ConnectionGuard, CheckError> {
+        Ok(ConnectionGuard::new(self.acquire_unguarded().await?, self.pool.manager().tls()))
     }
 
     /// Implements `Writer::begin`: stores this owner's epoch, which fences earlier owners, and returns the version up
@@ -174,7 +138,7 @@ impl Postgres {
     }
 
     /// Creates the bookkeeping tables, unless they are known to exist.
-    async fn ensure_tables(&self, client: &Object) -> Result<(), CheckError> {
+    async fn ensure_tables(&self, client: &Client) -> Result<(), CheckError> {
         if self.has_tables.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -255,10 +219,12 @@ impl Postgres {
     }
 
     pub(in crate::sql) async fn list_rejected(&self, store: &str) -> Result<Vec<RejectedWrite>, WriteError> {
-        let client = self.acquire_unguarded().await?;
-        self.ensure_tables(&client).await.map_err(|error| failed(&error))?;
+        let connection = self.acquire_unguarded().await.map_err(|error| failed(&error))?;
+        let client = &connection.client;
 
-        let rows = query(&client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
+        self.ensure_tables(client).await.map_err(|error| failed(&error))?;
+
+        let rows = query(client, statements::LIST_REJECTED, &[store]).await.map_err(|error| failed(&error))?;
         let row = |row: &Row| {
             let listed = RefusedRow {
                 key: row.try_get(0)?,
@@ -274,13 +240,15 @@ impl Postgres {
     }
 
     pub(in crate::sql) async fn delete_rejected(&self, store: &str, key: &str) -> Result<(), WriteError> {
-        let client = self.acquire_unguarded().await?;
-        query(&client, statements::DELETE_REJECTED, &[store, key]).await.map(|_| ()).map_err(|error| failed(&error))
+        let connection = self.acquire_unguarded().await.map_err(|error| failed(&error))?;
+        let client = &connection.client;
+
+        query(client, statements::DELETE_REJECTED, &[store, key]).await.map(|_| ()).map_err(|error| failed(&error))
     }
 
     pub(in crate::sql) async fn first_column(&self, query: &str) -> Result<Vec<String>, BoxError> {
-        let client = self.pool.get().await.map_err(|error| describe_error(&error))?;
-        let rows = client.simple_query(query).await.map_err(|error| describe_error(&error))?;
+        let connection = self.acquire_unguarded().await?;
+        let rows = connection.client.simple_query(query).await.map_err(|error| describe_error(&error))?;
         let first = |message: &SimpleQueryMessage| match message {
             SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
             _ => None,
@@ -291,8 +259,10 @@ impl Postgres {
 
     /// Transfers the table to `ring`, and returns the number of partitions transferred.
     pub(in crate::sql) async fn adopt(&self, table: &str, ring: &str) -> Result<u64, WriteError> {
-        let client = self.acquire_unguarded().await?;
-        self.ensure_tables(&client).await.map_err(|error| failed(&error))?;
+        let connection = self.acquire_unguarded().await.map_err(|error| failed(&error))?;
+        let client = &connection.client;
+
+        self.ensure_tables(client).await.map_err(|error| failed(&error))?;
 
         let parameters: [(&(dyn ToSql + Sync), Type); 2] =
             [(&AsText(table), Type::UNKNOWN), (&AsText(ring), Type::UNKNOWN)];
@@ -300,12 +270,15 @@ impl Postgres {
     }
 
     /// Takes a pooled connection, without the cancellation of `acquire`.
-    async fn acquire_unguarded(&self) -> Result<Object, WriteError> {
-        self.pool.get().await.map_err(|error| failed(&error))
+    async fn acquire_unguarded(&self) -> Result<Object<Connector>, CheckError> {
+        self.pool.get().await.map_err(|error| match error {
+            PoolError::Backend(error) => error,
+            error => CheckError::Away(error.to_string()),
+        })
     }
 }
 
-async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<ColumnValue>, BoxError> {
+async fn find_one(client: &Client, sql: &str, key: &str) -> Result<Option<ColumnValue>, BoxError> {
     let error = match query(client, sql, &[key]).await {
         Ok(rows) => return rows.first().filter(|row| is_key(row, key)).map(column_value).transpose(),
         Err(error) => error,
@@ -323,7 +296,7 @@ async fn find_one(client: &Object, sql: &str, key: &str) -> Result<Option<Column
 }
 
 /// Whether a table that `table` refers to is locked against writes, so that no node can write a missing parent row.
-async fn is_parent_table_locked(client: &Object, table: &str) -> bool {
+async fn is_parent_table_locked(client: &Client, table: &str) -> bool {
     let sql = "SELECT 1 FROM pg_constraint c JOIN pg_locks l ON l.relation = c.confrelid \
                JOIN pg_database d ON d.oid = l.database AND d.datname = current_database() \
                WHERE c.conrelid = to_regclass(CAST($1 AS text)) \
@@ -349,7 +322,7 @@ fn is_key(row: &Row, key: &str) -> bool {
 }
 
 /// Raises the fence, and returns the version up to which the partition has been written.
-async fn raise_fence(client: &Object, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
+async fn raise_fence(client: &Client, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
     let [store, partition, ring, epoch] = &fence.parameters();
     let found = query(client, statements::RAISE_FENCE, &[store, partition, ring, epoch, fence.table]).await;
     match found.map_err(|error| failed(&error))?.first() {
@@ -360,7 +333,7 @@ async fn raise_fence(client: &Object, fence: &StoreFence<'_>) -> Result<Version,
 
 /// Creates the bookkeeping tables if they are missing. Checks first, so that existing tables need no `CREATE`
 /// privilege.
-async fn create_tables(client: &Object) -> Result<(), tokio_postgres::Error> {
+async fn create_tables(client: &Client) -> Result<(), tokio_postgres::Error> {
     for (name, table) in
         [("nats_ring_turns", statements::CREATE_FENCES_TABLE), ("nats_ring_refused", statements::CREATE_REJECTED_TABLE)]
     {
@@ -381,7 +354,7 @@ async fn create_tables(client: &Object) -> Result<(), tokio_postgres::Error> {
 }
 
 /// Finds out why the fencing token was not accepted.
-async fn fencing_error(client: &Object, fence: &StoreFence<'_>) -> WriteError {
+async fn fencing_error(client: &Client, fence: &StoreFence<'_>) -> WriteError {
     let [_, _, ring, _] = fence.parameters();
     match query(client, statements::FIND_OTHER_RING, &[fence.table, &ring]).await {
         Ok(rows) => fence.fencing_error(rows.first().and_then(|row| row.try_get(0).ok())),

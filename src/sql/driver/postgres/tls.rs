@@ -1,16 +1,22 @@
 //! The TLS configuration of PostgreSQL connections.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
+use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::crypto::ring::default_provider;
-use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
+};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use x509_cert::der::Encode;
 
-use crate::host::pem;
+use super::host_name;
+use crate::host::certificate::{Authorities, decode, has_signed, read_identity};
 
 /// How strictly the server's certificate is verified.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,57 +38,52 @@ pub(super) struct TlsSettings {
 impl TlsSettings {
     /// Reads the files and builds the configuration.
     pub(super) fn config(&self) -> Result<ClientConfig, String> {
-        let provider = Arc::new(default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
-        let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-        let any_name = |roots| Arc::new(AnyNameVerifier { provider, roots });
-
-        let builder = match &self.verification {
-            TlsVerification::Unverified => builder.dangerous().with_custom_certificate_verifier(any_name(None)),
-            TlsVerification::Chain(file) => {
-                builder.dangerous().with_custom_certificate_verifier(any_name(Some(authorities(Some(file))?)))
-            }
-            TlsVerification::ChainAndName(file) => builder.with_root_certificates(authorities(file.as_deref())?),
+        let authorities = match &self.verification {
+            TlsVerification::Unverified => None,
+            TlsVerification::Chain(file) => Some(Authorities::read(Some(Path::new(file)))?),
+            TlsVerification::ChainAndName(file) => Some(Authorities::read(file.as_deref().map(Path::new))?),
         };
 
+        let provider = Arc::new(default_provider());
+        let checks_name = matches!(self.verification, TlsVerification::ChainAndName(_));
+        let verifier = Verifier { algorithms: provider.signature_verification_algorithms, authorities, checks_name };
+
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
+        let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+
         let Some((certificate, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
-        builder
-            .with_client_auth_cert(pem::certificates(certificate.as_ref())?, pem::private_key(key.as_ref())?)
-            .map_err(|error| format!("cannot use sslcert with sslkey: {error}"))
+        let identity = read_identity(certificate.as_ref(), key.as_ref(), &provider);
+        let identity = identity.map_err(|error| format!("cannot use sslcert with sslkey: {error}"))?;
+
+        Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
     }
 }
 
-fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match file {
-        Some(file) => pem::certificates(file.as_ref())?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
-
-    Ok(roots)
-}
-
-/// Accepts a certificate for any host name. Without `roots` it accepts any certificate: the connection is encrypted,
-/// but the server is not authenticated.
+/// Verifies a server as libpq does. Without `authorities` it accepts any certificate: the connection is encrypted, but
+/// the server is not authenticated.
 #[derive(Debug)]
-struct AnyNameVerifier {
-    provider: Arc<CryptoProvider>,
-    roots: Option<RootCertStore>,
+struct Verifier {
+    algorithms: WebPkiSupportedAlgorithms,
+    authorities: Option<Authorities>,
+    checks_name: bool,
 }
 
-impl ServerCertVerifier for AnyNameVerifier {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
+        host: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(roots) = &self.roots {
-            let certificate = ParsedCertificate::try_from(certificate)?;
-            let algorithms = self.provider.signature_verification_algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&certificate, roots, intermediates, now, algorithms)?;
+        if let Some(authorities) = &self.authorities {
+            authorities.verify(certificate, intermediates, now, self.algorithms.all)?;
+
+            if self.checks_name {
+                verify_name(certificate, intermediates, authorities, host)?;
+            }
         }
 
         Ok(ServerCertVerified::assertion())
@@ -94,7 +95,18 @@ impl ServerCertVerifier for AnyNameVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
+        if ParsedCertificate::try_from(certificate).is_ok() {
+            return verify_tls12_signature(message, certificate, signed, &self.algorithms);
+        }
+
+        // For TLS 1.2, rustls has no check that takes only the key.
+        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let algorithms = of_scheme.flat_map(|(_, algorithms)| algorithms.iter().copied());
+        if !has_signed(&decode(certificate)?, message, signed.signature(), algorithms) {
+            return Err(CertificateError::BadSignature.into());
+        }
+
+        Ok(HandshakeSignatureValid::assertion())
     }
 
     fn verify_tls13_signature(
@@ -103,10 +115,41 @@ impl ServerCertVerifier for AnyNameVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.provider.signature_verification_algorithms)
+        verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        self.algorithms.supported_schemes()
     }
+}
+
+fn verify_name(
+    certificate: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    authorities: &Authorities,
+    host: &ServerName<'_>,
+) -> Result<(), Error> {
+    let mismatch = match ParsedCertificate::try_from(certificate).map(|parsed| verify_server_name(&parsed, host)) {
+        Ok(Ok(())) => return Ok(()),
+        Ok(Err(mismatch)) => mismatch,
+        Err(_) => CertificateError::NotValidForName.into(),
+    };
+
+    // Name constraints were checked only against the names that rustls accepts.
+    let decoded = decode(certificate)?;
+    if host_name::matches_as_text(&decoded, host) && !authorities.may_constrain_names(&decoded, intermediates) {
+        return Ok(());
+    }
+
+    Err(mismatch)
+}
+
+/// The key in a certificate of any version.
+fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+    if let Ok(parsed) = ParsedCertificate::try_from(certificate) {
+        return Ok(parsed.subject_public_key_info());
+    }
+
+    let key = decode(certificate)?.tbs_certificate.subject_public_key_info.to_der();
+    Ok(key.map_err(|_| CertificateError::BadEncoding)?.into())
 }

@@ -48,6 +48,7 @@ pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
         ("disable", Some(file)) => ("prefer", TlsVerification::ChainAndName(Some(file))),
         (_, Some(file)) => ("require", TlsVerification::ChainAndName(Some(file))),
         ("verify-full", None) => ("require", TlsVerification::ChainAndName(None)),
+        // libpq tries the same two ways in the opposite order. Earlier releases encrypted these connections.
         ("allow", None) => ("prefer", TlsVerification::Unverified),
         (mode, None) => (mode, TlsVerification::Unverified),
     };

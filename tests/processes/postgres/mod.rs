@@ -1,6 +1,9 @@
 //! The PostgreSQL loader and writer against a real server, without a ring.
 #![allow(clippy::unwrap_used)]
 
+mod failover;
+mod tls;
+
 use std::time::Duration;
 
 use bytes::Bytes;

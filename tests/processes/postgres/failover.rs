@@ -1,0 +1,141 @@
+//! URLs with several hosts. Proxies to one server stand for the hosts, and a stalled proxy for a silent host.
+#![allow(clippy::disallowed_methods)] // The tests measure real time.
+
+use std::time::{Duration, Instant};
+
+use nats_ring::sql::{CheckError, Database};
+
+use super::{LIMIT, json, load, table, write};
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::common::postgres::PostgresServer;
+use crate::common::proxy::{Link, Proxy};
+
+/// The default time limit of a load.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn server_with_row() -> PostgresServer {
+    let server = PostgresServer::start();
+    server.query("create table n(id int primary key, v int); insert into n values (1, 1)");
+    server
+}
+
+fn url(ports: &[u16], parameters: &str) -> String {
+    let hosts: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    format!("postgres://postgres@{}/postgres?{parameters}", hosts.join(","))
+}
+
+async fn silent_host(server: &PostgresServer) -> Proxy {
+    let proxy = Proxy::to(server.port()).await;
+    proxy.set(Link::Stalled);
+    proxy
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_silent_first_host_delays_only_the_first_connection() {
+    let server = server_with_row();
+    let silent = silent_host(&server).await;
+    let database = Database::at(&url(&[silent.port(), server.port()], ""), 4).unwrap();
+
+    let loaded = tokio::time::timeout(QUERY_TIMEOUT, load(&database, &table("n"), "1")).await;
+    assert_eq!(loaded, Ok(Ok(json("1"))));
+    write(&database, &table("n"), &[("1", Some("2"))]).await.unwrap();
+
+    // Each of these needs a connection of its own. Only the monitor still tries the silent host.
+    let tried_before = silent.accepted();
+    futures::future::try_join_all((0..8).map(|_| database.first_column("select pg_sleep(0.2)"))).await.unwrap();
+    assert!(silent.accepted() <= tried_before + 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connect_timeout_applies_to_each_host() {
+    let server = server_with_row();
+    let silent = silent_host(&server).await;
+
+    let began = Instant::now();
+    let database = Database::at(&url(&[silent.port(), server.port()], "connect_timeout=2"), 1).unwrap();
+    database.check_notify().await.unwrap();
+    assert!(began.elapsed() >= Duration::from_secs(2));
+
+    let database = Database::at(&url(&[silent.port()], "connect_timeout=1"), 1).unwrap();
+    let result = database.check_notify().await;
+    assert_eq!(result, Err(CheckError::Away("the server did not respond within 1s".to_owned())));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn target_session_attrs_selects_the_host_and_the_pool_returns_to_the_first() {
+    let primary = server_with_row();
+    let read_only = PostgresServer::start();
+    read_only.query("alter database postgres set default_transaction_read_only = on");
+    let port_of =
+        async |database: &Database| database.first_column("show port").await.unwrap()[0].parse::<u16>().unwrap();
+
+    let first = silent_host(&primary).await;
+    let ports = [first.port(), read_only.port(), primary.port()];
+    let writable = Database::at(&url(&ports, "target_session_attrs=read-write"), 1).unwrap();
+    let any = Database::at(&url(&ports, ""), 1).unwrap();
+    assert_eq!(port_of(&writable).await, primary.port());
+
+    let wait_for_port = async |expected: u16| {
+        eventually(LIMIT, "the pool changes hosts", || async {
+            let port = port_of(&any).await;
+            if port == expected { Ok(()) } else { Err(port) }
+        })
+        .await;
+    };
+
+    wait_for_port(read_only.port()).await;
+    first.set(Link::Open);
+    wait_for_port(primary.port()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loads_writes_and_notifications_of_a_node_leave_a_host_that_goes_silent() {
+    const LISTENERS: &str = "select count(*) from pg_stat_activity where query like 'LISTEN%'";
+
+    let server = server_with_row();
+    let first = Proxy::to(server.port()).await;
+    let folder = tempfile::tempdir().unwrap();
+    let store = format!(
+        "[store]\nurl = '{}'\nprefix = 'n:'\ntable = 'n'\nkey = 'id'\nvalue = 'v'\nmode = 'write-behind'\n\
+         notify = 'changes'\n",
+        url(&[first.port(), server.port()], "")
+    );
+
+    let nats = NatsServer::start();
+    let settings = server.settings(folder.path(), &store);
+    let node = NodeProcess::spawn("a", &nats.url(), &["--lease", "12s", "--partitions", "2", "--config", &settings]);
+    node.wait_ready(LIMIT).await;
+
+    let wait_for_rows = async |sql: &str, expected: &str| {
+        eventually(LIMIT, sql, || async {
+            Some(server.query(sql)).filter(|rows| rows != expected).map_or(Ok(()), Err)
+        })
+        .await;
+    };
+
+    let http = Http::new();
+    let read = node.url("/get?key=n:1").await;
+    let wait_for_value = async |expected: i64| {
+        eventually(LIMIT, "the row is read", || async {
+            let response = http.get(&read).await?;
+            if response.json()["value"] == expected { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    };
+
+    wait_for_rows(LISTENERS, "1").await;
+    wait_for_value(1).await;
+    first.set(Link::Stalled);
+
+    // The notification is lost, so only a new listener can make the node load the row again.
+    server.query("update n set v = 2; notify changes, 'n:1'");
+    node.post_until_ok(&http, "/set", &serde_json::json!({"key": "n:5", "value": 5}), LIMIT).await;
+    wait_for_rows("select v from n where id = 5", "5").await;
+    wait_for_value(2).await;
+
+    server.query("update n set v = 3 where id = 1; notify changes, 'n:1'");
+    wait_for_value(3).await;
+}

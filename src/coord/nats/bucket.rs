@@ -11,6 +11,7 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy, Info, RetentionPolicy
 use async_nats::jetstream::{ErrorCode, kv};
 use tokio::time::Instant;
 
+use super::consumer_limit::create_stream;
 use crate::connect::Connection;
 use crate::coord::store::StoreError;
 use crate::types::RingName;
@@ -43,7 +44,7 @@ pub(super) async fn open(
     replicas: Option<usize>,
 ) -> Result<kv::Store, StoreError> {
     let opened = with_retries(connection, bucket, || async {
-        let info = find_or_create(jetstream, bucket, replicas).await?;
+        let info = find_or_create(jetstream, &connection.server_version(), bucket, replicas).await?;
         reject_lossy_retention(bucket, &info)?;
         open_existing(jetstream, bucket).await.map(|store| (info, store))
     });
@@ -101,6 +102,7 @@ where
 
 async fn find_or_create(
     jetstream: &Context,
+    server_version: &str,
     bucket: &str,
     requested_replicas: Option<usize>,
 ) -> Result<Info, BucketError> {
@@ -110,18 +112,18 @@ async fn find_or_create(
 
     let replicas = requested_replicas.unwrap_or(CLUSTER_REPLICAS);
     let mut stream_config = config(bucket, replicas);
-    let mut created = jetstream.create_stream(stream_config.clone()).await;
+    let mut created = create_stream(jetstream, server_version, stream_config.clone()).await;
 
     if rejected_with(&created, ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
         stream_config.max_bytes = MAX_BYTES_IF_REQUIRED;
-        created = jetstream.create_stream(stream_config.clone()).await;
+        created = create_stream(jetstream, server_version, stream_config.clone()).await;
     }
 
     // Detect a standalone server by this error and not by its `INFO`, which may be sent too early to show whether it is
     // clustered.
     if requested_replicas.is_none() && rejected_with(&created, ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED) {
         stream_config.num_replicas = 1;
-        created = jetstream.create_stream(stream_config).await;
+        created = create_stream(jetstream, server_version, stream_config).await;
     }
 
     let error = match created {

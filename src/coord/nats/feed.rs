@@ -8,7 +8,7 @@
 //! heartbeat interval. Recovery is left to the `watch` module. Start at `FeedSource::open`.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::header::{HeaderMap, HeaderName, NATS_LAST_CONSUMER, NATS_LAST_STREAM};
@@ -23,9 +23,9 @@ use futures::future::{try_join, try_join_all};
 use futures::stream::{BoxStream, SelectAll};
 use tokio::time::Instant;
 
-use super::leader;
 use super::listing::{ExpectedKeys, FeedListing};
 use super::warnings::BucketWarnings;
+use super::{consumer_limit, leader};
 use crate::connect::Connection;
 use crate::coord::store::{Entry, Revision, WatchScope};
 
@@ -51,6 +51,9 @@ pub(super) struct FeedSource {
     /// Whether the ring has many members. The watch of `WatchScope::Ring` sets it, and all watches then reread their
     /// state less often.
     pub(super) is_large_ring: Arc<AtomicBool>,
+    /// Whether this is a node that has not yet tried to lift the default limit on the bucket's consumers. The need can
+    /// arise at any time, through an upgrade of the server.
+    pub(super) may_lift_limit: Arc<AtomicBool>,
 }
 
 /// Why a feed could not be opened.
@@ -150,6 +153,10 @@ impl FeedSource {
             return Err(OpenError::Transient(reason));
         }
 
+        if consumer_limit::may_have_default(info) && self.may_lift_limit.swap(false, Ordering::Relaxed) {
+            consumer_limit::lift_default(&self.jetstream, &self.stream).await;
+        }
+
         let created = info.created.to_string();
         let head = Revision(info.state.last_sequence);
         let counts = try_join_all(self.filters.iter().map(|filter| self.count_keys(filter)));
@@ -210,7 +217,14 @@ impl FeedSource {
         };
 
         let consumer = self.jetstream.create_consumer_on_stream(config, &self.stream).await;
-        let consumer = consumer.map_err(|error| transient(error.to_string()))?;
+        let consumer = consumer.map_err(|error| match consumer_limit::explain(&error, &self.stream) {
+            Some(explanation) => {
+                self.warnings.on_consumer_limit(&explanation);
+                transient(explanation)
+            }
+            None => transient(error.to_string()),
+        })?;
+
         Ok(CreatedConsumer { messages, info: consumer.cached_info().clone() })
     }
 

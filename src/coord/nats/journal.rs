@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 
 use super::bucket::CLUSTER_REPLICAS;
-use super::jetstream_context;
+use super::{consumer_limit, jetstream_context};
 use crate::connect::Connection;
 use crate::coord::store::StoreError;
 use crate::types::RingName;
@@ -110,11 +110,15 @@ impl JournalStream {
     }
 
     /// Creates the stream with retention time `retention`, sized to fit the account. An existing stream is left
-    /// unchanged.
+    /// unchanged, except that the server's default limit on its consumers is lifted.
     pub(crate) async fn ensure(&self, retention: Duration) -> Result<(), StoreError> {
         self.check_connected()?;
 
-        if self.find().await?.is_some() {
+        if let Some(stream) = self.find().await? {
+            if consumer_limit::may_have_default(stream.cached_info()) {
+                consumer_limit::lift_default(&self.jetstream, &self.name()).await;
+            }
+
             return Ok(());
         }
 
@@ -177,7 +181,7 @@ impl JournalStream {
             ..Config::default()
         };
 
-        self.jetstream.create_stream(config).await.map(drop)
+        consumer_limit::create_stream(&self.jetstream, &self.connection.server_version(), config).await.map(drop)
     }
 
     /// Names the stream that has the journal's subjects, which the server's own error does not.
@@ -221,7 +225,10 @@ impl JournalStream {
             ..pull::Config::default()
         };
 
-        let consumer: PullConsumer = stream.create_consumer(config).await.map_err(|error| self.error(error))?;
+        let consumer: PullConsumer = stream.create_consumer(config).await.map_err(|error| {
+            consumer_limit::explain(&error, &self.name()).map_or_else(|| self.error(error), StoreError)
+        })?;
+
         let pending = consumer.cached_info().num_pending;
         let client = self.connection.client().clone();
         let jetstream = self.jetstream.clone();

@@ -3,7 +3,7 @@
 //! `cas` publishes to the key's subject with the expected revision in a header. It awaits the acknowledgement in the
 //! connection's own inbox, so that a timeout leaks nothing.
 //!
-//! - `bucket` finds or creates the bucket.
+//! - `bucket` finds or creates the bucket, and `consumer_limit` lets it have enough consumers.
 //! - `feed` runs the ordered consumers of one scope, and `listing` collects their initial state.
 //! - `watch` keeps a watch alive across feeds, reconnects and server restarts, with backoff from `backoff`.
 //! - `leader` decides whether a stream's info is authoritative.
@@ -15,6 +15,7 @@
 mod backoff;
 mod bucket;
 mod capturing_streams;
+mod consumer_limit;
 mod feed;
 pub(crate) mod journal;
 mod leader;
@@ -83,11 +84,14 @@ pub struct NatsStore {
     warnings: warnings::BucketWarnings,
     /// Whether the ring has many members. Shared by this store's watches.
     is_large_ring: Arc<AtomicBool>,
+    /// See `FeedSource::may_lift_limit`.
+    may_lift_limit: Arc<AtomicBool>,
 }
 
 impl NatsStore {
     /// Opens the ring's bucket, creating it if needed with a history of 1, file storage and `replicas` replicas
-    /// (default: 3 on a JetStream cluster, otherwise 1). An existing bucket is not modified.
+    /// (default: 3 on a JetStream cluster, otherwise 1). An existing bucket is not modified, except that the first watch
+    /// lifts the server's default limit on its consumers.
     ///
     /// # Errors
     /// [`StoreError`] if the bucket cannot be created or has unsafe settings. The message suggests a remedy.
@@ -107,6 +111,7 @@ impl NatsStore {
             tuning,
             warnings,
             is_large_ring: Arc::default(),
+            may_lift_limit: Arc::new(AtomicBool::new(true)),
         })
     }
 
@@ -126,6 +131,7 @@ impl NatsStore {
             tuning: WatchTuning::default(),
             warnings: warnings::BucketWarnings::default(),
             is_large_ring: Arc::default(),
+            may_lift_limit: Arc::default(),
         };
 
         Ok(bucket.map(store))
@@ -149,6 +155,7 @@ impl NatsStore {
             idle_heartbeat: self.tuning.idle_heartbeat,
             warnings: self.warnings.clone(),
             is_large_ring: Arc::clone(&self.is_large_ring),
+            may_lift_limit: Arc::clone(&self.may_lift_limit),
         }
     }
 

@@ -23,6 +23,7 @@ pub(super) struct BucketWarnings {
     nearly_full: Arc<Throttle>,
     key_loss: Arc<Throttle>,
     rejected: Arc<Throttle>,
+    consumer_limit: Arc<Throttle>,
 }
 
 impl Default for BucketWarnings {
@@ -31,6 +32,7 @@ impl Default for BucketWarnings {
         Self {
             nearly_full: throttle(),
             key_loss: throttle(),
+            consumer_limit: throttle(),
             rejected: Arc::new(Throttle::new(REJECTION_LOG_INTERVAL)),
         }
     }
@@ -52,6 +54,13 @@ impl BucketWarnings {
 
         if self.nearly_full.pass(BootClock.now()).is_some() {
             tracing::warn!("{warning}");
+        }
+    }
+
+    /// Logs why a watch cannot be opened. Its retries would otherwise go unnoticed.
+    pub(super) fn on_consumer_limit(&self, explanation: &str) {
+        if self.consumer_limit.pass(BootClock.now()).is_some() {
+            tracing::warn!("{explanation}");
         }
     }
 

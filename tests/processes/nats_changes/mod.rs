@@ -2,7 +2,9 @@
 //!
 //! `NATS_RING_PROGRAM` names another build of the program to test.
 
+mod certificates;
 mod connections;
+mod consumers;
 mod limits;
 mod permissions;
 

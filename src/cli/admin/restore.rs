@@ -40,7 +40,7 @@ pub(in crate::cli) struct RestoreArgs {
     /// Include the partitions that the ring had resumed, in case it has lost them since
     #[arg(long)]
     all: bool,
-    /// Restore even if the write-ahead log is damaged, so that writes and deletions may be missing
+    /// Restore even if files are damaged, missing or from different moments, so that writes and deletions may be lost
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -60,6 +60,12 @@ struct RestoreReport {
     /// The directory lacks the lock file, which records the length of the log.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     log_length_unknown: bool,
+    /// Partitions of which the files hold nothing. Other nodes may have held them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    absent: Vec<PartitionId>,
+    /// The reasons not to restore that `--force` has overridden.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    mismatches: Vec<String>,
 }
 
 /// The files of a stateful ring would be reported as damaged.
@@ -90,11 +96,32 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let config = CacheConfig { memory_bytes: u64::MAX >> 16, max_value_bytes: MAX_VALUE_BYTES, node };
     let cache = Arc::new(CacheService::new(config, Arc::new(BootClock)));
 
+    let task_files = Arc::clone(&files);
+    let task_cache = Arc::clone(&cache);
+    let inspection = tokio::task::spawn_blocking(move || task_files.inspect(&*task_cache)).await;
+    let inspection = inspection.map_err(|error| CliError::internal("cannot inspect the files", error))?;
+    let inspection = inspection.map_err(read_error)?;
+
+    let mismatches: Vec<String> = inspection.mismatches.iter().map(ToString::to_string).collect();
+    if !mismatches.is_empty() && !args.force {
+        let message = format!(
+            "nothing was restored, because writes may be missing and deleted keys may come back: {}; to restore what \
+             can be read, repeat with --force",
+            mismatches.join("; ")
+        );
+
+        return Err(CliError::new(Code::NotSafe, message).into());
+    }
+
+    let is_in_ring = |id: &PartitionId| inspection.partition_count.is_some_and(|count| count.contains(*id));
     let mut report = RestoreReport {
         resumed: files.resumed().to_vec(),
         log_length_unknown: files.is_log_length_unknown(),
+        absent: files.partitions().iter().copied().filter(is_in_ring).collect(),
+        mismatches,
         ..RestoreReport::default()
     };
+
     for pass in 0..PASSES {
         let share: BTreeSet<_> = files.partitions().iter().copied().filter(|id| id.get() % PASSES == pass).collect();
         if share.is_empty() {
@@ -108,13 +135,18 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         let salvaged = salvaged.map_err(|error| CliError::internal("cannot load the files", error))?;
         let salvaged = salvaged.map_err(read_error)?;
 
-        // Every pass reads all logs, so this is known before the first write.
+        // The log was intact at the inspection, so it has changed since, or holds a write that cannot be applied.
         if salvaged.is_log_damaged && !args.force {
-            let message = "the write-ahead log is damaged or truncated, so writes may be missing and deleted keys may \
-                           come back; to restore what can be read, repeat with --force";
+            let message = format!(
+                "stopped after {} entries, because the write-ahead log is damaged; to restore what can be read, repeat \
+                 with --force",
+                report.restored
+            );
+
             return Err(CliError::new(Code::NotSafe, message).into());
         }
 
+        report.absent.retain(|id| !salvaged.loaded.contains(id) && !salvaged.damaged.contains(id));
         report.damaged.extend(salvaged.damaged);
 
         for partition in salvaged.loaded {
@@ -124,22 +156,36 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         share.into_iter().for_each(|partition| cache.clear(partition));
     }
 
+    print_report(report, &args)
+}
+
+fn print_report(report: RestoreReport, args: &RestoreArgs) -> CommandResult {
     let mut output = args.client.output();
     if output.json {
         return output.document(&report);
     }
-    let RestoreReport { restored, existing, damaged, resumed, log_length_unknown } = report;
+
+    let RestoreReport { restored, existing, damaged, resumed, log_length_unknown, absent, mismatches } = report;
     let ring_name = &args.client.platform;
     output.line(&format!("restored {restored} entries in ring '{ring_name}'; skipped {existing} whose keys exist"))?;
+    mismatches.iter().try_for_each(|mismatch| output.line(&format!("writes may be missing: {mismatch}")))?;
+
+    if !absent.is_empty() {
+        let count = absent.len();
+        output.line(&format!("the files hold nothing of {count} partitions: restore the other nodes' files too"))?;
+    }
+
     if log_length_unknown {
         output.line("the length of the write-ahead log was not checked: copy the node's .lock file with its logs")?;
     }
+
     if !resumed.is_empty() {
         let count = resumed.len();
         output.line(&format!(
             "skipped {count} partitions that the ring had resumed; if it has lost them since, repeat with --all"
         ))?;
     }
+
     damaged.iter().try_for_each(|partition| output.line(&format!("skipped partition {partition}: its file is damaged")))
 }
 

@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::alert::PersistenceAlert;
 use super::archive::{Archive, OpenReplicas};
+use super::continuity::Continuity;
 use super::files::{DataDir, DataFile, FileKind, at, end_of_logs, if_present};
 use super::freshness::{Freshness, PreviousIncarnation, RecoveredState};
 use super::loaded::{LoadedFiles, doubtful_incarnations};
@@ -112,7 +113,8 @@ fn recover(
     const OUTDATED: &str = "the files lack later writes, or belong to another ring";
 
     let has = |kind| files.iter().any(|file| file.kind == kind);
-    let replayed = usage_file::recalling(dir, reader.service, || replay(reader, files, stamp, None))?;
+    let replay_all = || replay(reader, files, stamp, None, &mut Continuity::default());
+    let replayed = usage_file::recalling(dir, reader.service, replay_all)?;
     let replayed = replayed.map(|state| state.check_freshness(previous, &dir.folder));
 
     let (rejected, lost_log) = match replayed {

@@ -113,7 +113,7 @@ impl RecoveredState {
                 tracing::warn!(
                     copies = count, %folder,
                     "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
-                     corrupt, or this node kept running after they were saved"
+                     corrupt, the files are from different moments, or this node kept running after they were saved"
                 );
 
                 self.rejected.extend(std::mem::take(&mut self.followers).into_keys());

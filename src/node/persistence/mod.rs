@@ -8,6 +8,7 @@
 mod alert;
 mod archive;
 mod checkpoint;
+mod continuity;
 pub(super) mod data_dir;
 mod durability;
 mod files;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::continuity::{CheckpointStart, Continuity};
 use super::files::{DataFile, FileKind, at, data_files_in, file_prefix};
 use super::freshness::{Freshness, RecoveredState};
 use super::snapshot::{SnapshotReader, boot_id, wall_clock_ms};
@@ -95,6 +96,7 @@ struct Replay<'a> {
     stamp: Stamp,
     /// If set, only these partitions are recovered, each as far as its records reach.
     salvaged: Option<&'a BTreeSet<PartitionId>>,
+    continuity: &'a mut Continuity,
     /// The replicas recovered so far, each with the position from which log records apply to it.
     replicas: BTreeMap<PartitionId, (Follower, WalPosition)>,
     /// The result so far.
@@ -113,7 +115,8 @@ struct Replay<'a> {
 }
 
 /// Replays the checkpoints and logs among `files`. Returns `None` if no log has any content. `salvaged` limits the
-/// replay to some partitions, and retains a replica even if later writes to it are missing. Blocks.
+/// replay to some partitions, and retains a replica even if later writes to it are missing. `continuity` receives
+/// the checkpoints that were loaded, and all records. Blocks.
 ///
 /// # Errors
 /// If a file cannot be read. A corrupt file is not an error.
@@ -122,12 +125,14 @@ pub(super) fn replay(
     files: &[DataFile],
     stamp: Stamp,
     salvaged: Option<&BTreeSet<PartitionId>>,
+    continuity: &mut Continuity,
 ) -> io::Result<Option<RecoveredState>> {
     let logs: Vec<&DataFile> = files.iter().filter(|file| file.kind == FileKind::Log).collect();
     let mut replay = Replay {
         reader,
         stamp,
         salvaged,
+        continuity,
         replicas: BTreeMap::new(),
         recovered: RecoveredState::default(),
         has_gap: false,
@@ -166,6 +171,10 @@ pub(super) fn replay(
         return Ok(None);
     }
 
+    if salvaged.is_none() {
+        replay.reject_discontinuities();
+    }
+
     Ok(Some(replay.finish()))
 }
 
@@ -190,8 +199,39 @@ pub(in crate::node) async fn last_ring(parts: &NodeParts) -> Option<RingShape> {
 }
 
 impl Replay<'_> {
+    /// Rejects what the logs do not continue, as in a copy that was made while the node wrote checkpoints.
+    fn reject_discontinuities(&mut self) {
+        // Earlier releases did not sync the log before a checkpoint, so a power failure can have cut it shorter.
+        let log_end = self.recovered.log_end;
+        let cut_log = log_end.filter(|_| self.is_from_earlier_boot()).map(|end| end.log);
+        if let Some(start) = self.continuity.newer_than(log_end).find(|start| Some(start.position.log) != cut_log) {
+            tracing::warn!(partition = %start.partition, "a snapshot is newer than the end of the write-ahead log");
+            self.has_gap = true;
+        }
+
+        let is_in_use = |start: &CheckpointStart| {
+            self.replicas.get(&start.partition).is_some_and(|(_, replay_from)| *replay_from == start.position)
+        };
+
+        let not_continued: Vec<CheckpointStart> = self.continuity.not_continued().filter(is_in_use).collect();
+        for CheckpointStart { partition, .. } in not_continued {
+            tracing::warn!(%partition, "snapshot ignored: the write-ahead log does not continue it");
+            self.reject_as_damaged(partition);
+        }
+
+        for partition in std::mem::take(&mut self.continuity.without_checkpoint) {
+            tracing::warn!(%partition, "logged writes ignored: the snapshot that they continue is missing");
+            self.reject_as_damaged(partition);
+        }
+    }
+
     fn finish(self) -> RecoveredState {
         let stamp = self.own_stamp();
+
+        // A stamp from before the last incarnation has recorded none of its renewals.
+        let is_stamp_stale = self.stamp.reached().is_some_and(|end| Some(end) < self.continuity.incarnation_start);
+        let heartbeat = stamp.map(|stamp| stamp.heartbeat).or(is_stamp_stale.then_some(0));
+
         let is_foreign = self.header.is_some() && !self.is_of_this_ring();
         let Self { replicas, recovered, .. } = self;
         let is_truncated = stamp.is_some_and(|stamp| recovered.log_end < stamp.synced);
@@ -206,7 +246,7 @@ impl Replay<'_> {
         RecoveredState {
             followers: replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect(),
             incarnation: self.header.map(|header| header.incarnation),
-            heartbeat: stamp.map(|stamp| stamp.heartbeat),
+            heartbeat,
             freshness,
             ..recovered
         }
@@ -229,15 +269,10 @@ impl Replay<'_> {
     fn load_checkpoint(&mut self, file: &DataFile) -> io::Result<()> {
         let Some(partition) = file.partition().filter(|partition| self.is_wanted(*partition)) else { return Ok(()) };
 
-        match self.reader.load(file, partition)?.map(|loaded| (loaded.follower, loaded.replay_from)) {
-            Some((_, Some(replay_from))) if replay_from.log < self.first_log && self.salvaged.is_none() => {
-                tracing::warn!(
-                    %partition, file = %file.path.display(),
-                    "snapshot ignored: the write-ahead log that follows it is missing"
-                );
+        let loaded = self.reader.load(file, partition)?;
+        self.continuity.add_checkpoint(partition, loaded.as_ref().and_then(|loaded| loaded.replay_from));
 
-                self.reject_as_damaged(partition);
-            }
+        match loaded.map(|loaded| (loaded.follower, loaded.replay_from)) {
             Some((follower, Some(replay_from))) => _ = self.replicas.insert(partition, (follower, replay_from)),
             _ => self.reject_as_damaged(partition),
         }
@@ -267,6 +302,7 @@ impl Replay<'_> {
                 break;
             }
 
+            self.continuity.add_record(log_position, bytes, &record);
             self.apply_record(log_position, record);
             log_position.bytes += bytes;
             self.recovered.log_end = Some(log_position);

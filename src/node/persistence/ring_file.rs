@@ -53,7 +53,7 @@ impl RingFile {
         Ok(file.filter(|file| (file.meta.partitions, file.meta.key_hash) == (parts.partitions, parts.key_hash)))
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let (checksum, json) = bytes.strip_prefix(&MAGIC)?.split_first_chunk()?;
         let mut file: Self =
             (xxh3_64(json).to_le_bytes() == *checksum).then(|| serde_json::from_slice(json).ok())??;

@@ -29,7 +29,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::files::{DataDir, DataFile, FileKind, at};
-use super::freshness::RecoveredState;
+use super::freshness::{Freshness, RecoveredState};
 use super::retained::RetainedReplicas;
 use super::stamp::WalPosition;
 use crate::node::base::{NodeParts, RingShape};
@@ -372,6 +372,11 @@ impl SnapshotReader<'_> {
             let Some(partition) = file.partition() else { continue };
             match self.load(file, partition)? {
                 Some(LoadedSnapshot { follower, incarnation, .. }) => {
+                    // One drain saves all snapshots, so the older ones were put here and lack writes.
+                    if incarnation.zip(recovered.incarnation).is_some_and(|(this, other)| this != other) {
+                        recovered.freshness = Freshness::Outdated;
+                    }
+
                     recovered.incarnation = incarnation.or(recovered.incarnation);
                     recovered.followers.insert(partition, follower);
                 }
@@ -386,17 +391,29 @@ impl SnapshotReader<'_> {
     }
 }
 
-/// The log position that continues a checkpoint. Reads only the header, and returns `None` if that fails. Blocks.
+/// What a snapshot's header says about the file's origin.
 #[cfg(feature = "cli")]
-pub(super) fn replay_start(checkpoint: &DataFile) -> Option<WalPosition> {
-    let mut reader = Hashed::new(File::open(&checkpoint.path).ok()?);
+pub(super) struct SnapshotSummary {
+    pub(super) ring: Uuid,
+    pub(super) written_ms: u64,
+    pub(super) incarnation: Option<Uuid>,
+    pub(super) replay_from: Option<WalPosition>,
+}
+
+/// Reads only the header of a snapshot or checkpoint, and returns `None` if that fails. Blocks.
+#[cfg(feature = "cli")]
+pub(super) fn read_summary(file: &DataFile) -> Option<SnapshotSummary> {
+    let mut reader = Hashed::new(File::open(&file.path).ok()?);
     if reader.read_bytes(MAGIC.len()).ok()? != MAGIC {
         return None;
     }
 
     let header = reader.read_sized().ok()?;
-    let (_, _, replay_from) = postcard::from_bytes::<(SnapshotHeader, SnapshotOrigin, WalPosition)>(&header).ok()?;
-    Some(replay_from)
+    let (SnapshotHeader { ring, written_ms, .. }, rest) = postcard::take_from_bytes(&header).ok()?;
+    let origin = postcard::take_from_bytes::<SnapshotOrigin>(rest).ok();
+    let replay_from = origin.as_ref().and_then(|(_, rest)| postcard::from_bytes(rest).ok());
+
+    Some(SnapshotSummary { ring, written_ms, incarnation: origin.map(|(origin, _)| origin.incarnation), replay_from })
 }
 
 /// Age of a snapshot. Prefers the boot clock, because the wall clock may have been stepped by any amount.

@@ -2,6 +2,7 @@
 
 mod fixture;
 mod full_node;
+mod mixed_files;
 mod truncation;
 
 use std::fs::{File, TryLockError};

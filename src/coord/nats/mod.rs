@@ -90,8 +90,8 @@ pub struct NatsStore {
 
 impl NatsStore {
     /// Opens the ring's bucket, creating it if needed with a history of 1, file storage and `replicas` replicas
-    /// (default: 3 on a JetStream cluster, otherwise 1). An existing bucket is not modified, except that the first watch
-    /// lifts the server's default limit on its consumers.
+    /// (default: 3 on a JetStream cluster, otherwise 1). An existing bucket is not modified, except that the first
+    /// watch lifts the server's default limit on its consumers.
     ///
     /// # Errors
     /// [`StoreError`] if the bucket cannot be created or has unsafe settings. The message suggests a remedy.

@@ -293,14 +293,14 @@ mod tests {
             )
         };
 
-        let hosts = Host::all_of(&url("a:1,b").parse().unwrap()).unwrap();
-        assert_eq!(hosts[0].config, url("a:1").parse().unwrap());
-        assert_eq!(hosts[1].config, url("b").parse().unwrap());
+        let hosts = Host::all_of(&url("a:1,b").parse::<Config>().unwrap()).unwrap();
+        assert_eq!(hosts[0].config, url("a:1").parse::<Config>().unwrap());
+        assert_eq!(hosts[1].config, url("b").parse::<Config>().unwrap());
     }
 
     #[test]
     fn the_default_tcp_timeout_does_not_cut_the_keepalives_of_the_url_short() {
-        let hosts = Host::all_of(&"postgres://a/shop?keepalives_idle=60".parse().unwrap()).unwrap();
+        let hosts = Host::all_of(&"postgres://a/shop?keepalives_idle=60".parse::<Config>().unwrap()).unwrap();
         assert_eq!(hosts[0].config.get_tcp_user_timeout(), Some(&Duration::from_secs(70)));
     }
 }

@@ -289,6 +289,7 @@ impl Environment {
             StressKind::StalledClients => {
                 self.held_connections = exhaustion::stalled_clients(self.cluster.node(node).address().await).await;
             }
+            #[cfg(target_os = "linux")]
             StressKind::DiskFull => exhaustion::set_disk_full(self.cluster.node(node), true),
             StressKind::PermissionRevoked => self.cluster.server.set_may_subscribe(node, false),
             StressKind::MaxPayloadLowered => self.cluster.server.set_max_payload_lowered(true),
@@ -312,6 +313,7 @@ impl Environment {
     pub fn end_stress(&mut self, Stress { kind, node }: &Stress) {
         match kind {
             StressKind::IdleConnections | StressKind::StalledClients => self.held_connections.clear(),
+            #[cfg(target_os = "linux")]
             StressKind::DiskFull => exhaustion::set_disk_full(self.cluster.node(node), false),
             StressKind::PermissionRevoked => self.cluster.server.set_may_subscribe(node, true),
             StressKind::MaxPayloadLowered => self.cluster.server.set_max_payload_lowered(false),

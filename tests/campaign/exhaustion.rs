@@ -5,16 +5,16 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::common::http::Http;
-use crate::common::node::NodeProcess;
 
 /// A node's soft and hard limit on open files.
 const DESCRIPTORS: usize = 512;
+const MACOS_OPEN_MAX: u64 = 10_240;
 /// Number of clients that stop halfway through a request, and of those that do not read their responses.
 const STALLED_CLIENTS: usize = 100;
 const VALUE_BYTES: usize = 200_000;
@@ -34,7 +34,10 @@ pub fn limited(program: &str) -> Command {
 /// Lets this process open more connections than a node has descriptors.
 pub fn raise_own_descriptor_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    // macOS reports no hard limit, but rejects an unlimited soft limit.
+    let current = maximum.or(Some(MACOS_OPEN_MAX));
+
+    setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
 }
 
 /// Opens more idle connections than the node has descriptors.
@@ -72,8 +75,11 @@ async fn connect_all(address: SocketAddr, count: usize, request: &[u8]) -> Vec<T
     join_all((0..count).map(|_| connect())).await.into_iter().flatten().collect()
 }
 
-/// Makes every write of the node to a file fail, or succeed again.
-pub fn set_disk_full(node: &NodeProcess, is_full: bool) {
+/// Makes every write of the node to a file fail, or succeed again. Only Linux can change another process's limits.
+#[cfg(target_os = "linux")]
+pub fn set_disk_full(node: &crate::common::node::NodeProcess, is_full: bool) {
+    use rustix::process::{Pid, prlimit};
+
     let maximum = getrlimit(Resource::Fsize).maximum;
     let pid = Pid::from_raw(node.pid().try_into().unwrap());
 

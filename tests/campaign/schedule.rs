@@ -158,6 +158,7 @@ pub enum Planned {
 pub enum StressKind {
     IdleConnections,
     StalledClients,
+    #[cfg(target_os = "linux")]
     DiskFull,
     PermissionRevoked,
     MaxPayloadLowered,
@@ -168,6 +169,7 @@ pub enum StressKind {
 const STRESSES: &[StressKind] = &[
     StressKind::IdleConnections,
     StressKind::StalledClients,
+    #[cfg(target_os = "linux")]
     StressKind::DiskFull,
     StressKind::PermissionRevoked,
     StressKind::MaxPayloadLowered,

@@ -31,8 +31,8 @@ fn command_watched(mut command: Command) -> Command {
 
 /// Returns the PID of the node process, the child of `parent`.
 fn within(parent: &NodeProcess) -> Pid {
-    let file = format!("/proc/{0}/task/{0}/children", parent.pid());
-    let children = std::fs::read_to_string(file).unwrap();
+    let listed = Command::new("pgrep").args(["-P", &parent.pid().to_string()]).output().unwrap();
+    let children = String::from_utf8(listed.stdout).unwrap();
     Pid::from_raw(children.trim().parse().unwrap()).unwrap()
 }
 
@@ -104,9 +104,11 @@ async fn node_leaves_the_ring_and_exits_when_its_parent_is_killed() {
 
     nodes[2].kill9();
     eventually(SOON, "the node has ended", || async {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero())).unwrap_or_default();
+        let listed = Command::new("ps").args(["-o", "stat=", "-p", &process.as_raw_nonzero().to_string()]).output();
+        let state = String::from_utf8(listed.unwrap().stdout).unwrap().trim().to_owned();
+
         // A zombie has exited, even though it has not been reaped.
-        if stat.is_empty() || stat.contains(") Z ") { Ok(()) } else { Err(stat) }
+        if state.is_empty() || state.starts_with('Z') { Ok(()) } else { Err(state) }
     })
     .await;
 

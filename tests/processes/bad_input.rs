@@ -76,9 +76,9 @@ async fn is_well(cluster: &Cluster) {
 }
 
 fn resident_kib(cluster: &Cluster) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.split_whitespace().next().unwrap().parse().unwrap()
+    let pid = cluster.nodes[0].pid().to_string();
+    let listed = std::process::Command::new("ps").args(["-o", "rss=", "-p", &pid]).output().unwrap();
+    String::from_utf8(listed.stdout).unwrap().trim().parse().unwrap()
 }
 
 /// Checks the status and error body of an HTTP response.

@@ -44,7 +44,8 @@ async fn assert_stores_and_returns_a_value(program: &Path) {
 
 #[tokio::test]
 async fn the_package_installs_a_working_program_of_at_most_30_mb() {
-    let folder = tempfile::tempdir().unwrap();
+    // jemalloc builds under a path with a space only with the package's `.cargo/config.toml`.
+    let folder = tempfile::Builder::new().prefix("with space").tempdir().unwrap();
     let mut package = Command::new(env!("CARGO"));
     package.current_dir(root()).args(["package", "--no-verify", "--allow-dirty", "--target-dir"]).arg(folder.path());
     stdout_of(&mut package);

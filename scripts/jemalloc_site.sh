@@ -1,0 +1,8 @@
+# shellcheck shell=sh
+# An autoconf site file, which .cargo/config.toml names and jemalloc's `configure` reads.
+#
+# jemalloc rejects an installation prefix with a space. Its crate builds in $OUT_DIR/build and installs into $OUT_DIR,
+# so a relative path names the same folder.
+case ${CARGO_PKG_NAME:-}:${prefix:-} in
+    tikv-jemalloc-sys:*" "*) prefix=.. ;;
+esac

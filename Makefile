@@ -11,6 +11,10 @@ DEV_FLAGS ?=
 # It has the tests' features of tokio, so that `make test` need not compile tokio and its dependants again.
 RUN_FEATURES := --no-default-features --features cli,nkeys,postgres,tokio/test-util
 RELEASE := --release --locked
+# The program keeps its symbols here, because benches/table/cores.py looks up functions by name.
+BUILD_BASELINES := $(CARGO) build $(RELEASE) --features baselines --bins --config profile.release.package.nats-ring.strip=false
+# --all-targets leaves out the targets that Cargo.toml marks `test = false`.
+ALL_TARGETS := --all-targets --features baselines --test campaign --test runner --test installation --test distribution
 # Cargo for the tests and checks: the dependencies of `make run`, and an optimised library.
 TEST_CARGO := CARGO_INCREMENTAL=1 RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
 # These benchmarks assert limits, so that script optimises them too. `large_rings` takes minutes.
@@ -21,6 +25,7 @@ BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
+.PHONY: dist test-dist check-platforms build-profiling bench-backup
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -47,13 +52,30 @@ test: ## run the tests, except the long ones, with real NATS servers; ONLY='http
 test-long: install clients previous ### run the upgrade tests and the long fault tests, as `make checks` does; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --long $(ONLY)
 
-test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, nginx and Chromium
+test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, Chromium and others
 	@$(INSTALL) --old-servers
 	@scripts/databases.sh
 	@scripts/nginx.sh
 	@scripts/browser.sh
 	@scripts/promtool.sh
 	@scripts/compose.sh
+	@scripts/dist_tools.sh
+
+dist: build-release ## build the release archive for Linux and its checksum, in target/dist
+	scripts/dist.sh '$(TARGET)/release/nats-ring' '$(TARGET)/dist'
+
+test-dist: install ### run the release archive and the file systems of the images under bubblewrap
+ifeq ($(shell uname),Linux)
+	@$(MAKE) --no-print-directory dist
+	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NATS_RING_DIST='$(abspath $(TARGET))/dist' \
+		$(TEST_CARGO) test --locked --test distribution
+else
+	@echo '**** SKIPPED: the archive and the images are for Linux ****'
+endif
+
+check-platforms: ### type-check everything for macOS on Arm, and the program for Linux on Arm; runs nothing
+	scripts/check_platform.sh aarch64-apple-darwin $(ALL_TARGETS)
+	scripts/check_platform.sh aarch64-unknown-linux-gnu --bin nats-ring
 
 test-install: install ### install the crate from its package and from a git URL, and use the program
 	$(CARGO) test --locked --test installation -- --nocapture
@@ -104,7 +126,7 @@ bench-check: install instructions ### fail if requests need more allocations, me
 # The targets are defined for the program as it is shipped, so this needs a release build.
 instructions: install ### fail if the release program takes more instructions per command than its limits; SETTINGS=log
 ifneq ($(shell command -v valgrind 2>/dev/null),)
-	@$(MAKE) --no-print-directory build-release
+	@$(MAKE) --no-print-directory $(if $(PROFILES),build-profiling,build-release)
 	NATS_RING_PROGRAM='$(TARGET)/release/nats-ring' python3 -B benches/table/table.py --check $(SETTINGS)
 else ifdef NATS_RING_REQUIRE_VALGRIND
 	@echo 'valgrind is required, and missing'; exit 1
@@ -113,7 +135,7 @@ else
 endif
 
 table: install ## benchmark against baselines and peers, into docs/reference/performance.md; ONLY='http writes' WRITE=1 ROUNDS=5
-	$(CARGO) build $(RELEASE) --features baselines --bins
+	$(BUILD_BASELINES)
 	@$(if $(filter olric,$(or $(ONLY),olric)),scripts/olric.sh)
 	python3 -B benches/table/table.py $(ONLY)
 
@@ -121,13 +143,16 @@ pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; ne
 	scripts/pgo.sh
 
 bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput prepared calls failover memory' ROUNDS=5
-	$(CARGO) build $(RELEASE) --features baselines --bins
+	$(BUILD_BASELINES)
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
 
 bench-state: install ### benchmark stateful workers; ONLY='sidecars library scale' ROUNDS=5
-	$(CARGO) build $(RELEASE) --features baselines --bins
+	$(BUILD_BASELINES)
 	python3 -B benches/table/state_rates.py $(ONLY)
+
+bench-backup: install build-release ### benchmark export and import against batches
+	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' python3 -B benches/table/backup.py
 
 bench-ui: install build-release ### cost of an open web UI for the node and the browser; NODES=3 PARTITIONS=64
 	@scripts/browser.sh
@@ -180,9 +205,8 @@ previous: ### build the releases named in tests/previous-version, for the rollin
 format-check:
 	$(CARGO) fmt --check
 
-# --all-targets leaves out the targets that Cargo.toml marks `test = false`.
 clippy:
-	$(CARGO) clippy --locked --all-targets --features baselines --test campaign --test runner --test installation -- -D warnings
+	$(CARGO) clippy --locked $(ALL_TARGETS) -- -D warnings
 
 lint: ### lint and type-check the Python, JavaScript and Go code
 	@scripts/lint/run.sh
@@ -203,12 +227,16 @@ deny:
 build-release:
 	$(CARGO) build $(RELEASE) --bin nats-ring
 
+# Compiles only src/main.rs again after a release build.
+build-profiling: ### build target/release/nats-ring with its symbols, for a profiler
+	$(CARGO) rustc $(RELEASE) --bin nats-ring -- -C strip=none
+
 build-tests:
 	$(TEST_CARGO) test --locked --no-run
 
 # Built beforehand, so that the steps that measure do not wait for a compiler.
 build-checks: build-tests
-	$(TEST_CARGO) test --locked --no-run --test campaign $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
+	$(TEST_CARGO) test --locked --no-run --test campaign --test distribution $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
 # and 120 that vary how a command reaches its owner. Then 60 stateful rings.

@@ -1,20 +1,21 @@
-# A minimal image for a nats-ring node: one static binary that runs as a non-root user.
+# A minimal image for a nats-ring node: the program and its C library, run as a non-root user.
 #
 #   docker build -f deploy/Dockerfile -t nats-ring .
 #
 # See docs/guides/containers.md for how to run it.
 
-FROM rust:1.90-alpine AS build
-RUN apk add --no-cache build-base
+# The compiler and the C library that the tests use.
+FROM rust:1.95-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --release --locked --bin nats-ring --config profile.release.strip=true
-RUN mkdir -p /volumes/data
+RUN cargo build --release --locked --bin nats-ring
+# The root certificates verify servers whose certificates come from a public CA.
+RUN mkdir -p /image /volumes/data \
+    && cp target/release/nats-ring /image \
+    && cp --parents $(ldd /image/nats-ring | grep -o '/[^ ]*') /etc/ssl/certs/ca-certificates.crt /image
 
 FROM scratch
-COPY --from=build /source/target/release/nats-ring /nats-ring
-# Root certificates, to verify NATS servers whose certificates come from a public CA.
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+COPY --from=build /image/ /
 # /data is for NATS_RING_DATA_DIR. Docker gives a new named volume the owner of the folder that it is mounted on.
 COPY --from=build --chown=65532:65532 /volumes/ /
 USER 65532:65532

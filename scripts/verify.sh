@@ -58,5 +58,5 @@ beside() {
 steps format-check lint deny &&
     beside "build-release" "clippy docs light previous build-checks" &&
     beside "faults-short test-long" "sim-short" &&
-    steps bench-short bench-check busy-short || exit 1
+    steps test-dist bench-short bench-check busy-short || exit 1
 echo "make checks: all passed in $SECONDS s"

@@ -213,10 +213,11 @@ fn variables(text: &str) -> BTreeSet<&str> {
 
 #[test]
 fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting() {
-    let help = stdout(Command::new(PROGRAM).arg("--help"));
+    let help = stdout(Command::new(PROGRAM).arg("--help")) + &stdout(Command::new(PROGRAM).args(["sidecar", "--help"]));
     let known = variables(&help);
     let files = [
         include_str!("../../deploy/Dockerfile"),
+        include_str!("../../deploy/worker.Dockerfile"),
         include_str!("../../deploy/compose.yaml"),
         include_str!("../../deploy/kubernetes.yaml"),
         include_str!("../../docs/guides/containers.md"),

@@ -1,0 +1,16 @@
+# A stateful worker and its sidecar in one image. Build the image `nats-ring` from deploy/Dockerfile first.
+#
+#   docker build -f deploy/worker.Dockerfile -t counter examples/workers
+#
+# See docs/guides/containers.md for the base images that fit.
+
+FROM python:3.13-slim-bookworm
+COPY --from=nats-ring /nats-ring /nats-ring
+COPY stateful.py /app/worker.py
+USER 65532:65532
+ENV NATS_RING_HTTP=0.0.0.0:8080
+ENV NATS_RING_PLATFORM=counters
+ENV NATS_RING_WORKER=http://127.0.0.1:9001
+EXPOSE 8080
+# The sidecar is the first process: it receives SIGTERM, drains, and then stops the worker.
+ENTRYPOINT ["/nats-ring", "sidecar", "--state", "--", "python3", "/app/worker.py"]

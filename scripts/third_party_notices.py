@@ -1,0 +1,63 @@
+"""Prints the licences and notices of the crates in the program, for the target that the argument names."""
+
+import json
+import re
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parent.parent
+NOTICE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)", re.IGNORECASE)
+SOURCE_SUFFIXES = {".rs", ".py", ".sh"}
+RULE = "=" * 80
+
+Package = dict[str, Any]
+
+
+def cargo(*arguments: str) -> str:
+    return subprocess.check_output(["cargo", *arguments, "--locked"], cwd=ROOT, text=True)
+
+
+def linked_packages(target: str) -> list[Package]:
+    """`cargo metadata` alone would include the dependencies of the tests and of the build."""
+    tree = cargo("tree", "--target", target, "--edges", "normal,no-proc-macro", "--prefix", "none")
+    linked = {tuple(line.split()[:2]) for line in tree.splitlines()}
+
+    metadata = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", target))
+    third_party = [package for package in metadata["packages"] if package["source"]]
+
+    return [package for package in third_party if (package["name"], f"v{package['version']}") in linked]
+
+
+def notices(package: Package) -> set[str]:
+    """Includes subfolders, where a crate keeps the licence of C code that it bundles."""
+    files = [path for path in Path(package["manifest_path"]).parent.rglob("*") if NOTICE_FILE.match(path.name)]
+    texts = [path for path in files if path.is_file() and path.suffix not in SOURCE_SUFFIXES]
+
+    return {path.read_text(encoding="utf-8", errors="replace").strip() for path in texts}
+
+
+def describe(package: Package) -> str:
+    origin = package["repository"] or ", ".join(package["authors"])
+    return f"{package['name']} {package['version']} ({package['license']}) {origin}".strip()
+
+
+def main() -> None:
+    packages = linked_packages(sys.argv[1])
+    names_by_notice: defaultdict[str, list[str]] = defaultdict(list)
+    for package in packages:
+        for notice in sorted(notices(package)):
+            names_by_notice[notice].append(package["name"])
+
+    lines = ["nats-ring contains the Rust standard library (MIT OR Apache-2.0) and these crates:", ""]
+    lines += [describe(package) for package in packages]
+    for notice, names in names_by_notice.items():
+        lines += ["", RULE, ", ".join(names), RULE, "", notice]
+
+    sys.stdout.buffer.write("\n".join([*lines, ""]).encode())
+
+
+if __name__ == "__main__":
+    main()

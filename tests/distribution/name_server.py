@@ -1,0 +1,57 @@
+"""Runs a command under chroot, and prints "connected" once it has found nats.ring.test in DNS and connected to it.
+
+Usage: name_server.py ROOT COMMAND...; it needs a private network, in which it listens on ports 53 and 4222.
+"""
+
+import os
+import socket
+import struct
+import subprocess
+import sys
+import threading
+
+ADDRESS = "127.0.0.2"
+NAME = b"\x04nats\x04ring\x04test\x00"
+HEADER_BYTES = 12
+TYPE_A = b"\x00\x01"
+RESPONSE_FLAGS = 0x8180
+LIMIT_SECONDS = 60
+
+
+def response_to(query: bytes) -> bytes:
+    name_end = query.index(0, HEADER_BYTES) + 1
+    question = query[HEADER_BYTES : name_end + 4]
+    is_known = question.startswith(NAME + TYPE_A)
+
+    header = query[:2] + struct.pack(">5H", RESPONSE_FLAGS, 1, is_known, 0, 0)
+    record = question + struct.pack(">IH", 60, 4) + socket.inet_aton(ADDRESS)
+
+    return header + question + (record if is_known else b"")
+
+
+def serve_names(server: socket.socket) -> None:
+    while True:
+        query, client = server.recvfrom(4096)
+        server.sendto(response_to(query), client)
+
+
+def main() -> None:
+    name_server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    name_server.bind(("127.0.0.1", 53))
+    threading.Thread(target=serve_names, args=[name_server], daemon=True).start()
+
+    listener = socket.create_server((ADDRESS, 4222))
+    listener.settimeout(LIMIT_SECONDS)
+
+    os.chroot(sys.argv[1])
+    with subprocess.Popen(sys.argv[2:], cwd="/") as command:
+        try:
+            listener.accept()
+        finally:
+            command.kill()
+
+    print("connected")
+
+
+if __name__ == "__main__":
+    main()

@@ -12,6 +12,7 @@ use nats_ring::health::AlertKind;
 use serde_json::{Value, json};
 
 use crate::cli;
+#[cfg(target_os = "linux")]
 use crate::common::cli::PROGRAM;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;

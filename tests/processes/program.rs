@@ -22,6 +22,7 @@ use nats_ring::coord::nats::NatsStore;
 use nats_ring::coord::{Key, Record, Store, WatchItem, WatchScope};
 use nats_ring::types::RingName;
 use node::NodeProcess;
+#[cfg(target_os = "linux")]
 use rustix::process::Signal;
 
 const RING: &str = "cache-platform";

@@ -65,7 +65,7 @@ const SUB_LAYERS: &[(&str, &[&str])] = &[
         &["events", "base", "handoff", "persistence", "replication", "membership", "ingress", "driver", "handle", "."],
     ),
     ("cache", &["model", "protocol", "storage", "engine", "client", "backing", "service", "."]),
-    ("cli", &["common", "serve", "sidecar", "data", "bench", "admin", "dev", "."]),
+    ("cli", &["common", "serve", "sidecar", "data", "backup", "bench", "admin", "dev", "."]),
 ];
 
 const MAX_FILES_PER_CYCLE: usize = 4;

@@ -64,6 +64,8 @@ pub use crate::service::NOT_ENOUGH_REPLICAS;
 pub use crate::types::{Version, VersionError};
 
 // For the HTTP front end and the command line.
+#[cfg(feature = "cli")]
+pub(crate) use client::backup::{ExportPage, ImportWrite, ImportedEntry, ImportedValue};
 #[cfg(feature = "http")]
 pub(crate) use client::decode::{decode_inspect_reply, decode_response};
 #[cfg(feature = "cli")]
@@ -76,10 +78,14 @@ pub(crate) use client::near::NearListener;
 pub(crate) use client::near::entries::NearStats;
 #[cfg(feature = "http")]
 pub(crate) use client::{batch, selection_params};
+#[cfg(feature = "cli")]
+pub(crate) use model::encoding::strip_bom;
 #[cfg(feature = "http")]
 pub(crate) use model::limits::MAX_PERMIT;
 #[cfg(feature = "http")]
 pub(crate) use model::{content_type, merge, number, tags};
+#[cfg(feature = "cli")]
+pub(crate) use protocol::backup::{Census, ExportedEntry, Tenure};
 #[cfg(feature = "http")]
 pub(crate) use protocol::{command, fields, json, misnamed_fields, misspellings, table};
 #[cfg(feature = "cli")]

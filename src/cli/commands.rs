@@ -1,4 +1,4 @@
-//! The list of client commands, and their dispatch to `data`, `bench` and `admin`.
+//! The list of client commands, and their dispatch to `data`, `backup`, `bench` and `admin`.
 //!
 //! Client commands start no node. All but `ready` work over NATS, so they need no node's address. Results go to stdout
 //! as text or JSON.
@@ -9,6 +9,7 @@ use super::admin::{
     alerts, change, ended, journal, maintenance, overview, owner, placement, plan, prepare_stream, ready, restore,
     ring_settings, store, watch,
 };
+use super::backup::{export, import};
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
 use super::common::{logging, runtime};
@@ -52,6 +53,12 @@ pub(super) enum ClientCommand {
     /// List, read and delete the state of stateful workers
     #[command(after_help = state::EXAMPLES)]
     State(state::StateArgs),
+    /// Write the entries, or the state of stateful workers, to a file
+    #[command(after_help = export::EXAMPLES)]
+    Export(export::ExportArgs),
+    /// Load the entries or the state in an exported file
+    #[command(after_help = import::EXAMPLES)]
+    Import(import::ImportArgs),
     /// Measure throughput and latency
     #[command(after_help = bench::EXAMPLES)]
     Bench(bench::BenchArgs),
@@ -162,6 +169,8 @@ async fn dispatch(command: ClientCommand) -> CommandResult {
         ClientCommand::Invalidate(args) => keyspace::invalidate(args).await,
         ClientCommand::Top(args) => keyspace::top(args).await,
         ClientCommand::State(args) => state::run(args).await,
+        ClientCommand::Export(args) => export::run(args).await,
+        ClientCommand::Import(args) => import::run(args).await,
         ClientCommand::Bench(args) => bench::bench(args).await,
         ClientCommand::Store(args) => store::store(args).await,
         ClientCommand::Stream(args) => stream::run(args).await,

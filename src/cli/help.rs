@@ -29,8 +29,8 @@ const COMMAND_GROUPS: [(&str, &str); 4] = [
     ),
     (
         "Operations",
-        "drain safe-to-stop cordon uncordon pause resume move unpin plan ended forget restore store top watch alerts \
-         journal",
+        "drain safe-to-stop cordon uncordon pause resume move unpin plan ended forget export import restore store top \
+         watch alerts journal",
     ),
     ("Development", "dev demo bench completion help"),
 ];

@@ -7,9 +7,10 @@
 //! 1. `common`: exit codes, logging, shared flags, requests to the ring and output.
 //! 2. `serve` runs a cache node, and `sidecar` a node for a worker.
 //! 3. `data`: the commands that read and write entries.
-//! 4. `bench`: measures a running ring.
-//! 5. `admin`: the commands that show or change the ring itself.
-//! 6. `dev`: runs a local ring, for `dev` and `demo`.
+//! 4. `backup`: exports and imports them.
+//! 5. `bench`: measures a running ring.
+//! 6. `admin`: the commands that show or change the ring itself.
+//! 7. `dev`: runs a local ring, for `dev` and `demo`.
 //!
 //! The files beside this one assemble the command line: `args` and `commands` list the commands. Before parsing,
 //! `normalise` rewrites the arguments and `variables` selects the environment variables. `secret_args` keeps secrets
@@ -18,6 +19,7 @@
 
 mod admin;
 mod args;
+mod backup;
 mod bench;
 mod commands;
 mod common;

@@ -360,6 +360,6 @@ impl StateSettings {
 async fn expire_replies(store: &StateStore) {
     loop {
         tokio::time::sleep(REPLY_EXPIRY_INTERVAL).await;
-        store.expire_replies();
+        store.expire();
     }
 }

@@ -104,7 +104,7 @@ impl StateClient {
     }
 
     /// Calls are routed by key, so addressing a partition takes a key that hashes to it.
-    fn key_per_partition(&self) -> Result<Vec<String>, ServiceError> {
+    pub(super) fn key_per_partition(&self) -> Result<Vec<String>, ServiceError> {
         let unsupported = || ServiceError::bad_request("listing needs a Ring or a RingClient");
         let partitions = self.caller.partitions().ok_or_else(unsupported)?;
         let mut keys = BTreeMap::new();
@@ -121,7 +121,7 @@ impl StateClient {
         Ok(keys.into_values().collect())
     }
 
-    async fn call<T: DeserializeOwned>(
+    pub(super) async fn call<T: DeserializeOwned>(
         &self,
         key: &str,
         operation: &str,

@@ -15,15 +15,18 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
+use super::data::frozen::KeyItem;
 use super::data::partition::{KeyEntry, Timer};
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
 use super::data::rows::{ReplyRow, remaining_ms};
 use super::durability::{self, CommitRule};
 use super::handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
-use super::inspection::{self, DELETE_OPERATION, GET_OPERATION, LIST_OPERATION, time_to_timer};
+use super::inspection::{
+    self, DELETE_OPERATION, GET_OPERATION, IMPORT_OPERATION, ImportRequest, LIST_OPERATION, time_to_timer,
+};
 use super::stats::Counters;
 use super::store::StateStore;
-use super::subjects::{MESSAGE_ID_HEADER, PublishRules};
+use super::subjects::{MESSAGE_ID_HEADER, PublishRules, check_message_id};
 use super::turn::{TurnEffects, Update};
 use crate::rpc::FINAL_REJECTION_SUFFIX;
 use crate::service::{Form, Grant, Request, ServiceError};
@@ -73,8 +76,8 @@ impl TurnExecutor {
 
         // A key whose queue is always full would starve its timer. `timer_task` retries and reports a failure.
         // An operator's request does not wait for that, because it may be meant to remove a timer that hangs.
-        let is_internal =
-            [GET_OPERATION, LIST_OPERATION, DELETE_OPERATION, TIMER_OPERATION].contains(&&*request.operation);
+        let is_internal = [GET_OPERATION, LIST_OPERATION, DELETE_OPERATION, IMPORT_OPERATION, TIMER_OPERATION]
+            .contains(&&*request.operation);
         if !is_internal && self.store.owned(grant)?.data.timers.take_crowded_out(&key) {
             let _ = Box::pin(self.fire_timer(grant, Arc::clone(&key), request.remaining)).await;
         }
@@ -82,6 +85,7 @@ impl TurnExecutor {
         match (request.operation.as_str(), request.form) {
             (GET_OPERATION | LIST_OPERATION, Form::Native) => self.inspect(grant, &key, &request),
             (DELETE_OPERATION, Form::Native) => self.delete(grant, key, &request),
+            (IMPORT_OPERATION, Form::Native) => self.import(grant, key, &request).await,
             (TIMER_OPERATION, Form::Native) => self.fire_timer(grant, key, request.remaining).await,
             (MESSAGE_OPERATION, Form::Native) => self.apply_message(grant, key, &request).await,
             (operation, _) if self.handler.is_read(operation) => self.read(grant, key, request).await,
@@ -289,6 +293,56 @@ impl TurnExecutor {
             TurnEffects { state: Update::Clear, timer: Update::Clear, messages: Vec::new(), discards_messages };
 
         self.finish_call(grant, key, identity, Ok(TurnOutput { reply, effects }))
+    }
+
+    /// Stores an exported state and timer, or adds an exported message. It is deduplicated like a call.
+    async fn import(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        request: &Request,
+    ) -> Result<UncommittedOutcome, ServiceError> {
+        let ImportRequest { item, overwrite } = inspection::decode(&request.payload)?;
+        let identity = CallIdentity::of(request);
+
+        let entry = match self.begin_call(grant, &key, identity.as_ref())? {
+            CallStart::Replay(recorded) => return Ok(recorded),
+            CallStart::Run(entry) => entry,
+        };
+
+        durability::admit_write(grant, self.commit_rule, request.payload.len(), request.remaining).await?;
+
+        let is_stored = overwrite || entry.is_empty() || matches!(item, KeyItem::Message { .. });
+        let effects = match is_stored {
+            true => self.effects_of(item).map_err(ServiceError::bad_request)?,
+            false => TurnEffects::default(),
+        };
+
+        let outcome = inspection::encode(&is_stored);
+        let reply = identity.map(|call| self.reply_row(call, &outcome));
+        let version = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None })?;
+
+        Ok(UncommittedOutcome { outcome, version })
+    }
+
+    fn effects_of(&self, item: KeyItem) -> Result<TurnEffects, String> {
+        match item {
+            KeyItem::Entry { state, timer } => Ok(TurnEffects {
+                state: state.map_or(Update::Clear, Update::Set),
+                timer: timer.map_or(Update::Clear, |delay| Update::Set(delay.min(TIMER_DELAY_MAX))),
+                ..TurnEffects::default()
+            }),
+            KeyItem::Message { id, mut content } => {
+                self.publish_rules.check(&content)?;
+
+                if let Some(id) = id {
+                    check_message_id(&id)?;
+                    content.headers.push((MESSAGE_ID_HEADER.to_owned(), id));
+                }
+
+                Ok(TurnEffects { messages: vec![content], ..TurnEffects::default() })
+            }
+        }
     }
 
     /// The key's entry, and the version that it depends on.

@@ -1,4 +1,4 @@
-//! The internal operations with which operators read, list and delete state, and their messages. They are encoded with
+//! The internal operations with which operators read, list, delete and import state, and their messages. They are encoded with
 //! postcard, so fields can only be appended.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::data::frozen::KeyItem;
 use super::data::partition::{KeyEntry, PartitionState};
 use crate::service::ServiceError;
 use crate::types::Time;
@@ -18,6 +19,8 @@ pub(super) const GET_OPERATION: &str = "$get";
 pub(super) const LIST_OPERATION: &str = "$list";
 /// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
 pub(super) const DELETE_OPERATION: &str = "$delete";
+/// Takes an `ImportRequest`, and returns false if the key keeps what it has.
+pub(super) const IMPORT_OPERATION: &str = "$import";
 
 /// The size of a listed key apart from its name.
 const SUMMARY_OVERHEAD_BYTES: usize = 32;
@@ -77,6 +80,12 @@ pub(super) struct ListRequest {
     pub(super) prefix: String,
     pub(super) after: Option<String>,
     pub(super) limit: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ImportRequest {
+    pub(super) item: KeyItem,
+    pub(super) overwrite: bool,
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Result<Bytes, ServiceError> {

@@ -37,6 +37,7 @@
 //! # Layout
 //! - The API: `builder` starts a node, `handler` and `turn` are what an application implements and uses, and `client`
 //!   reads, lists and deletes state with the messages in `inspection`.
+//! - `backup` serves exports and imports, and `backup_client` requests them.
 //! - `data` has a partition's contents and their format.
 //! - Execution: `store` holds the partitions and commits changes, `executor` runs a turn, and `durability` says when
 //!   its outcome may be shown. `service` connects them to the ring, and `stats` reports on them.
@@ -46,6 +47,9 @@
 //! Every turn, also that of a timer or message, is a call through the ring. The ring therefore serialises the turns of
 //! a key, and waits for them before a handoff.
 
+mod backup;
+#[cfg(feature = "cli")]
+mod backup_client;
 mod builder;
 mod client;
 mod consumption;
@@ -65,9 +69,17 @@ mod timer_task;
 mod turn;
 
 #[cfg(feature = "cli")]
+pub(crate) use backup::{ExportResponse, StateCensus};
+#[cfg(feature = "cli")]
+pub(crate) use backup_client::StateBackupClient;
+#[cfg(feature = "cli")]
 pub(crate) use builder::{DEDUP_WINDOWS, StateSettings};
 pub use builder::{Stateful, StatefulConsumer};
 pub use client::StateClient;
+#[cfg(feature = "cli")]
+pub(crate) use data::frozen::KeyItem;
+#[cfg(feature = "cli")]
+pub(crate) use data::imported::SourcePosition;
 pub use data::replies::request_id;
 #[cfg(feature = "cli")]
 pub(crate) use data::rows::OutgoingMessage;

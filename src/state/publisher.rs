@@ -18,7 +18,7 @@ use super::data::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::TurnExecutor;
 use super::store::{HeldPartition, StateSlot};
-use super::subjects::MESSAGE_ID_HEADER;
+use super::subjects::{MESSAGE_ID_HEADER, message_id};
 use crate::connect::StreamClient;
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
@@ -255,9 +255,7 @@ impl<'a> Publisher<'a> {
 
         for (id, mut message) in messages {
             if message.headers.iter().all(|(name, _)| name != MESSAGE_ID_HEADER) {
-                // Epochs are never reused within a ring, even after metadata loss.
-                let message_id = format!("{}.{}.{id}", grant.token.ring.simple(), grant.partition);
-                message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id));
+                message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id(grant, id)));
             }
 
             let weight = message.body.len().clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::join_all;
 
+use super::backup::{self, CENSUS_OPERATION, EXPORT_OPERATION};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::{MESSAGE_OPERATION, TurnExecutor, UncommittedOutcome};
 use super::stats::StateStats;
@@ -78,12 +79,17 @@ impl Service for StateService {
     }
 
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
-        let is_read = self.executor.is_read(&request.operation);
+        let is_read = self.only_reads(&request.operation);
 
         // Nobody sees the outcome of a message. Its consumer waits for the position that follows it instead.
         let waits_for_commit = request.operation != MESSAGE_OPERATION && guard::holds(Guard::ReplyAfterCommit);
 
-        match self.executor.execute(grant, request).await {
+        let executed = match backup::is_backup_request(&request) {
+            true => backup::execute(&self.executor, grant, &request, self.consumer.get().is_some()),
+            false => self.executor.execute(grant, request).await,
+        };
+
+        match executed {
             Ok(UncommittedOutcome { outcome, .. }) if !waits_for_commit => (outcome, None),
             Ok(UncommittedOutcome { outcome, version }) => {
                 (outcome, commit_wait(grant, self.executor.commit_rule, version, is_read))
@@ -107,7 +113,7 @@ impl Service for StateService {
     }
 
     fn only_reads(&self, operation: &str) -> bool {
-        self.executor.is_read(operation)
+        matches!(operation, CENSUS_OPERATION | EXPORT_OPERATION) || self.executor.is_read(operation)
     }
 
     fn exclusive_kind(&self) -> Option<&'static str> {

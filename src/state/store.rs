@@ -4,16 +4,18 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::data::change::{FinishedTurn, PlannedChange};
+use super::data::frozen::FrozenPartition;
 use super::data::partition::PartitionState;
 use super::data::rows::{self, MarkRow, MessageId, Row};
 use super::data::snapshot::SnapshotCursor;
-use crate::consumer::{StreamMessage, lane_of};
+use crate::consumer::StreamMessage;
 use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
 use crate::types::{Clock, Epoch, ErrorCode, PartitionCount, PartitionId, Time, Version};
 
@@ -21,6 +23,9 @@ use crate::types::{Clock, Epoch, ErrorCode, PartitionCount, PartitionId, Time, V
 const GENERATED_REPLIES_DIVISOR: u64 = 4;
 /// Freeing more keys than this would stall the caller for milliseconds.
 const KEYS_FREED_INLINE_MAX: usize = 10_000;
+/// The number of exports that can read one partition at once, and how long the copy of one is kept without a request.
+const FROZEN_MAX: usize = 4;
+const FROZEN_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Identifies one attempt to handle a stream message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -40,6 +45,8 @@ pub(super) struct HeldPartition {
     pub(super) publish_failure: Option<String>,
     /// The stream messages that wait for their turns, or are in them.
     pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
+    /// The copies that exports are reading, each with the time of its last use.
+    frozen: Vec<(Arc<FrozenPartition>, Time)>,
     /// How often the data has been dropped, which invalidates a snapshot in progress.
     resets: u64,
 }
@@ -53,17 +60,42 @@ impl HeldPartition {
 
     /// `None` if the message has taken effect already.
     pub(super) fn mark_for(&self, message: &StreamMessage) -> Option<MarkRow> {
-        self.data.applied.mark_for(lane_of(&message.key), message.sequence, message.timestamp_nanos)
+        self.data.applied.mark_for(&message.key, message.sequence, message.timestamp_nanos)
     }
 
     pub(super) fn dead_letter_mark(&self, message: &StreamMessage) -> Option<MarkRow> {
-        self.data.applied.dead_letter_mark(lane_of(&message.key), message.sequence, message.timestamp_nanos)
+        self.data.applied.dead_letter_mark(&message.key, message.sequence, message.timestamp_nanos)
     }
 
     pub(super) fn offered_message(&self, ticket: MessageTicket) -> Result<&Arc<StreamMessage>, ServiceError> {
         let ended =
             || ServiceError::new(ErrorCode::Unavailable, "not executed: the attempt for this message has ended");
         self.offered.get(&ticket).ok_or_else(ended)
+    }
+
+    /// The data as it was at `version`, if that is the current version or an export is reading it.
+    pub(super) fn frozen_at(&mut self, version: Version, now: Time) -> Option<Arc<FrozenPartition>> {
+        if let Some((frozen, last_used)) = self.frozen.iter_mut().find(|(frozen, _)| frozen.version == version) {
+            *last_used = now;
+            return Some(Arc::clone(frozen));
+        }
+
+        if version != self.data.version() {
+            return None;
+        }
+
+        if self.frozen.len() == FROZEN_MAX {
+            self.frozen.remove(0);
+        }
+
+        let frozen = Arc::new(FrozenPartition::of(&self.data));
+        self.frozen.push((Arc::clone(&frozen), now));
+
+        Some(frozen)
+    }
+
+    pub(super) fn drop_frozen(&mut self, version: Version) {
+        self.frozen.retain(|(frozen, _)| frozen.version != version);
     }
 
     fn next_version(&self, grant: &Grant) -> Version {
@@ -345,10 +377,14 @@ impl StateStore {
         })
     }
 
-    /// Drops the replies whose retention has ended.
-    pub(super) fn expire_replies(&self) {
+    /// Drops the replies whose retention has ended, and the copies of abandoned exports.
+    pub(super) fn expire(&self) {
         for slot in &self.slots {
-            slot.lock().data.replies.expire(self.clock.now());
+            let now = self.clock.now();
+            let mut held = slot.lock();
+
+            held.data.replies.expire(now);
+            held.frozen.retain(|(_, last_used)| now.since(*last_used) < FROZEN_IDLE_TIMEOUT);
         }
     }
 }

@@ -1,13 +1,21 @@
 //! Decides which messages a turn may publish. A message that is committed cannot be taken back, so everything that
 //! would keep it from being stored is checked beforehand.
 
-use super::data::rows::OutgoingMessage;
+use super::data::rows::{MessageId, OutgoingMessage};
 use crate::consumer::is_literal_token;
+use crate::service::Grant;
 use crate::types::RingName;
 
 pub(super) const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
+const MESSAGE_ID_MAX_BYTES: usize = 256;
 const SUBJECT_MAX_BYTES: usize = 1024;
 const HEADERS_MAX_BYTES: usize = 32 * 1024;
+
+/// The `Nats-Msg-Id` of a message that has none of its own. Epochs are never reused within a ring, even after metadata
+/// loss.
+pub(super) fn message_id(grant: &Grant, id: MessageId) -> String {
+    format!("{}.{}.{id}", grant.token.ring.simple(), grant.partition)
+}
 
 fn matches_pattern(pattern: &str, subject: &str) -> bool {
     // A wildcard does not grant the server's API or another client's inbox.
@@ -64,6 +72,16 @@ impl PublishRules {
 
         Err(format!("cannot publish to '{:.100}': {reason}", subject.escape_debug().to_string()))
     }
+}
+
+/// # Errors
+/// Why an imported message may not have this `Nats-Msg-Id`.
+pub(super) fn check_message_id(id: &str) -> Result<(), String> {
+    if (1..=MESSAGE_ID_MAX_BYTES).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(());
+    }
+
+    Err(format!("the ID of a message must be 1 to {MESSAGE_ID_MAX_BYTES} bytes of printable ASCII without spaces"))
 }
 
 fn check_header(name: &str, value: &str) -> Result<(), String> {

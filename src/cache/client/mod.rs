@@ -6,10 +6,12 @@
 //! - `CacheClient`: `cache_client` (settings and sending), `operations`, `selection` (whole-cache operations),
 //!   `decode`, `key_order` (the order within a batch), `load` (single-flight loading), `near` (the near cache),
 //!   `local` and `local_node` (commands for its own node).
-//! - Built on it: `selection_params` (whole-cache operations as JSON), `replicated_map`.
+//! - Built on it: `selection_params` (whole-cache operations as JSON), `replicated_map`, `backup`.
 //! - JSON batches: `batch`, `batch_request` (parsing), `batch_results`, `local_batch` (commands for its own node).
 //! - `watch` receives the change feed.
 
+#[cfg(feature = "cli")]
+pub(super) mod backup;
 #[cfg(feature = "http")]
 pub(crate) mod batch;
 #[cfg(feature = "http")]

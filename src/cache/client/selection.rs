@@ -315,17 +315,20 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
 
 /// Replaces the misleading `bad_request` of an owner that does not support the command with advice to upgrade.
 fn explain_old_release(error: CallError, partition: u16) -> CallError {
+    upgrade_advice(&error, partition).map_or(error, |advice| ServiceError::new(UNAVAILABLE, advice).into())
+}
+
+/// `None` unless the error says that the owner does not support a command for a whole partition.
+pub(super) fn upgrade_advice(error: &CallError, partition: u16) -> Option<String> {
     /// Release 0.1 has no commands that are addressed to a partition, and checks the key before it decodes the command.
     const EMPTY_KEY_IN_0_1: &str = "field \"key\": it is empty";
 
     let wants_key = |error: &ServiceError| error.code == BAD_REQUEST && error.message.starts_with(EMPTY_KEY_IN_0_1);
     match error {
-        CallError::Service(error) if wants_key(&error) || is_unknown_command(&error) => {
-            let message =
-                format!("the owner of partition {partition} runs an earlier release; upgrade all nodes first");
-            ServiceError::new(UNAVAILABLE, message).into()
+        CallError::Service(error) if wants_key(error) || is_unknown_command(error) => {
+            Some(format!("the owner of partition {partition} runs an earlier release; upgrade all nodes first"))
         }
-        other => other,
+        _ => None,
     }
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::backup;
 use super::context::CommandContext;
 use super::final_rejection;
 use super::listing;
@@ -129,6 +130,14 @@ fn dispatch(
             Ok(listing::list(store, grant, selector, after, limit as usize, limits.max_value_bytes / 2, encode)?)
         }
         Command::Count(selector) => Ok(listing::count(store, grant, selector, encode)?),
+        Command::Census { selector, through } => Ok(backup::census(store, grant, selector, through, encode)?),
+        Command::Export { selector, after, max_bytes } => {
+            let max_bytes = limits.max_value_bytes.min(max_bytes as usize);
+            Ok(backup::export(store, grant, selector, after, max_bytes, encode)?)
+        }
+        Command::Import { value, content_type, ttl_ms, overwrite } => {
+            backup::import(store, context, value, content_type, ttl_duration(ttl_ms), overwrite, encode)
+        }
         Command::Hot => Ok(reads::hot_keys(store, grant, encode)?),
         Command::Digests { .. }
         | Command::Summaries(_)

@@ -40,9 +40,7 @@ pub(super) fn list(
 ) -> Result<(Bytes, Version), ServiceError> {
     let now = store.now();
     let partition = store.owned(grant)?;
-    let cached = after.and_then(|cursor| Some((cursor.listing, store.listings.find(cursor.listing, grant, now)?)));
-    let (listing, entries) = cached.map_or_else(|| start_listing(store, grant, &partition, selector, now), Ok)?;
-    let start = after.map_or(0, |cursor| entries.partition_point(|(hash, _)| *hash <= cursor.hash));
+    let (listing, entries, start) = resume_listing(store, grant, &partition, selector, after, now);
     let mut keys = Vec::new();
     let mut bytes = 0;
     let mut last_hash = None;
@@ -86,6 +84,23 @@ fn encode_page(
     Ok((encode(&CacheResponse::Listed { keys, next })?, version))
 }
 
+/// Returns the ID and the entries of the cursor's listing, or of a new one, and the index of the first entry after the
+/// cursor.
+pub(super) fn resume_listing(
+    store: &CacheStore,
+    grant: &Grant,
+    partition: &Partition,
+    selector: Selector<'_>,
+    after: Option<ListCursor>,
+    now: Time,
+) -> (u64, ListingEntries, usize) {
+    let cached = after.and_then(|cursor| Some((cursor.listing, store.listings.find(cursor.listing, grant, now)?)));
+    let (listing, entries) = cached.unwrap_or_else(|| start_listing(store, grant, partition, selector, now));
+    let start = after.map_or(0, |cursor| entries.partition_point(|(hash, _)| *hash <= cursor.hash));
+
+    (listing, entries, start)
+}
+
 /// Scans the partition, caches the matching entries, and returns them with the new listing's ID.
 fn start_listing(
     store: &CacheStore,
@@ -93,7 +108,7 @@ fn start_listing(
     partition: &Partition,
     selector: Selector<'_>,
     now: Time,
-) -> Result<(u64, ListingEntries), ServiceError> {
+) -> (u64, ListingEntries) {
     let mut entries = Vec::new();
     for_each_live(partition, now, |digest, item| {
         if selector.matches(item) {
@@ -113,7 +128,7 @@ fn start_listing(
         entries: Arc::clone(&entries),
     });
 
-    Ok((id, entries))
+    (id, entries)
 }
 
 /// Counts the live entries that match `selector`.
@@ -169,7 +184,7 @@ pub(super) fn invalidate(
 }
 
 /// Visits all live entries, releasing the lock between batches.
-fn for_each_live(partition: &Partition, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
+pub(super) fn for_each_live(partition: &Partition, now: Time, mut visit: impl FnMut(KeyDigest, &Item<'_>)) {
     let digests = partition.read().map.digests();
     for batch in digests.chunks(SCAN_BATCH_ENTRIES) {
         let data = partition.read();

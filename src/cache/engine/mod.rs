@@ -6,11 +6,12 @@
 //!
 //! - State: `store`, `memory` (growth and eviction), `context` (the steps that all writes share).
 //! - Dispatch: `execute`.
-//! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `replica`.
+//! - Commands: `reads`, `writes`, `modify`, `ttl`, `load` (permits), `listing` (whole partitions), `backup`, `replica`.
 //! - Databases that only other members have: `missing_stores`.
 //! - Retries: `final_rejection`.
 //! - Observation: `feed` (change feed), `hot_keys`, `journal`.
 
+mod backup;
 pub(super) mod context;
 mod execute;
 pub(super) mod executor;

@@ -139,7 +139,11 @@ fn apply_item<'a>(
 
     if item.is_expired(now) || store.ensure_can_ever_fit(item.content_len(), item.value.len()).is_err() {
         // Remove the previous value, so that a stale one is never served.
-        data.map.remove(item.key, now);
+        match item.is_expired(now) {
+            true => _ = data.map.remove(item.key, now),
+            false => data.map.evict_key(item.key, now),
+        }
+
         add(&store.counters.evicted, u64::from(!item.is_expired(now)));
         return data;
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::backup::{Census, ExportedEntry, Tenure};
 use super::summary::{EntrySummary, KeyGroup, ReadCursor};
 use crate::cache::model::condition::Condition;
 use crate::cache::model::content_type::{self, is_json};
@@ -20,7 +21,7 @@ use crate::cache::model::limits::{Limits, MAX_PERMIT, bad_request, check_ttl};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags::{is_tagged, media_type_of};
 use crate::service::ServiceError;
-use crate::types::{Consistency, Decimal, Time, Version};
+use crate::types::{Consistency, Decimal, Epoch, Time, Version};
 
 /// A request to the owner. Each `content_type` is in stored form: empty for JSON, and followed by any tags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +180,30 @@ pub(crate) enum Command<'a> {
     // Addressed to a key, by a replica that has served a read of it.
     /// Like [`Command::Exists`], but counts as a use of the entry, and neither loads nor renews it.
     MarkUsed,
+    // Addressed to a partition, by an export or import.
+    /// Summarises the entries that were written up to an epoch, by default all of them, and waits for the replicas.
+    Census {
+        #[serde(borrow)]
+        selector: Selector<'a>,
+        through: Option<Epoch>,
+    },
+    /// Like [`Command::List`], with whole entries.
+    Export {
+        #[serde(borrow)]
+        selector: Selector<'a>,
+        after: Option<ListCursor>,
+        max_bytes: u32,
+    },
+    // Addressed to a key.
+    /// Stores an entry in the cache alone, with exactly this TTL and these tags. Responds like [`Command::Touch`].
+    Import {
+        #[serde(serialize_with = "as_bytes")]
+        value: &'a [u8],
+        #[serde(serialize_with = "as_bytes")]
+        content_type: &'a [u8],
+        ttl_ms: Option<u64>,
+        overwrite: bool,
+    },
 }
 
 /// A pagination cursor: the last key hash returned, and the ID under which the owner has cached the sorted keys.
@@ -278,6 +303,13 @@ pub(crate) enum CacheResponse<'a> {
         remaining_ttl_ms: u64,
     },
     Backlog(WriteBacklog),
+    Census(Census),
+    Exported {
+        tenure: Tenure,
+        #[serde(borrow)]
+        entries: Vec<ExportedEntry<'a>>,
+        next: Option<ListCursor>,
+    },
 }
 
 /// The state of a partition's database writes up to a version. See `backing::orphans`.
@@ -384,6 +416,9 @@ impl<'a> Command<'a> {
             Self::Reads { .. } => "reads",
             Self::Fetch { .. } => "fetch",
             Self::Backlog { .. } => "backlog",
+            Self::Census { .. } => "census",
+            Self::Export { .. } => "export",
+            Self::Import { .. } => "import",
         }
     }
 
@@ -395,14 +430,15 @@ impl<'a> Command<'a> {
     /// Whether the effect must reach the backing database. A value stored under a load permit came from that database.
     pub(in crate::cache) fn needs_backing_write(&self) -> bool {
         let cache_only =
-            matches!(self, Self::Evict { .. } | Self::GetOrLoad { .. } | Self::GiveUp { .. } | Self::Missing { .. });
+            matches!(self, Self::Evict { .. } | Self::GetOrLoad { .. } | Self::GiveUp { .. } | Self::Missing { .. })
+                || matches!(self, Self::Import { .. });
         !cache_only && !self.is_read_only() && !self.targets_partition() && !self.condition().has_permit()
     }
 
     /// Whether the command addresses a partition instead of a key.
     pub(in crate::cache) fn targets_partition(&self) -> bool {
         matches!(self, Self::List { .. } | Self::Count(_) | Self::Invalidate(_) | Self::Changes { .. } | Self::Hot)
-            || matches!(self, Self::Arrived { .. } | Self::Backlog { .. })
+            || matches!(self, Self::Arrived { .. } | Self::Backlog { .. } | Self::Census { .. } | Self::Export { .. })
             || self.is_anti_entropy()
     }
 
@@ -452,6 +488,7 @@ impl<'a> Command<'a> {
             | Self::GetOrSet { value, content_type, .. }
             | Self::GetAndSet { value, content_type, .. }
             | Self::Append { value, content_type, .. }
+            | Self::Import { value, content_type, .. }
             | Self::Merge { value, content_type, .. } => Some((value, content_type)),
             _ => None,
         }
@@ -465,6 +502,7 @@ impl<'a> Command<'a> {
             | Self::GetOrSet { ttl_ms, .. }
             | Self::GetAndSet { ttl_ms, .. }
             | Self::Append { ttl_ms, .. }
+            | Self::Import { ttl_ms, .. }
             | Self::Merge { ttl_ms, .. } => [*ttl_ms, None],
             Self::Touch { ttl_ms, .. } | Self::GetAndTouch { ttl_ms } => [Some(*ttl_ms), None],
             Self::Add { ttl_ms, new_ttl_ms, .. } => [*ttl_ms, *new_ttl_ms],
@@ -514,6 +552,7 @@ impl<'a> Command<'a> {
             Self::Inspect
             | Self::InspectWithTags
             | Self::MarkUsed
+            | Self::Import { .. }
             | Self::Evict { .. }
             | Self::GetOrLoad { .. }
             | Self::GiveUp { .. }

@@ -3,11 +3,12 @@
 //! Every front end decodes into the same `Command`. Nodes of different releases exchange these formats, so they may be
 //! extended but not changed; golden tests check that. Start at `command`.
 //!
-//! - Commands: `command`, `table` (names and arguments), `summary` (replica comparison).
+//! - Commands: `command`, `table` (names and arguments), `summary` (replica comparison), `backup` (exports).
 //! - Arguments: `fields` (which command takes which), `misnamed_fields` (other systems' names), `misspellings`.
 //! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (the first release's API).
 //! - The change feed: `subjects`.
 
+pub(super) mod backup;
 pub(crate) mod command;
 pub(super) mod compat;
 pub(crate) mod fields;

@@ -36,6 +36,8 @@ use crate::types::{Consistency, DedupInfo, ErrorCode, RequestId, Version};
 const RELOAD_TIMEOUT: Duration = Duration::from_millis(200);
 /// Pause before executing again if another request has reloaded the entry meanwhile.
 const RELOAD_PAUSE: Duration = Duration::from_millis(1);
+/// Short, because a request in flight delays a handoff.
+const CENSUS_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A decoded request. `body` is hashed into the fingerprint by which deduplication detects a request ID that is reused
 /// for a different request.
@@ -192,6 +194,10 @@ impl CacheService {
         let is_queued_for_database = written_source.is_some();
         let result = applied.replicated(grant).await;
 
+        if let (Command::Census { .. }, Ok((_, version))) = (command, &result) {
+            Box::pin(await_in_sync_replicas(grant, *version)).await?;
+        }
+
         // The earlier attempt has succeeded only once a write-through has reached the database.
         if let (Err(error), Some(version)) = (&result, based_on)
             && error.code == ErrorCode::AnswerGone.as_str()
@@ -261,6 +267,18 @@ impl CacheService {
             }
         }
     }
+}
+
+/// Waits until the in-sync replicas, however few, have the writes up to `version`.
+async fn await_in_sync_replicas(grant: &Grant, version: Version) -> Result<(), ServiceError> {
+    let Some(log) = grant.log() else { return Ok(()) };
+
+    if let Ok(Ok(_)) = tokio::time::timeout(CENSUS_COMMIT_TIMEOUT, log.committed(version)).await {
+        return Ok(());
+    }
+
+    let message = format!("the replicas of partition {} have not confirmed its writes; retry", grant.partition);
+    Err(ServiceError::new(ErrorCode::Unavailable, message))
 }
 
 /// Reads through the near cache, for the front ends.

@@ -66,6 +66,8 @@ pub(in crate::cache) struct PartitionData {
     last_version: Version,
     /// The newest version among the entries of a replica's full sync.
     newest_synced: Version,
+    /// The later of those two when the latest grant began.
+    inherited_version: Version,
     /// Deduplication records of writes with a request ID.
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
@@ -98,6 +100,11 @@ impl PartitionData {
         self.owned_since
     }
 
+    /// The last write that this node is known to have had when the latest grant began.
+    pub(in crate::cache) fn inherited_version(&self) -> Version {
+        self.inherited_version
+    }
+
     /// Whether another node owns the partition.
     pub(in crate::cache) fn is_replica(&self) -> bool {
         self.role == PartitionRole::Replica
@@ -120,6 +127,7 @@ impl PartitionData {
             self.recent_writes.stop_tracking();
             self.role = PartitionRole::Owned(grant.token.clone());
             self.owned_since = now;
+            self.inherited_version = self.last_version.max(self.newest_synced);
             self.outbox.begin();
         }
 
@@ -267,6 +275,7 @@ impl Partition {
             role,
             last_version,
             newest_synced: last_version,
+            inherited_version: last_version,
             owned_since: now,
             dedup,
             permits,

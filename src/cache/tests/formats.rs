@@ -6,6 +6,7 @@ use futures::TryStreamExt;
 
 use super::*;
 use crate::cache::model::condition::Matching;
+use crate::cache::protocol::backup::{Census, ExportedEntry, Tenure};
 use crate::cache::protocol::command::{EntryMetadata, FoundEntry, WriteBacklog};
 use crate::cache::protocol::summary::ReadCursor;
 use crate::cache::storage::change::Effect;
@@ -68,6 +69,10 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
     let found = FoundEntry { value: b"x", content_type, version, age_ms, remaining_ttl_ms };
     let metadata = EntryMetadata { bytes: 1, content_type, version, age_ms, remaining_ttl_ms };
     let backlog = WriteBacklog { upto: version, uncommitted: 300, tried_within_ms: Some(1200), has_superseded: true };
+    let tenure = Tenure { ring: uuid::Uuid::from_u128(1), epoch: version.epoch };
+    let census =
+        Census { tenure, entries: 3, newest: version, inherited: version, has_evicted: true, node_evictions: 5 };
+    let exported = ExportedEntry { key: b"k", value: b"x", content_type: b"", remaining_ttl_ms };
 
     vec![
         ("answer.got", CacheResponse::Got(Some(found))),
@@ -103,6 +108,8 @@ fn responses() -> Vec<(&'static str, CacheResponse<'static>)> {
             "answer.expiring-sum",
             CacheResponse::ExpiringSum { value: "-2.5".parse().unwrap(), version, remaining_ttl_ms: 1200 },
         ),
+        ("answer.census", CacheResponse::Census(census)),
+        ("answer.exported", CacheResponse::Exported { tenure, entries: vec![exported], next: None }),
     ]
 }
 
@@ -138,6 +145,9 @@ async fn messages_and_snapshots_encode_to_the_golden_lines() {
         Command::Backlog { upto: Some(version(4, 17)) },
         Command::Reads { since: Some(read_cursor()) },
         Command::Fetch { keys: vec![crate::cache::protocol::command::WireKey(b"k")] },
+        Command::Census { selector, through: Some(version(4, 17).epoch) },
+        Command::Export { selector, after: None, max_bytes: 9 },
+        Command::Import { value: b"x", content_type: b"", ttl_ms: Some(1500), overwrite: true },
     ] {
         let bytes = encode(&command, 0).unwrap();
         assert_eq!(decode::<Command<'_>>(&bytes).unwrap(), command);

@@ -30,6 +30,41 @@ pub(super) struct StreamCut {
 }
 
 impl StreamPosition {
+    /// The position of a partition that has yet to consume, and whose state includes all messages up to `through`.
+    #[cfg(feature = "cli")]
+    pub(crate) fn at(selection: u64, through: u64, newest_nanos: u64) -> Self {
+        Self { selection, newest_nanos, checkpoint: Checkpoint::at(through), ..Self::default() }
+    }
+
+    /// Whether an owner of this ring has written the position.
+    pub(crate) fn has_advanced(&self) -> bool {
+        self.version != PositionVersion::default()
+    }
+
+    #[cfg(feature = "cli")]
+    pub(crate) fn selection(&self) -> u64 {
+        self.selection
+    }
+
+    pub(crate) fn newest_nanos(&self) -> u64 {
+        self.newest_nanos
+    }
+
+    /// The sequence up to which all lanes are finished, except `lanes_behind`.
+    #[cfg(feature = "cli")]
+    pub(crate) fn through(&self) -> u64 {
+        self.checkpoint.through
+    }
+
+    pub(crate) fn lanes_behind(&self) -> impl Iterator<Item = (LaneId, u64)> {
+        self.checkpoint.behind.iter().map(|(lane, finished)| (*lane, *finished))
+    }
+
+    /// The sequence up to which all lanes are finished.
+    pub(crate) fn floor(&self) -> u64 {
+        self.checkpoint.floor()
+    }
+
     pub(crate) fn is_finished(&self, lane: LaneId, sequence: u64, timestamp_nanos: u64) -> bool {
         sequence <= self.checkpoint.of_lane(lane) && timestamp_nanos <= self.newest_nanos
     }

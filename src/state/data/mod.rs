@@ -2,9 +2,12 @@
 //!
 //! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, its `timers` and its `replies`.
 //! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
-//! which messages of a consumed stream have taken effect.
+//! which messages of a consumed stream have taken effect, here or in the ring from which the state was `imported`.
+//! `frozen` is a partition that is being exported.
 
 pub(super) mod change;
+pub(super) mod frozen;
+pub(super) mod imported;
 pub(super) mod partition;
 pub(super) mod replies;
 pub(super) mod rows;

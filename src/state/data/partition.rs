@@ -16,6 +16,8 @@ const KEY_OVERHEAD_BYTES: u64 = 160;
 const TIMER_BYTES: u64 = 48;
 const MESSAGE_OVERHEAD_BYTES: u64 = 256;
 const HEADER_OVERHEAD_BYTES: u64 = 64;
+/// An export fails if a partition has this many further owners before its turn.
+const HISTORY_MAX_EPOCHS: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::state) struct Timer {
@@ -87,8 +89,8 @@ impl QuotaUsage {
 
 #[derive(Debug, Default)]
 pub(in crate::state) struct PartitionState {
-    /// The last change that was applied.
-    version: Version,
+    /// The last change that was applied of each recent epoch, oldest first.
+    history: Vec<Version>,
     keys: BTreeMap<Arc<str>, KeyEntry>,
     key_bytes: u64,
     outbox: BTreeMap<MessageId, PendingMessage>,
@@ -100,7 +102,28 @@ pub(in crate::state) struct PartitionState {
 
 impl PartitionState {
     pub(in crate::state) fn version(&self) -> Version {
-        self.version
+        self.history.last().copied().unwrap_or_default()
+    }
+
+    pub(in crate::state) fn history(&self) -> &[Version] {
+        &self.history
+    }
+
+    /// Whether the data is known to have this change. It does not after an empty start, or a restart from older files.
+    pub(in crate::state) fn includes(&self, change: Version) -> bool {
+        change == Version::default() || self.history.iter().any(|last| last.epoch == change.epoch && *last >= change)
+    }
+
+    fn record_version(&mut self, version: Version) {
+        match self.history.binary_search_by_key(&version.epoch, |last| last.epoch) {
+            Ok(index) => self.history[index] = self.history[index].max(version),
+            Err(_) if version == Version::default() => {}
+            Err(index) => self.history.insert(index, version),
+        }
+
+        if self.history.len() > HISTORY_MAX_EPOCHS {
+            self.history.remove(0);
+        }
     }
 
     pub(in crate::state) fn keys(&self) -> &BTreeMap<Arc<str>, KeyEntry> {
@@ -139,11 +162,11 @@ impl PartitionState {
         encoded_at: Time,
         generated_max_bytes: u64,
     ) {
-        self.version = self.version.max(version);
+        self.record_version(version);
 
         for row in rows {
             match row {
-                Row::Version(version) => self.version = self.version.max(version),
+                Row::Version(version) => self.record_version(version),
                 Row::State { key, state } => self.update_entry(key, |entry| entry.state = state),
                 Row::Timer { key, timer } => {
                     let timer = timer.map(|row| Timer {
@@ -160,6 +183,7 @@ impl PartitionState {
                 Row::Message { id, message } => self.replace_message(id, message),
                 Row::Mark(mark) => _ = self.applied.marks.insert(mark.lane, mark),
                 Row::Position(position) => self.applied.set_position(position),
+                Row::ImportedPosition(source) => self.applied.imported.insert(source, &self.applied.position),
                 Row::MessagesDiscarded { key } => {
                     let ids: Vec<MessageId> = self.messages_of(&key).collect();
                     ids.into_iter().for_each(|id| self.replace_message(id, None));

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::imported::SourcePosition;
 use crate::consumer::{LaneId, StreamPosition};
 use crate::service::ServiceError;
 use crate::types::{RequestId, Version};
@@ -25,7 +26,7 @@ pub(in crate::state) type Outcome = Result<Box<[u8]>, Box<ServiceError>>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::state) enum Row {
-    /// In a snapshot: the version of the last change that it contains.
+    /// In a snapshot: the version of the last change that it contains, of one epoch.
     Version(Version),
     /// A key's state as JSON. `None` deletes it.
     State {
@@ -55,6 +56,8 @@ pub(in crate::state) enum Row {
     Mark(MarkRow),
     /// The progress in a consumed stream. It deletes the marks that it covers.
     Position(StreamPosition),
+    /// The progress of one partition of the ring from which the state was imported.
+    ImportedPosition(SourcePosition),
 }
 
 /// The last message of a key that has taken effect, or never will.

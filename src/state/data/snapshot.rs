@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::partition::PartitionState;
 use super::rows::{self, MessageId, Row, RowError, TimerRow, age_ms, remaining_ms};
 use crate::consumer::{LaneId, StreamPosition};
-use crate::types::Time;
+use crate::types::{PartitionId, Time};
 
 /// The partition is locked while a chunk is written, so chunks are larger only if one row is.
 const CHUNK_TARGET_BYTES: usize = 256 * 1024;
@@ -43,6 +43,7 @@ impl ChunkWriter {
 pub(in crate::state) enum SnapshotCursor {
     Keys(Bound<Arc<str>>),
     Messages(Bound<MessageId>),
+    ImportedPositions(Bound<PartitionId>),
     Marks(Bound<LaneId>),
     /// Later replies than `end` are in the changes that follow the snapshot.
     Replies {
@@ -69,7 +70,9 @@ impl SnapshotCursor {
 
         let target_bytes = max_bytes.min(CHUNK_TARGET_BYTES);
         let mut chunk = ChunkWriter { buffer: rows::begin(), target_bytes, has_data: false };
-        rows::append(&mut chunk.buffer, &Row::Version(state.version()))?;
+        for version in state.history() {
+            rows::append(&mut chunk.buffer, &Row::Version(*version))?;
+        }
 
         while !matches!(self, Self::Done) && self.write_part(state, &mut chunk, now)? {
             *self = self.following_part(state);
@@ -87,7 +90,8 @@ impl SnapshotCursor {
 
         match self {
             Self::Keys(_) => Self::Messages(Unbounded),
-            Self::Messages(_) => Self::Marks(Unbounded),
+            Self::Messages(_) => Self::ImportedPositions(Unbounded),
+            Self::ImportedPositions(_) => Self::Marks(Unbounded),
             Self::Marks(_) => replies(false),
             Self::Replies { is_generated: false, .. } => replies(true),
             Self::Replies { is_generated: true, .. } | Self::Done => Self::Done,
@@ -99,6 +103,7 @@ impl SnapshotCursor {
         match self {
             Self::Keys(start) => write_keys(start, state, chunk, now),
             Self::Messages(start) => write_messages(start, state, chunk),
+            Self::ImportedPositions(start) => write_imported_positions(start, state, chunk),
             Self::Marks(start) => write_marks(start, state, chunk),
             Self::Replies { is_generated, next, end } => write_replies(*is_generated, next, *end, state, chunk, now),
             Self::Done => Ok(true),
@@ -140,6 +145,22 @@ fn write_messages(
         }
 
         *start = Excluded(*id);
+    }
+
+    Ok(true)
+}
+
+fn write_imported_positions(
+    start: &mut Bound<PartitionId>,
+    state: &PartitionState,
+    chunk: &mut ChunkWriter,
+) -> Result<bool, RowError> {
+    for (partition, source) in state.applied.imported.by_partition().range((*start, Unbounded)) {
+        if !chunk.try_add([Row::ImportedPosition(source.clone())])? {
+            return Ok(false);
+        }
+
+        *start = Excluded(*partition);
     }
 
     Ok(true)

@@ -5,20 +5,23 @@
 
 use std::collections::BTreeMap;
 
+use super::imported::{ImportedPositions, LanePosition};
 use super::rows::MarkRow;
-use crate::consumer::{LaneId, StreamPosition};
+use crate::consumer::{LaneId, StreamPosition, lane_of};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::state) struct AppliedMessages {
     pub(in crate::state) position: StreamPosition,
     pub(in crate::state) marks: BTreeMap<LaneId, MarkRow>,
+    pub(in crate::state) imported: ImportedPositions,
 }
 
 impl AppliedMessages {
     /// The mark that the turn of this message commits, or `None` if it has taken effect already. The timestamp
     /// distinguishes a message that reuses a sequence.
-    pub(in crate::state) fn mark_for(&self, lane: LaneId, sequence: u64, timestamp_nanos: u64) -> Option<MarkRow> {
-        let last = self.marks.get(&lane).copied().unwrap_or_default();
+    pub(in crate::state) fn mark_for(&self, key: &str, sequence: u64, timestamp_nanos: u64) -> Option<MarkRow> {
+        let last = self.last_mark(key);
+        let lane = last.lane;
         let is_marked = sequence <= last.sequence && timestamp_nanos <= last.newest_nanos;
         let is_applied = is_marked || self.position.is_finished(lane, sequence, timestamp_nanos);
 
@@ -27,18 +30,38 @@ impl AppliedMessages {
     }
 
     /// The mark of this message, if it says that the message belongs in the dead letters.
-    pub(in crate::state) fn dead_letter_mark(
-        &self,
-        lane: LaneId,
-        sequence: u64,
-        timestamp_nanos: u64,
-    ) -> Option<MarkRow> {
-        let last = self.marks.get(&lane).copied();
-        last.filter(|last| last.is_dead_letter && last.sequence == sequence && timestamp_nanos <= last.newest_nanos)
+    pub(in crate::state) fn dead_letter_mark(&self, key: &str, sequence: u64, timestamp_nanos: u64) -> Option<MarkRow> {
+        let last = self.last_mark(key);
+        (last.is_dead_letter && last.sequence == sequence && timestamp_nanos <= last.newest_nanos).then_some(last)
+    }
+
+    /// A key's own mark is always later than an imported one.
+    fn last_mark(&self, key: &str) -> MarkRow {
+        let lane = lane_of(key);
+        let mark = self.marks.get(&lane).copied().or_else(|| self.imported.mark_of(key, lane));
+
+        mark.unwrap_or(MarkRow { lane, ..MarkRow::default() })
     }
 
     pub(in crate::state) fn set_position(&mut self, position: StreamPosition) {
         self.marks.retain(|_, mark| !position.is_finished(mark.lane, mark.sequence, mark.newest_nanos));
+        self.imported.drop_passed(&position);
         self.position = position;
+    }
+
+    /// The lanes that are behind or ahead of the position.
+    pub(in crate::state) fn lanes(&self) -> Vec<LanePosition> {
+        let time_ns = self.position.newest_nanos();
+        let unmarked = self.position.lanes_behind().filter(|(lane, _)| !self.marks.contains_key(lane));
+        let behind = unmarked.map(|(lane, sequence)| LanePosition { lane, sequence, time_ns, dead_letter: false });
+
+        let marked = self.marks.values().map(|mark| LanePosition {
+            lane: mark.lane,
+            sequence: mark.sequence,
+            time_ns: time_ns.max(mark.newest_nanos),
+            dead_letter: mark.is_dead_letter,
+        });
+
+        behind.chain(marked).collect()
     }
 }

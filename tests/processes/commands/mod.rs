@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::common;
+mod backup;
 mod bench;
 mod draining;
 mod errors;

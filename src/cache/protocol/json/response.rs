@@ -98,6 +98,8 @@ pub(in crate::cache) fn write_response(
             | CacheResponse::Changes { .. }
             | CacheResponse::Hot(_)
             | CacheResponse::Backlog(_)
+            | CacheResponse::Census(_)
+            | CacheResponse::Exported { .. }
             | CacheResponse::Digests(_)
             | CacheResponse::Summaries { .. }
             | CacheResponse::Reads { .. }

@@ -49,6 +49,8 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
     let content = OutgoingMessage { subject: "e.x".to_owned(), headers, body: Bytes::from("hi") };
     let position = r#"{"selection":5,"version":[4,17],"generation":1,"newest_nanos":70,
         "checkpoint":{"through":9,"behind":{"7":3}}}"#;
+    let imported = r#"{"partition":1,"partitions":2,"key_hash":"xxh3","selection":"5","sequence":9,"time_ns":"70",
+        "lanes":[{"lane":"7","sequence":3,"time_ns":"70","dead_letter":true}]}"#;
     let rejection = Err(Box::new(ServiceError::new("sold_out", "no")));
 
     vec![
@@ -64,6 +66,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("messages-discarded", vec![Row::MessagesDiscarded { key: key() }]),
         ("mark", vec![Row::Mark(MarkRow { lane: 7, sequence: 9, newest_nanos: 70, is_dead_letter: true })]),
         ("position", vec![Row::Position(serde_json::from_str(position).unwrap())]),
+        ("imported-position", vec![Row::ImportedPosition(serde_json::from_str(imported).unwrap())]),
     ]
 }
 

@@ -66,7 +66,7 @@ impl Owner {
             key: format!("key-{}", rng.up_to(20)).into(),
             effects,
             reply: rng.hits(0.7).then_some(reply),
-            mark: self.data.applied.mark_for(rng.up_to(60), self.data.version().sequence + 1, 0),
+            mark: self.data.applied.mark_for(&rng.up_to(60).to_string(), self.data.version().sequence + 1, 0),
         }
     }
 
@@ -122,7 +122,7 @@ fn a_snapshot_taken_during_changes_plus_those_changes_equals_the_owners_data() {
         let replica = full_sync(&mut owner);
         let Owner { data, now, .. } = &owner;
 
-        assert_eq!(replica.version(), data.version(), "seed {seed}");
+        assert_eq!(replica.history(), data.history(), "seed {seed}");
         assert_eq!(replica.keys(), data.keys(), "seed {seed}");
         assert_eq!(replica.applied, data.applied, "seed {seed}");
         assert_eq!(replica.outbox(), data.outbox(), "seed {seed}");

@@ -1,5 +1,6 @@
 //! Sidecars with `--state`, and the examples of stateful workers.
 
+mod backup;
 mod contract;
 mod examples;
 mod faults;

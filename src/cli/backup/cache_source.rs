@@ -1,0 +1,116 @@
+//! Exports a cache, page by page from the owner of each partition.
+//!
+//! A census of all partitions marks the start. If a page then comes from another owner, that owner must show that it has
+//! what the census saw.
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::connection::RingConnection;
+use super::destination::{Destination, RecordCounts};
+use super::format::entry::write_entry;
+use super::format::fields::wall_time;
+use super::pacing::Pacing;
+use crate::cache::{CacheClient, Census, ExportPage};
+use crate::cli::common::client::call_failure;
+use crate::cli::common::exit::{CliError, Code};
+use crate::types::{Consistency, PartitionId};
+
+/// A node keeps the sorted keys of only a few listings, so more would make it sort them again.
+const CONCURRENT_PARTITIONS: usize = 4;
+
+pub(super) struct CacheSource<'a> {
+    connection: &'a RingConnection,
+    pacing: &'a Pacing,
+    cache: CacheClient,
+    prefix: &'a [u8],
+    destination: &'a Destination,
+    counts: &'a RecordCounts,
+}
+
+impl<'a> CacheSource<'a> {
+    pub(super) fn new(
+        connection: &'a RingConnection,
+        prefix: &'a str,
+        destination: &'a Destination,
+        counts: &'a RecordCounts,
+    ) -> Self {
+        // A backup is most wanted when too few replicas are left for the ring's own level.
+        let cache = connection.cache().with_consistency(Consistency::Eventual);
+        Self { connection, pacing: &connection.pacing, cache, prefix: prefix.as_bytes(), destination, counts }
+    }
+
+    pub(super) async fn export(&self) -> Result<(), CliError> {
+        let censuses = self.connection.query_all(|partition| self.cache.census(partition, self.prefix, None)).await?;
+        self.counts.expected.set(censuses.iter().map(|(census, _)| census.entries).sum());
+
+        let partitions = self.connection.ring.partitions().ids().zip(censuses);
+        let occupied = partitions.filter(|(_, (census, _))| census.entries > 0);
+        let exports = stream::iter(occupied).map(|(partition, (census, _))| self.export_partition(partition, census));
+
+        exports.buffer_unordered(CONCURRENT_PARTITIONS).try_collect().await
+    }
+
+    async fn export_partition(&self, partition: PartitionId, mut census: Census) -> Result<(), CliError> {
+        let mut after = None;
+
+        loop {
+            // TTLs count from the request, so that a slow response does not extend them.
+            let request = move || async move {
+                let requested_at = wall_time();
+                let page = self.cache.export_page(partition, self.prefix, after, self.pacing.bytes());
+
+                Ok((self.pacing.measure(page).await?, requested_at))
+            };
+
+            let (reply, requested_at) = self.pacing.retry(request).await?;
+            let page = ExportPage::decode(&reply).map_err(call_failure)?;
+
+            if page.tenure != census.tenure {
+                census = self.check_new_owner(partition, &census).await?;
+            }
+
+            let mut lines = Vec::with_capacity(2 * reply.payload.len());
+            page.entries.iter().for_each(|entry| write_entry(&mut lines, entry, requested_at));
+
+            self.destination.append_bytes(lines).await?;
+            self.counts.add(page.entries.len() as u64);
+
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Fails if entries that `earlier` counted may have been lost. Returns the census for the next change of owner.
+    async fn check_new_owner(&self, partition: PartitionId, earlier: &Census) -> Result<Census, CliError> {
+        // Taken first, so that the evidence also covers its owner.
+        let (next, _) = self.pacing.retry(|| self.cache.census(partition, self.prefix, None)).await?;
+
+        let through = Some(earlier.tenure.epoch);
+        let (evidence, owner) = self.pacing.retry(|| self.cache.census(partition, b"", through)).await?;
+
+        if !evidence.includes(earlier.tenure, earlier.newest) {
+            return Err(lost_data(partition));
+        }
+
+        if evidence.has_evicted {
+            let message = format!(
+                "partition {partition} has moved to '{owner}', which has evicted some of its entries; export again when \
+                 no partition moves"
+            );
+
+            return Err(CliError::new(Code::NotSafe, message));
+        }
+
+        Ok(next)
+    }
+}
+
+pub(super) fn lost_data(partition: PartitionId) -> CliError {
+    let message = format!(
+        "partition {partition} has a new owner, and may have lost data; see 'nats-ring alerts', and repeat the command"
+    );
+
+    CliError::new(Code::NotSafe, message)
+}

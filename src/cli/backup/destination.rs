@@ -1,0 +1,119 @@
+//! Where an export goes: a file that replaces the previous one only when it is complete, or a pipe.
+
+use std::cell::Cell;
+use std::fs::{self, File};
+use std::io::{self, Cursor, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tempfile::{NamedTempFile, TempPath};
+
+use crate::cli::common::exit::{CliError, Code};
+
+/// A temporary file beside the file that it will replace. Dropping it deletes it.
+struct Replacement {
+    file: File,
+    temporary: TempPath,
+    path: PathBuf,
+}
+
+impl Replacement {
+    fn commit(self) -> io::Result<()> {
+        if let Ok(previous) = fs::metadata(&self.path) {
+            self.file.set_permissions(previous.permissions())?;
+        }
+
+        self.file.sync_all()?;
+        self.temporary.persist(&self.path)?;
+
+        File::open(directory_of(&self.path))?.sync_all()
+    }
+}
+
+fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+pub(super) struct Destination {
+    name: String,
+    writer: Arc<Mutex<Box<dyn Write + Send>>>,
+    replacement: Option<Replacement>,
+}
+
+impl Destination {
+    /// `-` is standard output.
+    pub(super) fn open(path: &Path) -> Result<Self, CliError> {
+        if path == Path::new("-") {
+            return Ok(Self::new("standard output".to_owned(), io::stdout(), None));
+        }
+
+        let name = format!("'{}'", path.display());
+        let opened = Self::open_file(path, name.clone());
+
+        opened.map_err(|error| CliError::new(Code::Usage, format!("cannot create {name}: {error}")))
+    }
+
+    fn open_file(path: &Path, name: String) -> io::Result<Self> {
+        // A device or a named pipe must not be replaced.
+        if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
+            return Ok(Self::new(name, File::options().write(true).open(path)?, None));
+        }
+
+        // A symbolic link stays, and its target is replaced.
+        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let (file, temporary) = NamedTempFile::with_prefix_in(".nats-ring-export-", directory_of(&path))?.into_parts();
+
+        Ok(Self::new(name, file.try_clone()?, Some(Replacement { file, temporary, path })))
+    }
+
+    fn new(name: String, writer: impl Write + Send + 'static, replacement: Option<Replacement>) -> Self {
+        Self { name, writer: Arc::new(Mutex::new(Box::new(writer))), replacement }
+    }
+
+    /// If not, standard output may carry the export.
+    pub(super) fn is_regular_file(&self) -> bool {
+        self.replacement.is_some()
+    }
+
+    /// Appends whole lines. It uses another thread, so that a slow reader does not stall the connection to NATS.
+    pub(super) async fn append(&self, mut lines: impl Read + Send + 'static) -> Result<(), CliError> {
+        const BUFFER_BYTES: usize = 256 * 1024;
+
+        let writer = Arc::clone(&self.writer);
+        let write = move || {
+            let mut writer = writer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut buffered = io::BufWriter::with_capacity(BUFFER_BYTES, &mut *writer);
+
+            io::copy(&mut lines, &mut buffered)?;
+            buffered.flush()
+        };
+
+        let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
+        written.map_err(|error| write_failure(&self.name, &error))
+    }
+
+    pub(super) async fn append_bytes(&self, lines: Vec<u8>) -> Result<(), CliError> {
+        self.append(Cursor::new(lines)).await
+    }
+
+    pub(super) fn finish(self) -> Result<(), CliError> {
+        self.replacement.map_or(Ok(()), Replacement::commit).map_err(|error| write_failure(&self.name, &error))
+    }
+}
+
+pub(super) fn write_failure(name: &str, error: &io::Error) -> CliError {
+    CliError::new(Code::Internal, format!("cannot write to {name}: {error}"))
+}
+
+/// The number of records that an export has written, and about how many it will have.
+#[derive(Default)]
+pub(super) struct RecordCounts {
+    pub(super) written: Cell<u64>,
+    pub(super) expected: Cell<u64>,
+}
+
+impl RecordCounts {
+    pub(super) fn add(&self, records: u64) {
+        self.written.set(self.written.get() + records);
+    }
+}

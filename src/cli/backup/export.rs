@@ -1,0 +1,85 @@
+//! `export`: writes the entries or the state of a running ring to a file.
+
+use std::io;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::json;
+
+use super::cache_source::CacheSource;
+use super::connection::RingConnection;
+use super::destination::{Destination, RecordCounts};
+use super::format::fields::wall_time;
+use super::format::framing::{RingKind, header_line, trailer_line};
+use super::progress::with_progress;
+use super::state_source::StateSource;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::CliError;
+use crate::cli::common::output::{CommandResult, Output, OutputMode};
+use crate::cli::data::input::warn_if_pattern;
+
+pub(in crate::cli) const EXAMPLES: &str = "\
+The file has every entry that exists throughout the export, or the command fails and leaves an
+existing file as it was.
+
+Examples:
+  nats-ring export backup.jsonl
+  nats-ring export - --prefix session: | gzip > sessions.jsonl.gz
+  nats-ring export - --platform old | nats-ring import - --platform new";
+
+#[derive(Args)]
+pub(in crate::cli) struct ExportArgs {
+    /// The file to write, or - for standard output
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Select keys with this prefix
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
+    let connection = RingConnection::open(&args.client).await?;
+    let destination = Destination::open(&args.file)?;
+    let counts = RecordCounts::default();
+
+    let mut output = match destination.is_regular_file() {
+        true => args.client.output(),
+        false => Output::new(Box::new(io::stderr()), OutputMode { json: args.client.json, ..OutputMode::default() }),
+    };
+
+    let describe = || format!("exported {} of about {} records", counts.written.get(), counts.expected.get());
+    let exported = with_progress(export(&args, &connection, destination, &counts), describe).await;
+    exported.map_err(|error| CliError::new(error.code, format!("the export is incomplete: {}", error.message)))?;
+
+    let records = counts.written.get();
+    if records == 0 {
+        warn_if_pattern(args.prefix.as_deref(), None);
+    }
+
+    match output.json {
+        true => output.document(&json!({ "exported": records })),
+        false => output.line(&format!("exported {records} records from ring '{}'", args.client.platform)),
+    }
+}
+
+async fn export(
+    args: &ExportArgs,
+    connection: &RingConnection,
+    destination: Destination,
+    counts: &RecordCounts,
+) -> Result<(), CliError> {
+    let prefix = args.prefix.as_deref().unwrap_or_default();
+    destination.append_bytes(header_line(connection.kind, &args.client.platform, wall_time())).await?;
+
+    match connection.kind {
+        RingKind::Cache => CacheSource::new(connection, prefix, &destination, counts).export().await?,
+        RingKind::State => {
+            StateSource::open(&args.client, connection, prefix, &destination, counts).await?.export().await?
+        }
+    }
+
+    destination.append_bytes(trailer_line(counts.written.get())).await?;
+    destination.finish()
+}

@@ -1,0 +1,209 @@
+//! `import`: stores the records of a file in a running ring.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Args;
+use serde::Serialize;
+
+use super::batches::{Batch, ImportFile};
+use super::cache_target::CacheTarget;
+use super::connection::RingConnection;
+use super::format::framing::RingKind;
+use super::pacing::{Pacing, is_transient};
+use super::progress::with_progress;
+use super::state_target::StateTarget;
+use super::target::{Outcome, Target};
+use crate::cli::common::client::{ClientArgs, call_failure};
+use crate::cli::common::exit::{CliError, Code};
+use crate::cli::common::output::CommandResult;
+use crate::cli::data::input::warn_if_pattern;
+use crate::types::{BootClock, Clock};
+
+pub(in crate::cli) const EXAMPLES: &str = "\
+Reads a file from 'nats-ring export', or your own lines such as {\"key\":\"a\",\"value\":1,\"ttl\":60}.
+Nothing is written to a backing database. An import that was interrupted can be repeated.
+
+Examples:
+  nats-ring import backup.jsonl
+  nats-ring import backup.jsonl --prefix user: --overwrite
+  gunzip < sessions.jsonl.gz | nats-ring import -";
+
+#[derive(Args)]
+pub(in crate::cli) struct ImportArgs {
+    /// The file to read, or - for standard input
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Select keys with this prefix
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
+    /// Replace the values of keys that exist
+    #[arg(long)]
+    overwrite: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The command's JSON output.
+#[derive(Default, Serialize)]
+struct ImportReport {
+    imported: Cell<u64>,
+    /// Records that were skipped because their key exists.
+    existing: Cell<u64>,
+    expired: Cell<u64>,
+    /// Entries and replicas of entries that the nodes evicted during the import.
+    evicted: Cell<u64>,
+}
+
+impl ImportReport {
+    fn count(&self, outcome: Outcome) {
+        let counter = match outcome {
+            Outcome::Stored => &self.imported,
+            Outcome::Existing => &self.existing,
+            Outcome::Expired => &self.expired,
+        };
+
+        counter.set(counter.get() + 1);
+    }
+
+    fn describe_skipped(&self) -> String {
+        format!("skipped {} whose keys exist and {} that have expired", self.existing.get(), self.expired.get())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.imported.get() + self.existing.get() + self.expired.get() == 0
+    }
+}
+
+pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
+    let file = ImportFile::open(&args.file)?;
+    let connection = RingConnection::open(&args.client).await?;
+    let report = ImportReport::default();
+    let prefix = args.prefix.clone().unwrap_or_default();
+
+    let import = async {
+        let pacing = &connection.pacing;
+
+        match connection.kind {
+            RingKind::Cache => {
+                import(CacheTarget::open(&connection, args.overwrite).await?, file, prefix, pacing, &report).await
+            }
+            RingKind::State => {
+                import(StateTarget::open(&connection, args.overwrite).await?, file, prefix, pacing, &report).await
+            }
+        }
+    };
+
+    let describe = || format!("imported {} records; {}", report.imported.get(), report.describe_skipped());
+    with_progress(import, describe).await.map_err(|error| {
+        CliError::new(
+            error.code,
+            format!("the import stopped after {} records: {}", report.imported.get(), error.message),
+        )
+    })?;
+
+    print_report(&args, &report)
+}
+
+fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
+    if report.is_empty() {
+        warn_if_pattern(args.prefix.as_deref(), None);
+    }
+
+    let mut output = args.client.output();
+    if output.json {
+        return output.document(report);
+    }
+
+    let imported = report.imported.get();
+    output.line(&format!(
+        "imported {imported} records into ring '{}'; {}",
+        args.client.platform,
+        report.describe_skipped()
+    ))?;
+
+    match report.evicted.get() {
+        0 => Ok(()),
+        evicted => output.line(&format!(
+            "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise --memory and \
+             repeat the import"
+        )),
+    }
+}
+
+async fn import<T: Target>(
+    mut target: T,
+    file: ImportFile,
+    prefix: String,
+    pacing: &Arc<Pacing>,
+    report: &ImportReport,
+) -> Result<(), CliError> {
+    let mut batches = file.read_batches(prefix, Arc::clone(pacing));
+
+    loop {
+        let read = batches.recv().await.ok_or_else(|| CliError::new(Code::Internal, "the file's reader has failed"))?;
+        let Some(batch) = read.map_err(|problem| CliError::new(Code::Usage, problem))? else { break };
+
+        store_batch(&mut target, batch, pacing, report).await?;
+    }
+
+    report.evicted.set(target.finish().await?);
+    Ok(())
+}
+
+/// Stores all records, in smaller parts if the link has become slow.
+async fn store_batch<T: Target>(
+    target: &mut T,
+    mut pending: Batch<T::Record>,
+    pacing: &Pacing,
+    report: &ImportReport,
+) -> Result<(), CliError> {
+    let mut last_progress_at = BootClock.now();
+
+    while !pending.is_empty() {
+        let count = count_within(&pending, pacing.bytes());
+        let results = pacing.measure(target.store(&pending[..count])).await?;
+
+        let mut failed = Vec::new();
+        let mut last_failure = None;
+
+        for (numbered, result) in pending.drain(..count).zip(results) {
+            match result {
+                Ok(outcome) => report.count(outcome),
+                Err(error) if is_transient(&error) => {
+                    last_failure = Some((numbered.line, error));
+                    failed.push(numbered);
+                }
+                Err(error) => return Err(at_line(numbered.line, call_failure(error))),
+            }
+        }
+
+        if failed.len() < count {
+            last_progress_at = BootClock.now();
+        }
+
+        if let Some((line, error)) = last_failure {
+            pacing.wait_for_retry(error, last_progress_at).await.map_err(|failure| at_line(line, failure))?;
+        }
+
+        pending.extend(failed);
+    }
+
+    Ok(())
+}
+
+/// The number of records up to the one that reaches `max_bytes`.
+fn count_within<R>(batch: &Batch<R>, max_bytes: usize) -> usize {
+    let mut bytes = 0;
+    let last = batch.iter().position(|numbered| {
+        bytes += numbered.bytes;
+        bytes >= max_bytes
+    });
+
+    last.map_or(batch.len(), |index| index + 1)
+}
+
+fn at_line(line: u64, failure: CliError) -> CliError {
+    CliError::new(failure.code, format!("line {line}: {}", failure.message))
+}

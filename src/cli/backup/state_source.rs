@@ -1,0 +1,131 @@
+//! Exports the state of a stateful ring, each partition as it was at one moment.
+//!
+//! A partition's lines are held back until its last page, because a new owner must begin that partition again.
+
+use std::io::{Seek, Write};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tempfile::SpooledTempFile;
+
+use super::cache_source::lost_data;
+use super::connection::RingConnection;
+use super::destination::{Destination, RecordCounts, write_failure};
+use super::format::fields::wall_time;
+use super::format::state::{write_item, write_position};
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{CliError, Code};
+use crate::state::{ExportResponse, StateBackupClient, StateCensus};
+use crate::types::{KeyHash, PartitionId};
+
+const CONCURRENT_PARTITIONS: usize = 4;
+/// The lines of a larger partition wait in a temporary file.
+const SPOOL_MEMORY_BYTES: usize = 1024 * 1024;
+const PARTITION_MAX_ATTEMPTS: usize = 5;
+
+struct SpooledPartition {
+    lines: SpooledTempFile,
+    records: u64,
+    has_position: bool,
+}
+
+pub(super) struct StateSource<'a> {
+    connection: &'a RingConnection,
+    state: StateBackupClient,
+    key_hash: KeyHash,
+    prefix: &'a str,
+    destination: &'a Destination,
+    counts: &'a RecordCounts,
+}
+
+impl<'a> StateSource<'a> {
+    pub(super) async fn open(
+        client: &ClientArgs,
+        connection: &'a RingConnection,
+        prefix: &'a str,
+        destination: &'a Destination,
+        counts: &'a RecordCounts,
+    ) -> Result<Self, CliError> {
+        let overview = client.admin().await?.overview(std::time::Duration::ZERO).await?;
+        let key_hash =
+            overview.key_hash.parse().map_err(|error| CliError::internal("cannot read the key hash", error))?;
+
+        Ok(Self { connection, state: connection.state()?, key_hash, prefix, destination, counts })
+    }
+
+    pub(super) async fn export(&self) -> Result<(), CliError> {
+        let censuses = self.connection.query_all(|partition| self.state.census(partition, self.prefix)).await?;
+        self.counts.expected.set(censuses.iter().map(|census| census.items).sum());
+
+        let partitions = self.connection.ring.partitions().ids().zip(censuses);
+        let exports = stream::iter(partitions).map(|(partition, census)| self.export_partition(partition, census));
+        let has_position: Vec<bool> = exports.buffer_unordered(CONCURRENT_PARTITIONS).try_collect().await?;
+
+        if has_position.contains(&true) && has_position.contains(&false) {
+            let message = "only some partitions consume a stream; export again when all nodes run with --consume";
+            return Err(CliError::new(Code::TryAgain, message));
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether the partition has a stream position.
+    async fn export_partition(&self, partition: PartitionId, census: StateCensus) -> Result<bool, CliError> {
+        for _ in 0..PARTITION_MAX_ATTEMPTS {
+            if let Some(spooled) = self.read_partition(partition, census).await? {
+                self.destination.append(spooled.lines).await?;
+                self.counts.add(spooled.records);
+
+                return Ok(spooled.has_position);
+            }
+        }
+
+        let message = format!("partition {partition} keeps moving, or other exports are reading it; try again later");
+        Err(CliError::new(Code::TryAgain, message))
+    }
+
+    /// `None` if the partition must be read again.
+    async fn read_partition(
+        &self,
+        partition: PartitionId,
+        census: StateCensus,
+    ) -> Result<Option<SpooledPartition>, CliError> {
+        let pacing = &self.connection.pacing;
+        let spool_failure = |error| write_failure("a temporary file in TMPDIR", &error);
+
+        let lines = SpooledTempFile::new(SPOOL_MEMORY_BYTES);
+        let mut spooled = SpooledPartition { lines, records: 0, has_position: false };
+        let mut after = None;
+
+        loop {
+            let request =
+                move || pacing.measure(self.state.export_page(partition, census, self.prefix, after, pacing.bytes()));
+            let (progress, items, next) = match pacing.retry(request).await? {
+                ExportResponse::Page { progress, items, next } => (progress, items, next),
+                ExportResponse::Restart => return Ok(None),
+                ExportResponse::Lost => return Err(lost_data(partition)),
+            };
+
+            let mut lines = Vec::new();
+            if let Some(progress) = progress {
+                let position = progress.into_source(partition, self.connection.ring.partitions(), self.key_hash);
+                write_position(&mut lines, &position);
+
+                spooled.records += 1;
+                spooled.has_position = true;
+            }
+
+            // Timers count from the response, so that none fires early.
+            let received_at = wall_time();
+            items.iter().for_each(|(key, item)| write_item(&mut lines, key, item, received_at));
+
+            spooled.lines.write_all(&lines).map_err(spool_failure)?;
+            spooled.records += items.len() as u64;
+
+            after = next;
+            if after.is_none() {
+                spooled.lines.rewind().map_err(spool_failure)?;
+                return Ok(Some(spooled));
+            }
+        }
+    }
+}

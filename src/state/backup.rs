@@ -1,0 +1,203 @@
+//! The owner's side of `nats-ring export` and `import`, and its messages. They are encoded with postcard, so fields can
+//! only be appended. Start at `execute`.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::data::frozen::KeyItem;
+use super::data::imported::{LanePosition, SourcePosition};
+use super::data::rows::{MessageId, OutgoingMessage, Row};
+use super::durability;
+use super::executor::{TurnExecutor, UncommittedOutcome};
+use super::inspection::{decode, encode};
+use super::store::HeldPartition;
+use super::subjects::{MESSAGE_ID_HEADER, message_id};
+use crate::consumer::StreamPosition;
+use crate::service::{Form, Grant, Request, ServiceError};
+use crate::types::Version;
+
+/// Takes a prefix, and returns the `StateCensus` of the partition of the call's key.
+pub(super) const CENSUS_OPERATION: &str = "$census";
+/// Takes an `ExportRequest` for the partition of the call's key, and returns an `ExportResponse`.
+pub(super) const EXPORT_OPERATION: &str = "$export";
+/// Takes a `PositionImport` for the partition of the call's key.
+pub(super) const IMPORT_POSITIONS_OPERATION: &str = "$import-positions";
+
+/// An owner's summary of a partition's committed data.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct StateCensus {
+    pub(crate) ring: Uuid,
+    pub(crate) version: Version,
+    /// The number of selected keys and messages.
+    pub(crate) items: u64,
+    /// Whether the owner consumes a stream, or an earlier owner has.
+    pub(crate) has_consumed: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ExportRequest {
+    /// The partition must still have everything that this census has seen.
+    pub(super) census: StateCensus,
+    pub(super) prefix: String,
+    pub(super) after: Option<StateCursor>,
+    pub(super) max_bytes: usize,
+}
+
+/// A place in the partition as it was at `version`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct StateCursor {
+    version: Version,
+    index: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ExportResponse {
+    /// The first page has no items, but the progress if the partition has any.
+    Page { progress: Option<StreamProgress>, items: Vec<(Arc<str>, KeyItem)>, next: Option<StateCursor> },
+    /// The owner does not have the cursor's version any more, so the partition's pages so far are void.
+    Restart,
+    /// The partition lacks changes that the census has seen.
+    Lost,
+}
+
+/// The messages of a stream whose effects an exported partition includes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StreamProgress {
+    pub(super) position: StreamPosition,
+    pub(super) lanes: Vec<LanePosition>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PositionImport {
+    pub(super) start: StreamPosition,
+    pub(super) sources: Vec<SourcePosition>,
+}
+
+pub(super) fn is_backup_request(request: &Request) -> bool {
+    let operations = [CENSUS_OPERATION, EXPORT_OPERATION, IMPORT_POSITIONS_OPERATION];
+    request.form == Form::Native && operations.contains(&request.operation.as_str())
+}
+
+/// Executes a request for a whole partition. `consumes` says whether this node consumes a stream.
+pub(super) fn execute(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    request: &Request,
+    consumes: bool,
+) -> Result<UncommittedOutcome, ServiceError> {
+    match request.operation.as_str() {
+        CENSUS_OPERATION => {
+            census(&*executor.store.owned(grant)?, grant, &decode::<String>(&request.payload)?, consumes)
+        }
+        EXPORT_OPERATION => export(executor, grant, &decode(&request.payload)?, consumes),
+        _ => import_positions(executor, grant, decode(&request.payload)?, consumes),
+    }
+}
+
+fn has_consumed(held: &HeldPartition, consumes: bool) -> bool {
+    let applied = &held.data.applied;
+    consumes || applied.position.has_advanced() || !applied.marks.is_empty()
+}
+
+fn census(
+    held: &HeldPartition,
+    grant: &Grant,
+    prefix: &str,
+    consumes: bool,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let keys = held.data.keys().keys().chain(held.data.outbox().values().map(|message| &message.key));
+    let items = keys.filter(|key| key.starts_with(prefix)).count() as u64;
+    let version = held.data.version();
+
+    let census = StateCensus { ring: grant.token.ring, version, items, has_consumed: has_consumed(held, consumes) };
+    Ok(UncommittedOutcome { outcome: encode(&census), version })
+}
+
+fn export(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    request: &ExportRequest,
+    consumes: bool,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let now = executor.store.clock.now();
+    let mut held = executor.store.owned(grant)?;
+    let respond = |response: ExportResponse, version| Ok(UncommittedOutcome { outcome: encode(&response), version });
+
+    if request.census.ring != grant.token.ring || !held.data.includes(request.census.version) {
+        return respond(ExportResponse::Lost, held.data.version());
+    }
+
+    if !held.data.applied.imported.by_partition().is_empty() {
+        return Err(ServiceError::bad_request(format!(
+            "partition {} has not reached the stream positions that were imported; export the ring once it has caught \
+             up with its stream",
+            grant.partition
+        )));
+    }
+
+    let version = request.after.map_or(held.data.version(), |cursor| cursor.version);
+    let Some(frozen) = held.frozen_at(version, now) else {
+        return respond(ExportResponse::Restart, held.data.version());
+    };
+
+    let Some(cursor) = request.after else {
+        let has_progress = has_consumed(&held, consumes) || frozen.position != StreamPosition::default();
+        let progress =
+            has_progress.then(|| StreamProgress { position: frozen.position.clone(), lanes: frozen.lanes.clone() });
+
+        let next = Some(StateCursor { version, index: 0 });
+        return respond(ExportResponse::Page { progress, items: Vec::new(), next }, version);
+    };
+
+    drop(held);
+    let max_bytes = request.max_bytes.min(executor.store.change_max_bytes);
+    let (items, next_index) =
+        frozen.page(&request.prefix, cursor.index, max_bytes, now, |id, content| export_message(grant, id, content));
+
+    if next_index.is_none() {
+        executor.store.slot(grant.partition).lock().drop_frozen(version);
+    }
+
+    let next = next_index.map(|index| StateCursor { version, index });
+    respond(ExportResponse::Page { progress: None, items, next }, version)
+}
+
+/// The message keeps the ID under which this ring publishes it, so that a stream can drop the second copy.
+fn export_message(grant: &Grant, id: MessageId, content: &OutgoingMessage) -> KeyItem {
+    let mut content = content.clone();
+    let own_id = content.headers.iter().position(|(name, _)| name == MESSAGE_ID_HEADER);
+    let id = own_id.map_or_else(|| message_id(grant, id), |index| content.headers.remove(index).1);
+
+    KeyItem::Message { id: Some(id), content }
+}
+
+fn import_positions(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    PositionImport { start, sources }: PositionImport,
+    consumes: bool,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let held = executor.store.owned(grant)?;
+
+    if has_consumed(&held, consumes) {
+        return Err(ServiceError::bad_request(
+            "the ring has begun to consume a stream; import into a new ring whose workers run without --consume",
+        ));
+    }
+
+    if ![&start, &StreamPosition::default()].contains(&&held.data.applied.position) {
+        return Err(ServiceError::bad_request(
+            "the ring has the stream positions of another export; import into a new ring",
+        ));
+    }
+
+    drop(held);
+    durability::check_replicas(grant, executor.commit_rule)?;
+
+    let rows = std::iter::once(Row::Position(start)).chain(sources.into_iter().map(Row::ImportedPosition));
+    let version = executor.store.commit_rows(grant, rows.collect())?;
+
+    Ok(UncommittedOutcome { outcome: encode(&()), version })
+}

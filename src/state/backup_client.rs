@@ -1,0 +1,116 @@
+//! The requests of `nats-ring export` and `import`. Each method makes one round of calls, and the caller retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::backup::{
+    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, IMPORT_POSITIONS_OPERATION, PositionImport,
+    StateCensus, StateCursor, StreamProgress,
+};
+use super::client::StateClient;
+use super::data::frozen::KeyItem;
+use super::data::imported::SourcePosition;
+use super::inspection::{IMPORT_OPERATION, ImportRequest, decode, encode};
+use crate::rpc::{CallError, Caller, OneCall, Resend};
+use crate::service::ServiceError;
+use crate::types::{KeyHash, PartitionCount, PartitionId};
+
+/// A request has this many positions and lanes at most, unless one position has more lanes.
+const REQUEST_MAX_LANES: usize = 1024;
+
+pub(crate) struct StateBackupClient {
+    caller: Arc<dyn Caller>,
+    client: StateClient,
+    timeout: Duration,
+    /// The key by which each partition is addressed.
+    partition_keys: Vec<String>,
+}
+
+impl StateBackupClient {
+    pub(crate) fn new(caller: Arc<dyn Caller>, timeout: Duration) -> Result<Self, ServiceError> {
+        let client = StateClient::new(Arc::clone(&caller)).with_timeout(timeout);
+        let partition_keys = client.key_per_partition()?;
+
+        Ok(Self { caller, client, timeout, partition_keys })
+    }
+
+    pub(crate) async fn census(&self, partition: PartitionId, prefix: &str) -> Result<StateCensus, CallError> {
+        self.client.call(self.key_of(partition), CENSUS_OPERATION, encode(&prefix)?, Resend::Read).await
+    }
+
+    pub(crate) async fn export_page(
+        &self,
+        partition: PartitionId,
+        census: StateCensus,
+        prefix: &str,
+        after: Option<StateCursor>,
+        max_bytes: usize,
+    ) -> Result<ExportResponse, CallError> {
+        let request = ExportRequest { census, prefix: prefix.to_owned(), after, max_bytes };
+        self.client.call(self.key_of(partition), EXPORT_OPERATION, encode(&request)?, Resend::Read).await
+    }
+
+    /// Stores items of distinct keys with one message per owner. A result is false if the key keeps what it has.
+    pub(crate) async fn import(
+        &self,
+        items: impl Iterator<Item = (Bytes, KeyItem)>,
+        overwrite: bool,
+    ) -> Result<Vec<Result<bool, CallError>>, ServiceError> {
+        let call = |(key, item)| {
+            let payload = encode(&ImportRequest { item, overwrite })?;
+            let operation = IMPORT_OPERATION.to_owned();
+
+            Ok(OneCall { key, partition: None, operation, payload, resend: Resend::Once(None) })
+        };
+
+        let calls = items.map(call).collect::<Result<_, ServiceError>>()?;
+        let replies = self.caller.call_many(calls, self.timeout).await;
+
+        Ok(replies.into_iter().map(|reply| Ok(decode(&reply?.payload)?)).collect())
+    }
+
+    /// Gives a partition the positions of all partitions of the exported ring.
+    pub(crate) async fn import_positions(
+        &self,
+        partition: PartitionId,
+        sources: &[SourcePosition],
+    ) -> Result<(), CallError> {
+        let start = SourcePosition::common_start(sources);
+        let most_lanes = sources.iter().map(|source| source.lanes.len()).max().unwrap_or(0);
+        let sources_per_request = (REQUEST_MAX_LANES / (1 + most_lanes)).max(1);
+
+        for part in sources.chunks(sources_per_request) {
+            let payload = encode(&PositionImport { start: start.clone(), sources: part.to_vec() })?;
+            let key = self.key_of(partition);
+
+            self.client.call::<()>(key, IMPORT_POSITIONS_OPERATION, payload, Resend::Once(None)).await?;
+        }
+
+        Ok(())
+    }
+
+    fn key_of(&self, partition: PartitionId) -> &str {
+        &self.partition_keys[partition.index()]
+    }
+}
+
+impl StreamProgress {
+    pub(crate) fn into_source(
+        self,
+        partition: PartitionId,
+        partitions: PartitionCount,
+        key_hash: KeyHash,
+    ) -> SourcePosition {
+        SourcePosition {
+            partition,
+            partitions,
+            key_hash,
+            selection: self.position.selection(),
+            sequence: self.position.through(),
+            time_ns: self.position.newest_nanos(),
+            lanes: self.lanes,
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! `export` and `import` of a stateful ring.
+
+use std::io::Read;
+use std::process::Stdio;
+
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
+use crate::common::eventually::eventually;
+use crate::workers::fixture::{LIMIT, get, settled, shows};
+
+const CONSUME: &str = "--consume ORDERS --message-key token:2";
+const ONE: &str = r#"{"by":1}"#;
+
+fn file_in(ring: &StatefulRing, name: &str) -> String {
+    ring.folder_of("files").join(name).display().to_string()
+}
+
+/// Starts a node of the ring `target`, which has three partitions.
+async fn spawn_target(ring: &mut StatefulRing, name: &str, flags: &str) {
+    ring.spawn(name, &format!("--platform target --partitions 3 {PATIENT} {flags}"), SCRIPTED).wait_ready(LIMIT).await;
+}
+
+/// Replaces the node `t1` with `t2`, which consumes the stream.
+async fn start_consuming(ring: &mut StatefulRing) {
+    spawn_target(ring, "t2", CONSUME).await;
+    ring.cluster.take("t1").drain(LIMIT).await;
+    settled(&[ring.node("t2")]).await;
+}
+
+#[tokio::test]
+async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partitions() {
+    let mut ring = StatefulRing::start(1, &format!("{PATIENT} --publish seen.x"), SCRIPTED).await;
+    let file = file_in(&ring, "state.jsonl");
+
+    let publish = json!([{ "subject": "seen.x", "body": "first" }, { "subject": "seen.x", "body": "second" }]);
+    ring.respond("w1", "cart", r#"{"state":{"total":1.10},"timer":3600}"#).await;
+    ring.respond("w1", "sender", &json!({ "publish": publish }).to_string()).await;
+
+    assert!(ring.billing.run(&format!("export {file}"), 0).await.contains("exported 3 records"));
+    ring.cluster.take("w1").kill9();
+
+    spawn_target(&mut ring, "t1", "--publish seen.x").await;
+    ring.billing.add_stream("SEEN", json!({})).await;
+    ring.billing.run(&format!("import {file} --platform target"), 0).await;
+
+    let cart = get(ring.node("t1"), "/v1/state/cart").await;
+    assert!(cart.text().contains(r#"{"total":1.10}"#), "{}", cart.text());
+    assert!((3000.0..3660.0).contains(&cart.json()["timer"].as_f64().unwrap()), "{}", cart.text());
+
+    ring.respond("t1", "cart", r#"{"state":7}"#).await;
+    let repeated = ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    assert!(repeated.contains("skipped 1 whose keys exist"), "{repeated}");
+    assert_eq!(ring.state("t1", "cart").await, 7);
+
+    eventually(LIMIT, "the repeated messages are published", || async {
+        let sender = get(ring.node("t1"), "/v1/state/sender").await;
+        (sender.status == 404).then_some(()).ok_or_else(|| sender.text())
+    })
+    .await;
+    assert_eq!(ring.stored_messages("SEEN", 2).await, ["first", "second"]);
+
+    let overdue = file_in(&ring, "overdue.jsonl");
+    std::fs::write(&overdue, r#"{"key":"cart","state":1,"timer_at":"2001-01-01T00:00:00Z"}"#).unwrap();
+    ring.billing.run(&format!("import {overdue} --platform target --overwrite"), 0).await;
+    ring.wait_for_state("t1", "cart", json!(1001)).await;
+}
+
+#[tokio::test]
+async fn each_message_takes_effect_once_across_an_export_of_a_ring_that_is_consuming() {
+    const KEYS: usize = 20;
+
+    let mut ring = StatefulRing::new().await;
+    let file = file_in(&ring, "state.jsonl");
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 8 {PATIENT} {CONSUME}"), SCRIPTED);
+    ring.settled().await;
+
+    // This key stays at the first sequence, because its message fails until its state is a number. A replay from there
+    // would repeat the messages of all other keys.
+    ring.respond("w1", "blocked", r#"{"state":"not a number"}"#).await;
+    ring.billing.publish("orders.blocked", ONE).await;
+
+    ring.billing.publish("orders.deleted", ONE).await;
+    ring.wait_for_state("w1", "deleted", json!(1)).await;
+    ring.billing.run("state delete deleted", 0).await;
+
+    let publish_round = async || {
+        join_all((0..KEYS).map(async |key| ring.billing.publish(&format!("orders.k{key}"), ONE).await)).await;
+    };
+
+    publish_round().await;
+    ring.wait_for_state("w1", "k0", json!(1)).await;
+
+    let arguments = format!("export {file}");
+    let has_exported = std::cell::Cell::new(false);
+    let mut rounds = 1;
+    tokio::join!(
+        async {
+            ring.billing.run(&arguments, 0).await;
+            has_exported.set(true);
+        },
+        async {
+            while !has_exported.get() {
+                publish_round().await;
+                rounds += 1;
+                ring.wait_for_state("w1", "k0", json!(rounds)).await;
+            }
+        }
+    );
+
+    let rejection = ring.billing.run(&format!("import {file}"), 11).await;
+    assert!(rejection.contains("after 0 records") && rejection.contains("without --consume"), "{rejection}");
+
+    ring.cluster.take("w1").kill9();
+    spawn_target(&mut ring, "t1", "").await;
+
+    for _ in 0..2 {
+        ring.billing.run(&format!("import {file} --platform target"), 0).await;
+    }
+
+    let exported = std::fs::read(&file).unwrap();
+    assert!(ring.billing.run(&format!("export {file} --platform target"), 2).await.contains("caught up"));
+    assert_eq!(std::fs::read(&file).unwrap(), exported, "a failed export replaces no file");
+    assert_eq!(ring.folder_of("files").read_dir().unwrap().count(), 1);
+
+    ring.respond("t1", "blocked", r#"{"state":100}"#).await;
+    start_consuming(&mut ring).await;
+
+    // These follow each key's earlier messages, so that a total cannot be right by passing through it.
+    let keys = Vec::from_iter((0..KEYS).map(|key| (format!("k{key}"), rounds)));
+    for (key, count) in [("blocked".to_owned(), 101), ("deleted".to_owned(), 0)].into_iter().chain(keys) {
+        ring.billing.publish(&format!("orders.{key}"), r#"{"by":1000000}"#).await;
+        ring.wait_for_state("t2", &key, json!(count + 1_000_000)).await;
+    }
+
+    shows(ring.node("t2"), "/metrics", "consumer_failures_total 0").await;
+    eventually(LIMIT, "the ring can be exported again", || async {
+        let output = ring.billing.command("export - --platform target").output().unwrap();
+        output.status.success().then_some(()).ok_or(output)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_export_survives_a_failover_and_fails_if_state_is_lost() {
+    let mut ring = StatefulRing::start(2, "--lease 4s --worker-timeout 20s", SCRIPTED).await;
+    let file = file_in(&ring, "state.jsonl");
+
+    let filler = "x".repeat(2000);
+    let lines = String::from_iter((0..800).map(|number| format!("{{\"key\":\"k{number}\",\"state\":\"{filler}\"}}\n")));
+    std::fs::write(&file, lines).unwrap();
+    ring.billing.run(&format!("import {file}"), 0).await;
+
+    // The pipe holds less than one partition, so the export waits with half of them unread.
+    let start_export = |ring: &StatefulRing| {
+        let mut command = ring.billing.command("export - --timeout 10s");
+        let mut process = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        process.stdout.as_mut().unwrap().read_exact(&mut [0; 1000]).unwrap();
+
+        process
+    };
+
+    let export = start_export(&ring);
+    ring.cluster.take("w1").kill9();
+
+    let output = export.wait_with_output().unwrap();
+    let last_line = output.stdout.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(serde_json::from_slice::<Value>(last_line).unwrap(), json!({ "exported_records": 800 }));
+
+    ring.billing.run("replicas 1", 0).await;
+    let export = start_export(&ring);
+    ring.cluster.take("w2").kill9();
+    ring.spawn("w3", "--partitions 8 --lease 4s --worker-timeout 20s", SCRIPTED);
+
+    let output = export.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(11), "{}", String::from_utf8_lossy(&output.stderr));
+}

@@ -94,7 +94,7 @@ impl<I: BufRead> RecordReader<I> {
 /// Any line may have a byte order mark, because files can be concatenated.
 fn decode_line(bytes: &[u8]) -> Result<&str, String> {
     let problem = match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, 1.., 0, ..] | [1.., 0, _, 0, ..] => {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, 0, ..] | [_, 0, _, 0, ..] => {
             "the file is UTF-16; convert it to UTF-8"
         }
         [0x1f, 0x8b, ..] => "the file is compressed; pipe it through gunzip",

@@ -87,10 +87,10 @@ pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
 
         match connection.kind {
             RingKind::Cache => {
-                import(CacheTarget::open(&connection, args.overwrite).await?, file, prefix, pacing, &report).await
+                import(CacheTarget::open(&connection, args.overwrite), file, prefix, pacing, &report).await
             }
             RingKind::State => {
-                import(StateTarget::open(&connection, args.overwrite).await?, file, prefix, pacing, &report).await
+                import(StateTarget::open(&connection, args.overwrite), file, prefix, pacing, &report).await
             }
         }
     };
@@ -133,13 +133,15 @@ fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
 }
 
 async fn import<T: Target>(
-    mut target: T,
+    target: impl Future<Output = Result<T, CliError>>,
     file: ImportFile,
     prefix: String,
     pacing: &Arc<Pacing>,
     report: &ImportReport,
 ) -> Result<(), CliError> {
+    // The file is checked while the target is opened.
     let mut batches = file.read_batches(prefix, Arc::clone(pacing));
+    let mut target = target.await?;
 
     loop {
         let read = batches.recv().await.ok_or_else(|| CliError::new(Code::Internal, "the file's reader has failed"))?;

@@ -74,6 +74,11 @@ fn sample_entries() -> Vec<(Bytes, NewEntry)> {
     (0..ENTRIES).map(entry).collect()
 }
 
+fn lines_of_24_mb() -> String {
+    let filler = "x".repeat(100_000);
+    (0..240).map(|number| format!("{{\"key\":\"k{number}\",\"value\":\"{filler}\"}}\n")).collect()
+}
+
 async fn fill(cache: &CacheClient, entries: &[(Bytes, NewEntry)]) {
     for part in entries.chunks(500) {
         assert!(cache.set_many(part.to_vec()).await.iter().all(Result::is_ok));
@@ -235,9 +240,9 @@ async fn an_export_fails_if_a_partition_restarts_empty_and_its_output_is_not_imp
 #[tokio::test]
 async fn an_export_fails_if_a_replica_that_has_evicted_takes_over() {
     let mut cluster = one_node("--replicas 2").await;
-    spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 1MiB");
+    spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 16MiB");
     wait_until_replicated(&cluster).await;
-    fill(&client(&cluster, SOURCE).await, &sample_entries()).await;
+    import_text(&cluster, &[], &lines_of_24_mb()).await.assert_says(&["imported 240 records"]);
 
     let export = StalledExport::start(&cluster).await;
     cluster.node("a").kill9();
@@ -304,11 +309,8 @@ async fn an_import_keeps_existing_keys_unless_asked_and_a_bad_file_changes_nothi
 
 #[tokio::test]
 async fn an_export_fails_on_a_closed_pipe_and_an_import_reports_evictions() {
-    let cluster = one_node("--memory 1MiB").await;
-    let filler = "x".repeat(1000);
-    let lines =
-        String::from_iter((0..2000).map(|number| format!("{{\"key\":\"k{number}\",\"value\":\"{filler}\"}}\n")));
-    import_text(&cluster, &[], &lines).await.assert_says(&["imported 2000 records", "the nodes evicted"]);
+    let cluster = one_node("--memory 16MiB").await;
+    import_text(&cluster, &[], &lines_of_24_mb()).await.assert_says(&["imported 240 records", "the nodes evicted"]);
 
     let mut export = StalledExport::start(&cluster).await;
     export.process.stdout.take();

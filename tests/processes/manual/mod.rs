@@ -34,6 +34,7 @@ macro_rules! pages {
 pages! {
     readme: "README.md",
     getting_started: "docs/getting-started.md",
+    backup: "docs/guides/backup.md",
     databases: "docs/guides/databases.md",
     deploying: "docs/guides/deploying.md",
     hot_keys: "docs/guides/hot-keys.md",

@@ -123,6 +123,10 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, S
                 .to_owned();
         }
 
+        if line.contains("}\r{") {
+            return "the lines end in CR alone; convert them to LF or CRLF".to_owned();
+        }
+
         let cause = if error.is_data() { error.to_string() } else { describe_json_error(line.as_bytes(), &error) };
         cause.replace("at line 1 column", "at column")
     })

@@ -13,8 +13,10 @@ from workers import ROUNDS, spread
 SIZES = [100_000, 1_000_000]
 BATCH_COMMANDS = 2000
 
+Work = Callable[[], object]
 
-def seconds_of(work: Callable[[], object]) -> float:
+
+def seconds_of(work: Work) -> float:
     started = time.monotonic()
     work()
     return time.monotonic() - started
@@ -46,10 +48,10 @@ def peak_resident_bytes(pid: int) -> int:
     return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:"))
 
 
-def compare(name: str, entries: int, command: Command, batches: Callable[[], object], prepare: Callable[[], object]) -> None:
+def compare(name: str, entries: int, command: Command, batches: Work, prepare: Work) -> None:
     """Runs both sides in turns, after one round that warms them up."""
 
-    def rate(work: Callable[[], object]) -> float:
+    def rate(work: Work) -> float:
         prepare()
         return entries / seconds_of(work)
 
@@ -82,8 +84,11 @@ def measure(entries: int) -> None:
         ring.send_batches(sets)
         ring.wait_for_entries(entries)
 
-        compare("export", entries, Command(ring, entries, "export", file), lambda: ring.send_batches(gets), ring.connection.close)
-        compare("import", entries, Command(ring, entries, "import", file), lambda: ring.send_batches(sets), empty_ring)
+        exporter = Command(ring, entries, "export", file)
+        compare("export", entries, exporter, lambda: ring.send_batches(gets), ring.connection.close)
+
+        importer = Command(ring, entries, "import", file)
+        compare("import", entries, importer, lambda: ring.send_batches(sets), empty_ring)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-//! The internal operations with which operators read, list, delete and import state, and their messages. They are encoded with
-//! postcard, so fields can only be appended.
+//! The internal operations with which operators read, list, delete and import state, and their messages. They are
+//! encoded with postcard, so fields can only be appended.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::time::Duration;

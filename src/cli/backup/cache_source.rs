@@ -1,7 +1,7 @@
 //! Exports a cache, page by page from the owner of each partition.
 //!
-//! A census of all partitions marks the start. If a page then comes from another owner, that owner must show that it has
-//! what the census saw.
+//! A census of all partitions marks the start. If a page then comes from another owner, that owner must show that it
+//! has what the census saw.
 
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -96,8 +96,8 @@ impl<'a> CacheSource<'a> {
 
         if evidence.has_evicted {
             let message = format!(
-                "partition {partition} has moved to '{owner}', which has evicted some of its entries; export again when \
-                 no partition moves"
+                "partition {partition} has moved to '{owner}', which has evicted some of its entries; export again \
+                 when no partition moves"
             );
 
             return Err(CliError::new(Code::NotSafe, message));

@@ -1,7 +1,7 @@
 //! Imports entries into a cache.
 //!
-//! Writes do not wait for their replicas, unless the ring's consistency level says so. The last step waits for them, and
-//! checks that no partition has lost a write to a crash.
+//! Writes do not wait for their replicas, unless the ring's consistency level says so. The last step waits for them,
+//! and checks that no partition has lost a write to a crash.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};

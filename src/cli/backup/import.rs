@@ -126,8 +126,8 @@ fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
     match report.evicted.get() {
         0 => Ok(()),
         evicted => output.line(&format!(
-            "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise --memory and \
-             repeat the import"
+            "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise --memory \
+             and repeat the import"
         )),
     }
 }

@@ -1,6 +1,7 @@
 //! `export` and `import`: copy the data of a running ring to a file of JSON Lines, and back.
 //!
-//! Both work in constant memory, and repeat a request that fails while a partition moves. Start at `export` or `import`.
+//! Both work in constant memory, and repeat a request that fails while a partition moves. Start at `export` or
+//! `import`.
 //!
 //! - `format` reads and writes the lines, and does no other I/O.
 //! - Exporting: `export` runs `cache_source` or `state_source`, which write to a `destination`.

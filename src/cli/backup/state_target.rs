@@ -33,8 +33,8 @@ impl<'a> StateTarget<'a> {
 
     fn add_position(&mut self, line: u64, position: &SourcePosition) -> Result<(), CliError> {
         if self.has_consumed {
-            let message = "the file has stream positions, but the ring has begun to consume a stream, so messages would \
-                           be skipped or applied twice; import into a new ring whose workers run without --consume";
+            let message = "the file has stream positions, but the ring has begun to consume a stream, so messages \
+                           would be skipped or applied twice; import into a new ring that runs without --consume";
             return Err(CliError::new(Code::NotSafe, message));
         }
 

@@ -1,7 +1,7 @@
 //! A partition as it was at one version, from which an export reads its pages.
 //!
-//! An export cannot read the live data page by page. A key that is deleted in between would leave no trace of the stream
-//! messages that it had applied.
+//! An export cannot read the live data page by page. A key that is deleted in between would leave no trace of the
+//! stream messages that it had applied.
 
 use std::sync::Arc;
 use std::time::Duration;

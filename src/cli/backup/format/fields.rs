@@ -118,7 +118,8 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, S
     }
 
     serde_json::from_str(line).map_err(|error| {
-        if error.is_eof() {
+        // A line that is cut can have a field error first, such as a part of the header.
+        if serde_json::from_str::<&RawValue>(line).is_err_and(|syntax| syntax.is_eof()) {
             return "the record does not end on this line: the file is truncated, or must be converted with jq -c ."
                 .to_owned();
         }

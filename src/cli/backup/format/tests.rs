@@ -159,7 +159,7 @@ fn typed_value() -> impl Strategy<Value = (Vec<u8>, &'static str)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn any_entry_is_read_back_exactly(

@@ -65,7 +65,7 @@ pub use crate::types::{Version, VersionError};
 
 // For the HTTP front end and the command line.
 #[cfg(feature = "cli")]
-pub(crate) use client::backup::{ExportPage, ImportWrite, ImportedEntry, ImportedValue};
+pub(crate) use client::backup::{CacheBackupClient, ExportPage, ImportWrite, ImportedEntry, ImportedValue};
 #[cfg(feature = "http")]
 pub(crate) use client::decode::{decode_inspect_reply, decode_response};
 #[cfg(feature = "cli")]

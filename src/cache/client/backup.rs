@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::cache_client::CacheClient;
 use super::decode::{decode_response, unexpected};
 use super::selection::upgrade_advice;
-use crate::cache::model::content_type::{self, ContentType};
+use crate::cache::model::content_type::ContentType;
 use crate::cache::model::encoding::check_json;
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
@@ -30,16 +30,6 @@ impl<'a> ExportPage<'a> {
             CacheResponse::Exported { tenure, entries, next } => Ok(Self { tenure, entries, next }),
             _ => Err(unexpected(reply)),
         }
-    }
-}
-
-impl ExportedEntry<'_> {
-    pub(crate) fn media_type(&self) -> &str {
-        content_type::as_str(self.content_type)
-    }
-
-    pub(crate) fn is_json(&self) -> bool {
-        content_type::is_json(self.content_type)
     }
 }
 
@@ -82,7 +72,9 @@ pub(crate) struct ImportWrite {
     pub(crate) version: Version,
 }
 
-impl CacheClient {
+pub(crate) struct CacheBackupClient(pub(crate) CacheClient);
+
+impl CacheBackupClient {
     /// Summarises the entries with this prefix that were written up to the epoch `through`, by default all of them.
     /// Returns once the in-sync replicas have the partition's writes so far. Also returns the owner's name.
     pub(crate) async fn census(
@@ -122,7 +114,7 @@ impl CacheClient {
             let ImportedValue { value, content_type } = value;
             let ttl_ms = ttl.map(|ttl| (ttl.as_millis() as u64).max(1));
 
-            self.batch_call(key, &Command::Import { value, content_type, ttl_ms, overwrite })
+            self.0.batch_call(key, &Command::Import { value, content_type, ttl_ms, overwrite })
         });
 
         let decode = |reply: Reply| match decode_response(&reply)? {
@@ -132,11 +124,11 @@ impl CacheClient {
             _ => Err(unexpected(&reply)),
         };
 
-        self.call_all(calls.collect()).await.into_iter().map(|reply| decode(reply?)).collect()
+        self.0.call_all(calls.collect()).await.into_iter().map(|reply| decode(reply?)).collect()
     }
 
     async fn call_upgraded(&self, partition: PartitionId, command: &Command<'_>) -> Result<Reply, CallError> {
-        let reply = self.call_partition(partition, command).await;
+        let reply = self.0.call_partition(partition, command).await;
 
         // Not `unavailable`, which the caller would retry.
         reply.map_err(|error| match upgrade_advice(&error, partition.get()) {

@@ -6,6 +6,8 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+#[cfg(feature = "cli")]
+use crate::cache::model::content_type;
 use crate::cache::model::encoding::as_bytes;
 use crate::types::{Epoch, Version};
 
@@ -20,6 +22,17 @@ pub(crate) struct ExportedEntry<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(crate) content_type: &'a [u8],
     pub(crate) remaining_ttl_ms: Option<u64>,
+}
+
+#[cfg(feature = "cli")]
+impl ExportedEntry<'_> {
+    pub(crate) fn media_type(&self) -> &str {
+        content_type::as_str(self.content_type)
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        content_type::is_json(self.content_type)
+    }
 }
 
 /// Identifies one owner's tenure of a partition.
@@ -60,7 +73,8 @@ impl Census {
     }
 }
 
-#[cfg(all(test, feature = "cli"))]
+#[cfg(test)]
+#[cfg(feature = "cli")]
 mod tests {
     use super::*;
 

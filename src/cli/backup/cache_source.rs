@@ -10,7 +10,7 @@ use super::destination::{Destination, RecordCounts};
 use super::format::entry::write_entry;
 use super::format::fields::wall_time;
 use super::pacing::Pacing;
-use crate::cache::{CacheClient, Census, ExportPage};
+use crate::cache::{CacheBackupClient, Census, ExportPage};
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::{CliError, Code};
 use crate::types::{Consistency, PartitionId};
@@ -21,7 +21,7 @@ const CONCURRENT_PARTITIONS: usize = 4;
 pub(super) struct CacheSource<'a> {
     connection: &'a RingConnection,
     pacing: &'a Pacing,
-    cache: CacheClient,
+    cache: CacheBackupClient,
     prefix: &'a [u8],
     destination: &'a Destination,
     counts: &'a RecordCounts,
@@ -35,7 +35,7 @@ impl<'a> CacheSource<'a> {
         counts: &'a RecordCounts,
     ) -> Self {
         // A backup is most wanted when too few replicas are left for the ring's own level.
-        let cache = connection.cache().with_consistency(Consistency::Eventual);
+        let cache = CacheBackupClient(connection.cache().with_consistency(Consistency::Eventual));
         Self { connection, pacing: &connection.pacing, cache, prefix: prefix.as_bytes(), destination, counts }
     }
 

@@ -12,14 +12,14 @@ use super::format::entry::EntryRecord;
 use super::format::fields::wall_time;
 use super::format::reader::NumberedRecord;
 use super::target::{Outcome, Target};
-use crate::cache::{CacheClient, Census, ImportWrite, ImportedEntry, MAX_TTL_SECONDS, Tenure};
+use crate::cache::{CacheBackupClient, Census, ImportWrite, ImportedEntry, MAX_TTL_SECONDS, Tenure};
 use crate::cli::common::exit::CliError;
 use crate::rpc::CallError;
 use crate::types::{Epoch, NodeName, PartitionId, Version};
 
 pub(super) struct CacheTarget<'a> {
     connection: &'a RingConnection,
-    cache: CacheClient,
+    cache: CacheBackupClient,
     overwrite: bool,
     /// Of each partition, from before the first write.
     first_censuses: Vec<(Census, NodeName)>,
@@ -29,7 +29,7 @@ pub(super) struct CacheTarget<'a> {
 
 impl<'a> CacheTarget<'a> {
     pub(super) async fn open(connection: &'a RingConnection, overwrite: bool) -> Result<Self, CliError> {
-        let cache = connection.cache();
+        let cache = CacheBackupClient(connection.cache());
         let first_censuses = connection.query_all(|partition| cache.census(partition, b"", None)).await?;
 
         Ok(Self { connection, cache, overwrite, first_censuses, last_writes: BTreeMap::new() })

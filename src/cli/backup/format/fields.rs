@@ -118,8 +118,7 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, S
     }
 
     serde_json::from_str(line).map_err(|error| {
-        // A line that is cut can have a field error first, such as a part of the header.
-        if serde_json::from_str::<&RawValue>(line).is_err_and(|syntax| syntax.is_eof()) {
+        if is_incomplete(line) {
             return "the record does not end on this line: the file is truncated, or must be converted with jq -c ."
                 .to_owned();
         }
@@ -131,4 +130,11 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(line: &'a str) -> Result<T, S
         let cause = if error.is_data() { error.to_string() } else { describe_json_error(line.as_bytes(), &error) };
         cause.replace("at line 1 column", "at column")
     })
+}
+
+/// Whether the line is the start of a JSON value, whatever its fields.
+fn is_incomplete(line: &str) -> bool {
+    // The parser takes the start of a number, such as `1.`, for an invalid one.
+    let line = line.trim_end_matches(['.', 'e', 'E', '+', '-']);
+    serde_json::from_str::<&RawValue>(line).is_err_and(|error| error.is_eof())
 }

@@ -2,7 +2,7 @@
 
 use axum::http::{Method, Uri};
 
-use self::Keys::{All, CheckedByHandler, Entry, InQuery, NoKeys};
+use self::Keys::{All, CheckedByHandler, Entry, InQuery, Nothing};
 use crate::http::handlers::rest;
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::KeyParam;
@@ -12,7 +12,7 @@ use crate::http::protocol::rights::{Principal, Role};
 /// The keys that a request uses or reveals.
 #[derive(Clone, Copy)]
 enum Keys {
-    NoKeys,
+    Nothing,
     /// The one that the URL of an entry names.
     Entry,
     /// The one in `?key=`.
@@ -49,7 +49,7 @@ impl RouteRights {
             ("GET", "/v1/state" | "/v1/state/" | "/v1/state/{*key}") => (Read, CheckedByHandler),
             ("DELETE", "/v1/state/" | "/v1/state/{*key}") => (Admin, CheckedByHandler),
             ("GET", "/stats" | "/alerts" | "/journal") => (Read, All),
-            ("GET", "/ring" | "/metrics" | "/v1/history" | "/v1/grant" | "/openapi.json") => (Read, NoKeys),
+            ("GET", "/ring" | "/metrics" | "/v1/history" | "/v1/grant" | "/openapi.json") => (Read, Nothing),
             _ => (Admin, All),
         };
 
@@ -62,7 +62,7 @@ impl RouteRights {
 
         match self.keys {
             _ if principal.has_all_keys() => Ok(()),
-            NoKeys | CheckedByHandler => Ok(()),
+            Nothing | CheckedByHandler => Ok(()),
             Entry => principal.require_key(rest::key_of(uri)?.as_bytes()),
             InQuery => principal.require_key(KeyParam::parse(uri)?.0.as_bytes()),
             All => principal.require_all_keys(),

@@ -11,7 +11,7 @@ use super::node_reports::mark_shutting_down;
 use super::overview::{effective_replicas, live_replicas, overview};
 use super::preview::{below_consistency_without, other_members, stranded_by};
 use super::types::{NodeState, Overview, PartitionMove, Reason, Safety};
-use crate::coord::LeaseState;
+use crate::coord::{LeaseState, MemberMemory};
 use crate::rpc::Bus;
 use crate::types::{NodeId, NodeName, PartitionId};
 
@@ -42,6 +42,7 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
         }
 
         reasons.extend(sole_replica_reason(&view, &id));
+        reasons.extend(memory_reason(&view, node));
         reasons.extend(consistency_reason(&view, node)?);
     }
 
@@ -84,6 +85,22 @@ fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
 
     let message = format!("'{}' has the only in-sync replica of {}", id.node, describe_partitions(&at_risk));
     Some(Reason { code: "only_copy", message })
+}
+
+/// Reports that all remaining nodes may lack entries that this one has room for.
+fn memory_reason(view: &BucketView, node: &NodeName) -> Option<Reason> {
+    let memory_of = |node: &NodeName| MemberMemory::of(view.members.get(node)?);
+    let own = memory_of(node)?;
+    let is_too_small = |other: &NodeName| memory_of(other).is_some_and(|memory| memory.is_too_small_for(own));
+
+    let mut remaining = other_members(view, node);
+    remaining.retain(|member| !member.draining);
+    if remaining.is_empty() || !remaining.iter().all(|member| is_too_small(&member.id.node)) {
+        return None;
+    }
+
+    let message = format!("all other nodes have less memory than '{node}' and have evicted, so entries would be lost");
+    Some(Reason { code: "not_enough_memory", message })
 }
 
 /// Reports partitions that would reject requests at the ring's consistency level without this node.

@@ -1,8 +1,8 @@
 //! A member's memory, as labels in the version of its record. Planned moves use it to avoid losing entries.
 
 use super::records::Member;
+use crate::types::MEMORY_LABEL_PREFIX;
 
-const LIMIT_PREFIX: &str = "memory-";
 const SYNCED_PREFIX: &str = "synced-";
 const EVICTED_LABEL: &str = "evicted";
 
@@ -27,7 +27,7 @@ impl MemberMemory {
         let number = |prefix| labels.clone().find_map(|label| label.strip_prefix(prefix)?.parse().ok());
 
         Some(Self {
-            limit_bytes: number(LIMIT_PREFIX)?,
+            limit_bytes: number(MEMORY_LABEL_PREFIX)?,
             has_evicted: labels.clone().any(|label| label == EVICTED_LABEL),
             synced_plan: number(SYNCED_PREFIX),
         })
@@ -35,7 +35,7 @@ impl MemberMemory {
 
     /// The text to append to the member's version.
     pub(crate) fn labels(self) -> String {
-        let limit = format!(".{LIMIT_PREFIX}{}", self.limit_bytes);
+        let limit = format!(".{MEMORY_LABEL_PREFIX}{}", self.limit_bytes);
 
         match self.synced_plan {
             _ if self.has_evicted => format!("{limit}.{EVICTED_LABEL}"),

@@ -3,6 +3,9 @@
 //! A member announces them as the build metadata of the version in its record, as in `0.2.0+tags.db-writes`. The record
 //! has no field for them, because `coord::Member` is a released struct that cannot gain one.
 
+/// Starts the label with a member's memory limit in bytes.
+pub(crate) const MEMORY_LABEL_PREFIX: &str = "memory-";
+
 /// A feature that some releases lack. Add a variant for each new feature that an older member would mishandle.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -31,7 +31,7 @@ pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADE
 pub use capability::Capability;
 #[cfg(feature = "cli")]
 pub(crate) use capability::announces;
-pub(crate) use capability::{announced_version, release_of};
+pub(crate) use capability::{MEMORY_LABEL_PREFIX, announced_version, release_of};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};

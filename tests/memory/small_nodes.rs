@@ -122,9 +122,24 @@ async fn a_small_node_that_resumes_from_its_files_is_still_too_small() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_large_node_drains_to_a_small_one_without_delay() {
+async fn a_full_sync_evicts_nothing_that_a_smaller_node_owns() {
+    let fixture = Fixture::filled(0, &["a", "b"], 1).await;
+    fixture.join("smaller", 1_100_000).await;
+    assert_eq!(fixture.owned("smaller"), 5);
+
+    fixture.ring.leave("a").await.unwrap();
+    fixture.ring.settled().await;
+
+    assert_eq!((fixture.missing().await, fixture.owned("smaller")), (0, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_large_node_is_not_safe_to_stop_but_drains_without_delay() {
     let fixture = Fixture::filled(0, &["a"], 2).await;
     fixture.join("small", SMALL).await;
+
+    let safety = fixture.admin.safe_to_stop(&NodeName::new("a").unwrap()).await.unwrap();
+    assert_eq!(Vec::from_iter(safety.reasons.iter().map(|reason| reason.code)), ["not_enough_memory"]);
 
     let started = fixture.ring.elapsed();
     fixture.ring.leave("a").await.unwrap();

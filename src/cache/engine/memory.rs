@@ -21,13 +21,16 @@ use crate::cache::storage::budget::{Eviction, MemoryBudget, Requester};
 use crate::cache::storage::partition::{Locked, Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, PartitionId, Time};
+use crate::types::{ErrorCode, MEMORY_LABEL_PREFIX, PartitionId, Time};
 
 /// Maximum due deadlines to sweep before evicting live entries.
 const SWEPT_BEFORE_EVICTION: usize = 32;
 
 /// A node is filling up when less than this fraction (1/n) of its memory is free.
 const FILLING_UP_DIVISOR: u64 = 4;
+
+/// A full sync that must not evict leaves this fraction (1/n) of the limit free, for the writes that arrive meanwhile.
+const SYNC_HEADROOM_DIVISOR: u64 = 16;
 
 /// Ring data is guaranteed this fraction (1/n) of the limit.
 const RING_SHARE_DIVISOR: u64 = 8;
@@ -219,6 +222,27 @@ impl CacheStore {
     /// Whether more memory is free than a burst of writes would claim for ring data.
     pub(in crate::cache) fn has_spare_memory(&self) -> bool {
         self.budget().free() > self.limit_bytes / RING_SHARE_DIVISOR
+    }
+
+    pub(in crate::cache) fn set_peer_limits<'a>(&self, labels: impl Iterator<Item = &'a str>) {
+        let mut limits = labels.filter_map(|label| label.strip_prefix(MEMORY_LABEL_PREFIX)?.parse::<u64>().ok());
+        self.has_larger_peer.store(limits.any(|limit| limit > self.limit_bytes), Ordering::Relaxed);
+    }
+
+    /// Whether a full sync must drop what does not fit. It would otherwise evict entries that this node owns, for
+    /// entries that a larger node has room for. No partition may be locked.
+    pub(super) fn must_sync_without_evicting(&self) -> bool {
+        let owns_entries = |partition: &Arc<Partition>| {
+            let data = partition.read();
+            !data.is_replica() && data.map.weight() > 0
+        };
+
+        self.has_larger_peer.load(Ordering::Relaxed) && self.partitions().iter().any(owns_entries)
+    }
+
+    /// No partition may be locked.
+    pub(super) fn can_sync_without_evicting(&self, weight: u64) -> bool {
+        self.budget().free() > weight + self.limit_bytes / SYNC_HEADROOM_DIVISOR
     }
 
     /// Records the size of the ring data, and returns the size that it may have.

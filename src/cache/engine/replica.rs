@@ -187,9 +187,19 @@ pub(in crate::cache) fn apply_chunk(
 
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
+    let must_not_evict = store.must_sync_without_evicting();
+
     snapshot::each_entry_with_uses(chunk, now, age, |item, uses| {
+        let is_dropped = must_not_evict && !item.is_expired(now) && !store.can_sync_without_evicting(item.weight());
         let mut data = partition.write();
         data.record_synced(item.version);
+
+        if is_dropped {
+            data.map.evict_key(item.key, now);
+            add(&store.counters.evicted, 1);
+            return Ok(());
+        }
+
         apply_item(store, &partition, data, &item, now).map.restore_uses(item.key, uses);
 
         Ok(())

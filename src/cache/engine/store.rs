@@ -4,7 +4,7 @@
 //!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
@@ -60,6 +60,8 @@ pub(in crate::cache) struct CacheStore {
     pub(super) load_waiters: AtomicUsize,
     pub(in crate::cache) pending_writes: Arc<PendingWrites>,
     pub(in crate::cache) missing_stores: MissingStores,
+    /// Whether another member has a higher memory limit.
+    pub(super) has_larger_peer: AtomicBool,
 }
 
 impl CacheStore {
@@ -82,6 +84,7 @@ impl CacheStore {
             load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
             missing_stores: MissingStores::default(),
+            has_larger_peer: AtomicBool::new(false),
         }
     }
 

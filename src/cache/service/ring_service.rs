@@ -81,6 +81,7 @@ impl Service for CacheService {
 
     fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
         self.store.missing_stores.update(&self.labels(), labels);
+        self.store.set_peer_limits(labels.keys().map(String::as_str));
     }
 
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {

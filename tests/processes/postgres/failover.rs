@@ -92,6 +92,23 @@ async fn target_session_attrs_selects_the_host_and_the_pool_returns_to_the_first
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pool_leaves_a_host_that_becomes_read_only() {
+    let servers = [PostgresServer::start(), PostgresServer::start()];
+    let ports = [servers[0].port(), servers[1].port()];
+    let database = Database::at(&url(&ports, "target_session_attrs=read-write"), 1).unwrap();
+    assert_eq!(database.first_column("show port").await.unwrap(), [ports[0].to_string()]);
+
+    servers[0].query("alter system set default_transaction_read_only = on");
+    servers[0].query("select pg_reload_conf()");
+
+    eventually(LIMIT, "the pool changes hosts", || async {
+        let port = database.first_column("show port").await.map_err(|error| format!("{error:?}"))?;
+        if port == [ports[1].to_string()] { Ok(()) } else { Err(format!("{port:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loads_writes_and_notifications_of_a_node_leave_a_host_that_goes_silent() {
     const LISTENERS: &str = "select count(*) from pg_stat_activity where query like 'LISTEN%'";
 

@@ -2,8 +2,8 @@
 //!
 //! If there are several hosts, a *monitor* keeps a connection to each and pings it. A query alone could not tell a
 //! silent host from slow work, and a connection that waits for notifications would never notice. New connections try
-//! unresponsive hosts last. Connections to a silent host are closed as soon as another host accepts. Start at
-//! `Connector::connect`.
+//! unresponsive hosts last. Connections to a silent or demoted host are closed as soon as another host accepts. Start
+//! at `Connector::connect`.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -15,8 +15,8 @@ use deadpool::managed::{Manager, Metrics, RecycleError, RecycleResult};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::config::SslMode;
-use tokio_postgres::{AsyncMessage, Client, Config};
+use tokio_postgres::config::{SslMode, TargetSessionAttrs};
+use tokio_postgres::{AsyncMessage, Client, Config, SimpleQueryMessage};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -37,6 +37,8 @@ enum Health {
     Accepting,
     /// It has not been tried yet, or has refused promptly, as a standby does if the URL asks for the primary.
     NotAccepting,
+    /// It no longer matches `target_session_attrs`, as after a switchover.
+    Demoted,
     /// It has not responded within its head start.
     Slow,
     /// It has not responded within the time for an attempt.
@@ -65,6 +67,7 @@ struct Hosts {
     tls: MakeRustlsConnect,
     allows_plain_text: bool,
     is_balanced: bool,
+    target: TargetSessionAttrs,
     timeouts: Timeouts,
 }
 
@@ -82,6 +85,7 @@ impl Connector {
             allows_plain_text: config.get_ssl_mode() == SslMode::Prefer
                 && tls.verification == TlsVerification::Unverified,
             is_balanced: is_balanced(&config),
+            target: config.get_target_session_attrs(),
             timeouts: Timeouts::of(&config),
         };
 
@@ -229,10 +233,14 @@ impl Hosts {
         };
 
         let mut health = self.health.subscribe();
+        let is_given_up = move |all: &Vec<Health>| {
+            matches!(all[host], Health::Silent | Health::Demoted) && all.contains(&Health::Accepting)
+        };
+
         let task = tokio::spawn(async move {
             tokio::select! {
                 () = receive => {}
-                Ok(_) = health.wait_for(|all| all[host] == Health::Silent && all.contains(&Health::Accepting)) => {}
+                Ok(_) = health.wait_for(is_given_up) => {}
             }
         });
 
@@ -255,12 +263,24 @@ impl Hosts {
         loop {
             sleep(PING_INTERVAL).await;
 
-            let ping = timeout(self.timeouts.head_start, connection.client.batch_execute(""));
+            let ping = timeout(self.timeouts.head_start, connection.client.simple_query("SHOW transaction_read_only"));
             match ping.await {
-                Ok(Ok(())) => self.set_health(connection.host, Health::Accepting),
+                Ok(Ok(response)) => self.set_health(connection.host, self.health_from(&response)),
                 Ok(Err(_)) => return,
                 Err(_) => return self.set_health(connection.host, Health::Slow),
             }
+        }
+    }
+
+    fn health_from(&self, ping_response: &[SimpleQueryMessage]) -> Health {
+        let says_on =
+            |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some("on"));
+        let is_read_only = ping_response.iter().any(says_on);
+
+        match self.target {
+            TargetSessionAttrs::ReadWrite if is_read_only => Health::Demoted,
+            TargetSessionAttrs::ReadOnly if !is_read_only => Health::Demoted,
+            _ => Health::Accepting,
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{CertificateError, Error, InconsistentKeys, OtherError
 use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 use x509_cert::der::oid::{AssociatedOid, ObjectIdentifier};
 use x509_cert::der::{Decode, Encode};
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, NameConstraints, SubjectAltName};
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, NameConstraints, SubjectAltName};
 use x509_cert::spki::AlgorithmIdentifierOwned;
 use x509_cert::{Certificate, Version};
 
@@ -100,8 +100,9 @@ impl Authorities {
     ) -> Result<(), Error> {
         check_validity(certificate, now)?;
         check_purpose(certificate)?;
+        check_key_usage(certificate, KeyUsages::DigitalSignature)?;
 
-        let mut issuers = self.issuers_of(certificate).filter(|issuer| !has_extension(issuer, NameConstraints::OID));
+        let mut issuers = self.issuers_of(certificate).filter(|issuer| may_issue(issuer, now));
         if issuers.any(|issuer| is_signed_by(certificate, &issuer, algorithms)) {
             return Ok(());
         }
@@ -123,7 +124,8 @@ impl Authorities {
         let chain = intermediates.iter().chain([end_entity]);
         let roots: Vec<Certificate> = chain.flat_map(|certificate| self.issuers_of(certificate)).collect();
 
-        intermediates.iter().chain(&roots).any(|issuer| has_extension(issuer, NameConstraints::OID))
+        // The root may be one that cannot be decoded here.
+        roots.is_empty() || intermediates.iter().chain(&roots).any(|issuer| has_extension(issuer, NameConstraints::OID))
     }
 }
 
@@ -219,6 +221,22 @@ fn check_purpose(certificate: &Certificate) -> Result<(), CertificateError> {
         Ok(Some((_, ExtendedKeyUsage(purposes)))) if purposes.contains(&ID_KP_SERVER_AUTH) => Ok(()),
         _ => Err(CertificateError::InvalidPurpose),
     }
+}
+
+fn check_key_usage(certificate: &Certificate, usage: KeyUsages) -> Result<(), CertificateError> {
+    match certificate.tbs_certificate.get::<KeyUsage>() {
+        Ok(None) => Ok(()),
+        Ok(Some((_, KeyUsage(usages)))) if usages.contains(usage) => Ok(()),
+        _ => Err(CertificateError::InvalidPurpose),
+    }
+}
+
+/// Whether a trusted certificate may vouch for any server at `now`.
+fn may_issue(issuer: &Certificate, now: UnixTime) -> bool {
+    let is_authority = is_ca(issuer) || is_version_1(issuer);
+    let is_usable = check_validity(issuer, now).and(check_purpose(issuer)).is_ok();
+
+    is_authority && is_usable && !has_extension(issuer, NameConstraints::OID)
 }
 
 /// Version 1 has no extensions, so a certificate with any does not count.

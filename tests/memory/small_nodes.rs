@@ -76,7 +76,11 @@ impl Fixture {
 
 async fn add(ring: &TestRing, node: &str, memory_bytes: u64) {
     let config = CacheConfig { memory_bytes, max_value_bytes: MAX_VALUE_BYTES, node: NodeName::new(node).unwrap() };
-    ring.add_node(node, Arc::new(CacheService::new(config, ring.clock()))).await;
+    let service = Arc::new(CacheService::new(config, ring.clock()));
+    let node = ring.add_node(node, service.clone()).await;
+    let cache = CacheClient::new(Arc::new(node.clone()), Limits { max_value_bytes: MAX_VALUE_BYTES });
+
+    tokio::spawn(service.run_repair(cache, move || node.copies_held()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,16 +113,20 @@ async fn a_smaller_node_whose_share_fits_gets_that_share() {
 
 /// Its files hold only the entries that fitted, so loading them evicts nothing.
 #[tokio::test(start_paused = true)]
-async fn a_small_node_that_resumes_from_its_files_is_still_too_small() {
+async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_they_are_repaired() {
     let folder = tempfile::tempdir().unwrap();
     let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
     let fixture = Fixture::filled_from(TestRing::builder().rejoin_settings(rejoin), &["a", "b"], 3).await;
     fixture.join("small", SMALL).await;
 
-    fixture.ring.leave("small").await.unwrap();
-    fixture.join("small", SMALL).await;
+    for (memory_bytes, owned_later) in [(SMALL, 0), (LARGE, 5)] {
+        fixture.ring.leave("small").await.unwrap();
+        fixture.join("small", memory_bytes).await;
+        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
 
-    assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
+        fixture.ring.advance(Duration::from_secs(150)).await;
+        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned_later));
+    }
 }
 
 #[tokio::test(start_paused = true)]

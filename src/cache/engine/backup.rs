@@ -53,7 +53,7 @@ pub(super) fn census(
         entries,
         newest,
         inherited: data.inherited_version(),
-        has_evicted: data.map.has_evicted(),
+        has_evicted: data.may_lack_entries(),
         node_evictions: store.memory().evicted,
     };
 

@@ -94,6 +94,7 @@ impl RepairHandler<'_> {
         loop {
             let partitions = replicas();
             if partitions.is_empty() {
+                add(&self.store.repairs.complete_rounds, 1);
                 tokio::time::sleep(IDLE_DELAY).await;
                 continue;
             }
@@ -103,10 +104,16 @@ impl RepairHandler<'_> {
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {
                 tokio::time::sleep(spacing * number).await;
-                run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
+
+                let mut is_compared = false;
+                let compare = async { is_compared = self.compare_replica(client, partition).await };
+                run_catching_panic("replica repair", compare).await;
+
+                is_compared
             });
 
-            join_all(comparisons).await;
+            let is_complete = join_all(comparisons).await.into_iter().all(|is_compared| is_compared);
+            add(&self.store.repairs.complete_rounds, is_complete.into());
         }
     }
 
@@ -141,8 +148,11 @@ impl RepairHandler<'_> {
         }
     }
 
-    async fn compare_replica(&self, client: &CacheClient, id: PartitionId) {
-        match self.repair_replica(client, id).await {
+    /// Returns whether the owner has responded.
+    async fn compare_replica(&self, client: &CacheClient, id: PartitionId) -> bool {
+        let result = self.repair_replica(client, id).await;
+
+        match &result {
             Ok(0) => {}
             Ok(repaired) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
@@ -150,6 +160,8 @@ impl RepairHandler<'_> {
             // The owner is offline or its release does not support comparison. The next round retries.
             Err(error) => tracing::debug!(partition = %id, %error, "cannot compare a replica with its owner"),
         }
+
+        result.is_ok()
     }
 
     /// Returns the number of entries repaired.

@@ -30,7 +30,7 @@ use crate::cache::protocol::table;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::prefetch::prefetch;
 use crate::cache::storage::snapshot::{self, SnapshotError};
-use crate::cache::storage::stats::{CacheStats, add};
+use crate::cache::storage::stats::{CacheStats, add, read};
 use crate::cache::storage::usage::UsageRecord;
 use crate::health::Vitals;
 use crate::replica::ReplicatedChange;
@@ -323,6 +323,7 @@ impl Service for CacheService {
             bytes,
             owned_entries: owned.entries,
             capacity_bytes: Some(capacity_bytes),
+            repair_rounds: Some(read(&self.store.repairs.complete_rounds)),
             hits,
             misses,
             evicted,

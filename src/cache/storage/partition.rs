@@ -68,6 +68,8 @@ pub(in crate::cache) struct PartitionData {
     newest_synced: Version,
     /// The later of those two when the latest grant began.
     inherited_version: Version,
+    /// The data came from a snapshot, of another node or on disk, that may have lacked evicted entries.
+    pub(super) has_inherited_evictions: bool,
     /// Deduplication records of writes with a request ID.
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
@@ -82,6 +84,11 @@ pub(in crate::cache) struct PartitionData {
 }
 
 impl PartitionData {
+    /// Whether entries were evicted here, or from any earlier copy that this data stems from.
+    pub(in crate::cache) fn may_lack_entries(&self) -> bool {
+        self.map.has_evicted() || self.has_inherited_evictions
+    }
+
     /// Whether this node took ownership at `epoch`. It stays true after a handoff, until the data is discarded.
     pub(in crate::cache) fn serves(&self, epoch: Epoch) -> bool {
         matches!(&self.role, PartitionRole::Owned(token) if token.epoch == epoch)
@@ -276,6 +283,7 @@ impl Partition {
             last_version,
             newest_synced: last_version,
             inherited_version: last_version,
+            has_inherited_evictions: false,
             owned_since: now,
             dedup,
             permits,

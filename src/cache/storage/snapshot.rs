@@ -9,8 +9,9 @@
 //!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
 //!   mark; then the deduplication records; then the records of no-op writes and those of writes that the database
-//!   rejected, omitting empty lists at the end (earlier releases ignore the lists that they do not know); then the
-//!   little-endian XXH3-64 of all preceding bytes, including this chunk's but not those of pending chunks.
+//!   rejected, and whether entries were evicted, omitting empty lists and `false` at the end (earlier releases ignore
+//!   what they do not know); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not those
+//!   of pending chunks.
 //!   A replica receives as many trailers as the records need.
 //!
 //! An entry carries its age and remaining TTL as of its chunk's creation. The difference between the trailer's and the
@@ -116,6 +117,9 @@ struct WireDedupRecords {
     /// report success to their retries.
     #[serde(skip)]
     rejected: Vec<WireDedupRecord>,
+    /// See `PartitionData::may_lack_entries`. Encoded last.
+    #[serde(skip)]
+    may_lack_entries: bool,
 }
 
 /// Version, age in nanoseconds, and the write.
@@ -127,6 +131,7 @@ pub(in crate::cache) struct ReceivedDedupRecords {
     /// The versions of the records whose writes the database rejected.
     rejected: Vec<Version>,
     dropped_until: Option<Time>,
+    may_lack_entries: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -298,12 +303,16 @@ impl SnapshotWriter {
         let records = self.next_records(now);
         let mut out = append(start_chunk(TRAILER, &trailer), &records);
 
-        if !records.no_ops.is_empty() || !records.rejected.is_empty() {
+        if !records.no_ops.is_empty() || !records.rejected.is_empty() || records.may_lack_entries {
             out = append(out, &records.no_ops);
         }
 
-        if !records.rejected.is_empty() {
+        if !records.rejected.is_empty() || records.may_lack_entries {
             out = append(out, &records.rejected);
+        }
+
+        if records.may_lack_entries {
+            out = append(out, &true);
         }
 
         self.hash.update(&out);
@@ -340,6 +349,7 @@ impl SnapshotWriter {
             writes,
             no_ops,
             rejected,
+            may_lack_entries: self.partition.read().may_lack_entries(),
         }
     }
 }
@@ -354,7 +364,9 @@ impl WireDedupRecords {
             self.writes.into_iter().chain(self.no_ops).chain(self.rejected).map(to_record).collect();
 
         records.sort_unstable_by_key(|record| record.version);
-        ReceivedDedupRecords { records, rejected, dropped_until: self.dropped_age_ns.map(ago) }
+        let dropped_until = self.dropped_age_ns.map(ago);
+
+        ReceivedDedupRecords { records, rejected, dropped_until, may_lack_entries: self.may_lack_entries }
     }
 }
 
@@ -362,6 +374,7 @@ impl ReceivedDedupRecords {
     pub(in crate::cache) fn merge_into(self, data: &mut PartitionData) {
         data.dedup.merge(self.records, self.dropped_until);
         data.outbox.add_earlier_rejections(self.rejected);
+        data.has_inherited_evictions |= self.may_lack_entries;
     }
 }
 
@@ -474,13 +487,15 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
     let (mut records, rest): (WireDedupRecords, _) =
         postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
 
-    // Any bytes after these lists are fields of a later release, and are ignored.
     let mut rest = rest;
     for list in [&mut records.no_ops, &mut records.rejected] {
         if !rest.is_empty() {
             (*list, rest) = postcard::take_from_bytes(rest).map_err(|error| damaged(error.to_string()))?;
         }
     }
+
+    // Any further bytes are fields of a later release, and are ignored.
+    records.may_lack_entries = rest.first() == Some(&1);
 
     Ok(TrailerChunk { trailer, records: Some(records), checksum })
 }

@@ -9,42 +9,67 @@ use crate::service::Service;
 use crate::types::Time;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The first round to end may have begun before the node held all of its replicas.
+const REPAIR_ROUNDS: u64 = 2;
+
+/// Evictions of an earlier process. Its files lack those entries until repair has fetched them.
+#[derive(Clone, Copy)]
+enum EarlierEvictions {
+    /// The stored member record may still show some.
+    NotSeen,
+    Unrepaired {
+        limit_bytes: u64,
+        /// Set once the node holds all of its replicas.
+        repaired_at_round: Option<u64>,
+    },
+    None,
+}
 
 pub(super) struct MemoryTracker {
-    /// `None` for a service without a limit.
+    /// Of this process. `None` for a service without a limit.
     memory: Option<MemberMemory>,
-    /// Whether replicas can outlive the process, and with them the gaps that its evictions have left.
-    has_data_dir: bool,
+    earlier: EarlierEvictions,
     next_poll_at: Time,
 }
 
 impl MemoryTracker {
     pub(super) fn new(has_data_dir: bool) -> Self {
-        Self { memory: None, has_data_dir, next_poll_at: Time::ZERO }
+        let earlier = if has_data_dir { EarlierEvictions::NotSeen } else { EarlierEvictions::None };
+        Self { memory: None, earlier, next_poll_at: Time::ZERO }
     }
 
     pub(super) fn labels(&self) -> String {
-        self.memory.map(MemberMemory::labels).unwrap_or_default()
+        self.announced().map(MemberMemory::labels).unwrap_or_default()
+    }
+
+    fn announced(&self) -> Option<MemberMemory> {
+        let memory = self.memory?;
+        let EarlierEvictions::Unrepaired { limit_bytes, .. } = self.earlier else { return Some(memory) };
+
+        Some(MemberMemory { limit_bytes: limit_bytes.min(memory.limit_bytes), has_evicted: true, synced_plan: None })
     }
 
     /// Returns whether the labels may have changed.
     pub(super) fn poll(&mut self, now: Time, service: &dyn Service, machine: &Machine) -> bool {
-        let before = self.memory;
+        let before = self.announced();
 
         if now >= self.next_poll_at && service.replicates() {
             self.next_poll_at = now + POLL_INTERVAL;
             self.read_service(service, machine);
+            self.follow_repair(service, machine);
         }
 
         // Not delayed, because this incarnation soon overwrites the record of the previous one.
-        if let Some(memory) = &mut self.memory
-            && self.has_data_dir
+        if let EarlierEvictions::NotSeen = self.earlier
             && let Some(stored) = machine.announced_memory()
         {
-            memory.has_evicted |= stored.has_evicted && stored.limit_bytes >= memory.limit_bytes;
+            self.earlier = match stored.has_evicted {
+                true => EarlierEvictions::Unrepaired { limit_bytes: stored.limit_bytes, repaired_at_round: None },
+                false => EarlierEvictions::None,
+            };
         }
 
-        self.memory != before
+        self.announced() != before
     }
 
     fn read_service(&mut self, service: &dyn Service, machine: &Machine) {
@@ -56,5 +81,18 @@ impl MemoryTracker {
         memory.limit_bytes = limit_bytes;
         memory.has_evicted |= current.evicted > 0;
         memory.synced_plan = machine.synced_plan(limit_bytes).or(memory.synced_plan);
+    }
+
+    fn follow_repair(&mut self, service: &dyn Service, machine: &Machine) {
+        let EarlierEvictions::Unrepaired { repaired_at_round, .. } = &mut self.earlier else { return };
+        if repaired_at_round.is_none() && machine.synced_plan(0).is_none() {
+            return;
+        }
+
+        // A service without repair would never be trusted again.
+        let rounds = catch_panic_sync(|| service.vitals()).unwrap_or_default().repair_rounds;
+        if rounds.is_none_or(|rounds| rounds >= *repaired_at_round.get_or_insert(rounds + REPAIR_ROUNDS)) {
+            self.earlier = EarlierEvictions::None;
+        }
     }
 }

@@ -119,8 +119,12 @@ fn apply_update(state: &mut MachineState, update: Update) {
 
     let is_config = key == Key::Config;
     let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
-    let has_evicted =
-        matches!(&record, Record::Member(member) if MemberMemory::of(member).is_some_and(|memory| memory.has_evicted));
+    let concerns_evictions = match (&key, &record) {
+        (Key::Member(node), Record::Member(member)) => {
+            state.view.memory_of(node).into_iter().chain(MemberMemory::of(member)).any(|memory| memory.has_evicted)
+        }
+        _ => false,
+    };
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
 
@@ -132,7 +136,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
         config_changed(state);
     }
 
-    if has_evicted {
+    if concerns_evictions {
         state.coordination.invalidate_plan();
     }
 

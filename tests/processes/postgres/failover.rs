@@ -92,7 +92,7 @@ async fn target_session_attrs_selects_the_host_and_the_pool_returns_to_the_first
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_pool_leaves_a_host_that_becomes_read_only() {
+async fn the_pool_leaves_a_primary_that_becomes_read_only_and_does_not_return() {
     let servers = [PostgresServer::start(), PostgresServer::start()];
     let ports = [servers[0].port(), servers[1].port()];
     let database = Database::at(&url(&ports, "target_session_attrs=read-write"), 1).unwrap();
@@ -106,6 +106,15 @@ async fn the_pool_leaves_a_host_that_becomes_read_only() {
         if port == [ports[1].to_string()] { Ok(()) } else { Err(format!("{port:?}")) }
     })
     .await;
+
+    servers[0].query("alter system reset default_transaction_read_only");
+    servers[0].query("select pg_reload_conf()");
+
+    // Long enough for a monitor to reconnect to the first host.
+    for _ in 0..10 {
+        database.first_column("select pg_sleep(0.5)").await.unwrap();
+        assert_eq!(database.first_column("show port").await.unwrap(), [ports[1].to_string()]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

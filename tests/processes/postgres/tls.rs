@@ -50,6 +50,12 @@ async fn version_1_certificates_work_in_every_mode_and_are_still_verified() {
         assert_wrong(verify_full(&server, HOST, &impostor).await, "version 1");
     }
 
+    let mut params = named("expired", &[]);
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = Authority::with(params);
+    serve(&mut server, &expired.issue_version_1(HOST), "");
+    assert_wrong(verify_full(&server, HOST, &expired).await, "version 1");
+
     server.install("ca.crt", &std::fs::read_to_string(&authority.file).unwrap());
     server.install("pg_hba.conf", "host all postgres all trust\nhostssl all app all cert\n");
     server.query("create role app login");

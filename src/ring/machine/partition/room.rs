@@ -61,7 +61,11 @@ pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64>
 
     let holds = |partition: PartitionId| {
         let Some(seen) = view.claims.get(&partition) else { return false };
-        seen.record.holder().into_iter().chain(&seen.record.replicas).any(|id| state.is_me(id))
+        let owner = seen.record.holder();
+
+        // A lost partition can stay without an owner for long, and has nothing to sync meanwhile.
+        let is_unowned = owner.is_none_or(|owner| view.plan_says_gone(owner));
+        is_unowned || owner.into_iter().chain(&seen.record.replicas).any(|id| state.is_me(id))
     };
 
     let rows = state.identity.partitions.ids().zip(&plan.rows);

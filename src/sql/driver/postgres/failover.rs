@@ -8,6 +8,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::str::FromStr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -68,6 +69,9 @@ struct Hosts {
     allows_plain_text: bool,
     is_balanced: bool,
     target: TargetSessionAttrs,
+    /// The host to try first. If the URL asks for the primary, this is the last one that was used: a former primary that
+    /// returns may not know that it was replaced.
+    first: AtomicUsize,
     timeouts: Timeouts,
 }
 
@@ -86,6 +90,7 @@ impl Connector {
                 && tls.verification == TlsVerification::Unverified,
             is_balanced: is_balanced(&config),
             target: config.get_target_session_attrs(),
+            first: AtomicUsize::new(0),
             timeouts: Timeouts::of(&config),
         };
 
@@ -111,7 +116,13 @@ impl Connector {
         };
 
         let attempts: Vec<_> = hosts.in_order_of_preference().into_iter().map(attempt).collect();
-        first_success(attempts, hosts.timeouts.head_start).await.map_err(combine)
+        let connection = first_success(attempts, hosts.timeouts.head_start).await.map_err(combine)?;
+
+        if hosts.wants_primary() {
+            hosts.first.store(connection.host, Ordering::Relaxed);
+        }
+
+        Ok(connection)
     }
 
     fn start_monitors(&self) -> JoinSet<()> {
@@ -149,8 +160,14 @@ impl Health {
 }
 
 impl Hosts {
+    fn wants_primary(&self) -> bool {
+        self.target == TargetSessionAttrs::ReadWrite
+    }
+
     fn in_order_of_preference(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.hosts.len()).collect();
+        order[..=self.first.load(Ordering::Relaxed)].rotate_right(1);
+
         if self.is_balanced {
             shuffle(&mut order);
         }
@@ -168,7 +185,11 @@ impl Hosts {
             return health.contains(&Health::Accepting);
         }
 
-        !self.is_balanced && health[..host].contains(&Health::Accepting)
+        match self.wants_primary() {
+            _ if self.is_balanced => false,
+            true => host != self.first.load(Ordering::Relaxed),
+            false => health[..host].contains(&Health::Accepting),
+        }
     }
 
     fn name_host(&self, host: usize, error: CheckError) -> CheckError {

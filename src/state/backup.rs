@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::data::frozen::KeyItem;
-use super::data::imported::{LanePosition, SourcePosition};
+use super::data::imported::{ImportStatus, LanePosition, SourcePosition};
 use super::data::rows::{MessageId, OutgoingMessage, Row};
 use super::durability;
 use super::executor::{TurnExecutor, UncommittedOutcome};
@@ -16,7 +16,7 @@ use super::store::HeldPartition;
 use super::subjects::{MESSAGE_ID_HEADER, message_id};
 use crate::consumer::StreamPosition;
 use crate::service::{Form, Grant, Request, ServiceError};
-use crate::types::Version;
+use crate::types::{Epoch, Version};
 
 /// Takes a prefix, and returns the `StateCensus` of the partition of the call's key.
 pub(super) const CENSUS_OPERATION: &str = "$census";
@@ -24,6 +24,8 @@ pub(super) const CENSUS_OPERATION: &str = "$census";
 pub(super) const EXPORT_OPERATION: &str = "$export";
 /// Takes a `PositionImport` for the partition of the call's key.
 pub(super) const IMPORT_POSITIONS_OPERATION: &str = "$import-positions";
+/// Takes a `PositionImportId`, once all states of that import are stored.
+pub(super) const FINISH_IMPORT_OPERATION: &str = "$finish-import";
 
 /// An owner's summary of a partition's committed data.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -33,7 +35,44 @@ pub(crate) struct StateCensus {
     /// The number of selected keys and messages.
     pub(crate) items: u64,
     /// Whether the owner consumes a stream, or an earlier owner has.
-    pub(crate) has_consumed: bool,
+    has_consumed: bool,
+    /// The owner's epoch, and the oldest one of which the data is known to have a change.
+    pub(crate) epoch: Epoch,
+    pub(crate) oldest_epoch: Option<Epoch>,
+    /// Of the export whose positions the partition has.
+    import_fingerprint: Option<u64>,
+}
+
+impl StateCensus {
+    /// Fails if the partition does not accept the positions of this import.
+    #[cfg(feature = "cli")]
+    pub(crate) fn check_import(&self, id: &PositionImportId) -> Result<(), &'static str> {
+        id.check_accepted(self.has_consumed, self.import_fingerprint)
+    }
+}
+
+/// Identifies an import of a file that has stream positions.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct PositionImportId {
+    pub(super) fingerprint: u64,
+    pub(super) prefix: String,
+}
+
+impl PositionImportId {
+    fn check_accepted(&self, has_consumed: bool, earlier_fingerprint: Option<u64>) -> Result<(), &'static str> {
+        if has_consumed {
+            return Err(
+                "the file has stream positions, but the ring has begun to consume a stream, so messages would \
+                        be skipped or applied twice; import into a new ring that runs without --consume",
+            );
+        }
+
+        if earlier_fingerprint.is_some_and(|earlier| earlier != self.fingerprint) {
+            return Err("the ring has the stream positions of another export; import into a new ring");
+        }
+
+        Ok(())
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,12 +110,13 @@ pub(crate) struct StreamProgress {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PositionImport {
+    pub(super) id: PositionImportId,
     pub(super) start: StreamPosition,
     pub(super) sources: Vec<SourcePosition>,
 }
 
 pub(super) fn is_backup_request(request: &Request) -> bool {
-    let operations = [CENSUS_OPERATION, EXPORT_OPERATION, IMPORT_POSITIONS_OPERATION];
+    let operations = [CENSUS_OPERATION, EXPORT_OPERATION, IMPORT_POSITIONS_OPERATION, FINISH_IMPORT_OPERATION];
     request.form == Form::Native && operations.contains(&request.operation.as_str())
 }
 
@@ -92,6 +132,7 @@ pub(super) fn execute(
             census(&*executor.store.owned(grant)?, grant, &decode::<String>(&request.payload)?, consumes)
         }
         EXPORT_OPERATION => export(executor, grant, &decode(&request.payload)?, consumes),
+        FINISH_IMPORT_OPERATION => finish_import(executor, grant, &decode(&request.payload)?),
         _ => import_positions(executor, grant, decode(&request.payload)?, consumes),
     }
 }
@@ -111,7 +152,16 @@ fn census(
     let items = keys.filter(|key| key.starts_with(prefix)).count() as u64;
     let version = held.data.version();
 
-    let census = StateCensus { ring: grant.token.ring, version, items, has_consumed: has_consumed(held, consumes) };
+    let census = StateCensus {
+        ring: grant.token.ring,
+        version,
+        items,
+        has_consumed: has_consumed(held, consumes),
+        epoch: grant.epoch(),
+        oldest_epoch: held.data.history().first().map(|oldest| oldest.epoch),
+        import_fingerprint: held.data.applied.import_status.as_ref().map(|status| status.fingerprint),
+    };
+
     Ok(UncommittedOutcome { outcome: encode(&census), version })
 }
 
@@ -128,6 +178,8 @@ fn export(
     if request.census.ring != grant.token.ring || !held.data.includes(request.census.version) {
         return respond(ExportResponse::Lost, held.data.version());
     }
+
+    held.data.applied.check_import_finished().map_err(ServiceError::bad_request)?;
 
     if !held.data.applied.imported.by_partition().is_empty() {
         return Err(ServiceError::bad_request(format!(
@@ -176,28 +228,45 @@ fn export_message(grant: &Grant, id: MessageId, content: &OutgoingMessage) -> Ke
 fn import_positions(
     executor: &TurnExecutor,
     grant: &Grant,
-    PositionImport { start, sources }: PositionImport,
+    PositionImport { id, start, sources }: PositionImport,
     consumes: bool,
 ) -> Result<UncommittedOutcome, ServiceError> {
     let held = executor.store.owned(grant)?;
+    let earlier = held.data.applied.import_status.clone();
+    let earlier_fingerprint = earlier.as_ref().map(|status| status.fingerprint);
 
-    if has_consumed(&held, consumes) {
-        return Err(ServiceError::bad_request(
-            "the ring has begun to consume a stream; import into a new ring whose workers run without --consume",
-        ));
-    }
-
-    if ![&start, &StreamPosition::default()].contains(&&held.data.applied.position) {
-        return Err(ServiceError::bad_request(
-            "the ring has the stream positions of another export; import into a new ring",
-        ));
-    }
-
+    id.check_accepted(has_consumed(&held, consumes), earlier_fingerprint).map_err(ServiceError::bad_request)?;
     drop(held);
-    durability::check_replicas(grant, executor.commit_rule)?;
 
-    let rows = std::iter::once(Row::Position(start)).chain(sources.into_iter().map(Row::ImportedPosition));
-    let version = executor.store.commit_rows(grant, rows.collect())?;
+    let mut unfinished_prefixes = earlier.map(|status| status.unfinished_prefixes).unwrap_or_default();
+    unfinished_prefixes.insert(id.prefix);
+
+    let status = ImportStatus { fingerprint: id.fingerprint, unfinished_prefixes };
+    let mut rows = vec![Row::ImportStatus(status), Row::Position(start)];
+    rows.extend(sources.into_iter().map(Row::ImportedPosition));
+
+    commit(executor, grant, rows)
+}
+
+fn finish_import(
+    executor: &TurnExecutor,
+    grant: &Grant,
+    id: &PositionImportId,
+) -> Result<UncommittedOutcome, ServiceError> {
+    let status = executor.store.owned(grant)?.data.applied.import_status.clone();
+
+    let Some(mut status) = status.filter(|status| status.fingerprint == id.fingerprint) else {
+        let message = format!("partition {} has lost data during the import; repeat it", grant.partition);
+        return Err(ServiceError::bad_request(message));
+    };
+
+    status.unfinished_prefixes.retain(|prefix| !prefix.starts_with(&id.prefix));
+    commit(executor, grant, vec![Row::ImportStatus(status)])
+}
+
+fn commit(executor: &TurnExecutor, grant: &Grant, rows: Vec<Row>) -> Result<UncommittedOutcome, ServiceError> {
+    durability::check_replicas(grant, executor.commit_rule)?;
+    let version = executor.store.commit_rows(grant, rows)?;
 
     Ok(UncommittedOutcome { outcome: encode(&()), version })
 }

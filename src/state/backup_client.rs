@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::backup::{
-    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, IMPORT_POSITIONS_OPERATION, PositionImport,
-    StateCensus, StateCursor, StreamProgress,
+    CENSUS_OPERATION, EXPORT_OPERATION, ExportRequest, ExportResponse, FINISH_IMPORT_OPERATION,
+    IMPORT_POSITIONS_OPERATION, PositionImport, PositionImportId, StateCensus, StateCursor, StreamProgress,
 };
 use super::client::StateClient;
 use super::data::frozen::KeyItem;
@@ -71,10 +72,12 @@ impl StateBackupClient {
         Ok(replies.into_iter().map(|reply| Ok(decode(&reply?.payload)?)).collect())
     }
 
-    /// Gives a partition the positions of all partitions of the exported ring.
+    /// Gives a partition the positions of all partitions of the exported ring. It does not consume until
+    /// `finish_import`.
     pub(crate) async fn import_positions(
         &self,
         partition: PartitionId,
+        id: &PositionImportId,
         sources: &[SourcePosition],
     ) -> Result<(), CallError> {
         let start = SourcePosition::common_start(sources);
@@ -82,7 +85,7 @@ impl StateBackupClient {
         let sources_per_request = (REQUEST_MAX_LANES / (1 + most_lanes)).max(1);
 
         for part in sources.chunks(sources_per_request) {
-            let payload = encode(&PositionImport { start: start.clone(), sources: part.to_vec() })?;
+            let payload = encode(&PositionImport { id: id.clone(), start: start.clone(), sources: part.to_vec() })?;
             let key = self.key_of(partition);
 
             self.client.call::<()>(key, IMPORT_POSITIONS_OPERATION, payload, Resend::Once(None)).await?;
@@ -91,8 +94,19 @@ impl StateBackupClient {
         Ok(())
     }
 
+    pub(crate) async fn finish_import(&self, partition: PartitionId, id: &PositionImportId) -> Result<(), CallError> {
+        self.client.call(self.key_of(partition), FINISH_IMPORT_OPERATION, encode(id)?, Resend::Once(None)).await
+    }
+
     fn key_of(&self, partition: PartitionId) -> &str {
         &self.partition_keys[partition.index()]
+    }
+}
+
+impl PositionImportId {
+    /// `sources` must be in the order of their partitions.
+    pub(crate) fn new(sources: &[SourcePosition], prefix: &str) -> Result<Self, ServiceError> {
+        Ok(Self { fingerprint: xxh3_64(&encode(&sources)?), prefix: prefix.to_owned() })
     }
 }
 

@@ -64,7 +64,10 @@ impl Handler for StateConsumer {
 #[async_trait]
 impl PositionStore for StateConsumer {
     fn load(&self, grant: &Grant) -> Result<StreamPosition, ServiceError> {
-        Ok(self.store.owned(grant)?.data.applied.position.clone())
+        let held = self.store.owned(grant)?;
+        held.data.applied.check_import_finished().map_err(ServiceError::bad_request)?;
+
+        Ok(held.data.applied.position.clone())
     }
 
     async fn mark_failed(&self, grant: &Grant, message: &StreamMessage) -> Result<bool, ServiceError> {

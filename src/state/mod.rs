@@ -69,7 +69,7 @@ mod timer_task;
 mod turn;
 
 #[cfg(feature = "cli")]
-pub(crate) use backup::{ExportResponse, StateCensus};
+pub(crate) use backup::{ExportResponse, PositionImportId, StateCensus};
 #[cfg(feature = "cli")]
 pub(crate) use backup_client::StateBackupClient;
 #[cfg(feature = "cli")]

@@ -59,6 +59,11 @@ pub(crate) struct Census {
 
 #[cfg(feature = "cli")]
 impl Census {
+    /// Whether the partition has not started empty since `epoch`. The census must be of all entries up to that epoch.
+    pub(crate) fn has_data_from(&self, epoch: Epoch) -> bool {
+        self.entries > 0 || (self.inherited != Version::default() && self.inherited.epoch <= epoch)
+    }
+
     /// Whether the partition certainly descends from the data that had `write` during the tenure `earlier`. The census
     /// must be of all entries up to that epoch.
     pub(crate) fn includes(&self, earlier: Tenure, write: Version) -> bool {

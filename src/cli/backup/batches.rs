@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::format::fields::wall_time;
+use super::format::framing::RingKind;
 use super::format::reader::{NumberedRecord, Record, RecordReader};
 use super::pacing::Pacing;
 use crate::cli::common::exit::{CliError, Code};
@@ -36,17 +37,22 @@ impl ImportFile {
         opened.map_err(|error| CliError::new(Code::Usage, format!("cannot open '{}': {error}", path.display())))
     }
 
-    /// Returns the batches of the records that have this prefix. An error is the last item.
+    /// Returns the batches of the records that have this prefix. The first batch has the records that concern all
+    /// keys, and may be empty. An error is the last item.
     pub(super) fn read_batches<R: Record>(
         self,
         prefix: String,
+        max_value_bytes: usize,
         pacing: Arc<Pacing>,
     ) -> mpsc::Receiver<Result<Option<Batch<R>>, String>> {
         let (sender, receiver) = mpsc::channel(1);
 
         tokio::task::spawn_blocking(move || {
             let send = |batch| sender.blocking_send(Ok(Some(batch))).map_err(|error| error.to_string());
-            let result = self.into_checked::<R>().and_then(|input| read_all(input, prefix.as_bytes(), &pacing, send));
+            let result = self.into_checked(prefix.as_bytes(), max_value_bytes).and_then(|(input, keyless)| {
+                send(keyless)?;
+                read_all(input, prefix.as_bytes(), &pacing, send)
+            });
 
             // The end is explicit, so that a panic cannot pass for it.
             let _ = sender.blocking_send(result.map(|()| None));
@@ -55,19 +61,64 @@ impl ImportFile {
         receiver
     }
 
-    /// Checks all lines of a regular file, so that a bad one changes nothing. A pipe can be read only once.
-    fn into_checked<R: Record>(self) -> Result<Box<dyn Read>, String> {
-        let Self::Named(mut file) = self else { return Ok(Box::new(io::stdin())) };
+    /// Checks all lines, so that a bad one changes nothing, and returns the records without a key. A pipe of cache
+    /// entries is not checked, because that needs a copy of it.
+    fn into_checked<R: Record>(
+        self,
+        prefix: &[u8],
+        max_value_bytes: usize,
+    ) -> Result<(Box<dyn Read>, Batch<R>), String> {
+        let mut file = match self {
+            Self::Named(file) if file.metadata().is_ok_and(|metadata| metadata.is_file()) => file,
+            pipe if matches!(R::KIND, RingKind::Cache) => return Ok((pipe.into_input(), Batch::new())),
+            pipe => copy_to_temporary_file(pipe.into_input())
+                .map_err(|error| format!("cannot copy the input to a temporary file in TMPDIR: {error}"))?,
+        };
 
-        if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
-            let mut reader = record_reader(&file);
-            while reader.next_record::<R>()?.is_some() {}
+        let keyless = check_all(&file, prefix, max_value_bytes)?;
+        file.rewind().map_err(|error| format!("cannot read the file again: {error}"))?;
 
-            file.rewind().map_err(|error| format!("cannot read the file again: {error}"))?;
-        }
-
-        Ok(Box::new(file))
+        Ok((Box::new(file), keyless))
     }
+
+    fn into_input(self) -> Box<dyn Read> {
+        match self {
+            Self::StandardInput => Box::new(io::stdin()),
+            Self::Named(file) => Box::new(file),
+        }
+    }
+}
+
+fn copy_to_temporary_file(mut input: impl Read) -> io::Result<File> {
+    let mut file = tempfile::tempfile()?;
+    io::copy(&mut input, &mut file)?;
+    file.rewind()?;
+
+    Ok(file)
+}
+
+/// Returns the records without a key.
+fn check_all<R: Record>(file: &File, prefix: &[u8], max_value_bytes: usize) -> Result<Batch<R>, String> {
+    let mut reader = record_reader(file);
+    let mut keyless = Batch::new();
+
+    while let Some(numbered) = reader.next_record::<R>()? {
+        let bytes = numbered.record.value_bytes();
+
+        match numbered.record.key() {
+            None => keyless.push(numbered),
+            Some(key) if key.starts_with(prefix) && bytes > max_value_bytes => {
+                return Err(format!(
+                    "line {}: {bytes} bytes is over the limit of {max_value_bytes} bytes; see the NATS server's \
+                     max_payload",
+                    numbered.line
+                ));
+            }
+            Some(_) => {}
+        }
+    }
+
+    Ok(keyless)
 }
 
 fn record_reader<I: Read>(input: I) -> RecordReader<BufReader<I>> {
@@ -86,13 +137,10 @@ fn read_all<R: Record>(
     let mut bytes = 0;
 
     while let Some(numbered) = reader.next_record::<R>()? {
-        let key = numbered.record.key();
-        if key.is_some_and(|key| !key.starts_with(prefix)) {
-            continue;
-        }
+        let Some(key) = numbered.record.key().filter(|key| key.starts_with(prefix)) else { continue };
 
-        let key_hash = key.map(xxh3_64);
-        let is_repeated = key_hash.is_some_and(|hash| key_hashes.contains(&hash));
+        let key_hash = xxh3_64(key);
+        let is_repeated = key_hashes.contains(&key_hash);
 
         if is_repeated || batch.len() == BATCH_MAX_RECORDS || bytes >= pacing.bytes() {
             send(std::mem::take(&mut batch))?;
@@ -100,7 +148,7 @@ fn read_all<R: Record>(
             bytes = 0;
         }
 
-        key_hashes.extend(key_hash);
+        key_hashes.insert(key_hash);
         bytes += numbered.bytes;
         batch.push(numbered);
     }

@@ -7,13 +7,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::connection::RingConnection;
 use super::destination::{Destination, RecordCounts};
+use super::first_owners::{FirstOwners, lost_data};
 use super::format::entry::write_entry;
 use super::format::fields::wall_time;
 use super::pacing::Pacing;
 use crate::cache::{CacheBackupClient, Census, ExportPage};
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::{CliError, Code};
-use crate::types::{Consistency, PartitionId};
+use crate::types::{Consistency, Epoch, PartitionId};
 
 /// A node keeps the sorted keys of only a few listings, so more would make it sort them again.
 const CONCURRENT_PARTITIONS: usize = 4;
@@ -39,9 +40,20 @@ impl<'a> CacheSource<'a> {
         Self { connection, pacing: &connection.pacing, cache, prefix: prefix.as_bytes(), destination, counts }
     }
 
-    pub(super) async fn export(&self) -> Result<(), CliError> {
+    pub(super) async fn export(&self, first_owners: &FirstOwners) -> Result<(), CliError> {
         let censuses = self.connection.query_all(|partition| self.cache.census(partition, self.prefix, None)).await?;
         self.counts.expected.set(censuses.iter().map(|(census, _)| census.entries).sum());
+
+        let mut without_earlier_data = Vec::new();
+        for (partition, (Census { tenure, .. }, _)) in self.connection.ring.partitions().ids().zip(&censuses) {
+            if let Some(epoch) = first_owners.replaced_epoch(partition, tenure.ring, tenure.epoch)?
+                && !self.census_after_move(partition, epoch).await?.has_data_from(epoch)
+            {
+                without_earlier_data.push(partition);
+            }
+        }
+
+        first_owners.check_handed_over(&without_earlier_data).await?;
 
         let partitions = self.connection.ring.partitions().ids().zip(censuses);
         let occupied = partitions.filter(|(_, (census, _))| census.entries > 0);
@@ -87,12 +99,17 @@ impl<'a> CacheSource<'a> {
         // Taken first, so that the evidence also covers its owner.
         let (next, _) = self.pacing.retry(|| self.cache.census(partition, self.prefix, None)).await?;
 
-        let through = Some(earlier.tenure.epoch);
-        let (evidence, owner) = self.pacing.retry(|| self.cache.census(partition, b"", through)).await?;
-
+        let evidence = self.census_after_move(partition, earlier.tenure.epoch).await?;
         if !evidence.includes(earlier.tenure, earlier.newest) {
             return Err(lost_data(partition));
         }
+
+        Ok(next)
+    }
+
+    /// The census of all entries up to an earlier owner's epoch. Fails if the new owner has evicted any.
+    async fn census_after_move(&self, partition: PartitionId, through: Epoch) -> Result<Census, CliError> {
+        let (evidence, owner) = self.pacing.retry(|| self.cache.census(partition, b"", Some(through))).await?;
 
         if evidence.has_evicted {
             let message = format!(
@@ -103,14 +120,6 @@ impl<'a> CacheSource<'a> {
             return Err(CliError::new(Code::NotSafe, message));
         }
 
-        Ok(next)
+        Ok(evidence)
     }
-}
-
-pub(super) fn lost_data(partition: PartitionId) -> CliError {
-    let message = format!(
-        "partition {partition} has a new owner, and may have lost data; see 'nats-ring alerts', and repeat the command"
-    );
-
-    CliError::new(Code::NotSafe, message)
 }

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
 
-use super::cache_source::lost_data;
 use super::connection::RingConnection;
+use super::first_owners::lost_data;
 use super::format::entry::EntryRecord;
 use super::format::fields::wall_time;
 use super::format::reader::NumberedRecord;

@@ -6,6 +6,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::format::framing::RingKind;
 use super::pacing::Pacing;
+use crate::admin::Admin;
 use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::{ClientArgs, call_failure};
 use crate::cli::common::exit::{CliError, Code};
@@ -21,11 +22,16 @@ pub(super) struct RingConnection {
     pub(super) kind: RingKind,
     pub(super) ring: Arc<RingClient>,
     pub(super) pacing: Arc<Pacing>,
+    /// The limit that the server's `max_payload` sets.
+    pub(super) max_value_bytes: usize,
 }
 
 impl RingConnection {
     pub(super) async fn open(client: &ClientArgs) -> Result<Self, CliError> {
-        let kind = match client.admin().await?.exclusive_kind().await?.as_deref() {
+        let nats = client.connect().await?;
+        let admin = Admin::open(&nats, &client.platform).await?.with_timeout(client.timeout());
+
+        let kind = match admin.exclusive_kind().await?.as_deref() {
             None => RingKind::Cache,
             Some(STATE_KIND) => RingKind::State,
             Some(other) => {
@@ -39,7 +45,9 @@ impl RingConnection {
         };
 
         let ring = Arc::new(client.ring_client().await?);
-        Ok(Self { kind, ring, pacing: Arc::new(Pacing::new(client.timeout())) })
+        let max_value_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
+
+        Ok(Self { kind, ring, max_value_bytes, pacing: Arc::new(Pacing::new(client.timeout())) })
     }
 
     pub(super) fn cache(&self) -> CacheClient {

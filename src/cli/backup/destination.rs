@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Write};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -20,6 +21,10 @@ struct Replacement {
 impl Replacement {
     fn commit(self) -> io::Result<()> {
         if let Ok(previous) = fs::metadata(&self.path) {
+            // Only root may change the owner, but any user may choose among their own groups.
+            let _ = fchown(&self.file, None, Some(previous.gid()));
+            let _ = fchown(&self.file, Some(previous.uid()), None);
+
             self.file.set_permissions(previous.permissions())?;
         }
 
@@ -32,6 +37,19 @@ impl Replacement {
 
 fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Unlike `fs::canonicalize`, this also finds a target that does not exist yet.
+fn follow_links(path: &Path) -> io::Result<PathBuf> {
+    const MAX_LINKS: usize = 40;
+
+    let mut path = path.to_owned();
+    for _ in 0..MAX_LINKS {
+        let Ok(target) = fs::read_link(&path) else { return Ok(path) };
+        path = directory_of(&path).join(target);
+    }
+
+    Err(io::Error::other("too many levels of symbolic links"))
 }
 
 pub(super) struct Destination {
@@ -60,7 +78,7 @@ impl Destination {
         }
 
         // A symbolic link stays, and its target is replaced.
-        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let path = follow_links(path)?;
         let (file, temporary) = NamedTempFile::with_prefix_in(".nats-ring-export-", directory_of(&path))?.into_parts();
 
         Ok(Self::new(name, file.try_clone()?, Some(Replacement { file, temporary, path })))

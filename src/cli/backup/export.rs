@@ -9,6 +9,7 @@ use serde_json::json;
 use super::cache_source::CacheSource;
 use super::connection::RingConnection;
 use super::destination::{Destination, RecordCounts};
+use super::first_owners::FirstOwners;
 use super::format::fields::wall_time;
 use super::format::framing::{RingKind, header_line, trailer_line};
 use super::progress::with_progress;
@@ -40,6 +41,7 @@ pub(in crate::cli) struct ExportArgs {
 }
 
 pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
+    let first_owners = FirstOwners::read(&args.client).await?;
     let connection = RingConnection::open(&args.client).await?;
     let destination = Destination::open(&args.file)?;
     let counts = RecordCounts::default();
@@ -50,7 +52,7 @@ pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
     };
 
     let describe = || format!("exported {} of about {} records", counts.written.get(), counts.expected.get());
-    let exported = with_progress(export(&args, &connection, destination, &counts), describe).await;
+    let exported = with_progress(export(&args, &first_owners, &connection, destination, &counts), describe).await;
     exported.map_err(|error| CliError::new(error.code, format!("the export is incomplete: {}", error.message)))?;
 
     let records = counts.written.get();
@@ -66,6 +68,7 @@ pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
 
 async fn export(
     args: &ExportArgs,
+    first_owners: &FirstOwners,
     connection: &RingConnection,
     destination: Destination,
     counts: &RecordCounts,
@@ -74,9 +77,9 @@ async fn export(
     destination.append_bytes(header_line(connection.kind, &args.client.platform, wall_time())).await?;
 
     match connection.kind {
-        RingKind::Cache => CacheSource::new(connection, prefix, &destination, counts).export().await?,
+        RingKind::Cache => CacheSource::new(connection, prefix, &destination, counts).export(first_owners).await?,
         RingKind::State => {
-            StateSource::open(&args.client, connection, prefix, &destination, counts).await?.export().await?
+            StateSource::new(first_owners, connection, prefix, &destination, counts)?.export(first_owners).await?
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde::Serialize;
+use tokio::sync::mpsc;
 
 use super::batches::{Batch, ImportFile};
 use super::cache_target::CacheTarget;
@@ -83,14 +84,13 @@ pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
     let prefix = args.prefix.clone().unwrap_or_default();
 
     let import = async {
-        let pacing = &connection.pacing;
-
         match connection.kind {
             RingKind::Cache => {
-                import(CacheTarget::open(&connection, args.overwrite), file, prefix, pacing, &report).await
+                import(CacheTarget::open(&connection, args.overwrite), file, &prefix, &connection, &report).await
             }
             RingKind::State => {
-                import(StateTarget::open(&connection, args.overwrite), file, prefix, pacing, &report).await
+                import(StateTarget::open(&connection, &prefix, args.overwrite), file, &prefix, &connection, &report)
+                    .await
             }
         }
     };
@@ -103,7 +103,19 @@ pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
         )
     })?;
 
-    print_report(&args, &report)
+    print_report(&args, &report)?;
+
+    match report.evicted.get() {
+        0 => Ok(()),
+        evicted => Err(CliError::new(
+            Code::NotSafe,
+            format!(
+                "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise \
+                 --memory and repeat the import"
+            ),
+        )
+        .into()),
+    }
 }
 
 fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
@@ -121,37 +133,37 @@ fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
         "imported {imported} records into ring '{}'; {}",
         args.client.platform,
         report.describe_skipped()
-    ))?;
-
-    match report.evicted.get() {
-        0 => Ok(()),
-        evicted => output.line(&format!(
-            "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise --memory \
-             and repeat the import"
-        )),
-    }
+    ))
 }
 
 async fn import<T: Target>(
     target: impl Future<Output = Result<T, CliError>>,
     file: ImportFile,
-    prefix: String,
-    pacing: &Arc<Pacing>,
+    prefix: &str,
+    connection: &RingConnection,
     report: &ImportReport,
 ) -> Result<(), CliError> {
+    let pacing = &connection.pacing;
+
     // The file is checked while the target is opened.
-    let mut batches = file.read_batches(prefix, Arc::clone(pacing));
+    let mut batches = file.read_batches(prefix.to_owned(), connection.max_value_bytes, Arc::clone(pacing));
     let mut target = target.await?;
 
-    loop {
-        let read = batches.recv().await.ok_or_else(|| CliError::new(Code::Internal, "the file's reader has failed"))?;
-        let Some(batch) = read.map_err(|problem| CliError::new(Code::Usage, problem))? else { break };
+    let keyless = next_batch(&mut batches).await?.unwrap_or_default();
+    target.begin(&keyless).await?;
+    report.imported.set(keyless.len() as u64);
 
+    while let Some(batch) = next_batch(&mut batches).await? {
         store_batch(&mut target, batch, pacing, report).await?;
     }
 
     report.evicted.set(target.finish().await?);
     Ok(())
+}
+
+async fn next_batch<B>(batches: &mut mpsc::Receiver<Result<Option<B>, String>>) -> Result<Option<B>, CliError> {
+    let read = batches.recv().await.ok_or_else(|| CliError::new(Code::Internal, "the file's reader has failed"))?;
+    read.map_err(|problem| CliError::new(Code::Usage, problem))
 }
 
 /// Stores all records, in smaller parts if the link has become slow.

@@ -4,7 +4,8 @@
 //! `import`.
 //!
 //! - `format` reads and writes the lines, and does no other I/O.
-//! - Exporting: `export` runs `cache_source` or `state_source`, which write to a `destination`.
+//! - Exporting: `export` runs `cache_source` or `state_source`, which check the `first_owners` and write to a
+//!   `destination`.
 //! - Importing: `import` passes the `batches` of a file to `cache_target` or `state_target`, each a `target`.
 //! - Shared: `connection`, `pacing` (request sizes and retries) and `progress`.
 
@@ -14,6 +15,7 @@ mod cache_target;
 mod connection;
 mod destination;
 pub(super) mod export;
+mod first_owners;
 mod format;
 pub(super) mod import;
 mod pacing;

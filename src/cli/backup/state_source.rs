@@ -7,12 +7,11 @@ use std::io::{Seek, Write};
 use futures::{StreamExt, TryStreamExt, stream};
 use tempfile::SpooledTempFile;
 
-use super::cache_source::lost_data;
 use super::connection::RingConnection;
 use super::destination::{Destination, RecordCounts, write_failure};
+use super::first_owners::{FirstOwners, lost_data};
 use super::format::fields::wall_time;
 use super::format::state::{write_item, write_position};
-use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::state::{ExportResponse, StateBackupClient, StateCensus};
 use crate::types::{KeyHash, PartitionId};
@@ -38,23 +37,34 @@ pub(super) struct StateSource<'a> {
 }
 
 impl<'a> StateSource<'a> {
-    pub(super) async fn open(
-        client: &ClientArgs,
+    pub(super) fn new(
+        first_owners: &FirstOwners,
         connection: &'a RingConnection,
         prefix: &'a str,
         destination: &'a Destination,
         counts: &'a RecordCounts,
     ) -> Result<Self, CliError> {
-        let overview = client.admin().await?.overview(std::time::Duration::ZERO).await?;
+        let overview = &first_owners.overview;
         let key_hash =
             overview.key_hash.parse().map_err(|error| CliError::internal("cannot read the key hash", error))?;
 
         Ok(Self { connection, state: connection.state()?, key_hash, prefix, destination, counts })
     }
 
-    pub(super) async fn export(&self) -> Result<(), CliError> {
+    pub(super) async fn export(&self, first_owners: &FirstOwners) -> Result<(), CliError> {
         let censuses = self.connection.query_all(|partition| self.state.census(partition, self.prefix)).await?;
         self.counts.expected.set(censuses.iter().map(|census| census.items).sum());
+
+        let mut without_earlier_data = Vec::new();
+        for (partition, census) in self.connection.ring.partitions().ids().zip(&censuses) {
+            if let Some(epoch) = first_owners.replaced_epoch(partition, census.ring, census.epoch)?
+                && census.oldest_epoch.is_none_or(|oldest| oldest > epoch)
+            {
+                without_earlier_data.push(partition);
+            }
+        }
+
+        first_owners.check_handed_over(&without_earlier_data).await?;
 
         let partitions = self.connection.ring.partitions().ids().zip(censuses);
         let exports = stream::iter(partitions).map(|(partition, census)| self.export_partition(partition, census));

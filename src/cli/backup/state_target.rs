@@ -1,4 +1,7 @@
 //! Imports states, timers, messages and stream positions into a stateful ring. Each reply waits for the replicas.
+//!
+//! The positions come first, so that no state is stored without them. From then until the last step, the partitions
+//! know that the import is unfinished, and do not consume.
 
 use std::collections::BTreeMap;
 
@@ -10,86 +13,95 @@ use super::target::{Outcome, Target};
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::{CliError, Code};
 use crate::rpc::CallError;
-use crate::state::{SourcePosition, StateBackupClient};
-use crate::types::PartitionId;
+use crate::state::{PositionImportId, SourcePosition, StateBackupClient};
 
 pub(super) struct StateTarget<'a> {
     connection: &'a RingConnection,
     state: StateBackupClient,
+    prefix: &'a str,
     overwrite: bool,
-    has_consumed: bool,
-    /// They are stored last, because each partition needs all of them.
-    positions: BTreeMap<PartitionId, SourcePosition>,
+    /// `None` if the file has no stream positions.
+    import_id: Option<PositionImportId>,
 }
 
 impl<'a> StateTarget<'a> {
-    pub(super) async fn open(connection: &'a RingConnection, overwrite: bool) -> Result<Self, CliError> {
-        let state = connection.state()?;
-        let censuses = connection.query_all(|partition| state.census(partition, "")).await?;
-        let has_consumed = censuses.iter().any(|census| census.has_consumed);
-
-        Ok(Self { connection, state, overwrite, has_consumed, positions: BTreeMap::new() })
+    pub(super) async fn open(
+        connection: &'a RingConnection,
+        prefix: &'a str,
+        overwrite: bool,
+    ) -> Result<Self, CliError> {
+        Ok(Self { connection, state: connection.state()?, prefix, overwrite, import_id: None })
     }
 
-    fn add_position(&mut self, line: u64, position: &SourcePosition) -> Result<(), CliError> {
-        if self.has_consumed {
-            let message = "the file has stream positions, but the ring has begun to consume a stream, so messages \
-                           would be skipped or applied twice; import into a new ring that runs without --consume";
-            return Err(CliError::new(Code::NotSafe, message));
-        }
+    /// Asks all partitions, so that none stores positions that another one rejects.
+    async fn check_ring_accepts(&self, id: &PositionImportId) -> Result<(), CliError> {
+        let censuses = self.connection.query_all(|partition| self.state.census(partition, "")).await?;
+        let checked = censuses.iter().try_for_each(|census| census.check_import(id));
 
-        let has_other_layout = self
-            .positions
-            .values()
-            .next()
-            .is_some_and(|first| first.partitions != position.partitions || first.key_hash != position.key_hash);
+        checked.map_err(|problem| CliError::new(Code::NotSafe, problem))
+    }
+}
 
-        if has_other_layout || self.positions.insert(position.partition, position.clone()).is_some() {
+/// Returns the positions in the order of their partitions, provided that they are all of one export.
+fn complete_positions(records: &[NumberedRecord<StateRecord>]) -> Result<Vec<SourcePosition>, CliError> {
+    let mut positions = BTreeMap::new();
+
+    for NumberedRecord { line, record, .. } in records {
+        let StateRecord::Position(position) = record else { continue };
+
+        let has_other_layout = positions.values().next().is_some_and(|first: &SourcePosition| {
+            first.partitions != position.partitions || first.key_hash != position.key_hash
+        });
+
+        if has_other_layout || positions.insert(position.partition, position.clone()).is_some() {
             let message = format!("line {line}: the stream position belongs to another export; import one at a time");
             return Err(CliError::new(Code::Usage, message));
         }
-
-        Ok(())
     }
+
+    if let Some(first) = positions.values().next()
+        && let Some(missing) = first.partitions.ids().find(|partition| !positions.contains_key(partition))
+    {
+        let message = format!("the file lacks the stream position of partition {missing}; keep all of them or none");
+        return Err(CliError::new(Code::Usage, message));
+    }
+
+    Ok(positions.into_values().collect())
 }
 
 impl Target for StateTarget<'_> {
     type Record = StateRecord;
 
+    async fn begin(&mut self, keyless: &[NumberedRecord<StateRecord>]) -> Result<(), CliError> {
+        let positions = complete_positions(keyless)?;
+        if positions.is_empty() {
+            return Ok(());
+        }
+
+        let id = PositionImportId::new(&positions, self.prefix).map_err(|error| call_failure(error.into()))?;
+        self.check_ring_accepts(&id).await?;
+        self.connection.query_all(|partition| self.state.import_positions(partition, &id, &positions)).await?;
+
+        self.import_id = Some(id);
+        Ok(())
+    }
+
     async fn store(
         &mut self,
         batch: &[NumberedRecord<StateRecord>],
     ) -> Result<Vec<Result<Outcome, CallError>>, CliError> {
-        for NumberedRecord { line, record, .. } in batch {
-            if let StateRecord::Position(position) = record {
-                self.add_position(*line, position)?;
-            }
-        }
-
         let now = wall_time();
         let items = batch.iter().filter_map(|numbered| numbered.record.to_item(now));
         let replies = self.state.import(items, self.overwrite).await.map_err(|error| call_failure(error.into()))?;
 
-        let mut replies = replies.into_iter();
-        let results = batch.iter().map(|numbered| {
-            let reply = if matches!(numbered.record, StateRecord::Position(_)) { None } else { replies.next() };
-            reply.unwrap_or(Ok(true)).map(|is_stored| if is_stored { Outcome::Stored } else { Outcome::Existing })
-        });
-
-        Ok(results.collect())
+        let outcome = |is_stored| if is_stored { Outcome::Stored } else { Outcome::Existing };
+        Ok(replies.into_iter().map(|reply| reply.map(outcome)).collect())
     }
 
     async fn finish(self) -> Result<u64, CliError> {
-        let Some(first) = self.positions.values().next() else { return Ok(0) };
-
-        if let Some(missing) = first.partitions.ids().find(|partition| !self.positions.contains_key(partition)) {
-            let message =
-                format!("the file lacks the stream position of partition {missing}; keep all of them or none");
-            return Err(CliError::new(Code::Usage, message));
+        if let Some(id) = &self.import_id {
+            self.connection.query_all(|partition| self.state.finish_import(partition, id)).await?;
         }
-
-        let positions = Vec::from_iter(self.positions.into_values());
-        self.connection.query_all(|partition| self.state.import_positions(partition, &positions)).await?;
 
         Ok(0)
     }

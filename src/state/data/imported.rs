@@ -4,7 +4,7 @@
 //! therefore starts at the lowest of those positions, and skips each message that the key's former partition had
 //! applied. It drops a position once it has passed it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +65,15 @@ impl SourcePosition {
     fn ceiling(&self) -> u64 {
         self.lanes.iter().map(|lane| lane.sequence).fold(self.sequence, u64::max)
     }
+}
+
+/// The export whose positions a partition has accepted. The order of the fields is part of the stored format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::state) struct ImportStatus {
+    /// The hash of all of the export's positions.
+    pub(in crate::state) fingerprint: u64,
+    /// The `--prefix` of each import that has not stored all of its states.
+    pub(in crate::state) unfinished_prefixes: BTreeSet<String>,
 }
 
 /// The imported positions that a partition has not passed yet.

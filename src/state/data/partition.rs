@@ -184,6 +184,7 @@ impl PartitionState {
                 Row::Mark(mark) => _ = self.applied.marks.insert(mark.lane, mark),
                 Row::Position(position) => self.applied.set_position(position),
                 Row::ImportedPosition(source) => self.applied.imported.insert(source, &self.applied.position),
+                Row::ImportStatus(status) => self.applied.import_status = Some(status),
                 Row::MessagesDiscarded { key } => {
                     let ids: Vec<MessageId> = self.messages_of(&key).collect();
                     ids.into_iter().for_each(|id| self.replace_message(id, None));

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::imported::SourcePosition;
+use super::imported::{ImportStatus, SourcePosition};
 use crate::consumer::{LaneId, StreamPosition};
 use crate::service::ServiceError;
 use crate::types::{RequestId, Version};
@@ -58,6 +58,7 @@ pub(in crate::state) enum Row {
     Position(StreamPosition),
     /// The progress of one partition of the ring from which the state was imported.
     ImportedPosition(SourcePosition),
+    ImportStatus(ImportStatus),
 }
 
 /// The last message of a key that has taken effect, or never will.

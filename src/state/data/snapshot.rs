@@ -163,7 +163,10 @@ fn write_imported_positions(
         *start = Excluded(*partition);
     }
 
-    Ok(true)
+    match &state.applied.import_status {
+        Some(status) => chunk.try_add([Row::ImportStatus(status.clone())]),
+        None => Ok(true),
+    }
 }
 
 fn write_marks(start: &mut Bound<LaneId>, state: &PartitionState, chunk: &mut ChunkWriter) -> Result<bool, RowError> {

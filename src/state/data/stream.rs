@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::imported::{ImportedPositions, LanePosition};
+use super::imported::{ImportStatus, ImportedPositions, LanePosition};
 use super::rows::MarkRow;
 use crate::consumer::{LaneId, StreamPosition, lane_of};
 
@@ -14,9 +14,18 @@ pub(in crate::state) struct AppliedMessages {
     pub(in crate::state) position: StreamPosition,
     pub(in crate::state) marks: BTreeMap<LaneId, MarkRow>,
     pub(in crate::state) imported: ImportedPositions,
+    pub(in crate::state) import_status: Option<ImportStatus>,
 }
 
 impl AppliedMessages {
+    /// Fails while the positions cover messages whose effects may not have been imported.
+    pub(in crate::state) fn check_import_finished(&self) -> Result<(), &'static str> {
+        match self.import_status.as_ref().is_none_or(|status| status.unfinished_prefixes.is_empty()) {
+            true => Ok(()),
+            false => Err("an import has not finished; repeat it while the workers run without --consume"),
+        }
+    }
+
     /// The mark that the turn of this message commits, or `None` if it has taken effect already. The timestamp
     /// distinguishes a message that reuses a sequence.
     pub(in crate::state) fn mark_for(&self, key: &str, sequence: u64, timestamp_nanos: u64) -> Option<MarkRow> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::common::cluster::Cluster;
 use super::common::eventually::eventually;
+use super::common::nats_server::{NatsServer, ServerOptions};
 use super::common::proxy::{MBIT, Proxy};
 use super::fixture::{READY, Run, cli_command, cli_json, finish, program, replica_counts, run_cli};
 
@@ -37,12 +39,16 @@ async fn one_node(flags: &str) -> Cluster {
 
 /// Waits until the nodes so far share the partitions, and each has a replica of all of them.
 async fn wait_until_replicated(cluster: &Cluster) {
+    wait_for_replicas(cluster, cluster.nodes.len()).await;
+}
+
+async fn wait_for_replicas(cluster: &Cluster, replicas: usize) {
     cluster.wait_ready(READY).await;
 
     eventually(READY, "the ring is replicated and at rest", || async {
         let counts = replica_counts(cluster).await;
         let status = cli_json(cluster, &["status"]).await;
-        let is_replicated = counts.iter().all(|count| *count == cluster.nodes.len());
+        let is_replicated = counts.iter().all(|count| *count == replicas);
 
         (is_replicated && status["at_rest"] == true).then_some(()).ok_or(status)
     })
@@ -238,11 +244,64 @@ async fn an_export_fails_if_a_partition_restarts_empty_and_its_output_is_not_imp
 }
 
 #[tokio::test]
+async fn an_export_that_begins_after_a_crash_fails_unless_replicas_take_over() {
+    for (replicas, code) in [(1, 11), (2, 0)] {
+        let mut cluster = Cluster::start();
+        let flags = format!("--partitions 8 --replicas {replicas}");
+        ["a", "b"].iter().for_each(|name| spawn(&mut cluster, SOURCE, name, &flags));
+        wait_for_replicas(&cluster, replicas).await;
+
+        // Most partitions stay empty.
+        fill(&client(&cluster, SOURCE).await, &sample_entries()[..3]).await;
+        cluster.take("b").kill9();
+
+        let exported = run_cli(&cluster, &["export", "-", "--timeout", "10s"]).await;
+        assert_eq!(exported.code, Some(code), "{}", exported.err);
+    }
+}
+
+#[tokio::test]
+async fn an_export_writes_the_target_of_a_link_and_keeps_its_owner_and_mode() {
+    let cluster = one_node("").await;
+    let folder = tempfile::tempdir().unwrap();
+    let (link, target) = (folder.path().join("link"), folder.path().join("target"));
+    let export = ["export", link.to_str().unwrap()];
+
+    symlink("target", &link).unwrap();
+    cli_json(&cluster, &export).await;
+    assert!(link.is_symlink() && target.is_file());
+
+    // Only root can give the file away.
+    let _ = chown(&target, Some(1234), Some(1234));
+    std::fs::set_permissions(&target, PermissionsExt::from_mode(0o640)).unwrap();
+    let access = || target.metadata().map(|file| (file.uid(), file.gid(), file.mode())).unwrap();
+    let before = access();
+
+    cli_json(&cluster, &export).await;
+    assert_eq!(access(), before);
+}
+
+#[tokio::test]
+async fn a_value_over_the_max_payload_stops_an_import_before_its_first_write() {
+    let options = ServerOptions { extra: "max_payload: 64KB".to_owned(), ..ServerOptions::default() };
+    let mut cluster = Cluster::new(NatsServer::start_with(options), []);
+    spawn(&mut cluster, SOURCE, "a", "--partitions 8");
+    cluster.wait_ready(READY).await;
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    std::fs::write(path, format!("{{\"key\":\"a\",\"value\":1}}\n{}", lines_of_24_mb())).unwrap();
+
+    run_cli(&cluster, &["import", path]).await.assert_failed(2, &["after 0 records", "line 2", "max_payload"]);
+    assert_eq!(cli_json(&cluster, &["import", path, "--prefix", "a"]).await["imported"], 1);
+}
+
+#[tokio::test]
 async fn an_export_fails_if_a_replica_that_has_evicted_takes_over() {
     let mut cluster = one_node("--replicas 2").await;
     spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 16MiB");
     wait_until_replicated(&cluster).await;
-    import_text(&cluster, &[], &lines_of_24_mb()).await.assert_says(&["imported 240 records"]);
+    assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.out.contains("imported 240 records"));
 
     let export = StalledExport::start(&cluster).await;
     cluster.node("a").kill9();
@@ -308,9 +367,12 @@ async fn an_import_keeps_existing_keys_unless_asked_and_a_bad_file_changes_nothi
 }
 
 #[tokio::test]
-async fn an_export_fails_on_a_closed_pipe_and_an_import_reports_evictions() {
+async fn an_export_fails_on_a_closed_pipe_and_an_import_on_evictions() {
     let cluster = one_node("--memory 16MiB").await;
-    import_text(&cluster, &[], &lines_of_24_mb()).await.assert_says(&["imported 240 records", "the nodes evicted"]);
+
+    let imported = import_text(&cluster, &[], &lines_of_24_mb()).await;
+    assert_eq!(imported.code, Some(11), "{}", imported.err);
+    assert!(imported.out.contains("imported 240 records") && imported.err.contains("the nodes evicted"));
 
     let mut export = StalledExport::start(&cluster).await;
     export.process.stdout.take();

@@ -136,4 +136,8 @@ impl Record for EntryRecord {
     fn key(&self) -> Option<&[u8]> {
         Some(&self.key)
     }
+
+    fn value_bytes(&self) -> usize {
+        self.value.value.len()
+    }
 }

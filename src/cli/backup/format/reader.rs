@@ -18,6 +18,9 @@ pub(in crate::cli::backup) trait Record: Sized + Send + 'static {
 
     /// `None` if the record concerns all keys.
     fn key(&self) -> Option<&[u8]>;
+
+    /// The size of its value, state or message body.
+    fn value_bytes(&self) -> usize;
 }
 
 pub(in crate::cli::backup) struct NumberedRecord<R> {

@@ -139,6 +139,14 @@ impl Record for StateRecord {
             Self::Position(_) => None,
         }
     }
+
+    fn value_bytes(&self) -> usize {
+        match self {
+            Self::Entry { state, .. } => state.as_deref().map_or(0, str::len),
+            Self::Message { content, .. } => content.body.len(),
+            Self::Position(_) => 0,
+        }
+    }
 }
 
 fn read_key(key: String) -> Result<Bytes, String> {

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::service::{Form, Request, ServiceError};
+use crate::state::data::imported::ImportStatus;
 use crate::state::data::partition::PartitionState;
 use crate::state::data::replies::{CallIdentity, request_id};
 use crate::state::data::rows::{self, MarkRow, MessageId, OutgoingMessage, PendingMessage, ReplyRow, Row, TimerRow};
@@ -67,6 +68,10 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
         ("mark", vec![Row::Mark(MarkRow { lane: 7, sequence: 9, newest_nanos: 70, is_dead_letter: true })]),
         ("position", vec![Row::Position(serde_json::from_str(position).unwrap())]),
         ("imported-position", vec![Row::ImportedPosition(serde_json::from_str(imported).unwrap())]),
+        (
+            "import-status",
+            vec![Row::ImportStatus(ImportStatus { fingerprint: 7, unfinished_prefixes: ["k".to_owned()].into() })],
+        ),
     ]
 }
 

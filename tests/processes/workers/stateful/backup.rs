@@ -1,6 +1,6 @@
 //! `export` and `import` of a stateful ring.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::process::Stdio;
 
 use futures::future::join_all;
@@ -177,4 +177,68 @@ async fn an_export_survives_a_failover_and_fails_if_state_is_lost() {
 
     let output = export.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(11), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[tokio::test]
+async fn an_export_that_begins_after_a_crash_fails_unless_replicas_take_over() {
+    for (replicas, code) in [(1, 11), (2, 0)] {
+        let flags = format!("--lease 4s --worker-timeout 20s --replicas {replicas}");
+        let mut ring = StatefulRing::start(2, &flags, SCRIPTED).await;
+        ring.respond("w1", "cart", r#"{"state":1}"#).await;
+
+        ring.cluster.take("w2").kill9();
+        ring.billing.run("export - --timeout 10s", code).await;
+    }
+}
+
+#[tokio::test]
+async fn states_are_stored_only_with_their_positions_and_an_unfinished_import_stops_consumption() {
+    let mut ring = StatefulRing::new().await;
+    let [monday, tuesday, broken] = ["monday", "tuesday", "broken"].map(|name| file_in(&ring, name));
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 8 {PATIENT} {CONSUME}"), SCRIPTED);
+    ring.settled().await;
+
+    for (key, file) in [("a", &monday), ("b", &tuesday)] {
+        ring.billing.publish(&format!("orders.{key}"), ONE).await;
+        ring.wait_for_state("w1", key, json!(1)).await;
+        ring.billing.run(&format!("export {file}"), 0).await;
+    }
+
+    // A node rejects this message, which interrupts the import after its positions.
+    let exported = std::fs::read_to_string(&monday).unwrap();
+    let positions = Vec::from_iter(exported.lines().filter(|line| line.contains("stream_position"))).join("\n");
+    let message = r#"{"key":"a","message":{"subject":"forbidden","body":""}}"#;
+    std::fs::write(&broken, format!("{positions}\n{message}")).unwrap();
+
+    ring.cluster.take("w1").kill9();
+    spawn_target(&mut ring, "t1", "").await;
+    ring.billing.run(&format!("import {broken} --platform target"), 2).await;
+    ring.billing.run(&format!("import {monday} --platform target --prefix other"), 0).await;
+
+    for flags in ["", "--overwrite", "--prefix b"] {
+        let rejection = ring.billing.run(&format!("import {tuesday} --platform target {flags}"), 11).await;
+        assert!(rejection.contains("another export"), "{rejection}");
+    }
+
+    let mut piped = ring.billing.command("import - --platform target").stdin(Stdio::piped()).spawn().unwrap();
+    piped.stdin.take().unwrap().write_all(&std::fs::read(&tuesday).unwrap()).unwrap();
+    assert_eq!(piped.wait().unwrap().code(), Some(11));
+    assert_eq!(get(ring.node("t1"), "/v1/state/b").await.status, 404);
+
+    spawn_target(&mut ring, "early", CONSUME).await;
+    eventually(LIMIT, "the node refuses to consume", || async {
+        let log = ring.node("early").log();
+        log.contains("an import has not finished").then_some(()).ok_or(log)
+    })
+    .await;
+
+    ring.cluster.take("early").drain(LIMIT).await;
+    ring.billing.run(&format!("import {monday} --platform target"), 0).await;
+    start_consuming(&mut ring).await;
+
+    for key in ["a", "b"] {
+        ring.billing.publish(&format!("orders.{key}"), r#"{"by":100}"#).await;
+        ring.wait_for_state("t2", key, json!(101)).await;
+    }
 }

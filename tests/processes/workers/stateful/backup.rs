@@ -182,8 +182,16 @@ async fn an_export_survives_a_failover_and_fails_if_state_is_lost() {
 #[tokio::test]
 async fn an_export_that_begins_after_a_crash_fails_unless_replicas_take_over() {
     for (replicas, code) in [(1, 11), (2, 0)] {
-        let flags = format!("--lease 4s --worker-timeout 20s --replicas {replicas}");
-        let mut ring = StatefulRing::start(2, &flags, SCRIPTED).await;
+        let flags = format!("--partitions 8 --lease 4s --worker-timeout 20s --replicas {replicas}");
+        let mut ring = StatefulRing::new().await;
+        ring.spawn("w1", &flags, SCRIPTED);
+        ring.spawn("w2", &flags, SCRIPTED);
+
+        match replicas {
+            1 => settled(&ring.cluster.all_nodes()).await,
+            _ => ring.settled().await,
+        }
+
         ring.respond("w1", "cart", r#"{"state":1}"#).await;
 
         ring.cluster.take("w2").kill9();

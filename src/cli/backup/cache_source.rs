@@ -113,8 +113,8 @@ impl<'a> CacheSource<'a> {
 
         if evidence.has_evicted {
             let message = format!(
-                "partition {partition} has moved to '{owner}', which has evicted some of its entries; export again \
-                 when no partition moves"
+                "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; \
+                 export again when no partition moves"
             );
 
             return Err(CliError::new(Code::NotSafe, message));

@@ -310,6 +310,22 @@ async fn an_export_fails_if_a_replica_that_has_evicted_takes_over() {
 }
 
 #[tokio::test]
+async fn an_export_fails_if_an_owner_in_between_has_evicted() {
+    let mut cluster = one_node("--replicas 2").await;
+    spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 16MiB");
+    wait_until_replicated(&cluster).await;
+    assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.out.contains("imported 240 records"));
+
+    let export = StalledExport::start(&cluster).await;
+    cluster.take("a").kill9();
+    spawn(&mut cluster, SOURCE, "large", "--partitions 8");
+    wait_until_replicated(&cluster).await;
+    cluster.take("small").drain(READY).await;
+
+    export.resume().await.assert_failed(11, &["'large', which has evicted"]);
+}
+
+#[tokio::test]
 async fn an_export_neither_renews_a_sliding_ttl_nor_counts_as_a_read() {
     let cluster = one_node("").await;
     cli_json(&cluster, &["default-ttl", "1h", "--sliding"]).await;

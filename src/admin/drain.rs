@@ -10,13 +10,13 @@ use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::node_reports::mark_shutting_down;
-use super::preview::{below_consistency_without, live_node, stranded_by};
+use super::preview::{are_others_too_small, below_consistency_without, live_node, stranded_by};
 use super::types::{DrainOptions, DrainStep, DrainSteps};
 use crate::coord::{ApprovedDrains, DRAINS_KEY, LeaseState, MemberState};
 use crate::rpc::drain::{CheckedDrainRequest, DrainAnswer, DrainApproval, DrainRejection, DrainRequest};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, RequestError};
-use crate::types::{NodeId, NodeName, RingName};
+use crate::types::{NodeId, NodeName, PartitionId, RingName};
 
 /// How long each attempt waits for the node to acknowledge. Drain requests are idempotent, so they can be retried.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -126,7 +126,12 @@ pub(super) fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: 
         }
     }
 
-    let stranded = stranded_by(view, id)?;
+    let is_owned = |partition: &PartitionId| view.claims.get(partition).is_some_and(|claim| claim.holder() == Some(id));
+    let stranded = match are_others_too_small(view, &id.node) {
+        true => view.partitions().ids().filter(is_owned).collect(),
+        false => stranded_by(view, id)?,
+    };
+
     if !stranded.is_empty() || !below_consistency_without(view, &id.node)?.is_empty() {
         return Err(AdminError::NobodyElse { node: id.node.clone(), owned: view.owned_count(id), stranded });
     }

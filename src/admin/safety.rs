@@ -9,9 +9,9 @@ use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::node_reports::mark_shutting_down;
 use super::overview::{effective_replicas, live_replicas, overview};
-use super::preview::{below_consistency_without, other_members, stranded_by};
+use super::preview::{are_others_too_small, below_consistency_without, other_members, stranded_by};
 use super::types::{NodeState, Overview, PartitionMove, Reason, Safety};
-use crate::coord::{LeaseState, MemberMemory};
+use crate::coord::LeaseState;
 use crate::rpc::Bus;
 use crate::types::{NodeId, NodeName, PartitionId};
 
@@ -87,15 +87,8 @@ fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
     Some(Reason { code: "only_copy", message })
 }
 
-/// Reports that all remaining nodes may lack entries that this one has room for.
 fn memory_reason(view: &BucketView, node: &NodeName) -> Option<Reason> {
-    let memory_of = |node: &NodeName| MemberMemory::of(view.members.get(node)?);
-    let own = memory_of(node)?;
-    let is_too_small = |other: &NodeName| memory_of(other).is_some_and(|memory| memory.is_too_small_for(own));
-
-    let mut remaining = other_members(view, node);
-    remaining.retain(|member| !member.draining);
-    if remaining.is_empty() || !remaining.iter().all(|member| is_too_small(&member.id.node)) {
+    if !are_others_too_small(view, node) {
         return None;
     }
 

@@ -95,6 +95,33 @@ async fn corrupt_value_missing_entry_and_missed_delete_are_repaired_within_a_min
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_replica_that_has_had_no_write_since_its_full_sync_is_repaired() {
+    let ring = TestRing::builder().partitions(1).build();
+    let start = async |name: &str| {
+        let node = NodeName::new(name).unwrap();
+        let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node };
+        let service = Arc::new(CacheService::new(config, ring.clock()));
+
+        (ring.add_node(name, Arc::clone(&service) as _).await, service)
+    };
+
+    start("owner").await;
+    ring.settled().await;
+    let cache = CacheClient::new(ring.caller(), LIMITS);
+    for number in 0..10 {
+        cache.set(key(number), "1".into(), None).await.unwrap();
+    }
+
+    let (node, replica) = start("replica").await;
+    ring.advance(Duration::from_secs(5)).await;
+    assert!(replica.damage(ring.partition_for(&key(1)), &key(1), None));
+
+    tokio::spawn(Arc::clone(&replica).run_repair(cache, move || node.copies_held()));
+    ring.advance(Duration::from_secs(60)).await;
+    assert_eq!(replica.repair_stats().repaired, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn replicas_need_no_repair_under_steady_writes() {
     let world = Fixture::new().await;
     for round in 0..250 {

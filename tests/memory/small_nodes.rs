@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nats_ring::admin::Admin;
+use nats_ring::admin::{Admin, DrainOptions};
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{TestRing, TestRingBuilder};
@@ -124,7 +124,7 @@ async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_the
         fixture.join("small", memory_bytes).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
 
-        fixture.ring.advance(Duration::from_secs(150)).await;
+        fixture.ring.advance(Duration::from_secs(200)).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned_later));
     }
 }
@@ -148,6 +148,9 @@ async fn the_last_large_node_is_not_safe_to_stop_but_drains_without_delay() {
 
     let safety = fixture.admin.safe_to_stop(&NodeName::new("a").unwrap()).await.unwrap();
     assert_eq!(Vec::from_iter(safety.reasons.iter().map(|reason| reason.code)), ["not_enough_memory"]);
+
+    let rejection = fixture.admin.drain(&NodeName::new("a").unwrap(), DrainOptions::default()).await.err().unwrap();
+    assert_eq!(rejection.code(), "nobody_else");
 
     let started = fixture.ring.elapsed();
     fixture.ring.leave("a").await.unwrap();

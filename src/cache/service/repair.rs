@@ -94,7 +94,7 @@ impl RepairHandler<'_> {
         loop {
             let partitions = replicas();
             if partitions.is_empty() {
-                add(&self.store.repairs.complete_rounds, 1);
+                add(&self.store.repairs.clean_rounds, 1);
                 tokio::time::sleep(IDLE_DELAY).await;
                 continue;
             }
@@ -105,15 +105,15 @@ impl RepairHandler<'_> {
             let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {
                 tokio::time::sleep(spacing * number).await;
 
-                let mut is_compared = false;
-                let compare = async { is_compared = self.compare_replica(client, partition).await };
+                let mut is_clean = false;
+                let compare = async { is_clean = self.compare_replica(client, partition).await };
                 run_catching_panic("replica repair", compare).await;
 
-                is_compared
+                is_clean
             });
 
-            let is_complete = join_all(comparisons).await.into_iter().all(|is_compared| is_compared);
-            add(&self.store.repairs.complete_rounds, is_complete.into());
+            let is_clean = join_all(comparisons).await.into_iter().all(|is_clean| is_clean);
+            add(&self.store.repairs.clean_rounds, is_clean.into());
         }
     }
 
@@ -148,26 +148,26 @@ impl RepairHandler<'_> {
         }
     }
 
-    /// Returns whether the owner has responded.
+    /// Returns whether the replica was found to need no repair.
     async fn compare_replica(&self, client: &CacheClient, id: PartitionId) -> bool {
         let result = self.repair_replica(client, id).await;
 
         match &result {
-            Ok(0) => {}
-            Ok(repaired) => {
+            Ok(None | Some(0)) => {}
+            Ok(Some(repaired)) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
             }
             // The owner is offline or its release does not support comparison. The next round retries.
             Err(error) => tracing::debug!(partition = %id, %error, "cannot compare a replica with its owner"),
         }
 
-        result.is_ok()
+        matches!(result, Ok(Some(0)))
     }
 
-    /// Returns the number of entries repaired.
-    async fn repair_replica(&self, client: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
+    /// Returns the number of entries repaired, or `None` if the replica is behind its owner.
+    async fn repair_replica(&self, client: &CacheClient, id: PartitionId) -> Result<Option<usize>, CallError> {
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
-            return Ok(0);
+            return Ok(Some(0));
         };
 
         let groups = self.differing_groups(client, &partition).await?;
@@ -179,7 +179,7 @@ impl RepairHandler<'_> {
 
         let first_seen = self.differences(client, &partition, &groups).await?;
         if first_seen.is_empty() {
-            return Ok(0);
+            return Ok(Some(0));
         }
 
         tokio::time::sleep(RECHECK_DELAY).await;
@@ -187,13 +187,13 @@ impl RepairHandler<'_> {
         let is_replaced = self.store.partition(id).is_none_or(|current| !Arc::ptr_eq(&current, &partition));
         let owner_version = first_seen.values().filter_map(|difference| Some(difference.remote?.version)).max();
 
-        if is_replaced || owner_version > Some(partition.read().last_version()) {
+        if is_replaced || owner_version.is_some_and(|version| !partition.read().has_received(version)) {
             // A full sync or replication itself will bring the replica up to date.
-            return Ok(0);
+            return Ok(None);
         }
 
         confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
-        self.repair_entries(client, &partition, confirmed).await
+        self.repair_entries(client, &partition, confirmed).await.map(Some)
     }
 
     /// The groups of keys whose digests differ from the owner's.

@@ -323,7 +323,7 @@ impl Service for CacheService {
             bytes,
             owned_entries: owned.entries,
             capacity_bytes: Some(capacity_bytes),
-            repair_rounds: Some(read(&self.store.repairs.complete_rounds)),
+            clean_repair_rounds: Some(read(&self.store.repairs.clean_rounds)),
             hits,
             misses,
             evicted,

@@ -90,7 +90,7 @@ impl MemoryTracker {
         }
 
         // A service without repair would never be trusted again.
-        let rounds = catch_panic_sync(|| service.vitals()).unwrap_or_default().repair_rounds;
+        let rounds = catch_panic_sync(|| service.vitals()).unwrap_or_default().clean_repair_rounds;
         if rounds.is_none_or(|rounds| rounds >= *repaired_at_round.get_or_insert(rounds + REPAIR_ROUNDS)) {
             self.earlier = EarlierEvictions::None;
         }

@@ -124,6 +124,11 @@ async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_the
         fixture.join("small", memory_bytes).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
 
+        // A replica that lacks its partition's newest entry looks like one that lags, until the next write.
+        for number in 0..200 {
+            fixture.cache().set(format!("later-{number}").into(), "1".into(), None).await.unwrap();
+        }
+
         fixture.ring.advance(Duration::from_secs(200)).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned_later));
     }

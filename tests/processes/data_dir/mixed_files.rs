@@ -54,11 +54,26 @@ impl Files {
     }
 }
 
+/// Waits until the `.lock` file records a position in the log, which it does after the first sync.
+async fn wait_until_synced(dirs: &DataDirs) {
+    const CHECKSUM_BYTES: usize = 8;
+
+    eventually(LIMIT, "the log is synced", || async {
+        let lock = std::fs::read(&dirs.files("a", ".lock")[0]).unwrap();
+        let stamp =
+            postcard::from_bytes::<(uuid::Uuid, u64, Option<(u64, u64)>)>(lock.get(CHECKSUM_BYTES..).unwrap_or(&[]));
+
+        if matches!(stamp, Ok((_, _, Some(_)))) { Ok(()) } else { Err(format!("{stamp:?}")) }
+    })
+    .await;
+}
+
 /// A node's files before and after a round of checkpoints. `key-0` is deleted in between, and the other keys are
 /// written again afterwards.
 async fn around_a_checkpoint(dirs: &DataDirs) -> (Files, Files) {
     dirs.inject("stalled-snapshot");
     let node = one_node(dirs, LOG).await;
+    wait_until_synced(dirs).await;
     let before = Files::of(dirs);
     dirs.command(&["delete", "key-0"]).await;
 
@@ -142,7 +157,9 @@ async fn a_lock_file_of_an_earlier_run_does_not_vouch_for_an_old_log() {
     const LOG_ONLY: &[&str] = &["--snapshot-interval", "1h"];
 
     let dirs = DataDirs::new();
-    stop(&one_node(&dirs, LOG_ONLY).await).await;
+    let node = one_node(&dirs, LOG_ONLY).await;
+    wait_until_synced(&dirs).await;
+    stop(&node).await;
     let first = Files::of(&dirs);
 
     let node = one_node(&dirs, LOG_ONLY).await;

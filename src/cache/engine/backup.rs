@@ -116,7 +116,7 @@ pub(super) fn import(
     overwrite: bool,
     encode: &Encode<'_>,
 ) -> Result<(Bytes, Version), RejectedRequest> {
-    // A write that is on its way to a database stays in any case, or the cache and the database would disagree.
+    // A pending database write is never overwritten, or the cache and the database would disagree.
     let context = CommandContext { needs_confirmed_entry: true, ..*context };
     let condition = if overwrite { Condition::NONE } else { Condition::if_absent() };
 

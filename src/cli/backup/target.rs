@@ -4,7 +4,7 @@ use super::format::reader::{NumberedRecord, Record};
 use crate::cli::common::exit::CliError;
 use crate::rpc::CallError;
 
-/// What has become of a record.
+/// The result of importing a record.
 #[derive(Clone, Copy)]
 pub(super) enum Outcome {
     Stored,

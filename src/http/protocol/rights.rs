@@ -13,7 +13,7 @@ use super::error::ApiError;
 /// How much of a key or prefix a rejection quotes.
 const QUOTED_KEY_MAX_CHARS: usize = 100;
 
-/// What a token may do with its keys. Each role includes those before it.
+/// The rights of a token over its keys. Each role includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Read,

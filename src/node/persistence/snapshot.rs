@@ -391,7 +391,7 @@ impl SnapshotReader<'_> {
     }
 }
 
-/// What a snapshot's header says about the file's origin.
+/// A snapshot file's origin, according to its header.
 #[cfg(feature = "cli")]
 pub(super) struct SnapshotSummary {
     pub(super) ring: Uuid,

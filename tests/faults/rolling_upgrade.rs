@@ -66,6 +66,11 @@ macro_rules! tests_from {
             async fn persisted_data_is_restored() {
                 restore_persisted_data($release).await;
             }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn export_and_import_ask_for_an_upgrade() {
+                back_up_old_node($release).await;
+            }
         }
     };
 }
@@ -468,6 +473,26 @@ async fn take_over_new_ring(release: Release) {
     ring.join(Program::New, "node-3").await;
     drain(&ring, &ring.cluster.nodes[0]).await;
     assert_has_round(&ring.cluster.nodes[1], 2).await;
+}
+
+async fn back_up_old_node(release: Release) {
+    let mut ring = MixedVersionRing::new(release);
+    ring.join(Program::Old, "node-1").await;
+
+    let file = ring.folder.path().join("entries.jsonl");
+    let record = r#"{"key":"a","value":1}"#;
+    std::fs::write(&file, record).unwrap();
+
+    for name in ["export", "import"] {
+        let mut command = Command::new(PROGRAM);
+        command.arg(name).arg(&file).args(["--nats", &ring.cluster.server.url()]);
+
+        let process = NodeProcess::spawn_command(name, command);
+        assert_eq!(process.wait_exit(LEFT).await, Some(2), "{}", process.log());
+        process.wait_log("runs an earlier release; upgrade all nodes first", LEFT).await;
+    }
+
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), record);
 }
 
 /// Drains a node with the current version's command.

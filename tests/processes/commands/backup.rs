@@ -11,6 +11,7 @@ use bytes::Bytes;
 use nats_ring::cache::{CacheClient, Condition, ContentType, Limits, NewEntry, Selection};
 use nats_ring::types::Consistency;
 use nats_ring::{RingClient, RingName};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::common::cluster::Cluster;
@@ -109,6 +110,10 @@ impl StalledExport {
         };
 
         tokio::task::spawn_blocking(read_start).await.unwrap()
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
     }
 
     async fn resume(self) -> Run {
@@ -316,12 +321,16 @@ async fn an_export_fails_if_an_owner_in_between_has_evicted() {
     wait_until_replicated(&cluster).await;
     assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.out.contains("imported 240 records"));
 
+    // The export reads a few pages ahead of its output, and must not get one of them from the owner in between.
     let export = StalledExport::start(&cluster).await;
+    export.signal(Signal::STOP);
+
     cluster.take("a").kill9();
     spawn(&mut cluster, SOURCE, "large", "--partitions 8");
     wait_until_replicated(&cluster).await;
     cluster.take("small").drain(READY).await;
 
+    export.signal(Signal::CONT);
     export.resume().await.assert_failed(11, &["'large', which has evicted"]);
 }
 
@@ -417,6 +426,22 @@ async fn neither_command_reads_or_writes_a_backing_database() {
     cluster.node("a").drain(READY).await;
     let rows = database.query_row("select group_concat(id || body) from note", [], |row| row.get::<_, String>(0));
     assert_eq!(rows.unwrap(), "1row");
+}
+
+#[tokio::test]
+async fn both_commands_work_with_the_permissions_of_a_routing_client() {
+    let extra = include_str!("../../../nats/permissions.conf").to_owned();
+    let mut cluster = Cluster::new(NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() }), []);
+    let node_login = "--nats-user node --nats-password change-me-node --nats-inbox-prefix _INBOX_node";
+    spawn(&mut cluster, SOURCE, "a", &format!("--partitions 8 {node_login}"));
+    cluster.wait_ready(READY).await;
+
+    let login = ["--nats-user", "router", "--nats-password", "change-me-router", "--nats-inbox-prefix", "_INBOX_app"];
+    let line = r#"{"key":"a","value":1}"#;
+    import_text(&cluster, &login, line).await.assert_says(&["imported 1 records"]);
+
+    let exported = run_cli(&cluster, &[&["export", "-"], &login[..]].concat()).await;
+    assert_eq!((exported.code, exported.out.lines().nth(1)), (Some(0), Some(line)), "{}", exported.err);
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ pub use journal_buffer::JournalBuffer;
 use crate::health::Vitals;
 #[doc(inline)]
 pub use crate::replica::ReplicatedChange;
-use crate::types::{Consistency, DedupInfo, ErrorCode, NodeName, PartitionId};
+use crate::types::{Consistency, DedupInfo, ErrorCode, NodeName, PartitionId, Version};
 
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -536,6 +536,10 @@ pub trait Service: Send + Sync + 'static {
         let _ = (partition, chunk, age);
         Ok(())
     }
+
+    /// Reports that a replica whose chunks came from a file has received all writes up to `version`.
+    #[doc(hidden)]
+    fn note_loaded(&self, _partition: PartitionId, _version: Version) {}
 
     /// Serves a read-only request from the local replica, for example while the owner is not responding. The result may
     /// lack the owner's latest writes. `default_level` is the consistency level for requests that specify none; a

@@ -38,7 +38,7 @@ use crate::service::{
     BoxError, Chunks, CopyChunks, ExecutedNow, Form, Grant, JournalBuffer, Memory, Preparation, Release,
     ReplicationState, Request, Service, ServiceError, UpcomingKey,
 };
-use crate::types::{Consistency, NodeName, PartitionId, Time};
+use crate::types::{Consistency, NodeName, PartitionId, Time, Version};
 
 #[async_trait]
 impl Service for CacheService {
@@ -215,6 +215,13 @@ impl Service for CacheService {
 
     fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
         Ok(replica::apply_chunk(&self.store, partition, &chunk, age)?)
+    }
+
+    fn note_loaded(&self, partition: PartitionId, version: Version) {
+        // The file may lack the entry of that write, which repair would then take for replication lag.
+        if let Some(partition) = self.store.partition(partition) {
+            partition.write().record_synced(version);
+        }
     }
 
     fn read_copy(

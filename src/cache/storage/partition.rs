@@ -64,7 +64,7 @@ pub(in crate::cache) struct PartitionData {
     owned_since: Time,
     /// Version of the last write applied to the map.
     last_version: Version,
-    /// The newest version among the entries of a replica's full sync.
+    /// The newest write that a replica's full sync or file is known to include.
     newest_synced: Version,
     /// The later of those two when the latest grant began.
     inherited_version: Version,
@@ -197,7 +197,7 @@ impl PartitionData {
         self.last_version
     }
 
-    /// Records that a full sync delivered an entry with this version.
+    /// Records that a full sync or a file includes the write with this version.
     pub(in crate::cache) fn record_synced(&mut self, version: Version) {
         self.newest_synced = self.newest_synced.max(version);
     }

@@ -361,6 +361,8 @@ impl SnapshotReader<'_> {
             return Err(FileError::Corrupt("checksum mismatch"));
         }
 
+        self.service.note_loaded(partition, head.at);
+
         let follower = Follower::restored(head.promised, head.at, self.bounds);
         Ok(LoadedSnapshot { follower, incarnation: origin.map(|origin| origin.incarnation), replay_from })
     }

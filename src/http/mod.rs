@@ -33,7 +33,7 @@ pub use handlers::{AppState, WatchHub};
 pub(crate) use introspection::sidecar::SidecarQueries;
 pub use introspection::{NodeView, OwnerView, bodies, cache_metrics, front, node_gauges};
 #[cfg(feature = "cli")]
-pub(crate) use protocol::rights::{Rights, Role};
+pub(crate) use protocol::rights::{Rights, TokenRole};
 #[cfg(feature = "cli")]
 pub(crate) use protocol::state_json;
 pub use protocol::{ApiError, RequestLimits};

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::format::fields::wall_time;
 use super::format::framing::RingKind;
 use super::format::reader::{NumberedRecord, Record, RecordReader};
-use super::pacing::Pacing;
+use super::pacing::RequestPacing;
 use crate::cli::common::exit::{CliError, Code};
 
 const BATCH_MAX_RECORDS: usize = 2048;
@@ -43,7 +43,7 @@ impl ImportFile {
         self,
         prefix: String,
         max_value_bytes: usize,
-        pacing: Arc<Pacing>,
+        pacing: Arc<RequestPacing>,
     ) -> mpsc::Receiver<Result<Option<Batch<R>>, String>> {
         let (sender, receiver) = mpsc::channel(1);
 
@@ -128,7 +128,7 @@ fn record_reader<I: Read>(input: I) -> RecordReader<BufReader<I>> {
 fn read_all<R: Record>(
     input: impl Read,
     prefix: &[u8],
-    pacing: &Pacing,
+    pacing: &RequestPacing,
     send: impl Fn(Batch<R>) -> Result<(), String>,
 ) -> Result<(), String> {
     let mut reader = record_reader(input);

@@ -6,11 +6,11 @@
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::connection::RingConnection;
-use super::destination::{Destination, RecordCounts};
+use super::destination::{ExportFile, RecordCounts};
 use super::first_owners::{FirstOwners, lost_data};
 use super::format::entry::write_entry;
 use super::format::fields::wall_time;
-use super::pacing::Pacing;
+use super::pacing::RequestPacing;
 use crate::cache::{CacheBackupClient, Census, ExportPage};
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::{CliError, Code};
@@ -21,10 +21,10 @@ const CONCURRENT_PARTITIONS: usize = 4;
 
 pub(super) struct CacheSource<'a> {
     connection: &'a RingConnection,
-    pacing: &'a Pacing,
+    pacing: &'a RequestPacing,
     cache: CacheBackupClient,
     prefix: &'a [u8],
-    destination: &'a Destination,
+    destination: &'a ExportFile,
     counts: &'a RecordCounts,
 }
 
@@ -32,7 +32,7 @@ impl<'a> CacheSource<'a> {
     pub(super) fn new(
         connection: &'a RingConnection,
         prefix: &'a str,
-        destination: &'a Destination,
+        destination: &'a ExportFile,
         counts: &'a RecordCounts,
     ) -> Self {
         // A backup is most wanted when too few replicas are left for the ring's own level.

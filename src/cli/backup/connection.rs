@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::format::framing::RingKind;
-use super::pacing::Pacing;
+use super::pacing::RequestPacing;
 use crate::admin::Admin;
 use crate::cache::{CacheClient, Limits};
 use crate::cli::common::client::{ClientArgs, call_failure};
@@ -21,7 +21,7 @@ const CONCURRENT_PARTITIONS: usize = 16;
 pub(super) struct RingConnection {
     pub(super) kind: RingKind,
     pub(super) ring: Arc<RingClient>,
-    pub(super) pacing: Arc<Pacing>,
+    pub(super) pacing: Arc<RequestPacing>,
     /// The limit that the server's `max_payload` sets.
     pub(super) max_value_bytes: usize,
 }
@@ -47,7 +47,7 @@ impl RingConnection {
         let ring = Arc::new(client.ring_client().await?);
         let max_value_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
 
-        Ok(Self { kind, ring, max_value_bytes, pacing: Arc::new(Pacing::new(client.timeout())) })
+        Ok(Self { kind, ring, max_value_bytes, pacing: Arc::new(RequestPacing::new(client.timeout())) })
     }
 
     pub(super) fn cache(&self) -> CacheClient {

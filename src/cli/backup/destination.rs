@@ -52,13 +52,13 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("too many levels of symbolic links"))
 }
 
-pub(super) struct Destination {
+pub(super) struct ExportFile {
     name: String,
     writer: Arc<Mutex<Box<dyn Write + Send>>>,
     replacement: Option<Replacement>,
 }
 
-impl Destination {
+impl ExportFile {
     /// `-` is standard output.
     pub(super) fn open(path: &Path) -> Result<Self, CliError> {
         if path == Path::new("-") {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::cache_source::CacheSource;
 use super::connection::RingConnection;
-use super::destination::{Destination, RecordCounts};
+use super::destination::{ExportFile, RecordCounts};
 use super::first_owners::FirstOwners;
 use super::format::fields::wall_time;
 use super::format::framing::{RingKind, header_line, trailer_line};
@@ -43,7 +43,7 @@ pub(in crate::cli) struct ExportArgs {
 pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
     let first_owners = FirstOwners::read(&args.client).await?;
     let connection = RingConnection::open(&args.client).await?;
-    let destination = Destination::open(&args.file)?;
+    let destination = ExportFile::open(&args.file)?;
     let counts = RecordCounts::default();
 
     let mut output = match destination.is_regular_file() {
@@ -70,7 +70,7 @@ async fn export(
     args: &ExportArgs,
     first_owners: &FirstOwners,
     connection: &RingConnection,
-    destination: Destination,
+    destination: ExportFile,
     counts: &RecordCounts,
 ) -> Result<(), CliError> {
     let prefix = args.prefix.as_deref().unwrap_or_default();

@@ -31,9 +31,11 @@ impl FirstOwners {
         ring: Uuid,
         epoch: Epoch,
     ) -> Result<Option<Epoch>, CliError> {
-        let first = self.overview.partitions.get(partition.index()).filter(|_| ring == self.ring);
-        let first = first.ok_or_else(|| lost_data(partition))?.epoch;
+        if ring != self.ring {
+            return Err(lost_data(partition));
+        }
 
+        let first = self.overview.partitions.get(partition.index()).ok_or_else(|| lost_data(partition))?.epoch;
         Ok((first != Epoch::default() && first < epoch).then_some(first))
     }
 

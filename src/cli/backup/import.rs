@@ -12,7 +12,7 @@ use super::batches::{Batch, ImportFile};
 use super::cache_target::CacheTarget;
 use super::connection::RingConnection;
 use super::format::framing::RingKind;
-use super::pacing::{Pacing, is_transient};
+use super::pacing::{RequestPacing, is_transient};
 use super::progress::with_progress;
 use super::state_target::StateTarget;
 use super::target::{Outcome, Target};
@@ -97,25 +97,23 @@ pub(in crate::cli) async fn run(args: ImportArgs) -> CommandResult {
 
     let describe = || format!("imported {} records; {}", report.imported.get(), report.describe_skipped());
     with_progress(import, describe).await.map_err(|error| {
-        CliError::new(
-            error.code,
-            format!("the import stopped after {} records: {}", report.imported.get(), error.message),
-        )
+        let imported = report.imported.get();
+        CliError::new(error.code, format!("the import stopped after {imported} records: {}", error.message))
     })?;
 
     print_report(&args, &report)?;
 
-    match report.evicted.get() {
-        0 => Ok(()),
-        evicted => Err(CliError::new(
-            Code::NotSafe,
-            format!(
-                "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise \
-                 --memory and repeat the import"
-            ),
-        )
-        .into()),
+    let evicted = report.evicted.get();
+    if evicted == 0 {
+        return Ok(());
     }
+
+    let message = format!(
+        "the nodes evicted {evicted} entries or replicas meanwhile, so some records may be gone; raise --memory and \
+         repeat the import"
+    );
+
+    Err(CliError::new(Code::NotSafe, message).into())
 }
 
 fn print_report(args: &ImportArgs, report: &ImportReport) -> CommandResult {
@@ -170,7 +168,7 @@ async fn next_batch<B>(batches: &mut mpsc::Receiver<Result<Option<B>, String>>) 
 async fn store_batch<T: Target>(
     target: &mut T,
     mut pending: Batch<T::Record>,
-    pacing: &Pacing,
+    pacing: &RequestPacing,
     report: &ImportReport,
 ) -> Result<(), CliError> {
     let mut last_progress_at = BootClock.now();

@@ -18,12 +18,12 @@ const SLOW_DIVISOR: u32 = 5;
 const PATIENCE_TIMEOUTS: u32 = 12;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) struct Pacing {
+pub(super) struct RequestPacing {
     timeout: Duration,
     bytes: AtomicUsize,
 }
 
-impl Pacing {
+impl RequestPacing {
     pub(super) fn new(timeout: Duration) -> Self {
         Self { timeout, bytes: AtomicUsize::new(INITIAL_BYTES) }
     }

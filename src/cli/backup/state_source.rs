@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tempfile::SpooledTempFile;
 
 use super::connection::RingConnection;
-use super::destination::{Destination, RecordCounts, write_failure};
+use super::destination::{ExportFile, RecordCounts, write_failure};
 use super::first_owners::{FirstOwners, lost_data};
 use super::format::fields::wall_time;
 use super::format::state::{write_item, write_position};
@@ -32,7 +32,7 @@ pub(super) struct StateSource<'a> {
     state: StateBackupClient,
     key_hash: KeyHash,
     prefix: &'a str,
-    destination: &'a Destination,
+    destination: &'a ExportFile,
     counts: &'a RecordCounts,
 }
 
@@ -41,7 +41,7 @@ impl<'a> StateSource<'a> {
         first_owners: &FirstOwners,
         connection: &'a RingConnection,
         prefix: &'a str,
-        destination: &'a Destination,
+        destination: &'a ExportFile,
         counts: &'a RecordCounts,
     ) -> Result<Self, CliError> {
         let overview = &first_owners.overview;

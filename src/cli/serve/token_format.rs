@@ -4,7 +4,7 @@
 //! that ended just before a token's `prefixes` would be valid, and would grant that token all keys.
 
 use crate::config::document::{self, MapEntry, Value};
-use crate::http::{NamedToken, Rights, Role};
+use crate::http::{NamedToken, Rights, TokenRole};
 use crate::types::nearest_name;
 
 const FORMAT: &str = r#"tokens = [{ name = "…", secret = "…", role = "read" }, …]"#;
@@ -100,10 +100,13 @@ fn parse_secret(value: Value) -> Result<String, &'static str> {
     Ok(secret.to_owned())
 }
 
-fn parse_role(value: Value) -> Result<Role, &'static str> {
-    let is_given = |role: &Role| matches!(&value, Value::Text(text) if text.eq_ignore_ascii_case(role.name()));
+fn parse_role(value: Value) -> Result<TokenRole, &'static str> {
+    let is_given = |role: &TokenRole| matches!(&value, Value::Text(text) if text.eq_ignore_ascii_case(role.name()));
 
-    [Role::Read, Role::Write, Role::Admin].into_iter().find(is_given).ok_or("`role` must be read, write or admin")
+    [TokenRole::Read, TokenRole::Write, TokenRole::Admin]
+        .into_iter()
+        .find(is_given)
+        .ok_or("`role` must be read, write or admin")
 }
 
 fn parse_prefixes(value: Value) -> Result<Vec<String>, &'static str> {

@@ -133,7 +133,8 @@ impl<'a> Durable<'a> {
         if grant.is_current() { Ok(ids) } else { Err("this node's lease has lapsed".into()) }
     }
 
-    /// Gives the scheduler the progress of the `older` consumers, newest first, or checks that its own progress still applies.
+    /// Gives the scheduler the progress of the `older` consumers, newest first, or checks that its own progress still
+    /// applies.
     async fn load(&mut self, older: &[DurableId]) -> Result<(), BoxError> {
         let mut predecessors = Vec::new();
         if self.stream_created.is_none() {

@@ -30,7 +30,7 @@ use crate::http::protocol::parameters::{
     reject_unsupported, seconds_parameter,
 };
 use crate::http::protocol::response::with_permit;
-use crate::http::protocol::rights::{Principal, Role};
+use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, reject_filter_in_body};
 use crate::rpc::{Reply, with_stale};
 use crate::service::ReplicationState;
@@ -184,7 +184,7 @@ pub(in crate::http) async fn batch(
 
 /// Rejects the whole batch if any of its commands needs a right that the principal lacks.
 fn authorise_batch(principal: &Principal, cache: &CacheClient, body: &[u8]) -> Result<(), ApiError> {
-    if principal.has_role(Role::Write) && principal.has_all_keys() {
+    if principal.has_role(TokenRole::Write) && principal.has_all_keys() {
         return Ok(());
     }
 
@@ -192,7 +192,7 @@ fn authorise_batch(principal: &Principal, cache: &CacheClient, body: &[u8]) -> R
 
     // A malformed command is never executed.
     for item in parse_items(cache, &request.commands).iter().flatten() {
-        principal.require_role(Role::for_operation(find(item.command.name())?.is_read_only))?;
+        principal.require_role(TokenRole::for_operation(find(item.command.name())?.is_read_only))?;
         principal.require_key(&item.key)?;
     }
 
@@ -303,7 +303,7 @@ fn authorise_selection(principal: &Principal, operation: &str, selection: &Selec
     }
 
     if operation == "invalidate" && (selection.all || selection.prefix.as_deref() == Some("")) {
-        principal.require_role(Role::Admin)?;
+        principal.require_role(TokenRole::Admin)?;
     }
 
     match selection {

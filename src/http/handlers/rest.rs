@@ -27,7 +27,7 @@ use crate::http::protocol::parameters::{
     condition, key_in_path, key_in_query, parameter, reject_unsupported, seconds_parameter, ttl, value,
 };
 use crate::http::protocol::response::{key_not_found, response_to, typed_response, with_permit};
-use crate::http::protocol::rights::{Principal, Role};
+use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, HeaderKinds, RequestBody};
 use crate::types::ErrorCode;
 
@@ -242,7 +242,7 @@ pub(in crate::http) async fn post(
 }
 
 fn authorise_action(principal: &Principal, spec: &Spec, key: &str) -> Result<(), ApiError> {
-    principal.require_role(Role::for_operation(spec.is_read_only))?;
+    principal.require_role(TokenRole::for_operation(spec.is_read_only))?;
     principal.require_key(key.as_bytes())
 }
 

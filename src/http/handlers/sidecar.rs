@@ -17,7 +17,7 @@ use crate::cache::check_key;
 use crate::cache::json::strip_bom;
 use crate::http::introspection::sidecar::{SidecarService, SidecarView};
 use crate::http::protocol::parameters::{parameter, reject_unknown};
-use crate::http::protocol::rights::{Principal, Role};
+use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::metrics::Metrics;
 use crate::node::Ring;
@@ -80,7 +80,7 @@ pub(in crate::http) async fn call(
     check_key(&key)?;
 
     // Only a stateful worker can declare that an operation is a read.
-    principal.require_role(Role::Write)?;
+    principal.require_role(TokenRole::Write)?;
     principal.require_key(&key)?;
 
     // A worker may take the key from the body, even if the call was routed by another.

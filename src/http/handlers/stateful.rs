@@ -20,7 +20,7 @@ use crate::cache::json::{BodyOptions, strip_bom};
 use crate::http::introspection::sidecar::{SidecarService, SidecarView};
 use crate::http::protocol::headers::reject_encoded;
 use crate::http::protocol::parameters::{self, bool_parameter, key_in_path, key_in_query, parameter, reject_unknown};
-use crate::http::protocol::rights::{Principal, Role};
+use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, state_json};
 use crate::metrics::Metrics;
 use crate::node::Ring;
@@ -92,8 +92,8 @@ pub(in crate::http) async fn call(
     };
     check_key(&key)?;
 
-    if !principal.has_role(Role::Write) {
-        principal.require_role(Role::for_operation(state.service.only_reads(operation)))?;
+    if !principal.has_role(TokenRole::Write) {
+        principal.require_role(TokenRole::for_operation(state.service.only_reads(operation)))?;
     }
     principal.require_key(&key)?;
 

@@ -15,13 +15,13 @@ const QUOTED_KEY_MAX_CHARS: usize = 100;
 
 /// The rights of a token over its keys. Each role includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Role {
+pub(crate) enum TokenRole {
     Read,
     Write,
     Admin,
 }
 
-impl Role {
+impl TokenRole {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -36,7 +36,7 @@ impl Role {
     }
 }
 
-impl Serialize for Role {
+impl Serialize for TokenRole {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.name())
     }
@@ -46,7 +46,7 @@ impl Serialize for Role {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Rights {
     pub(crate) name: String,
-    pub(crate) role: Role,
+    pub(crate) role: TokenRole,
     /// `None` grants all keys.
     pub(crate) prefixes: Option<Vec<String>>,
 }
@@ -72,7 +72,7 @@ impl Principal {
         self.rights().is_none_or(|rights| rights.prefixes.is_none())
     }
 
-    pub(in crate::http) fn has_role(&self, role: Role) -> bool {
+    pub(in crate::http) fn has_role(&self, role: TokenRole) -> bool {
         self.rights().is_none_or(|rights| rights.role >= role)
     }
 
@@ -83,7 +83,7 @@ impl Principal {
         prefixes.is_none_or(|prefixes| prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes())))
     }
 
-    pub(in crate::http) fn require_role(&self, role: Role) -> Result<(), ApiError> {
+    pub(in crate::http) fn require_role(&self, role: TokenRole) -> Result<(), ApiError> {
         match self.rights() {
             Some(rights) if rights.role < role => Err(ApiError::forbidden(format!(
                 "not executed: token '{}' has the role {}, but this request needs the role {}",

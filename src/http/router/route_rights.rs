@@ -6,8 +6,8 @@ use self::Keys::{All, CheckedByHandler, Entry, InQuery, Nothing};
 use crate::http::handlers::rest;
 use crate::http::protocol::ApiError;
 use crate::http::protocol::parameters::KeyParam;
-use crate::http::protocol::rights::Role::{Admin, Read, Write};
-use crate::http::protocol::rights::{Principal, Role};
+use crate::http::protocol::rights::TokenRole::{Admin, Read, Write};
+use crate::http::protocol::rights::{Principal, TokenRole};
 
 /// The keys that a request uses or reveals.
 #[derive(Clone, Copy)]
@@ -27,7 +27,7 @@ enum Keys {
 /// The least rights that a request to a route needs.
 #[derive(Clone, Copy)]
 pub(super) struct RouteRights {
-    role: Role,
+    role: TokenRole,
     keys: Keys,
 }
 

@@ -203,7 +203,7 @@ impl Replay<'_> {
     fn reject_discontinuities(&mut self) {
         // Earlier releases did not sync the log before a checkpoint, so a power failure can have cut it shorter.
         let log_end = self.recovered.log_end;
-        let cut_log = log_end.filter(|_| self.is_from_earlier_boot()).map(|end| end.log);
+        let cut_log = if self.is_from_earlier_boot() { log_end.map(|end| end.log) } else { None };
         if let Some(start) = self.continuity.newer_than(log_end).find(|start| Some(start.position.log) != cut_log) {
             tracing::warn!(partition = %start.partition, "a snapshot is newer than the end of the write-ahead log");
             self.has_gap = true;

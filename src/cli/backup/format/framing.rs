@@ -65,9 +65,11 @@ impl Framing {
 
     /// Returns false if the line is neither a header nor a trailer. `kind` is that of the ring that imports it.
     pub(super) fn accept(&mut self, line: &str, kind: RingKind) -> Result<bool, String> {
-        let fields = serde_json::from_str(line).ok().filter(|_| line.starts_with('{'));
+        if !line.starts_with('{') {
+            return Ok(false);
+        }
 
-        match fields {
+        match serde_json::from_str(line).ok() {
             Some(FrameFields { nats_ring_export: Some(format), kind: exported, .. }) => {
                 self.check_complete()?;
                 check_header(format, exported.as_deref().unwrap_or_default(), kind)?;

@@ -34,7 +34,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The latest news of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Health {
+enum HostHealth {
     Accepting,
     /// It has not been tried yet, or has refused promptly, as a standby does if the URL asks for the primary.
     NotAccepting,
@@ -47,7 +47,7 @@ enum Health {
 }
 
 /// An open connection. Dropping it closes the socket.
-pub(super) struct Connection {
+pub(super) struct HostConnection {
     pub(super) client: Client,
     /// Index in the URL's hosts.
     host: usize,
@@ -64,7 +64,7 @@ pub(super) struct Connector {
 struct Hosts {
     hosts: Vec<Host>,
     /// In the order of `hosts`.
-    health: watch::Sender<Vec<Health>>,
+    health: watch::Sender<Vec<HostHealth>>,
     tls: MakeRustlsConnect,
     allows_plain_text: bool,
     is_balanced: bool,
@@ -83,7 +83,7 @@ impl Connector {
         let hosts = Host::all_of(&config)?;
 
         let hosts = Hosts {
-            health: watch::Sender::new(vec![Health::NotAccepting; hosts.len()]),
+            health: watch::Sender::new(vec![HostHealth::NotAccepting; hosts.len()]),
             hosts,
             tls: MakeRustlsConnect::new(tls.config()?),
             allows_plain_text: config.get_ssl_mode() == SslMode::Prefer
@@ -102,7 +102,10 @@ impl Connector {
     }
 
     /// Opens a connection, which sends the payloads of its notifications to `notifications`.
-    pub(super) async fn connect(&self, notifications: Option<mpsc::Sender<String>>) -> Result<Connection, CheckError> {
+    pub(super) async fn connect(
+        &self,
+        notifications: Option<mpsc::Sender<String>>,
+    ) -> Result<HostConnection, CheckError> {
         let hosts = &*self.hosts;
         if hosts.hosts.len() == 1 {
             return hosts.connect_to(0, notifications).await;
@@ -137,14 +140,14 @@ impl Connector {
 }
 
 impl Manager for Connector {
-    type Type = Connection;
+    type Type = HostConnection;
     type Error = CheckError;
 
-    async fn create(&self) -> Result<Connection, CheckError> {
+    async fn create(&self) -> Result<HostConnection, CheckError> {
         self.connect(None).await
     }
 
-    async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<CheckError> {
+    async fn recycle(&self, connection: &mut HostConnection, _: &Metrics) -> RecycleResult<CheckError> {
         if connection.client.is_closed() || self.hosts.has_better_than(connection.host) {
             return Err(RecycleError::message("the connection is closed, or another host is preferred"));
         }
@@ -153,7 +156,7 @@ impl Manager for Connector {
     }
 }
 
-impl Health {
+impl HostHealth {
     fn is_unresponsive(self) -> bool {
         matches!(self, Self::Slow | Self::Silent)
     }
@@ -182,13 +185,13 @@ impl Hosts {
     fn has_better_than(&self, host: usize) -> bool {
         let health = self.health.borrow();
         if health[host].is_unresponsive() {
-            return health.contains(&Health::Accepting);
+            return health.contains(&HostHealth::Accepting);
         }
 
         match self.wants_primary() {
             _ if self.is_balanced => false,
             true => host != self.first.load(Ordering::Relaxed),
-            false => health[..host].contains(&Health::Accepting),
+            false => health[..host].contains(&HostHealth::Accepting),
         }
     }
 
@@ -200,10 +203,10 @@ impl Hosts {
         }
     }
 
-    fn set_health(&self, host: usize, health: Health) {
+    fn set_health(&self, host: usize, health: HostHealth) {
         let has_changed = self.health.send_if_modified(|all| std::mem::replace(&mut all[host], health) != health);
 
-        if has_changed && health == Health::Silent && self.hosts.len() > 1 {
+        if has_changed && health == HostHealth::Silent && self.hosts.len() > 1 {
             tracing::warn!(host = self.hosts[host].name, "a database host does not respond; preferring the others");
         }
     }
@@ -217,7 +220,7 @@ impl Hosts {
 
         let is_known = self.health.borrow()[host].is_unresponsive();
         if !is_known {
-            self.set_health(host, Health::Slow);
+            self.set_health(host, HostHealth::Slow);
         }
 
         response.await
@@ -227,21 +230,21 @@ impl Hosts {
         &self,
         host: usize,
         notifications: Option<mpsc::Sender<String>>,
-    ) -> Result<Connection, CheckError> {
+    ) -> Result<HostConnection, CheckError> {
         // Boxed, because the future is large and would be part of every query's.
         let connecting = Box::pin(self.hosts[host].connect(&self.tls, self.allows_plain_text));
 
         let Some(result) = self.await_response(host, connecting).await else {
-            self.set_health(host, Health::Silent);
+            self.set_health(host, HostHealth::Silent);
             return Err(CheckError::Away(format!("the server did not respond within {:?}", self.timeouts.attempt)));
         };
 
-        self.set_health(host, if result.is_ok() { Health::Accepting } else { Health::NotAccepting });
+        self.set_health(host, if result.is_ok() { HostHealth::Accepting } else { HostHealth::NotAccepting });
         Ok(self.drive(host, result?, notifications))
     }
 
     /// Polls the socket in a task, until it closes or its host is given up.
-    fn drive(&self, host: usize, opened: Opened, notifications: Option<mpsc::Sender<String>>) -> Connection {
+    fn drive(&self, host: usize, opened: Opened, notifications: Option<mpsc::Sender<String>>) -> HostConnection {
         let Opened { client, mut socket } = opened;
         let receive = async move {
             while let Some(Ok(message)) = poll_fn(|context| socket.poll_message(context)).await {
@@ -254,8 +257,8 @@ impl Hosts {
         };
 
         let mut health = self.health.subscribe();
-        let is_given_up = move |all: &Vec<Health>| {
-            matches!(all[host], Health::Silent | Health::Demoted) && all.contains(&Health::Accepting)
+        let is_given_up = move |all: &Vec<HostHealth>| {
+            matches!(all[host], HostHealth::Silent | HostHealth::Demoted) && all.contains(&HostHealth::Accepting)
         };
 
         let task = tokio::spawn(async move {
@@ -265,7 +268,7 @@ impl Hosts {
             }
         });
 
-        Connection { client, host, _socket_task: AbortOnDropHandle::new(task) }
+        HostConnection { client, host, _socket_task: AbortOnDropHandle::new(task) }
     }
 
     /// Keeps a host's health current. Never returns.
@@ -280,7 +283,7 @@ impl Hosts {
 
     /// A failed ping does not make a host silent, because only this connection may be lost. The next attempt to connect
     /// decides.
-    async fn ping_until_failure(&self, connection: &Connection) {
+    async fn ping_until_failure(&self, connection: &HostConnection) {
         loop {
             sleep(PING_INTERVAL).await;
 
@@ -288,20 +291,20 @@ impl Hosts {
             match ping.await {
                 Ok(Ok(response)) => self.set_health(connection.host, self.health_from(&response)),
                 Ok(Err(_)) => return,
-                Err(_) => return self.set_health(connection.host, Health::Slow),
+                Err(_) => return self.set_health(connection.host, HostHealth::Slow),
             }
         }
     }
 
-    fn health_from(&self, ping_response: &[SimpleQueryMessage]) -> Health {
+    fn health_from(&self, ping_response: &[SimpleQueryMessage]) -> HostHealth {
         let says_on =
             |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some("on"));
         let is_read_only = ping_response.iter().any(says_on);
 
         match self.target {
-            TargetSessionAttrs::ReadWrite if is_read_only => Health::Demoted,
-            TargetSessionAttrs::ReadOnly if !is_read_only => Health::Demoted,
-            _ => Health::Accepting,
+            TargetSessionAttrs::ReadWrite if is_read_only => HostHealth::Demoted,
+            TargetSessionAttrs::ReadOnly if !is_read_only => HostHealth::Demoted,
+            _ => HostHealth::Accepting,
         }
     }
 }

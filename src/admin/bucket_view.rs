@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::coord::{
     Claim, Entry, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord, Record, Revision,
-    RingConfig,
+    RingConfig, RingMemory,
 };
 use crate::types::{NodeId, NodeName, PartitionCount, PartitionId};
 
@@ -55,6 +55,10 @@ impl BucketView {
         }
 
         true
+    }
+
+    pub(super) fn memory(&self) -> RingMemory<'_> {
+        RingMemory::new(&self.members, &self.live_members())
     }
 
     fn insert_record(&mut self, key: Key, record: Record, revision: Revision) {

@@ -9,7 +9,7 @@ use super::types::{
     ConfigView, NodeOverview, NodeState, Overview, OwnershipState, PartitionMove, PartitionOverview,
     ReservationOverview,
 };
-use crate::coord::{ClaimState, Lease, LeaseState, MemberMemory, MemberState, PlanReservation, RingConfig};
+use crate::coord::{ClaimState, Lease, LeaseState, MemberState, PlanReservation, RingConfig};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName, release_of};
 
 pub(super) fn overview(ring: &RingName, view: &BucketView, observation: &LeaseObservation) -> Overview {
@@ -236,9 +236,7 @@ pub(super) fn ineffective_pin_warning(view: &BucketView, partition: PartitionId,
         None => "the node is offline",
         Some(member) if member.draining => "the node is draining",
         Some(member) if member.excluded.contains(&partition) => "the node recently failed to start the partition",
-        Some(_) if is_too_small(view, partition, node) => {
-            "the node has evicted entries, and less memory than the owner"
-        }
+        Some(_) if is_too_small(view, partition, node) => "the node has evicted entries, and another has more memory",
         Some(_) => return None,
     };
 
@@ -246,8 +244,6 @@ pub(super) fn ineffective_pin_warning(view: &BucketView, partition: PartitionId,
 }
 
 fn is_too_small(view: &BucketView, partition: PartitionId, node: &NodeName) -> bool {
-    let memory_of = |node: &NodeName| MemberMemory::of(view.members.get(node)?);
-    let of_owner = view.claims.get(&partition).and_then(|claim| memory_of(&claim.holder()?.node));
-
-    memory_of(node).zip(of_owner).is_some_and(|(memory, of_owner)| memory.is_too_small_for(of_owner))
+    let owner = view.claims.get(&partition).and_then(|claim| claim.holder());
+    owner.is_some_and(|owner| view.memory().is_too_small(node, &owner.node))
 }

@@ -10,7 +10,7 @@ use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::overview::replicas_needed;
 use super::types::{NodeShare, NodeState, PartitionMove, Preview};
-use crate::coord::{LeaseState, MemberMemory, PlanMember, Revision};
+use crate::coord::{LeaseState, PlanMember, Revision};
 use crate::ring::plan::{PlanConstraints, plan_rows};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
@@ -84,15 +84,12 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
 
 /// Whether other nodes would remain, and all of them may lack entries that `node` has room for.
 pub(super) fn are_others_too_small(view: &BucketView, node: &NodeName) -> bool {
-    let memory_of = |node: &NodeName| MemberMemory::of(view.members.get(node)?);
-    let Some(own) = memory_of(node) else { return false };
-    let is_too_small =
-        |other: &PlanMember| memory_of(&other.id.node).is_some_and(|memory| memory.is_too_small_for(own));
+    let memory = view.memory();
 
     let mut remaining = other_members(view, node);
     remaining.retain(|member| !member.draining);
 
-    !remaining.is_empty() && remaining.iter().all(is_too_small)
+    !remaining.is_empty() && remaining.iter().all(|other| memory.is_too_small(&other.id.node, node))
 }
 
 /// The partitions that would have too few replicas for the ring's consistency level once `node` has left. A draining

@@ -43,11 +43,6 @@ impl MemberMemory {
             None => limit,
         }
     }
-
-    /// Whether this member may lack entries that `owner` has room for.
-    pub(crate) fn is_too_small_for(self, owner: Self) -> bool {
-        self.has_evicted && self.limit_bytes < owner.limit_bytes
-    }
 }
 
 #[cfg(test)]

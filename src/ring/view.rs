@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::coord::{
-    Claim, Key, Lease, LeaseState, Member, MemberMemory, PlanRecord, Record, Revision, RingConfig, Update,
+    Claim, Key, Lease, LeaseState, Member, MemberMemory, PlanMember, PlanRecord, Record, Revision, RingConfig,
+    RingMemory, Update,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
@@ -224,6 +225,11 @@ impl View {
     /// The memory that the node has last announced, in any incarnation.
     pub(crate) fn memory_of(&self, node: &NodeName) -> Option<MemberMemory> {
         MemberMemory::of(&self.members.get(node)?.record)
+    }
+
+    /// The memory of a ring with these members.
+    pub(crate) fn memory_among(&self, members: &[PlanMember]) -> RingMemory<'_> {
+        RingMemory::new(self.members.iter().map(|(node, seen)| (node, &seen.record)), members)
     }
 
     /// A plan member by name.

@@ -355,6 +355,18 @@ guards! {
     ///
     /// Without it: a timer that replaced a due one fires early.
     TimerRecheck = "timer-recheck",
+    /// A smaller node gets a partition only once it has held its whole share without evicting (`coord::ring_memory`).
+    ///
+    /// Without it: the node takes partitions, and then runs out of memory for the rest of its share.
+    ShareFitsFirst = "share-fits-first",
+    /// A smaller node that has evicted gains no partition that another node could own (`coord::ring_memory`).
+    ///
+    /// Without it: a planned move loses the entries that its replica lacks.
+    EvictedGainsNothing = "evicted-gains-nothing",
+    /// A smaller node that owns entries drops what a full sync has no room for (`cache::engine::memory`).
+    ///
+    /// Without it: a new replica evicts entries that the node owns.
+    SyncSparesOwned = "sync-spares-owned",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

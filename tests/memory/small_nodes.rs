@@ -8,7 +8,8 @@ use nats_ring::admin::{Admin, DrainOptions};
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{TestRing, TestRingBuilder};
-use nats_ring::types::Factor;
+use nats_ring::types::guard::{Guard, without};
+use nats_ring::types::{Factor, RandomSource};
 use nats_ring::{Bytes, NodeName, PartitionId};
 
 const ENTRIES: usize = 2000;
@@ -16,7 +17,11 @@ const MEGABYTE: u64 = 1_000_000;
 const MAX_VALUE_BYTES: usize = 4096;
 /// About three partitions fit, so the first full syncs evict nothing.
 const SMALL: u64 = 600_000;
+/// A third of the entries fit, but not half of them.
+const MEDIUM: u64 = 1_100_000;
 const LARGE: u64 = 64 * MEGABYTE;
+
+const ENTRIES_LOST: &str = "entries were lost";
 
 struct Fixture {
     ring: TestRing,
@@ -83,6 +88,73 @@ async fn add(ring: &TestRing, node: &str, memory_bytes: u64) {
     tokio::spawn(service.run_repair(cache, move || node.copies_held()));
 }
 
+/// Nodes of random sizes join and leave a ring that keeps one large node. The ring must settle with all entries.
+async fn run_random_moves(seed: u64) -> Result<(), String> {
+    const STEPS: usize = 6;
+    const SIZES: [u64; 6] = [SMALL, SMALL, MEDIUM, MEDIUM, 8 * MEGABYTE, LARGE];
+
+    let random = RandomSource::seeded(seed);
+    let below = |bound: usize| random.number() as usize % bound;
+    let replicas = 1 + below(3) as u8;
+    let fixture = Fixture::filled(seed, &["large"], replicas).await;
+
+    let mut joined: Vec<String> = Vec::new();
+    let mut history = format!("seed {seed}, {replicas} replicas");
+
+    for step in 0..STEPS {
+        if !joined.is_empty() && below(3) == 0 {
+            let node = joined.swap_remove(below(joined.len()));
+            history += &format!("; {node} leaves");
+            fixture.ring.leave(&node).await.unwrap();
+        } else {
+            let node = format!("node-{step}");
+            let memory_bytes = SIZES[below(SIZES.len())];
+            history += &format!("; {node} joins with {memory_bytes} bytes");
+
+            add(&fixture.ring, &node, memory_bytes).await;
+            joined.push(node);
+        }
+
+        // Short pauses make the moves of several steps overlap.
+        let pause = Duration::from_millis([0, 100, 1000, 10_000][below(4)]);
+        history += &format!(", {pause:?}");
+        fixture.ring.advance(pause).await;
+    }
+
+    fixture.ring.advance(Duration::from_secs(10)).await;
+    fixture.ring.settles_within(Duration::from_secs(90)).await.map_err(|error| format!("{history}: {error}"))?;
+
+    match fixture.missing().await {
+        0 => Ok(()),
+        missing => Err(format!("{history}: {missing} {ENTRIES_LOST}")),
+    }
+}
+
+/// Uses a new runtime, whose end stops the ring.
+fn run_seed(seed: u64) -> Result<(), String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(run_random_moves(seed))
+}
+
+/// `SMALL_NODE_SEEDS=1000` runs more.
+#[test]
+fn moves_among_nodes_of_random_sizes_lose_no_entries() {
+    let seeds = std::env::var("SMALL_NODE_SEEDS").map_or(30, |count| count.parse().unwrap());
+    let failures = Vec::from_iter((0..seeds).filter_map(|seed| run_seed(seed).err()));
+
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn each_guard_for_small_nodes_has_a_seed_that_fails_without_it() {
+    for guard in [Guard::ShareFitsFirst, Guard::EvictedGainsNothing, Guard::SyncSparesOwned] {
+        let _disabled = without(&[guard]);
+        let loses_entries = |seed| run_seed(seed).is_err_and(|failure| failure.ends_with(ENTRIES_LOST));
+
+        assert!((0..100).any(loses_entries), "no seed needs {}", guard.name());
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_too_small_takes_no_partition_at_its_join_or_in_a_drain() {
     for (seed, replicas) in (0..6).zip([1, 2, 3].into_iter().cycle()) {
@@ -124,11 +196,6 @@ async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_the
         fixture.join("small", memory_bytes).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
 
-        // A replica that lacks its partition's newest entry looks like one that lags, until the next write.
-        for number in 0..200 {
-            fixture.cache().set(format!("later-{number}").into(), "1".into(), None).await.unwrap();
-        }
-
         fixture.ring.advance(Duration::from_secs(200)).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned_later));
     }
@@ -137,7 +204,7 @@ async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_the
 #[tokio::test(start_paused = true)]
 async fn a_full_sync_evicts_nothing_that_a_smaller_node_owns() {
     let fixture = Fixture::filled(0, &["a", "b"], 1).await;
-    fixture.join("smaller", 1_100_000).await;
+    fixture.join("smaller", MEDIUM).await;
     assert_eq!(fixture.owned("smaller"), 5);
 
     fixture.ring.leave("a").await.unwrap();
@@ -183,6 +250,6 @@ async fn a_pin_to_a_node_that_is_too_small_has_no_effect_and_says_why() {
     let change = fixture.admin.pin(PartitionId::new(0), &NodeName::new("small").unwrap()).await.unwrap();
     fixture.ring.advance(Duration::from_secs(10)).await;
 
-    assert!(change.notes[0].contains("less memory than the owner"), "{:?}", change.notes);
+    assert!(change.notes[0].contains("another has more memory"), "{:?}", change.notes);
     assert_eq!(fixture.owned("small"), 0);
 }

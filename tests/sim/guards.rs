@@ -132,6 +132,9 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::ReplayReplies, ByState),
     (Guard::PublishAfterCommit, ByState),
     (Guard::TimerRecheck, ByState),
+    (Guard::ShareFitsFirst, ByTest),
+    (Guard::EvictedGainsNothing, ByTest),
+    (Guard::SyncSparesOwned, ByTest),
 ];
 
 /// A seed that fails without the guards and passes with them.

@@ -21,6 +21,7 @@ use crate::cache::storage::budget::{Eviction, MemoryBudget, Requester};
 use crate::cache::storage::partition::{Locked, Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
+use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, MEMORY_LABEL_PREFIX, PartitionId, Time};
 
 /// Maximum due deadlines to sweep before evicting live entries.
@@ -237,7 +238,9 @@ impl CacheStore {
             !data.is_replica() && data.map.weight() > 0
         };
 
-        self.has_larger_peer.load(Ordering::Relaxed) && self.partitions().iter().any(owns_entries)
+        guard::holds(Guard::SyncSparesOwned)
+            && self.has_larger_peer.load(Ordering::Relaxed)
+            && self.partitions().iter().any(owns_entries)
     }
 
     /// No partition may be locked.

@@ -7,12 +7,12 @@ use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
 use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
-use crate::coord::{CasError, Key, MemberMemory, Record, Revision, Update};
+use crate::coord::{CasError, Key, Member, MemberMemory, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
-use crate::types::Time;
 use crate::types::guard::{self, Guard};
+use crate::types::{NodeName, Time};
 
 /// Applies an input, then reconciles. Returns the actions that both produced.
 pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Action> {
@@ -119,10 +119,8 @@ fn apply_update(state: &mut MachineState, update: Update) {
 
     let is_config = key == Key::Config;
     let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
-    let concerns_evictions = match (&key, &record) {
-        (Key::Member(node), Record::Member(member)) => {
-            state.view.memory_of(node).into_iter().chain(MemberMemory::of(member)).any(|memory| memory.has_evicted)
-        }
+    let may_change_owners = match (&key, &record) {
+        (Key::Member(node), Record::Member(member)) => changes_small_nodes(state, node, member),
         _ => false,
     };
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
@@ -136,7 +134,7 @@ fn apply_update(state: &mut MachineState, update: Update) {
         config_changed(state);
     }
 
-    if concerns_evictions {
+    if may_change_owners {
         state.coordination.invalidate_plan();
     }
 
@@ -242,4 +240,17 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
     wakes.extend(state.slots.next_wake(&state.timing, state.now));
 
     wakes.next
+}
+
+/// Whether a new member record can change which nodes are too small. None is, until one has evicted.
+///
+/// `synced_plan` must not count: every new plan changes it, so planning would never end.
+fn changes_small_nodes(state: &MachineState, node: &NodeName, member: &Member) -> bool {
+    let without_plan = |memory| MemberMemory { synced_plan: None, ..memory };
+    if state.view.memory_of(node).map(without_plan) == MemberMemory::of(member).map(without_plan) {
+        return false;
+    }
+
+    let known = state.view.members.values().map(|seen| &seen.record);
+    known.chain([member]).filter_map(MemberMemory::of).any(|memory| memory.has_evicted)
 }

@@ -59,14 +59,14 @@ mod records;
 mod rules;
 mod share;
 mod solve;
-mod unable;
+mod substitution;
 mod validate;
 
 pub(crate) use degraded::plan_around_degraded;
 pub use model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput};
 pub use records::{PlanConstraints, Planned, plan_rows};
 pub use solve::plan;
-pub(crate) use unable::OwnerSubstitution;
+pub(crate) use substitution::OwnerSubstitution;
 
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -171,7 +171,7 @@ fn plan_rows(
         .map_err(|error| error.to_string())?;
 
     let frozen = members.iter().filter(|member| frozen(member)).map(|member| member.id.node.clone()).collect();
-    let memory = state.view.members.keys().filter_map(|node| Some((node, state.view.memory_of(node)?))).collect();
+    let memory = state.view.memory_among(members);
     let unable = &state.coordination.unable_to_serve;
 
     let substitution = OwnerSubstitution { unable, memory: &memory, frozen: &frozen, members, config };

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::coord::{MemberMemory, PlanMember};
+use crate::coord::PlanMember;
 use crate::ring::machine::state::MachineState;
 use crate::types::{NodeId, PartitionId};
 
@@ -25,20 +25,16 @@ pub(super) fn awaits_room(state: &mut MachineState, partition: PartitionId, targ
 }
 
 fn may_lack_room(state: &MachineState, target: &NodeId) -> bool {
-    let view = &state.view;
-    let Some(plan) = &view.plan else { return false };
-    let Some(own) = view.memory_of(&state.identity.node) else { return false };
-    let Some(target) = view.memory_of(&target.node) else { return false };
+    let Some(plan) = state.view.plan.as_ref().map(|seen| &seen.record) else { return false };
+    let memory = state.view.memory_among(&plan.members);
+    let owner = &state.identity.node;
 
-    if !target.has_evicted {
-        return target.limit_bytes < own.limit_bytes && target.synced_plan != Some(plan.record.version);
+    if memory.is_too_small(&target.node, owner) {
+        let could_own = |member: &PlanMember| !member.draining && !memory.is_too_small(&member.id.node, owner);
+        return plan.members.iter().any(could_own);
     }
 
-    let is_too_small = |memory: MemberMemory| memory.is_too_small_for(own);
-    let could_own =
-        |member: &PlanMember| !member.draining && !view.memory_of(&member.id.node).is_some_and(is_too_small);
-
-    is_too_small(target) && plan.record.members.iter().any(could_own)
+    memory.is_unproven(&target.node, owner, plan.version)
 }
 
 fn is_drain_stalled(state: &MachineState) -> bool {
@@ -52,10 +48,10 @@ fn is_drain_stalled(state: &MachineState) -> bool {
 /// to it.
 pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64> {
     let view = &state.view;
-    let plan = &view.plan.as_ref().filter(|_| state.plan_is_current())?.record;
+    let plan = &view.plan.as_ref()?.record;
 
     let mut memories = plan.members.iter().filter_map(|member| view.memory_of(&member.id.node));
-    if !memories.any(|memory| memory.limit_bytes > limit_bytes) {
+    if !state.plan_is_current() || !memories.any(|memory| memory.limit_bytes > limit_bytes) {
         return None;
     }
 

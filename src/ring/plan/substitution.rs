@@ -1,19 +1,19 @@
 //! Adjusts a plan so that nodes that are *unable to serve*, such as a sidecar whose worker is down, own no partition
-//! that another node could own. Likewise, a node that is *too small* gains no partition from an owner with more memory,
-//! because it has had to evict and may lack that owner's entries.
+//! that another node could own. Likewise, a node that is *too small* gains no partition, because it has had to evict and
+//! may lack entries for which a larger node has room.
 //!
 //! Ownership passes to another replica where possible. No data moves then, and the node keeps its replicas. As in a
 //! drain, this overrides pins, cordons and a pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::coord::{Claim, MemberMemory, PlanMember, RingConfig};
+use crate::coord::{Claim, PlanMember, RingConfig, RingMemory};
 use crate::types::{NodeName, PartitionId};
 
 /// Chooses other owners than the nodes that are `unable` or too small.
 pub(crate) struct OwnerSubstitution<'a> {
     pub(crate) unable: &'a BTreeSet<NodeName>,
-    pub(crate) memory: &'a BTreeMap<&'a NodeName, MemberMemory>,
+    pub(crate) memory: &'a RingMemory<'a>,
     pub(crate) frozen: &'a BTreeSet<NodeName>,
     pub(crate) members: &'a [PlanMember],
     pub(crate) config: &'a RingConfig,
@@ -37,7 +37,7 @@ struct Rank {
 impl OwnerSubstitution<'_> {
     /// Replaces the planned owner in each row that has an unsuitable one. `claim` returns a partition's claim.
     pub(crate) fn apply<'a>(&self, rows: &mut [Vec<NodeName>], claim: impl Fn(PartitionId) -> Option<&'a Claim>) {
-        if self.unable.is_empty() && !self.memory.values().any(|memory| memory.has_evicted) {
+        if self.unable.is_empty() && !self.memory.has_any_evicted() {
             return;
         }
 
@@ -60,8 +60,7 @@ impl OwnerSubstitution<'_> {
     }
 
     fn is_too_small(&self, node: &NodeName, claim: Option<&Claim>) -> bool {
-        let of_owner = claim.and_then(Claim::holder).and_then(|owner| self.memory.get(&owner.node));
-        self.memory.get(node).zip(of_owner).is_some_and(|(memory, of_owner)| memory.is_too_small_for(*of_owner))
+        claim.and_then(Claim::holder).is_some_and(|owner| self.memory.is_too_small(node, &owner.node))
     }
 
     /// The best member that can serve. If there is none, the current owner, because a move would not help.

@@ -1,6 +1,6 @@
 //! Decides which nodes are too small to take a partition without losing its entries.
 //!
-//! A node is compared with the partition's owner, and with the largest node that has never evicted. Otherwise two small
+//! A node is compared with the partition's owner, and with the largest node that is not full. Otherwise two small
 //! nodes would pass partitions to each other, although a third has room for them.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::types::guard::{self, Guard};
 /// The memory that the nodes of a ring have announced.
 pub(crate) struct RingMemory<'a> {
     by_node: BTreeMap<&'a NodeName, MemberMemory>,
-    /// The highest limit among the members that stay and have never evicted, or zero.
+    /// The highest limit among the members that stay and are not full, or zero.
     spare_limit_bytes: u64,
 }
 
@@ -24,7 +24,7 @@ impl<'a> RingMemory<'a> {
         let by_node = BTreeMap::from_iter(announced);
 
         let staying = members.iter().filter(|member| !member.draining);
-        let with_room = staying.filter_map(|member| by_node.get(&member.id.node)).filter(|memory| !memory.has_evicted);
+        let with_room = staying.filter_map(|member| by_node.get(&member.id.node)).filter(|memory| !memory.is_full);
         let spare_limit_bytes = with_room.map(|memory| memory.limit_bytes).max().unwrap_or(0);
 
         Self { by_node, spare_limit_bytes }

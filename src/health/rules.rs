@@ -44,6 +44,8 @@ pub struct Vitals {
     pub(crate) owned_entries: u64,
     /// The limit on `bytes`. Only the cache sets it.
     pub(crate) capacity_bytes: Option<u64>,
+    /// Whether the cache is far from its limit.
+    pub(crate) has_spare_memory: bool,
     /// Rounds in which the cache has found all of its replicas to agree with their owners.
     pub(crate) clean_repair_rounds: Option<u64>,
     /// Reads that found an entry.

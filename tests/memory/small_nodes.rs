@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nats_ring::admin::{Admin, DrainOptions};
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
+use nats_ring::coord::OnLoss;
 use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{TestRing, TestRingBuilder};
 use nats_ring::types::guard::{Guard, without};
@@ -46,12 +47,16 @@ impl Fixture {
         ring.settled().await;
 
         let fixture = Self { ring, admin };
-        let value = Bytes::from(format!("\"{}\"", "x".repeat(1000)));
-        for number in 0..ENTRIES {
-            fixture.cache().set(format!("key-{number}").into(), value.clone(), None).await.unwrap();
-        }
+        fixture.store("key", ENTRIES).await;
 
         fixture
+    }
+
+    async fn store(&self, prefix: &str, count: usize) {
+        let value = Bytes::from(format!("\"{}\"", "x".repeat(1000)));
+        for number in 0..count {
+            self.cache().set(format!("{prefix}-{number}").into(), value.clone(), None).await.unwrap();
+        }
     }
 
     fn cache(&self) -> CacheClient {
@@ -199,6 +204,85 @@ async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_the
         fixture.ring.advance(Duration::from_secs(200)).await;
         assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned_later));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_restart_of_the_ring_a_small_node_leaves_its_partitions_to_the_large_one() {
+    for is_crash in [false, true] {
+        for (on_loss, delay_secs) in [(OnLoss::Accept, 0), (OnLoss::Accept, 3), (OnLoss::Wait, 200)] {
+            let (fixture, _folder) = stopped_ring(on_loss, is_crash).await;
+
+            add(&fixture.ring, "small", SMALL).await;
+            fixture.ring.advance(Duration::from_secs(delay_secs)).await;
+            fixture.join("large", LARGE).await;
+
+            assert_eq!(fixture.missing().await, 0, "{on_loss:?} after {delay_secs} s, crash: {is_crash}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_small_node_serves_what_it_has_if_the_large_one_is_given_up() {
+    for is_crash in [false, true] {
+        for on_loss in [OnLoss::Accept, OnLoss::Wait] {
+            let (fixture, _folder) = stopped_ring(on_loss, is_crash).await;
+            add(&fixture.ring, "small", SMALL).await;
+            fixture.ring.advance(Duration::from_secs(60)).await;
+
+            if on_loss == OnLoss::Wait {
+                assert_eq!(fixture.owned("small"), 0);
+                fixture.admin.forget(&NodeName::new("large").unwrap()).await.unwrap();
+            }
+
+            fixture.ring.settled().await;
+            assert!(fixture.missing().await < ENTRIES, "{on_loss:?}, crash: {is_crash}");
+        }
+    }
+}
+
+/// A large and a small node, both with all partitions in their files.
+async fn stopped_ring(on_loss: OnLoss, is_crash: bool) -> (Fixture, tempfile::TempDir) {
+    let folder = tempfile::tempdir().unwrap();
+    let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
+    let builder = TestRing::builder().rejoin_settings(rejoin).keep_every(is_crash.then_some(Duration::from_secs(60)));
+
+    let fixture = Fixture::filled_from(builder, &["large"], 2).await;
+    fixture.admin.set_on_loss(on_loss).await.unwrap();
+    fixture.join("small", SMALL).await;
+
+    for node in ["small", "large"] {
+        match is_crash {
+            true => fixture.ring.crash(node).await,
+            false => fixture.ring.leave(node).await.unwrap(),
+        }
+    }
+
+    (fixture, folder)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_small_owner_hands_off_to_a_large_node_with_room_even_if_that_node_has_once_evicted() {
+    let fixture = Fixture::filled(0, &["first"], 1).await;
+    fixture.join("large", 4 * MEGABYTE).await;
+    fixture.ring.leave("first").await.unwrap();
+
+    fixture.store("other", 2 * ENTRIES).await;
+    assert!(fixture.missing().await > 0);
+
+    for number in 0..2 * ENTRIES {
+        fixture.cache().delete(format!("other-{number}").into()).await.unwrap();
+    }
+
+    fixture.ring.advance(Duration::from_secs(10)).await;
+    fixture.store("key", ENTRIES).await;
+
+    add(&fixture.ring, "leaving", MEDIUM).await;
+    fixture.join("staying", MEDIUM).await;
+    assert_eq!((fixture.owned("leaving"), fixture.owned("staying")), (5, 5));
+
+    fixture.ring.leave("leaving").await.unwrap();
+    fixture.ring.settled().await;
+    assert_eq!(fixture.missing().await, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -330,6 +330,7 @@ impl Service for CacheService {
             bytes,
             owned_entries: owned.entries,
             capacity_bytes: Some(capacity_bytes),
+            has_spare_memory: self.store.has_spare_memory(),
             clean_repair_rounds: Some(read(&self.store.repairs.clean_rounds)),
             hits,
             misses,

@@ -114,6 +114,10 @@ impl Machine {
         room::synced_plan(&self.state, limit_bytes)
     }
 
+    pub(crate) fn has_ownerless_partition(&self) -> bool {
+        self.state.identity.partitions.ids().any(|partition| room::is_ownerless(&self.state.view, partition))
+    }
+
     /// The memory in this node's stored record, which may be that of an earlier incarnation.
     pub(crate) fn announced_memory(&self) -> Option<MemberMemory> {
         self.state.view.memory_of(&self.state.identity.node)

@@ -60,7 +60,8 @@ impl OwnerSubstitution<'_> {
     }
 
     fn is_too_small(&self, node: &NodeName, claim: Option<&Claim>) -> bool {
-        claim.and_then(Claim::holder).is_some_and(|owner| self.memory.is_too_small(node, &owner.node))
+        // The last owner counts even if it has released the partition, as at a restart of the ring.
+        claim.is_some_and(|claim| self.memory.is_too_small(node, &claim.owner.node))
     }
 
     /// The best member that can serve. If there is none, the current owner, because a move would not help.

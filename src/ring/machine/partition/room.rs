@@ -1,12 +1,14 @@
 //! Delays a handoff to a node with less memory until that node has shown that its whole share fits.
 //!
 //! A replica that is complete now proves nothing, because the node may evict its entries for the next full sync. If the
-//! node does evict, the planner chooses another owner; see `plan::OwnerSubstitution`.
+//! node does evict, the planner chooses another owner; see `plan::OwnerSubstitution`. After a restart of the ring, such a
+//! node also leaves a takeover to a larger one.
 
 use std::time::Duration;
 
-use crate::coord::PlanMember;
+use crate::coord::{Claim, PlanMember};
 use crate::ring::machine::state::MachineState;
+use crate::ring::view::View;
 use crate::types::{NodeId, PartitionId};
 
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
@@ -56,16 +58,37 @@ pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64>
     }
 
     let holds = |partition: PartitionId| {
-        let Some(seen) = view.claims.get(&partition) else { return false };
-        let owner = seen.record.holder();
+        let Some(claim) = view.claims.get(&partition).map(|seen| &seen.record) else { return false };
 
         // A lost partition can stay without an owner for long, and has nothing to sync meanwhile.
-        let is_unowned = owner.is_none_or(|owner| view.plan_says_gone(owner));
-        is_unowned || owner.into_iter().chain(&seen.record.replicas).any(|id| state.is_me(id))
+        is_ownerless(view, partition) || claim.holder().into_iter().chain(&claim.replicas).any(|id| state.is_me(id))
     };
 
     let rows = state.identity.partitions.ids().zip(&plan.rows);
     let mut assigned = rows.filter(|(_, row)| row.contains(&state.identity.node));
 
     assigned.all(|(partition, _)| holds(partition)).then_some(plan.version)
+}
+
+pub(crate) fn is_ownerless(view: &View, partition: PartitionId) -> bool {
+    let owner = view.claims.get(&partition).and_then(|seen| seen.record.holder());
+    owner.is_none_or(|owner| view.plan_says_gone(owner))
+}
+
+/// Whether all `survivors` of a claim's in-sync set have restarted, and are too small for a member that has not returned
+/// yet. That member's files may have entries that theirs lack.
+pub(super) fn awaits_larger_member(view: &View, claim: &Claim, survivors: &[NodeId]) -> bool {
+    let Some(plan) = &view.plan else { return false };
+    if survivors.is_empty() || survivors.iter().any(|id| claim.replicas.contains(id)) {
+        return false;
+    }
+
+    let memory = view.memory_among(&plan.record.members);
+    let is_expected = |id: &&NodeId| {
+        let member = view.members.get(&id.node);
+        view.plan_member(&id.node).is_none() && member.is_some_and(|seen| !seen.record.is_forgotten())
+    };
+
+    let mut absent = claim.replicas.iter().filter(is_expected);
+    absent.any(|larger| survivors.iter().all(|survivor| memory.is_too_small(&survivor.node, &larger.node)))
 }

@@ -14,7 +14,8 @@
 //! 4. If there is no in-sync set, the planned owner starts empty. With active replication and `on-loss wait`, it does
 //!    so only if the partition was never claimed ([`decide_without_set`]).
 //! 5. If there are survivors, one of them takes over, even if it is not the planned owner ([`decide_with_set`]). Its
-//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks.
+//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks. Small nodes that have
+//!    restarted first wait for a larger member, for as long as if the data were lost ([`room::awaits_larger_member`]).
 //! 6. If the whole set is gone, the data is lost. With `on-loss wait`, no node claims. With `on-loss accept`, the
 //!    planned owner starts empty once the old set can no longer be serving ([`decide_after_loss`]).
 //! 7. The chosen node needs enough lease time, and must be neither excluded nor backing off ([`claim_if_able`]).
@@ -29,7 +30,7 @@
 use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
-use super::{exclusion, keeper, release, replica_set};
+use super::{exclusion, keeper, release, replica_set, room};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
@@ -360,17 +361,17 @@ fn begin_claim(state: &mut MachineState, partition: PartitionId, vacancy: Vacanc
 /// holder is present, but a node that may have the data left with the intention to return. Timed by this node's clock,
 /// from its own start.
 fn return_deadline(state: &MachineState, partition: PartitionId, role: Role) -> Option<Time> {
-    if !role.is_responsible() || role.is_holder || !state.identity.replicates {
-        return None;
-    }
-
     let claim = &state.view.claims.get(&partition)?.record;
-    if claim.holder().is_some() {
+    if role.is_holder || !state.identity.replicates || claim.holder().is_some() {
         return None;
     }
 
-    let has_survivor = !surviving_members(state, partition, claim).is_empty();
-    if has_survivor && !would_drop_absent_members(state, partition, claim) {
+    let survivors = surviving_members(state, partition, claim);
+    if !role.is_responsible() && !room::awaits_larger_member(&state.view, claim, &survivors) {
+        return None;
+    }
+
+    if !survivors.is_empty() && !would_drop_absent_members(state, partition, claim) {
         return None;
     }
 
@@ -538,7 +539,12 @@ fn surviving_members(state: &MachineState, partition: PartitionId, claim: &Claim
         return Vec::new();
     }
 
-    returned_members(state, claim)
+    let returned = returned_members(state, claim);
+    if waits_for_operators(state) && room::awaits_larger_member(&state.view, claim, &returned) {
+        return Vec::new();
+    }
+
+    returned
 }
 
 /// See [`Role::is_mistaken_for_survivor`]. Only this node knows that its files lack the replica, or may be stale.
@@ -561,15 +567,15 @@ fn is_sole_member_without_replica(state: &MachineState, partition: PartitionId, 
     is_listed_without_replica(state, partition, claim) && returned_members(state, claim).len() == 1
 }
 
-/// Whether a takeover by this node, which lacks the replica, would drop absent members from the set. They may be the
-/// only ones with the data.
+/// Whether a takeover by this node, which lacks the replica or some of its entries, would drop absent members from the
+/// set. They may be the only ones with the data.
 fn would_drop_absent_members(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
+    let returned = returned_members(state, claim);
     if !is_listed_without_replica(state, partition, claim) {
-        return false;
+        return room::awaits_larger_member(&state.view, claim, &returned);
     }
 
     // A member that has not restarted still has its replica.
-    let returned = returned_members(state, claim);
     returned.len() < claim.replicas.len() && !returned.iter().any(|id| claim.replicas.contains(id))
 }
 

@@ -57,8 +57,10 @@ impl BucketView {
         true
     }
 
+    /// The memory of the live nodes. One that may never return must not forbid a drain.
     pub(super) fn memory(&self) -> RingMemory<'_> {
-        RingMemory::new(&self.members, &self.live_members())
+        let live = self.members.iter().filter(|(node, _)| self.live_incarnation(node).is_some());
+        RingMemory::new(live, &self.live_members())
     }
 
     fn insert_record(&mut self, key: Key, record: Record, revision: Revision) {

@@ -189,6 +189,11 @@ impl Member {
     pub(crate) fn is_forgotten(&self) -> bool {
         self.state == MemberState::Left && self.return_ms == 0 && !self.replicates
     }
+
+    /// Whether the node is expected back with its replicas, once it has left or crashed.
+    pub(crate) fn may_return_with_files(&self) -> bool {
+        (self.return_ms > 0 || self.has_write_ahead_log()) && !self.is_forgotten()
+    }
 }
 
 /// A member as recorded in the plan.

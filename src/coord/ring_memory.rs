@@ -1,7 +1,7 @@
 //! Decides which nodes are too small to take a partition without losing its entries.
 //!
 //! A node is compared with the partition's owner, and with the largest node that is not full. Otherwise two small
-//! nodes would pass partitions to each other, although a third has room for them.
+//! nodes would pass partitions to each other, although a third has room for them. That node may also be restarting.
 
 use std::collections::BTreeMap;
 
@@ -13,21 +13,27 @@ use crate::types::guard::{self, Guard};
 /// The memory that the nodes of a ring have announced.
 pub(crate) struct RingMemory<'a> {
     by_node: BTreeMap<&'a NodeName, MemberMemory>,
-    /// The highest limit among the members that stay and are not full, or zero.
+    /// The highest limit among the nodes that stay or return, and are not full, or zero.
     spare_limit_bytes: u64,
 }
 
 impl<'a> RingMemory<'a> {
     /// `records` may include those of former members.
     pub(crate) fn new(records: impl IntoIterator<Item = (&'a NodeName, &'a Member)>, members: &[PlanMember]) -> Self {
-        let announced = records.into_iter().filter_map(|(node, record)| Some((node, MemberMemory::of(record)?)));
-        let by_node = BTreeMap::from_iter(announced);
+        let is_draining = BTreeMap::from_iter(members.iter().map(|member| (&member.id.node, member.draining)));
+        let mut memory = Self { by_node: BTreeMap::new(), spare_limit_bytes: 0 };
 
-        let staying = members.iter().filter(|member| !member.draining);
-        let with_room = staying.filter_map(|member| by_node.get(&member.id.node)).filter(|memory| !memory.is_full);
-        let spare_limit_bytes = with_room.map(|memory| memory.limit_bytes).max().unwrap_or(0);
+        for (node, record) in records {
+            let Some(announced) = MemberMemory::of(record) else { continue };
+            memory.by_node.insert(node, announced);
 
-        Self { by_node, spare_limit_bytes }
+            let remains = is_draining.get(node).map_or(record.may_return_with_files(), |is_draining| !is_draining);
+            if remains && !announced.is_full {
+                memory.spare_limit_bytes = memory.spare_limit_bytes.max(announced.limit_bytes);
+            }
+        }
+
+        memory
     }
 
     pub(crate) fn has_any_evicted(&self) -> bool {

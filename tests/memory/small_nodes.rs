@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use nats_ring::admin::{Admin, DrainOptions};
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::coord::OnLoss;
@@ -12,6 +13,7 @@ use nats_ring::testing::{TestRing, TestRingBuilder};
 use nats_ring::types::guard::{Guard, without};
 use nats_ring::types::{Factor, RandomSource};
 use nats_ring::{Bytes, NodeName, PartitionId};
+use tempfile::TempDir;
 
 const ENTRIES: usize = 2000;
 const MEGABYTE: u64 = 1_000_000;
@@ -69,6 +71,20 @@ impl Fixture {
         self.ring.settled().await;
     }
 
+    async fn stop(&self, nodes: impl Iterator<Item = &str>, stop: Stop) {
+        if stop == Stop::AllAtOnce {
+            try_join_all(nodes.map(|node| self.ring.leave(node))).await.unwrap();
+            return;
+        }
+
+        for node in nodes {
+            match stop {
+                Stop::Crash => self.ring.crash(node).await,
+                _ => self.ring.leave(node).await.unwrap(),
+            }
+        }
+    }
+
     async fn missing(&self) -> usize {
         let mut missing = 0;
         for number in 0..ENTRIES {
@@ -84,6 +100,11 @@ impl Fixture {
     }
 }
 
+fn with_files(folder: &TempDir, has_log: bool) -> TestRingBuilder {
+    let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
+    TestRing::builder().rejoin_settings(rejoin).keep_every(has_log.then_some(Duration::from_secs(60)))
+}
+
 async fn add(ring: &TestRing, node: &str, memory_bytes: u64) {
     let config = CacheConfig { memory_bytes, max_value_bytes: MAX_VALUE_BYTES, node: NodeName::new(node).unwrap() };
     let service = Arc::new(CacheService::new(config, ring.clock()));
@@ -93,7 +114,16 @@ async fn add(ring: &TestRing, node: &str, memory_bytes: u64) {
     tokio::spawn(service.run_repair(cache, move || node.copies_held()));
 }
 
-/// Nodes of random sizes join and leave a ring that keeps one large node. The ring must settle with all entries.
+/// How a ring with data directories stops, before it starts again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stop {
+    SmallestFirst,
+    AllAtOnce,
+    Crash,
+}
+
+/// Nodes of random sizes join and leave a ring that keeps one large node. With an odd seed, all nodes then restart from
+/// their files, in a random order. The ring must settle with all entries.
 async fn run_random_moves(seed: u64) -> Result<(), String> {
     const STEPS: usize = 6;
     const SIZES: [u64; 6] = [SMALL, SMALL, MEDIUM, MEDIUM, 8 * MEGABYTE, LARGE];
@@ -101,14 +131,18 @@ async fn run_random_moves(seed: u64) -> Result<(), String> {
     let random = RandomSource::seeded(seed);
     let below = |bound: usize| random.number() as usize % bound;
     let replicas = 1 + below(3) as u8;
-    let fixture = Fixture::filled(seed, &["large"], replicas).await;
+    let stop = (seed % 2 == 1).then(|| [Stop::SmallestFirst, Stop::AllAtOnce, Stop::Crash][below(3)]);
 
-    let mut joined: Vec<String> = Vec::new();
+    let folder = tempfile::tempdir().unwrap();
+    let builder = stop.map_or_else(TestRing::builder, |stop| with_files(&folder, stop == Stop::Crash));
+    let fixture = Fixture::filled_from(builder.seed(seed), &["large"], replicas).await;
+
+    let mut joined: Vec<(String, u64)> = Vec::new();
     let mut history = format!("seed {seed}, {replicas} replicas");
 
     for step in 0..STEPS {
         if !joined.is_empty() && below(3) == 0 {
-            let node = joined.swap_remove(below(joined.len()));
+            let (node, _) = joined.swap_remove(below(joined.len()));
             history += &format!("; {node} leaves");
             fixture.ring.leave(&node).await.unwrap();
         } else {
@@ -117,7 +151,7 @@ async fn run_random_moves(seed: u64) -> Result<(), String> {
             history += &format!("; {node} joins with {memory_bytes} bytes");
 
             add(&fixture.ring, &node, memory_bytes).await;
-            joined.push(node);
+            joined.push((node, memory_bytes));
         }
 
         // Short pauses make the moves of several steps overlap.
@@ -127,6 +161,26 @@ async fn run_random_moves(seed: u64) -> Result<(), String> {
     }
 
     fixture.ring.advance(Duration::from_secs(10)).await;
+
+    if let Some(stop) = stop {
+        history += &format!("; {stop:?}");
+        joined.push(("large".to_owned(), LARGE));
+        joined.sort_by_key(|(_, memory_bytes)| *memory_bytes);
+
+        fixture.admin.set_on_loss(OnLoss::Wait).await.unwrap();
+        fixture.ring.advance(Duration::from_secs(2)).await;
+        fixture.stop(joined.iter().map(|(node, _)| node.as_str()), stop).await;
+
+        while !joined.is_empty() {
+            let (node, memory_bytes) = joined.swap_remove(below(joined.len()));
+            let pause = Duration::from_secs([0, 3, 45][below(3)]);
+            history += &format!("; {node} returns, {pause:?}");
+
+            add(&fixture.ring, &node, memory_bytes).await;
+            fixture.ring.advance(pause).await;
+        }
+    }
+
     fixture.ring.settles_within(Duration::from_secs(90)).await.map_err(|error| format!("{history}: {error}"))?;
 
     match fixture.missing().await {
@@ -144,8 +198,12 @@ fn run_seed(seed: u64) -> Result<(), String> {
 /// `SMALL_NODE_SEEDS=1000` runs more.
 #[test]
 fn moves_among_nodes_of_random_sizes_lose_no_entries() {
-    let seeds = std::env::var("SMALL_NODE_SEEDS").map_or(30, |count| count.parse().unwrap());
-    let failures = Vec::from_iter((0..seeds).filter_map(|seed| run_seed(seed).err()));
+    // A full sync has evicted entries that the node was about to own, or a small survivor has taken over.
+    const REGRESSIONS: [u64; 6] = [37, 61, 119, 131, 171, 201];
+
+    let count = std::env::var("SMALL_NODE_SEEDS").map_or(20, |count| count.parse().unwrap());
+    let seeds = (0..count).chain(REGRESSIONS);
+    let failures = Vec::from_iter(seeds.filter_map(|seed| run_seed(seed).err()));
 
     assert!(failures.is_empty(), "{failures:#?}");
 }
@@ -192,8 +250,7 @@ async fn a_smaller_node_whose_share_fits_gets_that_share() {
 #[tokio::test(start_paused = true)]
 async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_they_are_repaired() {
     let folder = tempfile::tempdir().unwrap();
-    let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
-    let fixture = Fixture::filled_from(TestRing::builder().rejoin_settings(rejoin), &["a", "b"], 3).await;
+    let fixture = Fixture::filled_from(with_files(&folder, false), &["a", "b"], 3).await;
     fixture.join("small", SMALL).await;
 
     for (memory_bytes, owned_later) in [(SMALL, 0), (LARGE, 5)] {
@@ -208,24 +265,24 @@ async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_the
 
 #[tokio::test(start_paused = true)]
 async fn after_a_restart_of_the_ring_a_small_node_leaves_its_partitions_to_the_large_one() {
-    for is_crash in [false, true] {
+    for stop in [Stop::SmallestFirst, Stop::AllAtOnce, Stop::Crash] {
         for (on_loss, delay_secs) in [(OnLoss::Accept, 0), (OnLoss::Accept, 3), (OnLoss::Wait, 200)] {
-            let (fixture, _folder) = stopped_ring(on_loss, is_crash).await;
+            let (fixture, _folder) = stopped_ring(on_loss, stop).await;
 
             add(&fixture.ring, "small", SMALL).await;
             fixture.ring.advance(Duration::from_secs(delay_secs)).await;
             fixture.join("large", LARGE).await;
 
-            assert_eq!(fixture.missing().await, 0, "{on_loss:?} after {delay_secs} s, crash: {is_crash}");
+            assert_eq!(fixture.missing().await, 0, "{on_loss:?} after {delay_secs} s, {stop:?}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restarted_small_node_serves_what_it_has_if_the_large_one_is_given_up() {
-    for is_crash in [false, true] {
+    for stop in [Stop::SmallestFirst, Stop::AllAtOnce, Stop::Crash] {
         for on_loss in [OnLoss::Accept, OnLoss::Wait] {
-            let (fixture, _folder) = stopped_ring(on_loss, is_crash).await;
+            let (fixture, _folder) = stopped_ring(on_loss, stop).await;
             add(&fixture.ring, "small", SMALL).await;
             fixture.ring.advance(Duration::from_secs(60)).await;
 
@@ -235,27 +292,19 @@ async fn a_restarted_small_node_serves_what_it_has_if_the_large_one_is_given_up(
             }
 
             fixture.ring.settled().await;
-            assert!(fixture.missing().await < ENTRIES, "{on_loss:?}, crash: {is_crash}");
+            assert!(fixture.missing().await < ENTRIES, "{on_loss:?}, {stop:?}");
         }
     }
 }
 
 /// A large and a small node, both with all partitions in their files.
-async fn stopped_ring(on_loss: OnLoss, is_crash: bool) -> (Fixture, tempfile::TempDir) {
+async fn stopped_ring(on_loss: OnLoss, stop: Stop) -> (Fixture, TempDir) {
     let folder = tempfile::tempdir().unwrap();
-    let rejoin = RejoinSettings { keep: Some(folder.path().to_owned()), ..RejoinSettings::default() };
-    let builder = TestRing::builder().rejoin_settings(rejoin).keep_every(is_crash.then_some(Duration::from_secs(60)));
-
-    let fixture = Fixture::filled_from(builder, &["large"], 2).await;
+    let fixture = Fixture::filled_from(with_files(&folder, stop == Stop::Crash), &["large"], 2).await;
     fixture.admin.set_on_loss(on_loss).await.unwrap();
-    fixture.join("small", SMALL).await;
 
-    for node in ["small", "large"] {
-        match is_crash {
-            true => fixture.ring.crash(node).await,
-            false => fixture.ring.leave(node).await.unwrap(),
-        }
-    }
+    fixture.join("small", SMALL).await;
+    fixture.stop(["small", "large"].into_iter(), stop).await;
 
     (fixture, folder)
 }

@@ -230,17 +230,10 @@ impl CacheStore {
         self.has_larger_peer.store(limits.any(|limit| limit > self.limit_bytes), Ordering::Relaxed);
     }
 
-    /// Whether a full sync must drop what does not fit. It would otherwise evict entries that this node owns, for
-    /// entries that a larger node has room for. No partition may be locked.
+    /// Whether a full sync must drop what does not fit. It would otherwise evict entries that this node owns or is
+    /// about to take over, for entries that a larger node has room for.
     pub(super) fn must_sync_without_evicting(&self) -> bool {
-        let owns_entries = |partition: &Arc<Partition>| {
-            let data = partition.read();
-            !data.is_replica() && data.map.weight() > 0
-        };
-
-        guard::holds(Guard::SyncSparesOwned)
-            && self.has_larger_peer.load(Ordering::Relaxed)
-            && self.partitions().iter().any(owns_entries)
+        self.has_larger_peer.load(Ordering::Relaxed) && guard::holds(Guard::SyncSparesOwned)
     }
 
     /// No partition may be locked.

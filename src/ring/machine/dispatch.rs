@@ -138,8 +138,8 @@ fn apply_update(state: &mut MachineState, update: Update) {
         state.coordination.invalidate_plan();
     }
 
-    // Partitions may be waiting for that node's files, or for its return.
-    if (is_forgotten && state.identity.replicates) || is_awaited_successor {
+    // Partitions may be waiting for that node's files, for its return, or for it to take over.
+    if (is_forgotten && state.identity.replicates) || is_awaited_successor || may_change_owners {
         state.slots.touch_all();
     }
 
@@ -246,8 +246,12 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
 ///
 /// `synced_plan` must not count: every new plan changes it, so planning would never end.
 fn changes_small_nodes(state: &MachineState, node: &NodeName, member: &Member) -> bool {
-    let without_plan = |memory| MemberMemory { synced_plan: None, ..memory };
-    if state.view.memory_of(node).map(without_plan) == MemberMemory::of(member).map(without_plan) {
+    let relevant = |record: &Member| {
+        let memory = MemberMemory { synced_plan: None, ..MemberMemory::of(record)? };
+        Some((memory, record.may_return_with_files()))
+    };
+
+    if state.view.members.get(node).and_then(|seen| relevant(&seen.record)) == relevant(member) {
         return false;
     }
 

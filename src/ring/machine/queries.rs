@@ -15,7 +15,9 @@ use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
 use crate::ring::settings::PreviousMembership;
 use crate::ring::view::{Revisioned, View};
-use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
+use crate::types::{
+    Capability, Consistency, Epoch, MEMORY_LABEL_PREFIX, NodeId, NodeName, PartitionId, ReadFrom, Time,
+};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
@@ -252,11 +254,16 @@ impl Machine {
         let mut labels = BTreeMap::new();
 
         for (node, seen) in members {
-            if *node != self.state.identity.node
-                && seen.record.state != MemberState::Left
-                && let Some((_, announced)) = seen.record.version.split_once('+')
-            {
-                labels.extend(announced.split('.').map(|label| (label, node)));
+            let Some((_, announced)) = seen.record.version.split_once('+') else { continue };
+
+            // A node that restarts will have room again for the entries that a smaller one would evict meanwhile.
+            let counts = |label: &&str| {
+                seen.record.state != MemberState::Left
+                    || (seen.record.may_return_with_files() && label.starts_with(MEMORY_LABEL_PREFIX))
+            };
+
+            if *node != self.state.identity.node {
+                labels.extend(announced.split('.').filter(counts).map(|label| (label, node)));
             }
         }
 

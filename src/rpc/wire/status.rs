@@ -85,7 +85,8 @@ impl LossWait {
     /// A wait that ends when an operator accepts the loss.
     #[doc(hidden)]
     pub fn until_accepted(lost: Vec<NodeName>) -> Self {
-        let hint = "run 'nats-ring on-loss accept' to start the partition empty; its data will be lost".to_owned();
+        let hint =
+            "start those nodes with their files, or run 'nats-ring on-loss accept' to give up their data".to_owned();
         Self { what: LossWaitKind::Acceptance, lost, remaining_seconds: None, hint }
     }
 }

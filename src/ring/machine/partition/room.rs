@@ -1,15 +1,15 @@
 //! Delays a handoff to a node with less memory until that node has shown that its whole share fits.
 //!
 //! A replica that is complete now proves nothing, because the node may evict its entries for the next full sync. If the
-//! node does evict, the planner chooses another owner; see `plan::OwnerSubstitution`. After a restart of the ring, such a
-//! node also leaves a takeover to a larger one.
+//! node does evict, the planner chooses another owner; see `plan::OwnerSubstitution`. Such a node also leaves a
+//! takeover to a larger one.
 
 use std::time::Duration;
 
 use crate::coord::{Claim, PlanMember};
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
-use crate::types::{NodeId, PartitionId};
+use crate::types::{NodeId, NodeName, PartitionId};
 
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
 /// A drain that has made no progress for this fraction (1/n) of its timeout waits no longer.
@@ -52,7 +52,12 @@ pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64>
     let view = &state.view;
     let plan = &view.plan.as_ref()?.record;
 
-    let mut memories = plan.members.iter().filter_map(|member| view.memory_of(&member.id.node));
+    let counts = |node: &&NodeName| {
+        view.plan_member(node).is_some()
+            || view.members.get(*node).is_some_and(|seen| seen.record.may_return_with_files())
+    };
+
+    let mut memories = view.members.keys().filter(counts).filter_map(|node| view.memory_of(node));
     if !state.plan_is_current() || !memories.any(|memory| memory.limit_bytes > limit_bytes) {
         return None;
     }
@@ -79,7 +84,7 @@ pub(crate) fn is_ownerless(view: &View, partition: PartitionId) -> bool {
 /// yet. That member's files may have entries that theirs lack.
 pub(super) fn awaits_larger_member(view: &View, claim: &Claim, survivors: &[NodeId]) -> bool {
     let Some(plan) = &view.plan else { return false };
-    if survivors.is_empty() || survivors.iter().any(|id| claim.replicas.contains(id)) {
+    if !has_any_evicted(view, survivors) || survivors.iter().any(|id| claim.replicas.contains(id)) {
         return false;
     }
 
@@ -91,4 +96,23 @@ pub(super) fn awaits_larger_member(view: &View, claim: &Claim, survivors: &[Node
 
     let mut absent = claim.replicas.iter().filter(is_expected);
     absent.any(|larger| survivors.iter().all(|survivor| memory.is_too_small(&survivor.node, &larger.node)))
+}
+
+/// The `survivors` that are not too small to take the claim over, or all of them if there is no such node.
+pub(super) fn large_enough(view: &View, claim: &Claim, survivors: &[NodeId]) -> Vec<NodeId> {
+    let mut suitable = survivors.to_vec();
+
+    if let Some(plan) = &view.plan
+        && has_any_evicted(view, survivors)
+    {
+        let memory = view.memory_among(&plan.record.members);
+        suitable.retain(|id| !memory.is_too_small(&id.node, &claim.owner.node));
+    }
+
+    if suitable.is_empty() { survivors.to_vec() } else { suitable }
+}
+
+/// Much cheaper than reading the memory of a large ring.
+fn has_any_evicted(view: &View, nodes: &[NodeId]) -> bool {
+    nodes.iter().filter_map(|id| view.memory_of(&id.node)).any(|memory| memory.has_evicted)
 }

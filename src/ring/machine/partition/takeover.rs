@@ -275,7 +275,8 @@ fn decide_with_set(
         return decide_after_loss(state, role, claim, revision, set_ended);
     }
 
-    if takeover_candidate(&state.view, partition, &survivors) != Some(me) {
+    let candidates = room::large_enough(&state.view, claim, &survivors);
+    if takeover_candidate(&state.view, partition, &candidates) != Some(me) {
         return Decision::LeaveToOthers;
     }
 

@@ -190,9 +190,9 @@ impl Member {
         self.state == MemberState::Left && self.return_ms == 0 && !self.replicates
     }
 
-    /// Whether the node is expected back with its replicas, once it has left or crashed.
-    pub(crate) fn may_return_with_files(&self) -> bool {
-        (self.return_ms > 0 || self.has_write_ahead_log()) && !self.is_forgotten()
+    /// False once the node has left without the intention to return. A crashed node may restart at any time.
+    pub(crate) fn is_present_or_expected(&self) -> bool {
+        self.state != MemberState::Left || self.return_ms > 0
     }
 }
 

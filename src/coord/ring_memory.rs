@@ -27,7 +27,7 @@ impl<'a> RingMemory<'a> {
             let Some(announced) = MemberMemory::of(record) else { continue };
             memory.by_node.insert(node, announced);
 
-            let remains = is_draining.get(node).map_or(record.may_return_with_files(), |is_draining| !is_draining);
+            let remains = is_draining.get(node).map_or(record.is_present_or_expected(), |is_draining| !is_draining);
             if remains && !announced.is_full {
                 memory.spare_limit_bytes = memory.spare_limit_bytes.max(announced.limit_bytes);
             }

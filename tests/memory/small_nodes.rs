@@ -24,6 +24,8 @@ const SMALL: u64 = 600_000;
 const MEDIUM: u64 = 1_100_000;
 const LARGE: u64 = 64 * MEGABYTE;
 
+/// From this seed on, the store is slow, so that plans change while handoffs are in flight.
+const FIRST_SLOW_SEED: u64 = 1_000_000;
 const ENTRIES_LOST: &str = "entries were lost";
 
 struct Fixture {
@@ -136,6 +138,7 @@ async fn run_random_moves(seed: u64) -> Result<(), String> {
     let folder = tempfile::tempdir().unwrap();
     let builder = stop.map_or_else(TestRing::builder, |stop| with_files(&folder, stop == Stop::Crash));
     let fixture = Fixture::filled_from(builder.seed(seed), &["large"], replicas).await;
+    let store_delay = Duration::from_millis(if seed >= FIRST_SLOW_SEED { 150 } else { 0 });
 
     let mut joined: Vec<(String, u64)> = Vec::new();
     let mut history = format!("seed {seed}, {replicas} replicas");
@@ -151,6 +154,7 @@ async fn run_random_moves(seed: u64) -> Result<(), String> {
             history += &format!("; {node} joins with {memory_bytes} bytes");
 
             add(&fixture.ring, &node, memory_bytes).await;
+            fixture.ring.set_store_delay(&node, Duration::ZERO, store_delay);
             joined.push((node, memory_bytes));
         }
 
@@ -177,6 +181,7 @@ async fn run_random_moves(seed: u64) -> Result<(), String> {
             history += &format!("; {node} returns, {pause:?}");
 
             add(&fixture.ring, &node, memory_bytes).await;
+            fixture.ring.set_store_delay(&node, Duration::ZERO, store_delay);
             fixture.ring.advance(pause).await;
         }
     }
@@ -201,8 +206,8 @@ fn moves_among_nodes_of_random_sizes_lose_no_entries() {
     // A full sync has evicted entries that the node was about to own, or a small survivor has taken over.
     const REGRESSIONS: [u64; 6] = [37, 61, 119, 131, 171, 201];
 
-    let count = std::env::var("SMALL_NODE_SEEDS").map_or(20, |count| count.parse().unwrap());
-    let seeds = (0..count).chain(REGRESSIONS);
+    let count = std::env::var("SMALL_NODE_SEEDS").map_or(12, |count| count.parse().unwrap());
+    let seeds = (0..count).chain(FIRST_SLOW_SEED..FIRST_SLOW_SEED + count).chain(REGRESSIONS);
     let failures = Vec::from_iter(seeds.filter_map(|seed| run_seed(seed).err()));
 
     assert!(failures.is_empty(), "{failures:#?}");

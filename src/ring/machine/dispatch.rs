@@ -248,7 +248,7 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
 fn changes_small_nodes(state: &MachineState, node: &NodeName, member: &Member) -> bool {
     let relevant = |record: &Member| {
         let memory = MemberMemory { synced_plan: None, ..MemberMemory::of(record)? };
-        Some((memory, record.may_return_with_files()))
+        Some((memory, record.is_present_or_expected()))
     };
 
     if state.view.members.get(node).and_then(|seen| relevant(&seen.record)) == relevant(member) {

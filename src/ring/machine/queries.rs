@@ -259,7 +259,7 @@ impl Machine {
             // A node that restarts will have room again for the entries that a smaller one would evict meanwhile.
             let counts = |label: &&str| {
                 seen.record.state != MemberState::Left
-                    || (seen.record.may_return_with_files() && label.starts_with(MEMORY_LABEL_PREFIX))
+                    || (seen.record.is_present_or_expected() && label.starts_with(MEMORY_LABEL_PREFIX))
             };
 
             if *node != self.state.identity.node {

@@ -21,4 +21,5 @@ mod report;
 mod reservations;
 mod restore;
 mod shutdown;
+mod small_nodes;
 mod world;

@@ -1,6 +1,6 @@
 //! Adjusts a plan so that nodes that are *unable to serve*, such as a sidecar whose worker is down, own no partition
-//! that another node could own. Likewise, a node that is *too small* gains no partition, because it has had to evict and
-//! may lack entries for which a larger node has room.
+//! that another node could own. Likewise, a node that is *too small* gains no partition, because it has had to evict
+//! and may lack entries for which a larger node has room.
 //!
 //! Ownership passes to another replica where possible. No data moves then, and the node keeps its replicas. As in a
 //! drain, this overrides pins, cordons and a pause.

@@ -228,10 +228,12 @@ fn plan_failed(state: &mut MachineState, reason: String) {
 }
 
 /// Whether a claim written after the plan contradicts the plan's intent to leave partitions in place. This happens
-/// when a handoff was in flight as an operator paused the ring or cordoned its target.
+/// when a handoff was in flight as an operator paused the ring or cordoned its target, or as its source began to evict.
 fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision) -> bool {
+    let memory = view.memory_among(&plan.members);
+
     // Fast path: this is the usual case, and it runs on every claim change.
-    if !plan.config.paused && plan.config.cordoned.is_empty() {
+    if !plan.config.paused && plan.config.cordoned.is_empty() && !memory.has_any_evicted() {
         return false;
     }
 
@@ -243,6 +245,10 @@ fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision)
         let Some(holder) = seen.record.holder() else { return false };
 
         let planned = plan.rows.get(partition.index()).and_then(|row| row.first());
+        if planned.is_some_and(|planned| memory.is_too_small(planned, &holder.node)) {
+            return is_staying(holder);
+        }
+
         let is_pinned = planned.is_some() && plan.config.pins.get(partition) == planned;
         if is_pinned || planned == Some(&holder.node) {
             return false;

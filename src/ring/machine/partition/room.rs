@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use crate::coord::{Claim, PlanMember};
+use crate::coord::{Claim, MemberMemory, PlanMember};
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
-use crate::types::{NodeId, NodeName, PartitionId};
+use crate::types::{NodeId, PartitionId};
 
 const RECHECK_DELAY: Duration = Duration::from_millis(100);
 /// A drain that has made no progress for this fraction (1/n) of its timeout waits no longer.
@@ -46,18 +46,14 @@ fn is_drain_stalled(state: &MachineState) -> bool {
     stalled_for >= state.timing.drain_timeout / DRAIN_TIMEOUT_DIVISOR
 }
 
-/// The plan's version, if some member has more memory than `limit_bytes` and this node holds all that the plan assigns
+/// The plan's version, if some node has more memory than `limit_bytes` and this node holds all that the plan assigns
 /// to it.
 pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64> {
     let view = &state.view;
     let plan = &view.plan.as_ref()?.record;
 
-    let counts = |node: &&NodeName| {
-        view.plan_member(node).is_some()
-            || view.members.get(*node).is_some_and(|seen| seen.record.may_return_with_files())
-    };
-
-    let mut memories = view.members.keys().filter(counts).filter_map(|node| view.memory_of(node));
+    let records = view.members.values().map(|seen| &seen.record);
+    let mut memories = records.filter(|record| record.is_present_or_expected()).filter_map(MemberMemory::of);
     if !state.plan_is_current() || !memories.any(|memory| memory.limit_bytes > limit_bytes) {
         return None;
     }
@@ -80,8 +76,8 @@ pub(crate) fn is_ownerless(view: &View, partition: PartitionId) -> bool {
     owner.is_none_or(|owner| view.plan_says_gone(owner))
 }
 
-/// Whether all `survivors` of a claim's in-sync set have restarted, and are too small for a member that has not returned
-/// yet. That member's files may have entries that theirs lack.
+/// Whether all `survivors` of a claim's in-sync set have restarted, and are too small for a member that is still
+/// absent. That member's files may have entries that theirs lack.
 pub(super) fn awaits_larger_member(view: &View, claim: &Claim, survivors: &[NodeId]) -> bool {
     let Some(plan) = &view.plan else { return false };
     if !has_any_evicted(view, survivors) || survivors.iter().any(|id| claim.replicas.contains(id)) {

@@ -14,8 +14,8 @@
 //! 4. If there is no in-sync set, the planned owner starts empty. With active replication and `on-loss wait`, it does
 //!    so only if the partition was never claimed ([`decide_without_set`]).
 //! 5. If there are survivors, one of them takes over, even if it is not the planned owner ([`decide_with_set`]). Its
-//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks. A survivor that is too
-//!    small comes last. After a restart, it waits for a larger member as in rule 6 ([`room::awaits_larger_member`]).
+//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks. A survivor that is
+//!    too small comes last. After a restart, it waits for a larger one as in rule 6 ([`room::awaits_larger_member`]).
 //! 6. If the whole set is gone, the data is lost. With `on-loss wait`, no node claims. With `on-loss accept`, the
 //!    planned owner starts empty once the old set can no longer be serving ([`decide_after_loss`]).
 //! 7. The chosen node needs enough lease time, and must be neither excluded nor backing off ([`claim_if_able`]).

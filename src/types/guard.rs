@@ -363,7 +363,7 @@ guards! {
     ///
     /// Without it: a planned move loses the entries that its replica lacks.
     EvictedGainsNothing = "evicted-gains-nothing",
-    /// A smaller node drops what a full sync has no room for (`cache::engine::memory`).
+    /// A smaller node that owns entries drops what a full sync has no room for (`cache::engine::memory`).
     ///
     /// Without it: a new replica evicts entries that the node owns.
     SyncSparesOwned = "sync-spares-owned",

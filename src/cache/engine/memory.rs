@@ -230,10 +230,18 @@ impl CacheStore {
         self.has_larger_peer.store(limits.any(|limit| limit > self.limit_bytes), Ordering::Relaxed);
     }
 
-    /// Whether a full sync must drop what does not fit. It would otherwise evict entries that this node owns or is
-    /// about to take over, for entries that a larger node has room for.
+    /// Whether a full sync must drop what does not fit. It would otherwise evict entries that this node owns, or may
+    /// take over after a restart, for entries that a larger node has room for. A node without such entries evicts as
+    /// usual, which keeps those in use. No partition may be locked.
     pub(super) fn must_sync_without_evicting(&self) -> bool {
-        self.has_larger_peer.load(Ordering::Relaxed) && guard::holds(Guard::SyncSparesOwned)
+        let is_needed = |partition: &Arc<Partition>| {
+            let data = partition.read();
+            (!data.is_replica() || data.is_from_file()) && data.map.weight() > 0
+        };
+
+        guard::holds(Guard::SyncSparesOwned)
+            && self.has_larger_peer.load(Ordering::Relaxed)
+            && self.partitions().iter().any(is_needed)
     }
 
     /// No partition may be locked.

@@ -218,9 +218,8 @@ impl Service for CacheService {
     }
 
     fn note_loaded(&self, partition: PartitionId, version: Version) {
-        // The file may lack the entry of that write, which repair would then take for replication lag.
         if let Some(partition) = self.store.partition(partition) {
-            partition.write().record_synced(version);
+            partition.write().record_loaded(version);
         }
     }
 

@@ -68,6 +68,8 @@ pub(in crate::cache) struct PartitionData {
     newest_synced: Version,
     /// The later of those two when the latest grant began.
     inherited_version: Version,
+    /// The data was loaded from this node's files, and no full sync has replaced it.
+    is_from_file: bool,
     /// The data came from a snapshot, of another node or on disk, that may have lacked evicted entries.
     pub(super) has_inherited_evictions: bool,
     /// Deduplication records of writes with a request ID.
@@ -197,9 +199,20 @@ impl PartitionData {
         self.last_version
     }
 
-    /// Records that a full sync or a file includes the write with this version.
+    /// Records that a full sync includes the write with this version.
     pub(in crate::cache) fn record_synced(&mut self, version: Version) {
         self.newest_synced = self.newest_synced.max(version);
+    }
+
+    /// Records that the data comes from a file with all writes up to `version`. The file may lack the entry of that
+    /// write, which repair would otherwise take for replication lag.
+    pub(in crate::cache) fn record_loaded(&mut self, version: Version) {
+        self.is_from_file = true;
+        self.record_synced(version);
+    }
+
+    pub(in crate::cache) fn is_from_file(&self) -> bool {
+        self.is_from_file
     }
 
     /// Whether this in-sync replica is known to have received the write with this version.
@@ -283,6 +296,7 @@ impl Partition {
             last_version,
             newest_synced: last_version,
             inherited_version: last_version,
+            is_from_file: false,
             has_inherited_evictions: false,
             owned_since: now,
             dedup,

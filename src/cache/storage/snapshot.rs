@@ -10,8 +10,8 @@
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
 //!   mark; then the deduplication records; then the records of no-op writes and those of writes that the database
 //!   rejected, and whether entries were evicted, omitting empty lists and `false` at the end (earlier releases ignore
-//!   what they do not know); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not those
-//!   of pending chunks.
+//!   what they do not know); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not
+//!   those of pending chunks.
 //!   A replica receives as many trailers as the records need.
 //!
 //! An entry carries its age and remaining TTL as of its chunk's creation. The difference between the trailer's and the

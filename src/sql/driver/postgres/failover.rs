@@ -69,8 +69,8 @@ struct Hosts {
     allows_plain_text: bool,
     is_balanced: bool,
     target: TargetSessionAttrs,
-    /// The host to try first. If the URL asks for the primary, this is the last one that was used: a former primary that
-    /// returns may not know that it was replaced.
+    /// The host to try first. If the URL asks for the primary, this is the last one that was used: a former primary
+    /// that returns may not know that it was replaced.
     first: AtomicUsize,
     timeouts: Timeouts,
 }

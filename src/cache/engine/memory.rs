@@ -230,10 +230,10 @@ impl CacheStore {
         self.has_larger_peer.store(limits.any(|limit| limit > self.limit_bytes), Ordering::Relaxed);
     }
 
-    /// Whether a full sync must drop what does not fit. It would otherwise evict entries that this node owns, or may
-    /// take over after a restart, for entries that a larger node has room for. A node without such entries evicts as
-    /// usual, which keeps those in use. No partition may be locked.
-    pub(super) fn must_sync_without_evicting(&self) -> bool {
+    /// Whether a full sync or a repair must drop what does not fit. It would otherwise evict entries that this node
+    /// owns, or may take over after a restart, for entries that a larger node has room for. A node without such entries
+    /// evicts as usual, which keeps those in use. No partition may be locked.
+    pub(in crate::cache) fn must_sync_without_evicting(&self) -> bool {
         let is_needed = |partition: &Arc<Partition>| {
             let data = partition.read();
             (!data.is_replica() || data.is_from_file()) && data.map.weight() > 0
@@ -245,7 +245,7 @@ impl CacheStore {
     }
 
     /// No partition may be locked.
-    pub(super) fn can_sync_without_evicting(&self, weight: u64) -> bool {
+    pub(in crate::cache) fn can_sync_without_evicting(&self, weight: u64) -> bool {
         self.budget().free() > weight + self.limit_bytes / SYNC_HEADROOM_DIVISOR
     }
 

@@ -341,22 +341,34 @@ impl RepairHandler<'_> {
         to_fetch: &mut Vec<u64>,
     ) -> Result<usize, CallError> {
         let now = self.store.now();
+        let must_not_evict = self.store.must_sync_without_evicting();
         let mut installed = 0;
+
         let result = snapshot::each_entry(chunk, now, Duration::ZERO, |item| {
             let key = key_hash(item.key);
             let compared_version =
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
-            let mut data = self.store.lock_with_room(partition, item.key, item.weight(), now);
 
-            if data.is_replica() && data.is_unchanged_since(item.key, version_before_fetch) {
-                to_fetch.retain(|hash| *hash != key);
+            let is_dropped = must_not_evict && !self.store.can_sync_without_evicting(item.weight());
+            let mut data = match is_dropped {
+                true => partition.write(),
+                false => self.store.lock_with_room(partition, item.key, item.weight(), now),
+            };
 
-                if live_version(&data, item.key, now) == compared_version {
-                    match self.store.insert(&mut data, &item, now) {
-                        Ok(()) => installed += 1,
-                        Err(_) => data.map.evict_key(item.key, now),
-                    }
-                }
+            if !data.is_replica() || !data.is_unchanged_since(item.key, version_before_fetch) {
+                return Ok(());
+            }
+
+            to_fetch.retain(|hash| *hash != key);
+            if live_version(&data, item.key, now) != compared_version {
+                return Ok(());
+            }
+
+            if !is_dropped && self.store.insert(&mut data, &item, now).is_ok() {
+                installed += 1;
+            } else {
+                data.map.evict_key(item.key, now);
+                add(&self.store.counters.evicted, 1);
             }
 
             Ok(())

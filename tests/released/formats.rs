@@ -25,6 +25,7 @@ const RECORDS: &str = include_str!("7d474df/formats/records.txt");
 const MESSAGES: &str = include_str!("7d474df/formats/messages.txt");
 const CACHE: &str = include_str!("7d474df/formats/cache.txt");
 const CACHE_OF_0_3: &str = include_str!("cc91e76/formats/cache.txt");
+const CACHE_OF_0_4: &str = include_str!("b0e0416/formats/cache.txt");
 
 /// What the release wrote, or read from the one before: kind, name and text.
 fn lines(file: &str) -> Vec<(&str, &str, &str)> {
@@ -242,9 +243,9 @@ async fn every_answer_of_a_releases_cache_is_understood() {
 
 /// The unit tests check what each current line means, so it is enough that the release's lines are still among them.
 #[test]
-fn every_golden_line_of_the_cache_of_0_3_is_still_tested() {
+fn every_golden_line_of_the_cache_of_later_releases_is_still_tested() {
     let current = lines(include_str!("../vectors/formats/cache.txt"));
-    for (_, name, text) in lines(CACHE_OF_0_3) {
+    for (_, name, text) in [CACHE_OF_0_3, CACHE_OF_0_4].into_iter().flat_map(lines) {
         assert!(current.iter().any(|line| (line.1, line.2) == (name, text)), "{name} {text}");
     }
 }

@@ -69,4 +69,17 @@ mod rcc91e76 {
     }
 }
 
+/// Release 0.4, without the examples and golden lines whose code or bytes are those of an earlier release.
+#[rustfmt::skip]
+#[allow(warnings)]
+#[path = "b0e0416"]
+mod rb0e0416 {
+    mod doc_examples;
+    mod paths;
+
+    mod examples {
+        mod stateful;
+    }
+}
+
 mod formats;

@@ -14,6 +14,8 @@ use crate::types::RingName;
 
 const CACHE_GOLDEN: &str = include_str!("../../../../tests/vectors/export-1-cache.jsonl");
 const STATE_GOLDEN: &str = include_str!("../../../../tests/vectors/export-1-state.jsonl");
+const CACHE_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/export-1-cache.jsonl");
+const STATE_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/export-1-state.jsonl");
 
 fn now() -> SystemTime {
     humantime::parse_rfc3339("2030-01-31T12:00:00Z").unwrap()
@@ -61,9 +63,9 @@ fn entries_are_written_and_read_as_the_golden_file() {
     assert_eq!(Vec::from_iter(records.iter().map(as_exported)), entries);
 }
 
-#[test]
-fn the_golden_file_of_state_is_written_as_it_is_read() {
-    let records = read::<StateRecord>(STATE_GOLDEN.as_bytes()).unwrap();
+/// Reads an export of state, and writes its records again.
+fn rewritten_state(file: &str) -> String {
+    let records = read::<StateRecord>(file.as_bytes()).unwrap();
     let mut lines = Vec::new();
 
     for record in &records {
@@ -76,7 +78,21 @@ fn the_golden_file_of_state_is_written_as_it_is_read() {
         }
     }
 
-    assert_eq!(String::from_utf8(framed(RingKind::State, &lines, records.len())).unwrap(), STATE_GOLDEN);
+    String::from_utf8(framed(RingKind::State, &lines, records.len())).unwrap()
+}
+
+#[test]
+fn the_golden_file_of_state_is_written_as_it_is_read() {
+    assert_eq!(rewritten_state(STATE_GOLDEN), STATE_GOLDEN);
+}
+
+#[test]
+fn the_exports_of_0_4_are_read_without_loss() {
+    let records = read::<EntryRecord>(CACHE_OF_0_4.as_bytes()).unwrap();
+    let entries = Vec::from_iter(records.iter().map(as_exported));
+
+    assert_eq!(String::from_utf8(cache_file(&entries)).unwrap(), CACHE_OF_0_4);
+    assert_eq!(rewritten_state(STATE_OF_0_4), STATE_OF_0_4);
 }
 
 #[test]

@@ -15,14 +15,15 @@ use crate::state::data::snapshot::SnapshotCursor;
 use crate::types::{DedupInfo, Epoch, Time, Version};
 
 const GOLDEN: &str = include_str!("../../../../tests/vectors/formats/state.txt");
+const GOLDEN_OF_0_4: &str = include_str!("../../../../tests/released/b0e0416/formats/state.txt");
 
 /// The name and bytes of each line of one kind.
-fn golden_lines(kind: &str) -> Vec<(&'static str, Vec<u8>)> {
+fn golden_lines(file: &'static str, kind: &str) -> Vec<(&'static str, Vec<u8>)> {
     let unhex = |text: &str| {
         (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap()).collect::<Vec<_>>()
     };
 
-    let lines = GOLDEN.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
+    let lines = file.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')?.split_once(' '));
     lines.map(|(name, hex)| (name, unhex(hex))).collect()
 }
 
@@ -78,7 +79,7 @@ fn examples() -> Vec<(&'static str, Vec<Row>)> {
 #[test]
 fn rows_are_written_and_read_as_their_golden_bytes() {
     let encoded: Vec<_> = examples().iter().map(|(name, rows)| (*name, rows::encode(rows).unwrap().to_vec())).collect();
-    assert!(encoded == golden_lines("today"), "{encoded:02x?}");
+    assert!(encoded == golden_lines(GOLDEN, "today"), "{encoded:02x?}");
 
     for ((name, bytes), (_, expected)) in encoded.iter().zip(examples()) {
         assert_eq!(rows::decode(bytes).unwrap(), expected, "{name}");
@@ -86,8 +87,19 @@ fn rows_are_written_and_read_as_their_golden_bytes() {
 }
 
 #[test]
+fn the_rows_of_0_4_keep_their_meaning() {
+    let released = golden_lines(GOLDEN_OF_0_4, "today");
+    assert!(!released.is_empty());
+
+    for (name, bytes) in released {
+        let (_, expected) = examples().into_iter().find(|(example, _)| *example == name).unwrap();
+        assert_eq!(rows::decode(&bytes).unwrap(), expected, "{name}");
+    }
+}
+
+#[test]
 fn data_that_would_be_misread_is_rejected() {
-    let rejected = golden_lines("refused");
+    let rejected = golden_lines(GOLDEN, "refused");
     assert!(!rejected.is_empty());
 
     for (name, bytes) in rejected {

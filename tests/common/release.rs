@@ -1,4 +1,7 @@
 //! The programs of earlier releases, which `scripts/previous.sh` builds.
+//!
+//! A test that needs the program of release 0.X belongs in a module named `from_0_X`. The test runner selects tests by
+//! that name.
 
 use std::path::{Path, PathBuf};
 
@@ -8,6 +11,7 @@ pub enum Release {
     V0_1,
     V0_2,
     V0_3,
+    V0_4,
 }
 
 impl Release {
@@ -17,6 +21,7 @@ impl Release {
             Self::V0_1 => "previous/nats-ring-7d474df",
             Self::V0_2 => "previous/nats-ring-bffc309",
             Self::V0_3 => "previous/nats-ring-cc91e76",
+            Self::V0_4 => "previous/nats-ring-b0e0416",
         };
 
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);

@@ -41,9 +41,9 @@ enum Program {
     New,
 }
 
-/// Runs every scenario against one release.
+/// Runs the common scenarios against one release, and then the listed functions, which not every release passes.
 macro_rules! tests_from {
-    ($module:ident, $release:expr) => {
+    ($module:ident, $release:expr, [$($scenario:ident),*]) => {
         mod $module {
             use super::*;
 
@@ -67,17 +67,28 @@ macro_rules! tests_from {
                 restore_persisted_data($release).await;
             }
 
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn export_and_import_ask_for_an_upgrade() {
-                back_up_old_node($release).await;
-            }
+            $(
+                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                async fn $scenario() {
+                    super::$scenario($release).await;
+                }
+            )*
         }
     };
 }
 
-tests_from!(from_0_1, Release::V0_1);
-tests_from!(from_0_2, Release::V0_2);
-tests_from!(from_0_3, Release::V0_3);
+tests_from!(from_0_1, Release::V0_1, [export_and_import_ask_for_an_upgrade]);
+tests_from!(from_0_2, Release::V0_2, [export_and_import_ask_for_an_upgrade]);
+tests_from!(
+    from_0_3,
+    Release::V0_3,
+    [export_and_import_ask_for_an_upgrade, either_version_recovers_from_the_others_write_ahead_log]
+);
+tests_from!(
+    from_0_4,
+    Release::V0_4,
+    [either_version_imports_the_others_export, either_version_recovers_from_the_others_write_ahead_log]
+);
 
 const STORE: &str = "[store]\nurl = 'sqlite:notes.db'\nprefix = 'note:'\ntable = 'notes'\nkey = 'id'\nvalue = 'body'\n\
                      mode = 'write-through'";
@@ -475,7 +486,7 @@ async fn take_over_new_ring(release: Release) {
     assert_has_round(&ring.cluster.nodes[1], 2).await;
 }
 
-async fn back_up_old_node(release: Release) {
+async fn export_and_import_ask_for_an_upgrade(release: Release) {
     let mut ring = MixedVersionRing::new(release);
     ring.join(Program::Old, "node-1").await;
 
@@ -495,6 +506,47 @@ async fn back_up_old_node(release: Release) {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), record);
 }
 
+/// Each version runs a ring of one node, which has the name of its ring.
+async fn either_version_imports_the_others_export(release: Release) {
+    let previous = release.program();
+    let (old, new) = (previous.as_path(), Path::new(PROGRAM));
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("entries.jsonl");
+    let mut cluster = Cluster::start();
+
+    for (program, name, partitions) in [(old, "old", "4"), (new, "new", "3")] {
+        let mut command = cluster.node_command(program, name);
+        command.args(["--platform", name, "--partitions", partitions, "--lease", "6s"]);
+        cluster.spawn_command(name, command);
+    }
+    cluster.wait_ready(READY).await;
+
+    let url = cluster.server.url();
+    let run = async |program: &Path, arguments: &str| {
+        let mut command = Command::new(program);
+        command.args(arguments.split(' ')).arg(&file).args(["--nats", &url]);
+
+        let process = NodeProcess::spawn_command(arguments, command);
+        assert_eq!(process.wait_exit(LEFT).await, Some(0), "{}", process.log());
+    };
+
+    write_round(cluster.node("old"), 1, "eventual").await;
+    run(old, "export --platform old").await;
+    run(new, "import --platform new").await;
+    assert_has_round(cluster.node("new"), 1).await;
+
+    write_round(cluster.node("new"), 2, "eventual").await;
+    run(new, "export --platform new").await;
+    run(old, "import --platform old --overwrite").await;
+    assert_has_round(cluster.node("old"), 2).await;
+
+    // The current commands also work against the old node.
+    run(new, "export --platform old").await;
+    write_round(cluster.node("old"), 3, "eventual").await;
+    run(new, "import --platform old --overwrite").await;
+    assert_has_round(cluster.node("old"), 2).await;
+}
+
 /// Drains a node with the current version's command.
 async fn drain(ring: &MixedVersionRing, node: &NodeProcess) {
     let mut command = Command::new(PROGRAM);
@@ -503,9 +555,8 @@ async fn drain(ring: &MixedVersionRing, node: &NodeProcess) {
     assert_eq!(node.wait_exit(LEFT).await, Some(0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn this_version_and_0_3_recover_from_each_others_write_ahead_log() {
-    let old = Release::V0_3.program();
+async fn either_version_recovers_from_the_others_write_ahead_log(release: Release) {
+    let old = release.program();
     let folder = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start();
 

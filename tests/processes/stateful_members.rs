@@ -51,9 +51,13 @@ async fn a_cache_node_is_rejected_with_the_cause() {
     assert_cache_is_rejected(Path::new(PROGRAM), "created with service kind = state").await;
 }
 
-#[tokio::test]
-async fn a_node_of_0_3_is_rejected() {
-    assert_cache_is_rejected(&Release::V0_3.program(), "xxh3+state").await;
+mod from_0_3 {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_is_rejected() {
+        assert_cache_is_rejected(&Release::V0_3.program(), "xxh3+state").await;
+    }
 }
 
 #[tokio::test]

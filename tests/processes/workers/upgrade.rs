@@ -1,6 +1,8 @@
-//! Sidecars keep their state and their progress in a stream across an upgrade from release 0.3 and a rollback.
+//! Sidecars keep their state and their progress in a stream across an upgrade and a rollback.
 
+use std::cell::Cell;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::json;
 
@@ -13,10 +15,144 @@ use crate::common::release::Release;
 
 const KEYS: usize = 10;
 const MESSAGES: usize = 600;
+/// The nodes of a rolling upgrade.
+const NODES: [&str; 2] = ["w1", "w2"];
+/// A round has one message for each key. After each replaced node, the ring handles this many.
+const ROUNDS_PER_STEP: u64 = 10;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn this_version_and_0_3_resume_each_others_progress_and_repeat_no_message() {
-    let old = Release::V0_3.program();
+/// Runs the listed functions of the enclosing module against one release.
+macro_rules! tests_from {
+    ($module:ident, $release:ident, [$($scenario:ident),* $(,)?]) => {
+        mod $module {
+            $(
+                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                async fn $scenario() {
+                    super::$scenario(super::Release::$release).await;
+                }
+            )*
+        }
+    };
+}
+
+// Declared after the macro, which it uses.
+mod stateful;
+
+tests_from!(
+    from_0_3,
+    V0_3,
+    [either_version_resumes_the_others_progress_in_a_prepared_stream, calls_and_state_pass_between_the_versions]
+);
+tests_from!(
+    from_0_4,
+    V0_4,
+    [
+        either_version_resumes_the_others_progress_in_a_prepared_stream,
+        calls_and_state_pass_between_the_versions,
+        either_version_resumes_the_progress_of_the_others_relay,
+        a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order,
+    ]
+);
+
+/// Drains a node, starts `command` in its place, and waits until both nodes serve.
+async fn replace(nodes: &mut [NodeProcess; 2], index: usize, command: Command) {
+    drain(&nodes[index]).await;
+    nodes[index] = NodeProcess::spawn_command(NODES[index], command);
+    settled(&[&nodes[0], &nodes[1]]).await;
+}
+
+/// Waits until a running load has added `ROUNDS_PER_STEP` to `rounds`.
+async fn wait_for_more(rounds: &Cell<u64>) {
+    let goal = rounds.get() + ROUNDS_PER_STEP;
+    until("the load advances", || rounds.get() >= goal).await;
+}
+
+/// Asserts that the worker got the numbers below `rounds` for each key, once and in order.
+fn assert_once_in_order(worker: &FakeWorker, rounds: u64) {
+    let messages = worker.received("/message");
+    let expected = Vec::from_iter((0..rounds).map(|number| number.to_string()));
+
+    for key in 0..KEYS {
+        let subject = format!("orders.k{key}");
+        let of_key = messages.iter().filter(|message| message.headers["ring-subject"] == subject);
+        assert_eq!(Vec::from_iter(of_key.map(|message| message.body.clone())), expected, "{subject}");
+    }
+}
+
+async fn either_version_resumes_the_progress_of_the_others_relay(release: Release) {
+    const ROUNDS: u64 = (MESSAGES / KEYS) as u64;
+
+    let old = release.program();
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    billing.add_stream("ORDERS", json!({})).await;
+
+    let worker = FakeWorker::start().await;
+    worker.state().message_ms = 100;
+    let arguments = format!("sidecar --node w1 --worker {} --consume ORDERS --partitions 2 --lease 30s", worker.url);
+
+    // Each program gets new messages. The first two stop halfway, and so store a list of unfinished ones.
+    for (program, third, sixths) in [(&*old, 0, 1), (Path::new(PROGRAM), 1, 3), (&*old, 2, 6)] {
+        billing.publish_numbers(KEYS, ROUNDS * third / 3..ROUNDS * (third + 1) / 3).await;
+
+        let node = NodeProcess::spawn_command("w1", billing.command_of(program, &arguments));
+        node.wait_ready(LIMIT).await;
+        until("enough is handled", || worker.received("/message").len() >= MESSAGES * sixths / 6).await;
+        drain(&node).await;
+    }
+
+    assert_once_in_order(&worker, ROUNDS);
+}
+
+async fn a_rolling_upgrade_and_rollback_of_a_relay_handles_each_message_once_in_order(release: Release) {
+    /// The publisher stays this many rounds ahead, so that each move meets unfinished messages.
+    const BACKLOG: u64 = 5;
+
+    let old = release.program();
+    let server = NatsServer::start();
+    let billing = WorkerRing::new(server.url()).await;
+    billing.add_stream("ORDERS", json!({})).await;
+
+    let worker = FakeWorker::start().await;
+    worker.state().message_ms = 40;
+    let handled_rounds = || (worker.received("/message").len() / KEYS) as u64;
+
+    // The nodes share the worker, so that its log has the order of all messages.
+    let flags = format!("--worker {} --consume ORDERS --partitions 4 --lease 30s", worker.url);
+    let command = |program: &Path, name: &str| billing.command_of(program, &format!("sidecar --node {name} {flags}"));
+    let mut nodes = NODES.map(|name| NodeProcess::spawn_command(name, command(old.as_path(), name)));
+    settled(&[&nodes[0], &nodes[1]]).await;
+
+    let rounds = Cell::new(0_u64);
+    let is_done = Cell::new(false);
+
+    let load = async {
+        while !is_done.get() {
+            billing.publish_numbers(KEYS, rounds.get()..rounds.get() + 1).await;
+            rounds.set(rounds.get() + 1);
+            until("the backlog is short", || handled_rounds() + BACKLOG >= rounds.get()).await;
+        }
+    };
+
+    let steps = async {
+        wait_for_more(&rounds).await;
+
+        for program in [Path::new(PROGRAM), old.as_path()] {
+            for (index, name) in NODES.into_iter().enumerate() {
+                replace(&mut nodes, index, command(program, name)).await;
+                wait_for_more(&rounds).await;
+            }
+        }
+
+        is_done.set(true);
+    };
+
+    tokio::join!(load, steps);
+    until("all messages are handled", || handled_rounds() >= rounds.get()).await;
+    assert_once_in_order(&worker, rounds.get());
+}
+
+async fn either_version_resumes_the_others_progress_in_a_prepared_stream(release: Release) {
+    let old = release.program();
     let server = NatsServer::start();
     let billing = WorkerRing::new(server.url()).await;
     billing.add_orders(2, json!({})).await;
@@ -38,8 +174,7 @@ async fn this_version_and_0_3_resume_each_others_progress_and_repeat_no_message(
     assert_eq!(handled, Vec::from_iter(1..=MESSAGES as u64));
 }
 
-#[tokio::test]
-async fn calls_and_state_pass_between_this_version_and_0_3() {
+async fn calls_and_state_pass_between_the_versions(release: Release) {
     let server = NatsServer::start();
     let billing = WorkerRing::new(server.url()).await;
     let workers = [FakeWorker::start().await, FakeWorker::start().await];
@@ -48,7 +183,7 @@ async fn calls_and_state_pass_between_this_version_and_0_3() {
         NodeProcess::spawn_command(name, billing.command_of(program, &arguments))
     };
 
-    let old = start("old", &Release::V0_3.program(), &workers[0]);
+    let old = start("old", &release.program(), &workers[0]);
     settled(&[&old]).await;
     let new = start("new", Path::new(PROGRAM), &workers[1]);
     new.wait_ready(LIMIT).await;

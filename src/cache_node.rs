@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cache::{BackingStore, CacheClient, CacheConfig, CacheService, EntryWatch, Limits, ReplicatedMap};
 use crate::node::{NodeBuilder, NodeError, Ring, StartError};
 use crate::rpc::BusError;
-use crate::types::BootClock;
+use crate::types::{BootClock, spawn_boxed};
 
 /// A cache node that runs until it is dropped. All processes in the same ring share the same entries.
 ///
@@ -67,7 +67,7 @@ impl CacheNode {
         let limits = Limits::within_payload(max_payload);
         let config = CacheConfig { memory_bytes, max_value_bytes: limits.max_value_bytes, node: name };
         let service = Arc::new(CacheService::new(config, Arc::new(BootClock)).backed_by(stores));
-        let sweeper = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_sweeper()));
+        let sweeper = AbortOnDropHandle::new(spawn_boxed(Arc::clone(&service).run_sweeper()));
         let has_data_dir = node.has_data_dir();
         let ring = node.start(Arc::clone(&service) as _).await?;
         let weak_ring = ring.downgrade();
@@ -75,15 +75,15 @@ impl CacheNode {
         // If no other node remains, the service flushes its pending database writes before it releases a partition.
         service.set_stop_conditions(has_data_dir, move || weak_ring.upgrade().is_none_or(|ring| ring.others_remain()));
         let publishing = Arc::clone(&service).run_change_feed(ring.bus(), ring.status().ring);
-        let publisher = AbortOnDropHandle::new(tokio::spawn(publishing));
+        let publisher = AbortOnDropHandle::new(spawn_boxed(publishing));
         let cache = CacheClient::new(Arc::new(ring.clone()), limits);
         let backing_stores =
-            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service).run_backing_stores(cache.clone())));
+            AbortOnDropHandle::new(spawn_boxed(Arc::clone(&service).run_backing_stores(cache.clone())));
 
         ring.ready().await?;
         let repair_ring = ring.clone();
         let repairing = service.run_repair(cache.clone(), move || repair_ring.copies_held());
-        let repair = AbortOnDropHandle::new(tokio::spawn(repairing));
+        let repair = AbortOnDropHandle::new(spawn_boxed(repairing));
 
         Ok(Self {
             cache,

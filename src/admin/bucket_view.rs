@@ -8,7 +8,7 @@ use crate::coord::{
     Claim, Entry, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord, Record, Revision,
     RingConfig, RingMemory,
 };
-use crate::types::{NodeId, NodeName, PartitionCount, PartitionId};
+use crate::types::{NodeId, NodeName, PartitionCount, PartitionId, SharedSort};
 
 /// The newest records seen.
 #[derive(Debug, Clone, Default)]
@@ -128,7 +128,7 @@ impl BucketView {
         });
 
         let mut live: Vec<PlanMember> = current.map(|(node, member)| PlanMember::announced(node, member)).collect();
-        live.sort_by_key(|member| member.since);
+        live.shared_sort_by_key(|member| member.since);
         live
     }
 

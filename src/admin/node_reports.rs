@@ -19,7 +19,7 @@ use crate::coord::MemberState;
 use crate::rpc::Bus;
 use crate::rpc::status::{CatchUpProgress, LISTED_MAX, SHUTTING_DOWN, StatusAnswer, Suspended, WaitingPartition};
 use crate::rpc::subject::{self, Intent};
-use crate::types::{NodeName, PartitionId, RingName};
+use crate::types::{NodeName, PartitionId, RingName, SharedSort};
 
 /// Short, because nodes serve the status from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ impl NodeReports {
         combined.copies_under_way = CatchUpProgress::merge(syncs, LISTED_MAX);
         combined.waiting = waiting.into_values().collect();
         combined.silent.sort();
-        combined.suspended.sort_by(|a, b| a.node.cmp(&b.node));
+        combined.suspended.shared_sort_by(|a, b| a.node.cmp(&b.node));
 
         combined
     }

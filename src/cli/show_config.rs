@@ -147,7 +147,7 @@ fn check_files(config: &Config, extended: &ExtendedConfig) -> Result<Vec<String>
         check_creatable(folder).map_err(|error| StartError::data_dir(folder, &error))?;
     }
 
-    #[cfg(feature = "otlp")]
+    #[cfg(feature = "otlp-exporter")]
     if let Some(url) = &extended.otlp {
         return serve::otlp::check(url);
     }

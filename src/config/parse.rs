@@ -273,7 +273,7 @@ pub(super) fn degraded_above(text: &str) -> Parsed<Option<u8>> {
 pub(super) fn otlp(text: &str) -> Parsed<String> {
     const TRACES: &str = "/v1/traces";
 
-    if !cfg!(feature = "otlp") {
+    if !cfg!(feature = "otlp-exporter") {
         return Err("this binary was built without the otlp feature; remove the setting".to_owned());
     }
 

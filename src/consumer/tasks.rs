@@ -18,7 +18,7 @@ use super::{prepared, relay};
 use crate::health::ConsumerReport;
 use crate::node::Ring;
 use crate::service::{BoxError, Grant, Release};
-use crate::types::{PartitionId, run_catching_panic};
+use crate::types::{PartitionId, run_catching_panic, spawn_boxed};
 
 /// Time allowed for storing a checkpoint. It covers the election of a new JetStream leader.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,7 +83,7 @@ impl PartitionTasks {
         }
 
         let ended = ring.ended();
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             tokio::select! {
                 () = ended => {}
                 () = async { while run_catching_panic("stream check", self.watch_stream()).await {} } => {}
@@ -134,7 +134,7 @@ impl PartitionTasks {
     pub(crate) fn start(&self, grants: &[Grant]) {
         for grant in grants {
             let context = Arc::new(PartitionContext::new(Arc::clone(&self.context), grant.clone()));
-            let task = AbortOnDropHandle::new(tokio::spawn(self.source.clone().run_partition(Arc::clone(&context))));
+            let task = AbortOnDropHandle::new(spawn_boxed(self.source.clone().run_partition(Arc::clone(&context))));
             self.running().insert(grant.partition, RunningPartition { context, task });
         }
     }

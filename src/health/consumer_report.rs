@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::PartitionId;
+use crate::types::{PartitionId, SharedSort};
 
 /// Number of partitions whose lag a node broadcasts. It keeps a health report within its size limit.
 const BROADCAST_PARTITIONS_MAX: usize = 512;
@@ -53,7 +53,7 @@ impl ConsumerReport {
     /// Keeps the partitions with the most lag.
     pub(crate) fn shortened(self) -> Self {
         let mut partitions = Vec::from_iter(self.partitions);
-        partitions.sort_by_key(|(_, lag)| Reverse(*lag));
+        partitions.shared_sort_by_key(|(_, lag)| Reverse(*lag));
         Self { partitions: partitions.into_iter().take(BROADCAST_PARTITIONS_MAX).collect(), ..self }
     }
 

@@ -11,7 +11,7 @@ use super::alert::{ALERT_RETENTION, Alert};
 use super::consumer_report::ConsumerReport;
 use super::history::{ActivityHistory, RingSample};
 use super::meter::Usage;
-use crate::types::{NodeName, Time};
+use crate::types::{NodeName, SharedSort, Time};
 
 /// Bound on stored reports, above the number of node names that a ring sees in an hour.
 const NODES_MAX: usize = 4096;
@@ -160,7 +160,7 @@ impl HealthBoard {
         let reports = self.reports();
         let mut alerts: Vec<Alert> =
             reports.values().flat_map(|entry| entry.report.aged_alerts(entry.age(now))).collect();
-        alerts.sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
+        alerts.shared_sort_by_key(|alert| (alert.resolved_seconds_ago, alert.raised_seconds_ago));
 
         Health { alerts, load: reports.values().filter_map(|entry| entry.fresh_load(now)).cloned().collect() }
     }

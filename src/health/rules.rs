@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::alert::AlertKind;
 use super::consumer_report::ConsumerReport;
 use super::reports::NodeLoad;
-use crate::types::NodeName;
+use crate::types::{CollectByInsertion, NodeName};
 
 /// Length of the sample history, in seconds.
 const HISTORY_SECONDS: usize = 60;
@@ -173,7 +173,7 @@ impl AlertRules {
             AlertKind::TokensInvalid => ring.token_file_error.clone(),
         };
 
-        AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect()
+        AlertKind::ALL.iter().filter_map(|kind| Some((*kind, detail(*kind)?))).collect_by_insertion()
     }
 
     fn move_stuck(&self, RingSignals { moves_due, full_sync_bytes, .. }: &RingSignals) -> Option<String> {

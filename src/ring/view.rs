@@ -11,7 +11,7 @@ use crate::coord::{
     RingMemory, Update,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
+use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
 
 /// A record and the revision it was seen at.
 #[derive(Debug, Clone, PartialEq, Hash)]
@@ -79,7 +79,7 @@ impl View {
                 let newer = self.plan.as_ref().is_none_or(|known| known.revision < revision);
                 if newer {
                     let members = record.members.iter().map(|member| (member.id.node.clone(), member.id.clone()));
-                    self.planned = members.collect();
+                    self.planned = members.collect_by_insertion();
                     self.all_replicate = record.members.iter().all(|member| member.replicates);
 
                     let is_same_generation =

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::data::frozen::KeyItem;
 use super::data::partition::{KeyEntry, PartitionState};
 use crate::service::ServiceError;
-use crate::types::Time;
+use crate::types::{SharedSort, Time};
 
 /// Returns an `Option<KeyState>`.
 pub(super) const GET_OPERATION: &str = "$get";
@@ -68,7 +68,7 @@ impl KeyPage {
 
         self.keys.extend(other.keys);
         self.keys.retain(|summary| end.as_ref().is_none_or(|end| summary.key <= *end));
-        self.keys.sort_by(|left, right| left.key.cmp(&right.key));
+        self.keys.shared_sort_by(|left, right| left.key.cmp(&right.key));
 
         self.has_more = end.is_some() || self.keys.len() > limit;
         self.keys.truncate(limit);

@@ -5,6 +5,7 @@
 
 mod admission;
 mod capability;
+mod compact;
 mod compat;
 mod decimal;
 mod error_code;
@@ -32,6 +33,7 @@ pub use capability::Capability;
 #[cfg(feature = "cli")]
 pub(crate) use capability::announces;
 pub(crate) use capability::{MEMORY_LABEL_PREFIX, announced_version, release_of};
+pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
 
@@ -68,11 +69,7 @@ impl Process {
 
     /// Spawns a task. It resolves to `None` if the process is killed first.
     pub fn spawn<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> JoinHandle<Option<T>> {
-        match &self.control {
-            None => tokio::spawn(async move { Some(work.await) }),
-            // Boxed, because a future is moved several times when it is spawned, and again when it ends.
-            Some(control) => tokio::spawn(run_controlled(TaskRegistration::new(control), Box::pin(work))),
-        }
+        self.spawn_boxed(Box::pin(work), TaskRegistration::new)
     }
 
     /// Spawns the main loop, the task that [`Process::set_wedged`] stops.
@@ -81,9 +78,18 @@ impl Process {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
+        self.spawn_boxed(Box::pin(work), TaskRegistration::for_main_loop)
+    }
+
+    /// Takes a box, so that all futures with the same output share one task type.
+    fn spawn_boxed<T: Send + 'static>(
+        &self,
+        work: BoxFuture<'static, T>,
+        register: fn(&Arc<ProcessControl>) -> TaskRegistration,
+    ) -> JoinHandle<Option<T>> {
         match &self.control {
-            None => self.spawn(work),
-            Some(control) => tokio::spawn(run_controlled(TaskRegistration::for_main_loop(control), Box::pin(work))),
+            None => tokio::spawn(work.map(Some)),
+            Some(control) => tokio::spawn(run_controlled(register(control), work)),
         }
     }
 
@@ -218,10 +224,7 @@ impl Drop for TaskRegistration {
 
 /// Polls `work` as the process's mode allows. `work` is dropped before its registration, so a process with no tasks
 /// holds no resources.
-async fn run_controlled<T>(
-    mut registration: TaskRegistration,
-    mut work: Pin<Box<impl Future<Output = T>>>,
-) -> Option<T> {
+async fn run_controlled<T>(mut registration: TaskRegistration, mut work: BoxFuture<'static, T>) -> Option<T> {
     poll_fn(|context| match registration.current_mode(context) {
         RunMode::Running => work.as_mut().poll(context).map(Some),
         RunMode::Frozen => Poll::Pending,

@@ -20,7 +20,7 @@ use super::writer::Writer;
 use crate::cache::engine::executor::BackedPrefix;
 use crate::cache::engine::missing_stores::StoreAccess;
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, Time};
+use crate::types::{ErrorCode, SharedSort, Time};
 
 /// Maximum number of keys loading at once on a node. Requests that need further loads are rejected.
 const MAX_LOADS_IN_FLIGHT: usize = 8192;
@@ -58,7 +58,7 @@ pub(in crate::cache) struct BackingState {
 impl BackingState {
     pub(in crate::cache) fn new(stores: Vec<BackingStore>) -> Self {
         let mut sources: Vec<_> = stores.into_iter().map(|store| Arc::new(BackingSource::new(store))).collect();
-        sources.sort_by_key(|source| std::cmp::Reverse(source.settings.prefix.len()));
+        sources.shared_sort_by_key(|source| std::cmp::Reverse(source.settings.prefix.len()));
 
         let (load_sender, load_receiver) = mpsc::channel(MAX_LOADS_IN_FLIGHT);
         let in_flight = Mutex::default();

@@ -20,7 +20,7 @@ use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
 use crate::cache::protocol::compat::is_unknown_command;
 use crate::rpc::{CallError, OneCall, Reply, error_cause};
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, Executed, NodeName, PartitionId, Version};
+use crate::types::{CollectByInsertion, ErrorCode, Executed, NodeName, PartitionId, SharedSort, Version};
 
 /// Maximum number of keys per page.
 pub(super) const MAX_PAGE_KEYS: usize = 10_000;
@@ -233,7 +233,7 @@ impl CacheClient {
             }));
         }
 
-        keys.sort_by(|a, b| b.per_second.cmp(&a.per_second).then_with(|| a.key.cmp(&b.key)));
+        keys.shared_sort_by(|a, b| b.per_second.cmp(&a.per_second).then_with(|| a.key.cmp(&b.key)));
         keys.truncate(limit.min(MAX_HOT_KEYS));
         Ok(keys)
     }
@@ -283,7 +283,7 @@ impl CacheClient {
         let replies = partitions.into_iter().zip(replies);
         Ok(replies
             .map(|(partition, reply)| (partition, reply.map_err(|error| explain_old_release(error, partition))))
-            .collect())
+            .collect_by_insertion())
     }
 }
 

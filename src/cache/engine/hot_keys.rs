@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use heavykeeper::CuckooTopK;
 
-use crate::types::{PartitionId, Striped, Time};
+use crate::types::{PartitionId, SharedSort, Striped, Time};
 
 /// One in this many requests is sampled, pseudo-randomly, so that periodic access patterns are not biased.
 const SAMPLE_INTERVAL: u64 = 16;
@@ -120,7 +120,7 @@ impl Windows {
         });
 
         self.rates = rates.filter(|rate| rate.per_second >= PER_SECOND_MIN).collect();
-        self.rates.sort_by_key(|rate| std::cmp::Reverse(rate.per_second));
+        self.rates.shared_sort_by_key(|rate| std::cmp::Reverse(rate.per_second));
         self.started_at = now;
     }
 }

@@ -29,7 +29,9 @@ use crate::cache::storage::snapshot;
 use crate::cache::storage::stats::add;
 use crate::rpc::CallError;
 use crate::service::ServiceError;
-use crate::types::{Consistency, ErrorCode, PartitionId, Process, Time, Version, run_catching_panic};
+use crate::types::{
+    CollectByInsertion, Consistency, ErrorCode, PartitionId, Process, Time, Version, run_catching_panic,
+};
 
 /// Period in which all replicas are compared, one after another.
 const ROUND_DURATION: Duration = Duration::from_secs(40);
@@ -395,8 +397,10 @@ fn unexplained_differences(
     remote: Vec<EntrySummary>,
     is_remote_complete: bool,
 ) -> Differences {
-    let mut differences: Differences =
-        local.into_iter().map(|local| (local.key, Difference { local: Some(local), remote: None })).collect();
+    let mut differences: Differences = local
+        .into_iter()
+        .map(|local| (local.key, Difference { local: Some(local), remote: None }))
+        .collect_by_insertion();
     for summary in remote {
         differences.entry(summary.key).or_default().remote = Some(summary);
     }

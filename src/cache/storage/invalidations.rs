@@ -10,7 +10,7 @@ use foldhash::fast::RandomState;
 use crate::cache::model::item::Item;
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags::tags_of;
-use crate::types::Version;
+use crate::types::{CollectByInsertion, Version};
 
 /// Maximum number of active invalidations per partition.
 const MAX_INVALIDATIONS: usize = 4096;
@@ -86,7 +86,7 @@ impl Invalidations {
         self.tags.retain(|_, version| *version > upto);
         self.prefixes.shrink_to_fit();
         self.tags.shrink_to_fit();
-        self.prefix_lengths = self.prefixes.keys().map(|prefix| prefix.len()).collect();
+        self.prefix_lengths = self.prefixes.keys().map(|prefix| prefix.len()).collect_by_insertion();
     }
 
     pub(super) fn newest(&self) -> Version {

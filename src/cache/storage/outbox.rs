@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::dedup::DEDUP_RECORDS_MAX;
 use crate::cache::model::encoding::as_bytes;
-use crate::types::{PartitionId, Time, Version};
+use crate::types::{CollectByInsertion, PartitionId, Time, Version};
 
 /// Memory overhead of a write, beyond its key and value.
 const WRITE_OVERHEAD_BYTES: usize = 160;
@@ -442,7 +442,7 @@ impl Outbox {
     pub(in crate::cache) fn misordered_keys(&self, prefix: &[u8]) -> Keys {
         let keys = self.queues.get(prefix).into_iter().flat_map(|queue| &queue.by_key);
         let misordered = keys.filter(|(_, writes)| !writes.iter().map(|(_, position)| position).is_sorted());
-        misordered.map(|(key, _)| key.clone()).collect()
+        misordered.map(|(key, _)| key.clone()).collect_by_insertion()
     }
 
     /// The number of requeues and rejections so far.
@@ -528,7 +528,7 @@ impl Outbox {
                 queue.recent_rejections.iter().flat_map(|rejection| [rejection.since, rejection.position])
             })
             .chain(self.earlier_rejections.iter().copied())
-            .collect()
+            .collect_by_insertion()
     }
 
     /// Records that the database rejected the writes with these versions.

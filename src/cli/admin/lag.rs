@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::admin::Overview;
 use crate::health::NodeLoad;
-use crate::types::PartitionId;
+use crate::types::{CollectByInsertion, PartitionId, SharedSort};
 
 /// Number of partitions in the text output.
 const LISTED_MAX: usize = 8;
@@ -28,13 +28,13 @@ impl StreamLag {
     pub(super) fn new(overview: &Overview, loads: &[NodeLoad]) -> Option<Self> {
         let is_live =
             |load: &&NodeLoad| overview.nodes.iter().any(|node| node.node == load.node && node.state.is_live());
-        let reports = BTreeMap::from_iter(
-            loads.iter().filter(is_live).filter_map(|load| Some((&load.node, load.consumer.as_ref()?))),
-        );
+        let reports = loads.iter().filter(is_live).filter_map(|load| Some((&load.node, load.consumer.as_ref()?)));
+        let reports: BTreeMap<_, _> = reports.collect_by_insertion();
 
-        let partitions = BTreeMap::from_iter(overview.partitions.iter().filter_map(|entry| {
+        let partitions = overview.partitions.iter().filter_map(|entry| {
             Some((entry.partition, *reports.get(entry.owner.as_ref()?)?.partitions.get(&entry.partition)?))
-        }));
+        });
+        let partitions: BTreeMap<_, _> = partitions.collect_by_insertion();
 
         Some(Self {
             stream: reports.values().next()?.stream.clone(),
@@ -62,7 +62,7 @@ impl StreamLag {
         }
 
         let mut behind = Vec::from_iter(self.partitions.iter().filter(|(_, lag)| **lag > 0));
-        behind.sort_by_key(|(_, lag)| Reverse(**lag));
+        behind.shared_sort_by_key(|(_, lag)| Reverse(**lag));
 
         let listed =
             behind.iter().take(LISTED_MAX).map(|(partition, lag)| ("", format!("partition {partition}: lag {lag}")));

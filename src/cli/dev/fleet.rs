@@ -18,7 +18,7 @@ use super::nats_server::is_free;
 use super::node::{DevNode, DevNodeState};
 use super::process::{DevNodeProcess, LaunchConfig, NodeEvent, NodeEventKind, NodeEventSender};
 use crate::cli::common::http_client::NodeHttpClient;
-use crate::types::{BootClock, Clock, NodeName};
+use crate::types::{BootClock, Clock, CollectByInsertion, NodeName};
 
 /// Timeout for each HTTP request that polls a node.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -277,7 +277,8 @@ impl Fleet {
 
     /// The first zone with the fewest running nodes.
     fn next_zone(&self) -> String {
-        let mut nodes_per_zone: BTreeMap<String, usize> = zone_names(self.zones).map(|zone| (zone, 0)).collect();
+        let mut nodes_per_zone: BTreeMap<String, usize> =
+            zone_names(self.zones).map(|zone| (zone, 0)).collect_by_insertion();
         for member in self.members.iter().filter(|member| !matches!(member.state, DevNodeState::Exited(_))) {
             *nodes_per_zone.entry(member.zone.clone()).or_default() += 1;
         }

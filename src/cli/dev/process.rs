@@ -19,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::logs;
 use super::poll::{self, PolledStatus};
 use crate::cli::common::http_client::NodeHttpClient;
+use crate::types::spawn_boxed;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How often the log is read until it contains the listening address.
@@ -94,13 +95,13 @@ impl DevNodeProcess {
         let (signals, mut signal_receiver) = mpsc::channel(SIGNALS_MAX);
         let exit_sender = sender.clone();
 
-        let reaper = tokio::spawn(async move {
+        let reaper = spawn_boxed(async move {
             let status = wait_for_exit(&mut child, pid, &mut signal_receiver).await;
             exit_sender.send(NodeEventKind::Exited(status)).await;
         });
 
         let known_address = (port != 0).then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let poller = tokio::spawn(poll_node(http, known_address, log.to_owned(), log_offset, sender));
+        let poller = spawn_boxed(poll_node(http, known_address, log.to_owned(), log_offset, sender));
         Ok(Self { pid, signals, _reaper: AbortOnDropHandle::new(reaper), _poller: AbortOnDropHandle::new(poller) })
     }
 

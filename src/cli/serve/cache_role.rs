@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -79,30 +80,28 @@ impl CacheRole {
         let Self { ring, cache, metrics, tasks, .. } = self;
         let measured = Arc::clone(cache);
 
-        tasks.spawn(allocator::tune_page_retention(config.memory_bytes, move || measured.stats().bytes));
-        tasks.spawn(count_events(ring, Arc::clone(metrics)));
-        tasks.spawn(Arc::clone(cache).run_sweeper());
-        tasks.spawn(Arc::clone(cache).run_change_feed(ring.bus(), config.platform.clone()));
-        tasks.spawn(Arc::clone(cache).run_backing_stores(client.clone()));
+        tasks.spawn(allocator::tune_page_retention(config.memory_bytes, move || measured.stats().bytes).boxed());
+        tasks.spawn(count_events(ring, Arc::clone(metrics)).boxed());
+        tasks.spawn(Arc::clone(cache).run_sweeper().boxed());
+        tasks.spawn(Arc::clone(cache).run_change_feed(ring.bus(), config.platform.clone()).boxed());
+        tasks.spawn(Arc::clone(cache).run_backing_stores(client.clone()).boxed());
 
         let listeners = stores::listen(change_channels, &client);
-        tasks.spawn(async { drop(futures::future::join_all(listeners).await) });
+        tasks.spawn(async { drop(futures::future::join_all(listeners).await) }.boxed());
 
         // If no other node remains to take over, the cache flushes its pending database writes before releasing a
         // partition.
         let weak = ring.downgrade();
         cache
             .set_stop_conditions(config.keep.is_some(), move || weak.upgrade().is_none_or(|ring| ring.others_remain()));
-        tasks.spawn(stores::check_agreement(
-            ring.bus(),
-            config.platform.clone(),
-            config.node.clone(),
-            self.stores.clone(),
-        ));
+        tasks.spawn(
+            stores::check_agreement(ring.bus(), config.platform.clone(), config.node.clone(), self.stores.clone())
+                .boxed(),
+        );
 
         // Repair compares this node's in-sync replicas of other nodes' partitions with their owners.
         let ring = ring.clone();
-        tasks.spawn(Arc::clone(cache).run_repair(client, move || ring.copies_held()));
+        tasks.spawn(Arc::clone(cache).run_repair(client, move || ring.copies_held()).boxed());
     }
 }
 

@@ -26,6 +26,7 @@ use crate::host::container::is_container;
 use crate::http::{self, Access, App, AppSlot, BrowserPolicy, ConnectionLimits, Login, ServeEnd, TlsFiles};
 use crate::node::Ring;
 use crate::ring::Event;
+use crate::types::spawn_boxed;
 
 /// Time allowed for in-flight HTTP requests to finish after the node has left.
 const HTTP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +78,7 @@ impl HttpFrontEnd {
         let limits = ConnectionLimits { drain_timeout: HTTP_STOP_TIMEOUT, ..ConnectionLimits::default() };
         let shutdown = stop.clone().cancelled_owned();
         let server_task =
-            tokio::spawn(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
+            spawn_boxed(http::serve_with(listener, app_slot, http_tls(extended)?, limits, leaving.clone(), shutdown));
 
         let login = match extended.http_login.clone() {
             HttpLogin::None => None,
@@ -194,7 +195,7 @@ async fn run_until_left(
     let leaving = &front_end.leaving;
     let drain_delay = front_end.drain_delay;
 
-    tokio::spawn(cancel_on_drain(ring.events(), leaving.clone()));
+    spawn_boxed(cancel_on_drain(ring.events(), leaving.clone()));
     let app = node.app(front_end.access.clone(), front_end.browser_policy.clone(), leaving.clone());
     front_end.app.send_replace(Some(app.with_ui(front_end.serves_ui)));
     tracing::info!(%address, node = %ring.name(), "http listening");

@@ -15,9 +15,9 @@ mod args;
 mod cache_role;
 mod lifecycle;
 mod memory_limit;
-#[cfg(feature = "otlp")]
+#[cfg(feature = "otlp-exporter")]
 mod otel_variables;
-#[cfg(feature = "otlp")]
+#[cfg(feature = "otlp-exporter")]
 pub(super) mod otlp;
 pub(super) mod startup;
 pub(super) mod stores;
@@ -83,7 +83,7 @@ pub(super) fn run_node<R: NodeRole>(
 
     let runtime = runtime.enable_all().build().map_err(runtime_error)?;
     let result = {
-        #[cfg(feature = "otlp")]
+        #[cfg(feature = "otlp-exporter")]
         let _export =
             extended.otlp.as_deref().map(|url| otlp::SpanExport::start(url, &config, runtime.handle())).transpose()?;
         runtime.block_on(lifecycle::serve(config, extended, start))

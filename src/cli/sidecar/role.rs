@@ -26,7 +26,7 @@ use crate::rpc::nats::NatsBus;
 use crate::rpc::{Bus, subject};
 use crate::service::Service;
 use crate::sidecar::{Worker, WorkerHandler, WorkerService, WorkerSupervisor};
-use crate::types::{Factor, RingName};
+use crate::types::{Factor, RingName, spawn_boxed};
 
 const CACHE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -83,7 +83,7 @@ impl SidecarRole {
 
         supervisor.service.set_ring(&ring);
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
-        tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
+        spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
         Ok(Self { ring, supervisor, metrics, body_max_bytes })
     }
 }

@@ -19,6 +19,7 @@ use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::sidecar::{StatefulSupervisor, StatefulWorker};
 use crate::state::{RawHandler, StateService, StateSettings};
+use crate::types::spawn_boxed;
 
 pub(super) struct StatefulRole {
     ring: Ring,
@@ -68,7 +69,7 @@ impl StatefulRole {
         };
 
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
-        tokio::spawn(count_events(&ring, Arc::clone(&metrics)));
+        spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
 
         Ok(Self { ring, service, supervisor, metrics, body_max_bytes, http_timeout: sidecar.calls.http_timeout })
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Connection, ConnectionInner};
-use crate::types::run_catching_panic;
+use crate::types::{run_catching_panic, spawn_boxed};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of servers tried before the wait between attempts grows by one step. A JetStream leader election can outlast
@@ -47,7 +47,7 @@ pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &
     let heartbeat = weak(heartbeat);
     let data = weak(data);
 
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let silence = SilenceTimer::default();
         let healthy_at = Instant::now();
         let mut monitor = FailoverMonitor { silence, silence_limit, tries: 0, healthy_at, missed_probes: 0 };

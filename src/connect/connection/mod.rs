@@ -26,6 +26,7 @@ use crate::connect::request::Inbox;
 use crate::types::run_catching_panic;
 use client_thread::ClientThread;
 pub(super) use failover::spawn_failover_monitor;
+use futures::FutureExt;
 use payload_query::PayloadQuery;
 use startup::{check_jetstream, connect_with_retry, jetstream_context};
 
@@ -185,7 +186,7 @@ impl Connection {
 
     /// Runs `task` until the connection is dropped.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(task);
+        self.inner.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(task.boxed());
     }
 
     /// Version of the connected server.

@@ -23,6 +23,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::types::spawn_boxed;
+
 pub(super) use events::ConnectionEvents;
 pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
 pub(super) use payload_limit::PayloadLimit;
@@ -45,7 +47,7 @@ impl LinkMonitor {
     /// Starts monitoring `client`. Its state is checked on each client event and every [`POLL_INTERVAL`].
     pub(super) fn start(client: Client, events: Arc<ConnectionEvents>) -> Self {
         let (tx, connected) = watch::channel(is_connected(&client));
-        let task = AbortOnDropHandle::new(tokio::spawn(run(client, events, tx)));
+        let task = AbortOnDropHandle::new(spawn_boxed(run(client, events, tx)));
         Self { connected, _task: task }
     }
 

@@ -29,7 +29,7 @@ use crate::connect::link::resubscribe_delay;
 use crate::connect::options::{self, ResolvedOptions};
 use crate::connect::raw::protocol::{self, RawMessage, ServerOp, SubscriptionError};
 use crate::connect::raw::{Dialled, dial_beside, send};
-use crate::types::{BootClock, Clock, Throttle, Time};
+use crate::types::{BootClock, Clock, Throttle, Time, spawn_boxed};
 use age_bound::AgeBound;
 pub(crate) use age_bound::{AGE_PROBE_INTERVAL, backlog_time_after};
 use subscriptions::ListenerSubscriptions;
@@ -119,7 +119,7 @@ impl Listener {
     /// Subscribes, buffering at most `capacity` unread messages. The subscription is active once [`Self::flush`]
     /// returns.
     pub(crate) fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> ListenerSubscription {
-        self.task.get_or_init(|| AbortOnDropHandle::new(tokio::spawn(run(Arc::clone(&self.shared)))));
+        self.task.get_or_init(|| AbortOnDropHandle::new(spawn_boxed(run(Arc::clone(&self.shared)))));
         let (sid, messages) = self.shared.update(|subscriptions| subscriptions.add(subject, queue, capacity));
         ListenerSubscription { listener: self.clone(), sid, messages, sent_after: Time::ZERO }
     }

@@ -109,7 +109,7 @@ impl TlsContext {
     }
 }
 
-#[cfg(feature = "otlp")]
+#[cfg(feature = "otlp-exporter")]
 impl Tls {
     /// Reads the files once, and builds a configuration for a protocol other than NATS.
     pub(crate) fn load_client_config(&self) -> Result<ClientConfig, String> {

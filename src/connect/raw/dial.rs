@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::handshake::{Dialled, handshake};
 use crate::connect::options::ResolvedOptions;
+use crate::types::SharedSort;
 
 /// Timeout for querying the NATS client's server pool.
 const POOL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,7 +23,7 @@ async fn known_addresses(client: &Client, resolved: &ResolvedOptions) -> Vec<Ser
         return resolved.addresses.clone();
     };
 
-    pool.sort_by_key(|server| (server.failed_attempts, !server.did_connect));
+    pool.shared_sort_by_key(|server| (server.failed_attempts, !server.did_connect));
     pool.into_iter().map(|server| server.addr).collect()
 }
 

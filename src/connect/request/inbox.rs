@@ -19,7 +19,7 @@ use super::parts::Reassembly;
 use super::pending::{ExpectedResponder, InboxError, InboxResponse, LateRequestSweeper, PendingRequests};
 use super::stream_ack::acknowledging_stream;
 use crate::connect::link::{ConnectionEvents, PayloadLimit, is_connected};
-use crate::types::{lazy_timeout, run_catching_panic};
+use crate::types::{lazy_timeout, run_catching_panic, spawn_boxed};
 
 /// Number of pending requests from which requests to one node are *bundled*: sent together in one NATS message. With
 /// fewer, there is rarely another request to bundle with.
@@ -105,7 +105,7 @@ impl Inbox {
         let pending = Arc::new(PendingRequests::default());
         let bundler = Bundler::start(client.clone(), payload_limit, prefix.clone(), Arc::clone(&pending));
 
-        let reader = tokio::spawn({
+        let reader = spawn_boxed({
             let pending = Arc::clone(&pending);
             let bundler = bundler.clone();
             async move {
@@ -119,7 +119,7 @@ impl Inbox {
             }
         });
 
-        let sweeper = tokio::spawn(LateRequestSweeper(Arc::clone(&pending)).run());
+        let sweeper = spawn_boxed(LateRequestSweeper(Arc::clone(&pending)).run());
         let requests = AtomicU64::new(0);
         let responses = AtomicU64::new(0);
         let busy_until = AtomicU64::new(0);

@@ -22,6 +22,7 @@ use crate::consumer::jetstream::stream::{StreamInfo, parse_time};
 use crate::consumer::layout::covers;
 use crate::consumer::scheduler::Scheduler;
 use crate::service::BoxError;
+use crate::types::SharedSort;
 
 /// The key in a consumer's metadata.
 const CHECKPOINT_KEY: &str = "nats-ring.checkpoint";
@@ -84,7 +85,7 @@ impl<'a> Durable<'a> {
     pub(super) async fn replace(&mut self) -> Result<Value, BoxError> {
         let _permit = self.prepared.replacement_permits.acquire().await?;
         let mut older = self.list_older().await?;
-        older.sort_unstable_by(|a, b| b.cmp(a));
+        older.shared_sort_by(|a, b| b.cmp(a));
 
         self.load(&older).await?;
         let name = self.name(self.next_id);

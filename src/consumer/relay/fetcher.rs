@@ -18,7 +18,7 @@ use crate::consumer::context::PartitionContext;
 use crate::consumer::scheduler::Scheduler;
 use crate::rpc::{Message, RequestError};
 use crate::service::BoxError;
-use crate::types::PartitionId;
+use crate::types::{CollectByInsertion, PartitionId};
 
 /// The timeout doubles after each one, because a late response is usually queued on a slow link.
 const TIMEOUT_MIN: Duration = Duration::from_secs(3);
@@ -128,7 +128,8 @@ impl Fetcher {
         let partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
         let live = partitions.iter().filter_map(|(id, partition)| Some((*id, partition.upgrade()?)));
 
-        live.filter(|(_, partition)| partition.cuts.get().is_none() && partition.context.grant.is_current()).collect()
+        live.filter(|(_, partition)| partition.cuts.get().is_none() && partition.context.grant.is_current())
+            .collect_by_insertion()
     }
 
     /// Never returns.

@@ -22,6 +22,7 @@ use crate::consumer::key::MessageKey;
 use crate::consumer::layout::covers;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
 use crate::service::BoxError;
+use crate::types::SharedSort;
 
 const PULL_MESSAGES: u64 = 2048;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -106,7 +107,7 @@ impl<'a> RelaySource<'a> {
 
         // A work queue forbids two consumers. An interest stream drops the messages that no consumer wants, so it
         // keeps the oldest, which all of its servers have.
-        older.sort_unstable_by(|a, b| b.cmp(a));
+        older.shared_sort_by(|a, b| b.cmp(a));
         let retained = if stream.has_interest_retention() { older.pop() } else { None };
         consumers.delete(&older).await?;
 

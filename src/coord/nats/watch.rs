@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::backoff::WatchBackoff;
 use super::feed::{Delivery, FeedEvent, FeedSource, KvFeed, OpenError, OpenedFeed};
 use crate::coord::store::{Position, Revision, StoreError, WatchItem, WatchScope, WatchStream};
+use crate::types::{SharedSort, spawn_boxed};
 
 /// Capacity of the channel to the reader. The feed blocks when it is full.
 const ITEMS_MAX: usize = 256;
@@ -114,7 +115,7 @@ pub(super) async fn start(
     };
 
     // Dropping the stream closes the channel, which ends the task.
-    tokio::spawn(watch.run(opened));
+    spawn_boxed(watch.run(opened));
     Ok(Box::pin(futures::stream::unfold(
         reader,
         |mut reader| async move { reader.recv().await.map(|item| (item, reader)) },
@@ -353,7 +354,7 @@ impl KvWatch {
 
         let exists = |seen: &&Delivery| seen.entry.value.is_some();
         let mut entries: Vec<_> = self.seen.values().filter(exists).map(|seen| seen.entry.clone()).collect();
-        entries.sort_by_key(|entry| entry.revision);
+        entries.shared_sort_by_key(|entry| entry.revision);
         self.send(WatchItem::Snapshot(entries)).await?;
 
         Ok(opened.feed)

@@ -15,7 +15,7 @@ use tokio::sync::broadcast::{self, Receiver, Sender};
 use crate::cache::{EntryEvent, EntryWatch, NearListener};
 use crate::http::protocol::{ACTIVE_CONNECTION_BYTES, ApiError};
 use crate::rpc::Bus;
-use crate::types::{AdmissionBudget, BootClock, Clock, RandomSource, RingName, run_catching_panic};
+use crate::types::{AdmissionBudget, BootClock, Clock, RandomSource, RingName, run_catching_panic, spawn_boxed};
 
 /// Number of events retained for replay, and buffered for a slow client.
 const HISTORY_MAX: usize = 16_384;
@@ -110,7 +110,7 @@ impl WatchHub {
             if state.sender.is_none() {
                 let (sender, _) = broadcast::channel(HISTORY_MAX);
                 *state = HubState { stream_id: self.rng.number(), sender: Some(sender), ..HubState::default() };
-                tokio::spawn(Arc::clone(self).run(watch));
+                spawn_boxed(Arc::clone(self).run(watch));
             }
         }
 

@@ -11,7 +11,7 @@ use super::ring_health::{RingHealth, is_suspended};
 use crate::health::{Alert, HealthReport, HealthVerdict, NodeLoad};
 use crate::http::protocol::rights::{Principal, Rights};
 use crate::node::{LossWait, MemberStatus, PartitionStatus, Ring, Status};
-use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
+use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings, SharedSort};
 
 const HOT_KEYS_MAX: usize = 10;
 /// Replaces a description that may quote any key.
@@ -161,7 +161,7 @@ pub(in crate::http) fn overview(
     let mut hot_keys = Vec::from_iter(members.iter().flat_map(ReportingMember::hot_keys));
 
     hot_keys.retain(|hot| principal.has_key(hot.key.as_bytes()));
-    hot_keys.sort_by_key(|hot| Reverse(hot.per_second));
+    hot_keys.shared_sort_by_key(|hot| Reverse(hot.per_second));
     hot_keys.truncate(HOT_KEYS_MAX);
     to_json(&OverviewBody {
         ring: status.ring.as_str(),

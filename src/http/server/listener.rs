@@ -23,7 +23,7 @@ use super::tls::TlsFiles;
 use crate::host::container::descriptor_limit;
 use crate::http::router::AppSlot;
 use crate::rpc::Pauses;
-use crate::types::{AdmissionBudget, BootClock, Clock, Throttle};
+use crate::types::{AdmissionBudget, BootClock, Clock, Throttle, spawn_boxed};
 
 /// Delay after a failed accept, such as when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -155,7 +155,7 @@ pub(crate) async fn serve_with(
     }
 
     let pauses = Pauses::new();
-    let _pause_watch = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&pauses).watch()));
+    let _pause_watch = AbortOnDropHandle::new(spawn_boxed(Arc::clone(&pauses).watch()));
 
     let connections = Arc::new(HttpConnections {
         app_slot,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -71,8 +72,12 @@ impl Supervisor {
     /// Spawns a task that is not restarted. It is cancelled if still running when the supervisor closes.
     pub(in crate::node) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or each enclosing future would reserve space for the task, and all of it would be moved on spawn.
+        self.spawn_boxed(task.boxed());
+    }
+
+    /// Not generic, so that all tasks share one task type.
+    fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        let task = Box::pin(task);
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(task).await;
         });

@@ -27,7 +27,7 @@ use crate::ring::Timing;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::server::{RequestObserver, ServerLimits, Unobserved};
 use crate::service::{JournalBuffer, Service};
-use crate::types::{BootClock, Clock, KeyHash, NodeName, PartitionCount, Process, RandomSource, RingName};
+use crate::types::{BootClock, Clock, KeyHash, NodeName, PartitionCount, Process, RandomSource, RingName, spawn_boxed};
 
 /// Default duration of a node's lease.
 pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
@@ -368,7 +368,7 @@ impl NodeBuilder {
 
         ring.monitor(move |now| meter.read(now), self.degraded_above);
         ring.announce().await;
-        tokio::spawn(reannounce(ring.downgrade()));
+        spawn_boxed(reannounce(ring.downgrade()));
 
         Ok(ring)
     }

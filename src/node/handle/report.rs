@@ -14,7 +14,7 @@ use crate::node::base::{
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
 use crate::rpc::status::SHUTTING_DOWN;
-use crate::types::{Epoch, NodeName, PartitionId, release_of};
+use crate::types::{CollectByInsertion, Epoch, NodeName, PartitionId, release_of};
 
 impl Ring {
     /// Whether this node currently accepts no handoff, because its hooks keep failing.
@@ -46,7 +46,12 @@ impl Ring {
             Some((*partition, planned.clone()))
         };
 
-        status.partitions.iter().filter(|partition| status.is_served(partition)).filter_map(target).collect()
+        status
+            .partitions
+            .iter()
+            .filter(|partition| status.is_served(partition))
+            .filter_map(target)
+            .collect_by_insertion()
     }
 
     /// The ring's settings, as far as this node knows.

@@ -3,6 +3,7 @@
 //! The handle reads the node's state through watch channels, which outlive each incarnation. Start at
 //! `Ring::start_with_checkpoints`. `report` and `monitor` add the methods for status and health.
 
+use std::any::Any;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -70,13 +71,16 @@ pub struct Ring {
 /// ```
 #[derive(Clone)]
 pub struct WeakRing {
-    inner: Weak<RingInner>,
+    /// Always a `RingInner`. With the type erased, the compiler need not prove that every part of a node is `Send` and
+    /// `Sync`, which took two seconds for each `async_trait` method of a type that holds a `WeakRing`.
+    inner: Weak<dyn Any + Send + Sync>,
 }
 
 impl WeakRing {
     /// Returns a strong handle, if one still exists.
     pub fn upgrade(&self) -> Option<Ring> {
-        self.inner.upgrade().map(|inner| Ring { inner })
+        let inner = self.inner.upgrade()?.downcast().ok()?;
+        Some(Ring { inner })
     }
 }
 
@@ -315,7 +319,7 @@ impl Ring {
 
     /// Returns a handle that does not keep the node alive. Use it in services and anything else that the node owns.
     pub fn downgrade(&self) -> WeakRing {
-        WeakRing { inner: Arc::downgrade(&self.inner) }
+        WeakRing { inner: Arc::<RingInner>::downgrade(&self.inner) }
     }
 
     /// Whether any other member is active or joining. `false` if this is the only node, or all are draining.
@@ -576,7 +580,7 @@ impl Caller for Ring {
         self.inner.router.owns(partition)
     }
 
-    fn local_router(&self) -> Option<&dyn std::any::Any> {
+    fn local_router(&self) -> Option<&dyn Any> {
         self.inner.router.local_router()
     }
 

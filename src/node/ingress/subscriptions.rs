@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -142,8 +143,12 @@ impl Subscriptions {
 
     fn spawn(self: &Arc<Self>, reader: impl Future<Output = ()> + Send + 'static) {
         // Boxed, or each enclosing future would reserve space for the reader, and all of it would be moved on spawn.
+        self.spawn_boxed(Box::pin(reader));
+    }
+
+    /// Not generic, so that all readers share one task type.
+    fn spawn_boxed(&self, reader: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
-        let reader = Box::pin(reader);
         self.process.spawn_on(&self.tracker, async move {
             stop.run_until_cancelled(reader).await;
         });

@@ -20,7 +20,7 @@ use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::service::Gate;
 use crate::service::Service;
-use crate::types::{NodeName, Time};
+use crate::types::{CollectByInsertion, NodeName, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -89,7 +89,9 @@ impl StatePublisher {
         }
         if !waiting.is_empty() || self.table_has_losses {
             self.table_has_losses = !waiting.is_empty();
-            table.set_lost(waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect());
+            table.set_lost(
+                waiting.into_iter().map(|(partition, report)| (partition, loss(&report, now))).collect_by_insertion(),
+            );
         }
     }
 

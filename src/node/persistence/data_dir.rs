@@ -24,7 +24,7 @@ use super::wal::{Wal, WalStart};
 use crate::coord::Lease;
 use crate::node::base::{NodeParts, RingShape, replica_bounds};
 use crate::ring::MetadataBackup;
-use crate::types::{PartitionId, Version};
+use crate::types::{CollectByInsertion, PartitionId, Version};
 
 /// Options for loading the data directory.
 pub(in crate::node) struct DataDirOptions {
@@ -144,12 +144,16 @@ fn archive(
     RecoveredFiles { state, rejection, .. }: &RecoveredFiles,
     options: &DataDirOptions,
 ) -> io::Result<Option<LoadedFiles>> {
-    let versions: BTreeMap<PartitionId, Version> =
-        state.followers.iter().filter_map(|(partition, follower)| Some((*partition, follower.at()?))).collect();
+    let versions: BTreeMap<PartitionId, Version> = state
+        .followers
+        .iter()
+        .filter_map(|(partition, follower)| Some((*partition, follower.at()?)))
+        .collect_by_insertion();
     Archive::settle_leftover(dir, &versions)?;
 
     let with_entries = versions.into_iter().filter(|(partition, _)| parts.service.held_bytes(*partition) != Some(0));
-    let mut open: OpenReplicas = with_entries.map(|(partition, version)| (partition, Some(version))).collect();
+    let mut open: OpenReplicas =
+        with_entries.map(|(partition, version)| (partition, Some(version))).collect_by_insertion();
     open.extend(state.damaged.iter().map(|partition| (*partition, None)));
 
     if open.is_empty() && rejection.is_none() {

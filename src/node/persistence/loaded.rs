@@ -16,7 +16,7 @@ use super::files::{DataDir, if_present};
 use super::wal::lock;
 use crate::coord::{Claim, ClaimState, Lease, LeaseState};
 use crate::ring::MetadataBackup;
-use crate::types::{Epoch, Incarnation, NodeId, PartitionId};
+use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, PartitionId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
@@ -102,7 +102,8 @@ impl LoadedFiles {
         let loaded = open.iter().flatten().filter(|(_, version)| version.is_some());
         let partitions: BTreeSet<PartitionId> = loaded.map(|(partition, _)| *partition).collect();
         let saved_set = |partition| backup.claim(partition).map(|claim| claim.replicas.clone()).unwrap_or_default();
-        let undecided = partitions.iter().map(|partition| (*partition, Descendants(saved_set(*partition)))).collect();
+        let undecided =
+            partitions.iter().map(|partition| (*partition, Descendants(saved_set(*partition)))).collect_by_insertion();
 
         Self { archive: Mutex::new(archive), verdicts: Mutex::new(Verdicts { open, undecided }), partitions, doubtful }
     }

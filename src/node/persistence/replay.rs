@@ -19,7 +19,7 @@ use super::stamp::{Stamp, WalPosition};
 use super::wal::{MAGIC, RECORD_HEAD_BYTES, WalHeader, WalRecord};
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Apply, Follower, ReplicatedChange};
-use crate::types::{BootClock, Clock, PartitionId, Time};
+use crate::types::{BootClock, Clock, CollectByInsertion, PartitionId, Time};
 
 /// Hard limit on a record's size. Generous, because a write may exceed its nominal limit.
 const RECORD_BYTES_MAX: usize = 1 << 30;
@@ -244,7 +244,10 @@ impl Replay<'_> {
         };
 
         RecoveredState {
-            followers: replicas.into_iter().map(|(partition, (follower, _))| (partition, follower)).collect(),
+            followers: replicas
+                .into_iter()
+                .map(|(partition, (follower, _))| (partition, follower))
+                .collect_by_insertion(),
             incarnation: self.header.map(|header| header.incarnation),
             heartbeat,
             freshness,

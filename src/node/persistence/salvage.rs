@@ -20,7 +20,7 @@ use super::stamp::Stamp;
 use crate::node::base::replica_bounds;
 use crate::ring::Timing;
 use crate::service::Service;
-use crate::types::{BootClock, PartitionCount, PartitionId};
+use crate::types::{BootClock, CollectByInsertion, PartitionCount, PartitionId};
 
 /// The most partitions that a message lists.
 const LISTED_PARTITIONS_MAX: usize = 8;
@@ -93,7 +93,7 @@ impl UnusedFiles {
     /// If it cannot be read, or does not hold the files of exactly one node.
     pub(crate) fn open(folder: &Path, all: bool) -> io::Result<Self> {
         let files = data_files_in(folder)?;
-        let nodes = files.iter().map(|file| &file.prefix).collect::<BTreeSet<_>>().len();
+        let nodes = files.iter().map(|file| &file.prefix).collect_by_insertion::<BTreeSet<_>>().len();
         if nodes != 1 {
             return Err(io::Error::other(format!("{} holds the files of {nodes} nodes, not of one", folder.display())));
         }
@@ -283,7 +283,8 @@ fn origin_mismatches(
     continuity: &Continuity,
 ) -> Option<Mismatch> {
     let header = continuity.last_header.as_ref();
-    let mut rings: BTreeSet<Uuid> = checkpoints.iter().chain(snapshots).map(|summary| summary.ring).collect();
+    let mut rings: BTreeSet<Uuid> =
+        checkpoints.iter().chain(snapshots).map(|summary| summary.ring).collect_by_insertion();
     rings.extend(header.map(|header| header.ring));
 
     if rings.len() > 1 {
@@ -292,7 +293,8 @@ fn origin_mismatches(
 
     // An older log is harmless, because the snapshots take precedence.
     let later_header = header.filter(|header| snapshots.iter().any(|snapshot| snapshot.written_ms < header.wall_ms));
-    let mut incarnations: BTreeSet<Uuid> = snapshots.iter().filter_map(|snapshot| snapshot.incarnation).collect();
+    let mut incarnations: BTreeSet<Uuid> =
+        snapshots.iter().filter_map(|snapshot| snapshot.incarnation).collect_by_insertion();
     incarnations.extend(later_header.map(|header| header.incarnation));
 
     (incarnations.len() > 1).then_some(Mismatch::SeveralRuns)

@@ -35,7 +35,7 @@ use super::stamp::WalPosition;
 use crate::node::base::{NodeParts, RingShape};
 use crate::replica::{Bounds, Follower};
 use crate::service::Service;
-use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, Time, Version};
+use crate::types::{BootClock, Clock, Epoch, Generation, PartitionId, SharedSort, Time, Version};
 
 const MAGIC: [u8; 5] = *b"NRCP\x01";
 const CHUNK_BYTES: usize = 1024 * 1024;
@@ -256,7 +256,7 @@ impl SnapshotWriter<'_> {
         let mut unsaved = BTreeSet::new();
         let mut followers: Vec<_> = retained.followers.iter().collect();
 
-        followers.sort_by_key(|(partition, _)| !last_replicas.contains(partition));
+        followers.shared_sort_by_key(|(partition, _)| !last_replicas.contains(partition));
 
         for (&partition, follower) in followers {
             let Some(at) = follower.at() else { continue };

@@ -17,7 +17,7 @@ use super::manager::{InitialState, ReplicaManager, ReplicaSlot};
 use crate::replica::{PeerState, Progress, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::service::Grant;
 use crate::types::guard::{Guard, holds};
-use crate::types::{Epoch, NodeId, PartitionId, Time, Version};
+use crate::types::{Epoch, NodeId, PartitionId, SharedSort, Time, Version};
 
 /// How many silence timeouts (three leases) a takeover waits at most for the survivors that it needs for a majority. By
 /// then, a survivor that is dead or too slow has been evicted.
@@ -56,7 +56,7 @@ impl Takeover<'_> {
         let mut positions = self.collect_promises(&others).await?;
 
         // Most advanced first.
-        positions.sort_by(|a, b| b.cmp(a));
+        positions.shared_sort_by(|a, b| b.cmp(a));
 
         for (version, node) in &positions {
             if *version <= local_version {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::model::{Absent, Candidate, CurrentRow, PlanError, PlanInput};
-use crate::types::{NodeName, PartitionId};
+use crate::types::{CollectByInsertion, NodeName, PartitionId, SharedSort};
 
 /// The input to both planning stages: choosing the owners, and then the replicas.
 pub(super) struct Problem<'a> {
@@ -55,13 +55,13 @@ impl<'a> Problem<'a> {
     pub(super) fn new(input: &PlanInput<'a>) -> Result<Self, PlanError> {
         check(input)?;
         let mut nodes: Vec<&Candidate> = input.candidates.iter().filter(|candidate| !candidate.draining).collect();
-        nodes.sort_unstable_by(|a, b| a.node.cmp(&b.node));
+        nodes.shared_sort_by(|a, b| a.node.cmp(&b.node));
 
         let node_indexes: BTreeMap<&NodeName, usize> =
-            nodes.iter().enumerate().map(|(i, candidate)| (&candidate.node, i)).collect();
+            nodes.iter().enumerate().map(|(i, candidate)| (&candidate.node, i)).collect_by_insertion();
         let (returned, mut absent): (Vec<&Absent>, Vec<&Absent>) =
             input.absent.iter().partition(|absent| node_indexes.contains_key(&absent.node));
-        absent.sort_unstable_by(|a, b| a.node.cmp(&b.node));
+        absent.shared_sort_by(|a, b| a.node.cmp(&b.node));
 
         let rows = input.partitions.ids().zip(input.current).map(|(partition, row)| {
             let pin = input.pins.get(&partition).and_then(|name| node_indexes.get(name).copied());
@@ -79,8 +79,8 @@ impl<'a> Problem<'a> {
 
         let zones_of_absent = absent.iter().map(|absent| absent.zone.as_deref());
         let names: BTreeSet<Option<&str>> =
-            nodes.iter().map(|candidate| candidate.zone.as_deref()).chain(zones_of_absent).collect();
-        let zone_indexes: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect();
+            nodes.iter().map(|candidate| candidate.zone.as_deref()).chain(zones_of_absent).collect_by_insertion();
+        let zone_indexes: BTreeMap<Option<&str>, usize> = names.into_iter().zip(0..).collect_by_insertion();
         let zones = nodes.iter().map(|candidate| zone_indexes[&candidate.zone.as_deref()]).collect();
 
         let indexed = |node: &'a Absent| AbsentNode { node, zone: zone_indexes[&node.zone.as_deref()] };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::model::{Absent, Assignment, Candidate, CurrentRow, PlanError, PlanInput};
 use super::solve::plan;
 use crate::coord::{Claim, PlanMember, PlanReservation, RingConfig};
-use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId};
+use crate::types::{Consistency, NodeId, NodeName, PartitionCount, PartitionId, SharedSort};
 
 /// Constraints on a plan.
 #[derive(Debug, Clone, Copy)]
@@ -102,7 +102,7 @@ fn fill_with_cordoned(input: &PlanInput<'_>, assignment: &mut Assignment) {
         return;
     }
 
-    spare.sort_by_key(|candidate| &candidate.node);
+    spare.shared_sort_by_key(|candidate| &candidate.node);
 
     for (partition, row) in input.partitions.ids().zip(&mut assignment.rows) {
         let reserved = assignment.kept.get(partition.index()).map_or(0, Vec::len);

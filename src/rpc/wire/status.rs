@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::{NodeName, PartitionId};
+use crate::types::{NodeName, PartitionId, SharedSort};
 
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -142,7 +142,7 @@ impl CatchUpProgress {
             total.bytes_per_second += learner.bytes_per_second.unwrap_or(0);
         }
 
-        listed.sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
+        listed.shared_sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
         listed.truncate(listed_max);
         total.listed = listed;
 
@@ -161,7 +161,7 @@ impl CatchUpProgress {
             total.listed.extend(report.listed);
         }
 
-        total.listed.sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
+        total.listed.shared_sort_by_key(|entry| (entry.learner.bytes_per_second.is_none(), entry.partition));
         total.listed.truncate(listed_max);
         total.with_estimate()
     }

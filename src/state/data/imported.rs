@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::MarkRow;
 use crate::consumer::{LaneId, StreamPosition};
-use crate::types::{KeyHash, PartitionCount, PartitionId};
+use crate::types::{KeyHash, PartitionCount, PartitionId, SharedSort};
 
 /// The messages whose effects an exported partition includes. The names of the fields are part of the export format,
 /// and their order is part of the stored format.
@@ -87,7 +87,7 @@ impl ImportedPositions {
 
     pub(in crate::state) fn insert(&mut self, mut source: SourcePosition, own: &StreamPosition) {
         if source.ceiling() > own.floor() {
-            source.lanes.sort_unstable_by_key(|lane| lane.lane);
+            source.lanes.shared_sort_by_key(|lane| lane.lane);
             self.0.insert(source.partition, source);
         }
     }

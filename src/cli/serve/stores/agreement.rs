@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::rpc::{Bus, Message};
-use crate::types::{NodeName, RingName};
+use crate::types::{CollectByInsertion, NodeName, RingName};
 
 const BROADCAST_INTERVAL: Duration = Duration::from_secs(60);
 const RESUBSCRIBE_DELAY: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ fn fingerprints(stores: &[StoreConfig]) -> StoreFingerprints {
         xxh3_64(format!("{} {mode}", describe(&store.lookup)).as_bytes())
     };
 
-    stores.iter().map(|store| (store.prefix.clone(), fingerprint(store))).collect()
+    stores.iter().map(|store| (store.prefix.clone(), fingerprint(store))).collect_by_insertion()
 }
 
 /// The text that is hashed. Nodes of different releases compare the hashes, so it must not change.

@@ -12,6 +12,7 @@ use crate::cache::{BackingStore, CacheClient, ContentType};
 use crate::cli::common::exit::{CliError, Code};
 use crate::config::{Lookup, StoreConfig, StoreMode};
 use crate::sql::{CheckError, Database, DatabaseError, RowLoader, RowWriter, Rows};
+use crate::types::spawn_boxed;
 pub(super) use agreement::check_agreement;
 
 /// Timeout for checking a database's table or query at startup.
@@ -153,7 +154,7 @@ async fn open_one(store: &StoreConfig, resolved: &ResolvedStore) -> Result<Backi
 /// Evicts entries when their database sends a change notification, until the returned handles are dropped.
 pub(super) fn listen(channels: &[ChangeChannel], cache: &CacheClient) -> Vec<AbortOnDropHandle<()>> {
     let listening = channels.iter().cloned().map(|ChangeChannel { database, name, prefix }| {
-        AbortOnDropHandle::new(tokio::spawn(database.evict_on_notify(name, prefix, cache.clone())))
+        AbortOnDropHandle::new(spawn_boxed(database.evict_on_notify(name, prefix, cache.clone())))
     });
 
     listening.collect()

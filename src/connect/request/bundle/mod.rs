@@ -29,7 +29,7 @@ use super::pending::{InboxError, PendingRequest, PendingRequests};
 use super::response_marks::{RESPONSE_MARKS, RESPONSE_MARKS_MAX_BYTES, is_standard_inbox, shares_inbox_prefix};
 use crate::connect::link::{PayloadLimit, is_connected};
 use crate::connect::raw::protocol::fits_control_line;
-use crate::types::{AdmissionBudget, lazy_timeout, run_catching_panic};
+use crate::types::{AdmissionBudget, lazy_timeout, run_catching_panic, spawn_boxed};
 pub(crate) use queue::BUNDLED_PAYLOAD_MAX_BYTES;
 pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
@@ -124,7 +124,7 @@ impl Bundler {
             Arc::new(BundleSender { client, payload_limit, statistics, inbox, pending, peers, queue, has_unsent });
         let (wake, wakeups) = mpsc::channel(1);
 
-        tokio::spawn(Arc::clone(&sender).run(wakeups));
+        spawn_boxed(Arc::clone(&sender).run(wakeups));
         Self { sender, wake }
     }
 

@@ -14,8 +14,8 @@ use super::failure_detector;
 use crate::coord::{LeaseState, Member, MemberState, PlanRecord, Revision};
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
-use crate::types::NodeName;
 use crate::types::guard::{self, Guard};
+use crate::types::{NodeName, SharedSort};
 
 /// The records of a node that departed long ago.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,7 +87,7 @@ fn missed_nodes(view: &View) -> Vec<NodeName> {
     let mut failed = Vec::from_iter(view.members.iter().filter(|(node, seen)| {
         seen.record.replicates && seen.record.state != MemberState::Left && view.plan_member(node).is_none()
     }));
-    failed.sort_by_key(|(_, seen)| Reverse(seen.record.since));
+    failed.shared_sort_by_key(|(_, seen)| Reverse(seen.record.since));
 
     failed.into_iter().take(lacking).map(|(node, _)| node.clone()).collect()
 }

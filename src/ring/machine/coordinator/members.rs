@@ -13,7 +13,7 @@ use crate::ring::machine::state::MachineState;
 use crate::ring::settings::Timing;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{NodeId, NodeName, Time};
+use crate::types::{CollectByInsertion, NodeId, NodeName, SharedSort, Time};
 
 /// Further joining nodes extend the join debounce to at most this multiple of its length.
 const MAX_DEBOUNCE_FACTOR: u32 = 4;
@@ -52,7 +52,7 @@ pub(super) fn live_members(state: &MachineState) -> Vec<LiveMember<'_>> {
     let is_debouncing = is_debouncing_joins(state);
     let mut live: Vec<LiveMember<'_>> =
         eligible_members(state).filter(|live| !is_debouncing || is_in_plan(&state.view, *live)).collect();
-    live.sort_by_key(|live| live.member.since);
+    live.shared_sort_by_key(|live| live.member.since);
 
     live
 }
@@ -90,7 +90,7 @@ fn awaited_members(state: &MachineState) -> BTreeMap<NodeId, Time> {
     let unseen = unseen.filter(|id| !state.view.is_gone(id));
     let since = |id: &NodeId| *state.coordination.awaited.get(id).unwrap_or(&state.now);
 
-    unseen.map(|id| (id.clone(), since(id))).collect()
+    unseen.map(|id| (id.clone(), since(id))).collect_by_insertion()
 }
 
 /// When to stop waiting for a lease that has been unseen since `since`. The wait is bounded, because a deleted lease

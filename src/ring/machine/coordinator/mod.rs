@@ -24,7 +24,7 @@ use crate::coord::{CasError, Key, LeaseState, Record, Revision, WatchScope};
 use crate::ring::event::{Event, MemberChange};
 use crate::ring::io::OpId;
 use crate::types::guard::{self, Guard};
-use crate::types::{NodeName, Time};
+use crate::types::{CollectByInsertion, NodeName, Time};
 
 /// Forces a membership check, after an input that concerns more than partitions.
 pub(super) fn mark_membership_dirty(coordination: &mut Coordination) {
@@ -87,7 +87,7 @@ fn emit_member_changes(state: &mut MachineState) {
     }
 
     let current: BTreeMap<NodeName, bool> =
-        plan.record.members.iter().map(|member| (member.id.node.clone(), member.draining)).collect();
+        plan.record.members.iter().map(|member| (member.id.node.clone(), member.draining)).collect_by_insertion();
     if current == state.coordination.known_members {
         return;
     }

@@ -17,7 +17,7 @@ use crate::ring::metadata_backup::{MetadataBackup, claim_order, plan_order};
 use crate::ring::settings::Identity;
 use crate::ring::view::View;
 use crate::types::guard::{self, Guard};
-use crate::types::{Epoch, Incarnation, NodeId, NodeName, Time};
+use crate::types::{CollectByInsertion, Epoch, Incarnation, NodeId, NodeName, Time};
 
 /// Maximum number of restore writes in flight.
 const MAX_IN_FLIGHT: usize = 256;
@@ -39,8 +39,11 @@ pub(crate) fn seed(state: &mut MachineState, remembered: MetadataBackup) {
     let claims = claims.map(|(partition, _)| *partition).filter(|partition| partitions.contains(*partition));
     let plan = backup.plan.iter().filter(|plan| plan.generation < generation);
     let keys = claims.map(Key::Own).chain(plan.map(|_| Key::Plan));
-    let remaining =
-        if state.identity.replicates && guard::holds(Guard::PutBack) { keys.collect() } else { BTreeSet::new() };
+    let remaining = if state.identity.replicates && guard::holds(Guard::PutBack) {
+        keys.collect_by_insertion()
+    } else {
+        BTreeSet::new()
+    };
 
     state.restoring = RestoreState { backup, remaining, ..RestoreState::default() };
 }
@@ -223,8 +226,9 @@ pub(crate) fn may_files_be_stale(state: &MachineState, claim: &Claim) -> bool {
         return false;
     }
 
-    let nodes: BTreeSet<&NodeName> = in_files.iter().map(|id| &id.node).collect();
-    let returned: BTreeSet<&NodeName> = in_files.iter().filter(|id| is_back(id)).map(|id| &id.node).collect();
+    let nodes: BTreeSet<&NodeName> = in_files.iter().map(|id| &id.node).collect_by_insertion();
+    let returned: BTreeSet<&NodeName> =
+        in_files.iter().filter(|id| is_back(id)).map(|id| &id.node).collect_by_insertion();
     2 * returned.len() <= nodes.len()
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use crate::ring::machine::state::MachineState;
 use crate::types::guard::{self, Guard};
-use crate::types::{Consistency, NodeId, PartitionId};
+use crate::types::{Consistency, NodeId, PartitionId, SharedSort};
 
 /// The gone and silent nodes among `members` that should be removed now.
 pub(super) fn removable<'a>(state: &MachineState, partition: PartitionId, members: &'a [NodeId]) -> Vec<&'a NodeId> {
@@ -18,7 +18,7 @@ pub(super) fn removable<'a>(state: &MachineState, partition: PartitionId, member
     let mut removed: Vec<&NodeId> = followers().filter(|id| !state.view.is_live_target(id)).collect();
     let mut silent: Vec<&NodeId> =
         followers().filter(|id| replication.is_silent(id) && !removed.contains(id)).collect();
-    silent.sort_by_key(|id| !replication.needs_full_sync(id));
+    silent.shared_sort_by_key(|id| !replication.needs_full_sync(id));
 
     for id in silent {
         let is_spare = members.len() - removed.len() > minimum_size(state);

@@ -17,7 +17,7 @@ use futures::FutureExt;
 use tokio::sync::Notify;
 
 use crate::rpc::wire::{Bus, BusError, Message};
-use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, SendWindow, Time, lazy_timeout};
+use crate::types::{AdmissionBudget, BootClock, BudgetShare, Clock, SendWindow, Time, lazy_timeout, spawn_boxed};
 
 const QUEUE_DELAY: Duration = Duration::from_millis(100);
 /// Shorter than the 2 s after which common clients give up, and than a handoff waits for running requests.
@@ -152,7 +152,7 @@ impl ResponseWindow {
         // The first poll sends the probe.
         let mut probe = Arc::clone(self).probe(bus.clone(), 0).boxed();
         if (&mut probe).now_or_never().is_none() {
-            tokio::spawn(probe);
+            spawn_boxed(probe);
         }
     }
 
@@ -168,7 +168,7 @@ impl ResponseWindow {
     /// Probes when half of the room is used, so that the other half keeps the link busy meanwhile.
     fn probe_if_due(self: &Arc<Self>, bus: &impl ProbedBus, state: &mut WindowState) {
         if state.unprobed_bytes >= state.window.room_bytes(BootClock.now()).max(PROBED_MIN_BYTES) {
-            tokio::spawn(Arc::clone(self).probe(bus.clone(), std::mem::take(&mut state.unprobed_bytes)));
+            spawn_boxed(Arc::clone(self).probe(bus.clone(), std::mem::take(&mut state.unprobed_bytes)));
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connect::{AGE_PROBE_INTERVAL, Connection, backlog_time_after};
-use crate::types::{BootClock, Clock, Time};
+use crate::types::{BootClock, Clock, Time, spawn_boxed};
 
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -31,7 +31,7 @@ impl RoundTrips {
         let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let task = running.upgrade().unwrap_or_else(|| {
             let (sender, started_at) = watch::channel(Time::ZERO);
-            let task = tokio::spawn(run(connection.clone(), sender));
+            let task = spawn_boxed(run(connection.clone(), sender));
             Arc::new(RoundTripTask { started_at, _task: AbortOnDropHandle::new(task) })
         });
         *running = Arc::downgrade(&task);

@@ -26,7 +26,7 @@ use super::host::{Host, Opened, Timeouts, combine, first_success, is_balanced, s
 use super::tls::TlsVerification;
 use super::url;
 use crate::sql::model::CheckError;
-use crate::types::run_catching_panic;
+use crate::types::{SharedSort, run_catching_panic, spawn_boxed};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a monitor tries again to connect to a host that did not accept.
@@ -176,7 +176,7 @@ impl Hosts {
         }
 
         let health = self.health.borrow();
-        order.sort_by_key(|host| health[*host].is_unresponsive());
+        order.shared_sort_by_key(|host| health[*host].is_unresponsive());
         order
     }
 
@@ -261,7 +261,7 @@ impl Hosts {
             matches!(all[host], HostHealth::Silent | HostHealth::Demoted) && all.contains(&HostHealth::Accepting)
         };
 
-        let task = tokio::spawn(async move {
+        let task = spawn_boxed(async move {
             tokio::select! {
                 () = receive => {}
                 Ok(_) = health.wait_for(is_given_up) => {}

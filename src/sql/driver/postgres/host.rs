@@ -17,6 +17,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use super::errors::{may_work_without_tls, to_check_error};
 use crate::sql::model::CheckError;
+use crate::types::SharedSort;
 
 const DEFAULT_PORT: u16 = 5432;
 /// By default, a connection counts as lost after 15 s without a sign of life. A firewall may have dropped it silently.
@@ -158,7 +159,7 @@ impl Host {
             shuffle(&mut addresses);
         } else {
             let last_address = *self.last_address.lock().unwrap_or_else(PoisonError::into_inner);
-            addresses.sort_by_key(|address| *address != last_address);
+            addresses.shared_sort_by_key(|address| *address != last_address);
         }
 
         Ok(addresses)

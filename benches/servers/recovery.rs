@@ -1,6 +1,6 @@
 //! Measures how long a three-node ring takes to recover from a crash, move a partition, and give a new node its share.
 //!
-//! Run with `make bench`. Uses node processes on a real nats-server, with the default lease.
+//! Part of `make bench`. Uses node processes on a real nats-server, with the default lease.
 //!
 //! - Crashes: the time from `kill -9` of one node (every third time the coordinator) until a survivor has responded for
 //!   a key of each of the 64 partitions.
@@ -8,14 +8,9 @@
 //!   for which each moved partition was parked, from the nodes' logs.
 //!
 //! `NATS_RING_BENCH_SHORT=1` runs two crashes, one join and one drain.
-#![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
-mod figures;
 #[allow(dead_code)] // The fault tests use the rest.
-#[path = "../tests/faults/world.rs"]
+#[path = "../../tests/faults/world.rs"]
 mod world;
 
 use std::process::Command;
@@ -23,14 +18,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use common::cli::PROGRAM;
-use common::http::Http;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
-use figures::{pauses_in, row};
 use futures::future::join_all;
 use tokio::task::JoinHandle;
 use world::{DEFAULT_LEASE, DRAIN_LIMIT, Read, SETTLE_LIMIT, all, keys, read, set, settled};
+
+use crate::common::cli::PROGRAM;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::figures::{pauses_in, row};
 
 /// Timeout for recovery from a crash.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
@@ -42,7 +38,7 @@ struct Plan {
     changes: usize,
 }
 
-fn main() {
+pub fn main() {
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let plan = if short { Plan { kills: 2, changes: 1 } } else { Plan { kills: 20, changes: 10 } };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

@@ -1,28 +1,25 @@
 //! Compares a plain client's `get` through any node (two hops) with one on a subject that the server maps to the owner
 //! (one hop).
 //!
-//! Run with `make bench`. Uses one nats-server with `nats/mapping.conf`, two node processes and one client. Each round
+//! Part of `make bench`. Uses one nats-server with `nats/mapping.conf`, two node processes and one client. Each round
 //! reads the same key both ways, so that machine noise affects both equally.
 //!
 //! Prints percentiles and the ratio of the medians. `NATS_RING_BENCH_SHORT=1` shortens the run to a second or two.
-#![allow(missing_docs, clippy::unwrap_used, clippy::print_stdout, clippy::disallowed_methods)]
-
-#[path = "../tests/common/mod.rs"]
-mod common;
 
 use std::time::{Duration, Instant};
 
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::{NatsServer, ServerOptions};
-use common::node::NodeProcess;
 use serde_json::Value;
+
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::{NatsServer, ServerOptions};
+use crate::common::node::NodeProcess;
 
 const VALUE_BYTES: usize = 100;
 const KEYS: usize = 256;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() {
+pub async fn main() {
     let rounds = if std::env::var_os("NATS_RING_BENCH_SHORT").is_some() { 300 } else { 20_000 };
     let extra = include_str!("../nats/mapping.conf").to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });

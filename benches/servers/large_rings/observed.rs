@@ -11,8 +11,8 @@ use nats_ring::coord::{
 };
 use nats_ring::types::{NodeName, RingName};
 
-use super::common::nats_server::NatsServer;
 use super::worker::RING;
+use crate::common::nats_server::NatsServer;
 
 /// Polling interval. Checking every partition after each change would cost more than running a node.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

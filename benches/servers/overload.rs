@@ -5,13 +5,9 @@
 //! Writes arrive over HTTP at a fixed rate, whether or not earlier ones have ended. Useful throughput counts the writes
 //! that are acknowledged during a step. `VALUE_BYTES` and `CONSISTENCY` change the writes, and `NATS_RING_PROGRAM`
 //! names the program to measure.
-#![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::print_stdout, clippy::disallowed_methods)]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
 #[allow(dead_code)] // The tests use the rest.
-#[path = "../tests/faults/slow_links/ring.rs"]
+#[path = "../../tests/faults/slow_links/ring.rs"]
 mod ring;
 
 use std::sync::Arc;
@@ -22,8 +18,9 @@ use futures::future::{join_all, try_join_all};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::JoinHandle;
 
-use common::proxy::MBIT;
 use ring::{NODES, ProxiedRing, Write};
+
+use crate::common::proxy::MBIT;
 
 const BITS_PER_SECOND: u64 = 100 * MBIT;
 /// A value is sent to two replicas, and two of three values are routed to their owner first.
@@ -133,7 +130,7 @@ async fn recovery_time(ring: &ProxiedRing, keys: &[String], normal: Duration) ->
 }
 
 #[tokio::main]
-async fn main() {
+pub async fn main() {
     // Each waiting write holds a connection. Some systems refuse their own maximum, and then keep the current limit.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

@@ -1,17 +1,11 @@
 //! Measures the handoff pause and full sync speed of small and large partitions under writes.
 //!
-//! Run with `make bench`. Uses node processes on a real nats-server, with the default lease and replication factor. Two
+//! Part of `make bench`. Uses node processes on a real nats-server, with the default lease and replication factor. Two
 //! nodes start and one partition is filled. A third node joins and is synced under writes, then the partition is pinned
 //! to each node in turn.
 //!
 //! The pause comes from the nodes' logs. The gap is the longest time around each handoff without an acknowledged quorum
 //! write to the partition. `NATS_RING_BENCH_SHORT=1` uses one megabyte and a few handoffs.
-#![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
-
-#[path = "../tests/common/mod.rs"]
-mod common;
-mod figures;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,12 +13,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::kv;
-use common::cli::PROGRAM;
-use common::cluster::Cluster;
-use common::eventually::eventually;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
-use figures::{pauses_in, row};
 use futures::{StreamExt, TryStreamExt};
 use nats_ring::admin::Admin;
 use nats_ring::cache::{CacheClient, Limits};
@@ -33,6 +21,13 @@ use nats_ring::connect::Connection;
 use nats_ring::coord::{Claim, Key, PlanRecord, Record};
 use nats_ring::types::{Consistency, KeyHash, NodeName, PartitionCount, PartitionId, RingName};
 use tokio::task::JoinHandle;
+
+use crate::common::cli::PROGRAM;
+use crate::common::cluster::Cluster;
+use crate::common::eventually::eventually;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::figures::{pauses_in, row};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const PARTITIONS: u16 = 4;
@@ -46,7 +41,7 @@ const WRITERS: usize = 2;
 const AROUND: Duration = Duration::from_millis(30);
 const MEGABYTE: usize = 1_000_000;
 
-fn main() {
+pub fn main() {
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let (sizes, switches): (&[usize], usize) = if short { (&[1], 6) } else { (&[1, 200], 100) };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

@@ -1,16 +1,12 @@
 //! Compares a routed get with a bare NATS request-reply.
 //!
-//! Run with `make bench`. Uses one nats-server, a node process that owns half of the keys, and a bare responder
+//! Part of `make bench`. Uses one nats-server, a node process that owns half of the keys, and a bare responder
 //! process. This process runs a second node, which reads the first one's keys, and the bare client. The two kinds of
 //! request alternate, so that machine noise affects both equally.
 //!
 //! Prints percentiles, the ratio of the medians with its limit, and requests per second with 64 in flight.
 //! `NATS_RING_BENCH_SHORT=1` runs for a few seconds, only with the program's own thread configuration, and with limits
 //! that tolerate noise.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, clippy::disallowed_methods)]
-
-#[path = "../tests/common/mod.rs"]
-mod common;
 
 use std::collections::HashMap;
 use std::process::{Child, Command};
@@ -18,14 +14,15 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use common::cli::PROGRAM;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
 use futures::StreamExt;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::connect::Connections;
 use nats_ring::node::{NodeBuilder, Ring};
 use nats_ring::types::{BootClock, NodeName, RingName};
+
+use crate::common::cli::PROGRAM;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
 
 /// Maximum ratio of median latencies, routed get to bare request-reply.
 const LIMIT: f64 = 1.5;
@@ -44,7 +41,7 @@ struct Plan {
     slices: usize,
 }
 
-fn main() {
+pub fn main() {
     if let Some(url) = std::env::args().skip_while(|arg| arg != "--responder").nth(1) {
         return runtime(2).block_on(respond(&url));
     }
@@ -116,11 +113,11 @@ async fn measure(shape: &str, node_threads: &str, plan: &Plan) -> (f64, f64) {
     other.wait_ready(Duration::from_secs(20)).await;
 
     let mut responder = Command::new(std::env::current_exe().unwrap());
-    responder.args(["--responder", &server.url()]).env("TOKIO_WORKER_THREADS", node_threads);
+    responder.args(["routed_get", "--responder", &server.url()]).env("TOKIO_WORKER_THREADS", node_threads);
 
     let _responder = Responder(responder.spawn().unwrap());
     let (ring, cache) = start_here(&server).await;
-    common::eventually::eventually(Duration::from_secs(20), "both own half", || async {
+    crate::common::eventually::eventually(Duration::from_secs(20), "both own half", || async {
         if ring.status().owned() == 32 { Ok(()) } else { Err(ring.status().owned()) }
     })
     .await;

@@ -1,32 +1,22 @@
 //! Measures the cost of request deduplication by comparing writes with and without a request ID.
 //!
-//! Run with `make bench`. Uses one nats-server, three node processes with three replicas, and one plain client. Each
+//! Part of `make bench`. Uses one nats-server, three node processes with three replicas, and one plain client. Each
 //! round writes the same key both ways, so that machine noise affects both equally.
 //!
 //! Prints, per consistency level: percentiles, the ratio of the medians, and writes per second with 64 in flight.
 //! `NATS_RING_BENCH_SHORT=1` shortens the run to a second or two.
-#![allow(
-    missing_docs,
-    unreachable_pub,
-    dead_code,
-    clippy::unwrap_used,
-    clippy::print_stdout,
-    clippy::disallowed_methods
-)]
-
-#[path = "../tests/common/mod.rs"]
-mod common;
-mod figures;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use common::eventually::eventually;
-use common::http::Http;
-use common::nats_server::NatsServer;
-use common::node::NodeProcess;
 use futures::StreamExt;
 use serde_json::Value;
+
+use crate::common::eventually::eventually;
+use crate::common::http::Http;
+use crate::common::nats_server::NatsServer;
+use crate::common::node::NodeProcess;
+use crate::figures;
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
 const VALUE_BYTES: usize = 100;
@@ -41,7 +31,7 @@ struct Writer {
 }
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
-async fn main() {
+pub async fn main() {
     let short = std::env::var_os("NATS_RING_BENCH_SHORT").is_some();
     let (rounds, slices) = if short { (200, 1) } else { (20_000, 10) };
     let slice = Duration::from_millis(if short { 100 } else { 1000 });

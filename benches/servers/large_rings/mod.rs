@@ -6,22 +6,17 @@
 //! The ring is whole when the plan has all nodes, and the bucket shows every partition held by its planned owner with
 //! all replicas in sync. It then idles for `IDLE` seconds, and one node is killed. `BUSY` threads each occupy a core
 //! throughout. `LOGS` names an existing folder for the nodes' logs, and `NATS_RING_PROGRAM` another binary to measure.
-#![allow(missing_docs, unreachable_pub, clippy::unwrap_used, clippy::expect_used)]
-#![allow(clippy::print_stdout, clippy::print_stderr, clippy::disallowed_methods)]
 
-#[path = "../tests/common/mod.rs"]
-mod common;
-#[path = "large_rings/observed.rs"]
 mod observed;
-#[path = "large_rings/worker.rs"]
 mod worker;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use common::nats_server::NatsServer;
 use observed::Observed;
 use worker::Worker;
+
+use crate::common::nats_server::NatsServer;
 
 /// Timeout for the ring to become whole.
 const SETTLE_LIMIT: Duration = Duration::from_secs(300);
@@ -52,7 +47,7 @@ impl Size {
     }
 }
 
-fn main() {
+pub fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(measure(Size::asked()));
 }

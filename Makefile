@@ -7,25 +7,27 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 BINARY ?= $(TARGET)/debug/nats-ring
 RUN_DIR ?= $(TARGET)/run
 DEV_FLAGS ?=
-# `make run` leaves out jemalloc and the trace exporter, which would delay the first request by a minute.
-# It has the tests' features of tokio, so that `make test` need not compile tokio and its dependants again.
-RUN_FEATURES := --no-default-features --features cli,nkeys,postgres,tokio/test-util
+# `make run` and `make test` share one unoptimised build of the library. It lacks only jemalloc, which compiles slowly.
+QUICK_FEATURES := --no-default-features --features nkeys,postgres,otlp-exporter,testing,guard-switches
+QUICK_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/first_build.sh' TEST_FEATURES='$(QUICK_FEATURES)' $(CARGO)
 RELEASE := --release --locked
 # The program keeps its symbols here, because benches/table/cores.py looks up functions by name.
 BUILD_BASELINES := $(CARGO) build $(RELEASE) --features baselines --bins --config profile.release.package.nats-ring.strip=false
 # --all-targets leaves out the targets that Cargo.toml marks `test = false`.
 ALL_TARGETS := --all-targets --features baselines --test campaign --test runner --test installation --test distribution
-# Cargo for the tests and checks: the dependencies of `make run`, and an optimised library.
-TEST_CARGO := CARGO_INCREMENTAL=1 RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
-# These benchmarks assert limits, so that script optimises them too. `large_rings` takes minutes.
-BENCHES_CHECKED := instructions routed_get simulation
-BENCHES := $(filter-out $(BENCHES_CHECKED) large_rings,$(patsubst benches/%.rs,%,$(wildcard benches/*.rs)))
+# Cargo for the other tests: the same dependencies, the default features, and an optimised library.
+TEST_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
+# The counts in benches/instructions.rs are those of an incremental build.
+BENCH_CARGO := CARGO_INCREMENTAL=1 $(TEST_CARGO)
+# Makes two targets at once. Their recipes clear MAKEFLAGS, so that cargo keeps its own number of jobs.
+BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
 .PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
-.PHONY: dist test-dist check-platforms build-profiling bench-backup
+.PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-upgrades previous-all
+.PHONY: build-program server-beside install-beside
 .PHONY: format-check clippy docs light deny build-tests build-checks bench-short sim-short faults-short busy-short
 
 # `##` describes a common target, and `###` any other.
@@ -39,18 +41,18 @@ help-all: ## list all targets
 	@$(call list_targets,$(COMMON)+)
 
 run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nodes 5'
-	@$(INSTALL) --no-cli
-	$(CARGO) build --locked --bin nats-ring $(RUN_FEATURES)
+	@$(MAKE) $(BOTH) server-beside build-program
 	@exec $(BINARY) dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
 
-# The tools are installed at low priority during the build, which often uses only one core.
-test: ## run the tests, except the long ones, with real NATS servers; ONLY='http lib::cache' selects by name
-	{ nice -n 10 $(INSTALL) && nice -n 10 scripts/client_deps.sh; } & \
-		$(TEST_CARGO) test --locked --no-run; built=$$?; wait $$! && exit $$built
-	$(TEST_CARGO) test --locked --test runner -- $(ONLY)
+test: ## test every feature, with real NATS servers; ONLY='http lib::cache' selects tests by name
+	@$(MAKE) $(BOTH) install-beside build-tests
+	$(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- $(ONLY)
 
-test-long: install clients previous ### run the upgrade tests and the long fault tests, as `make checks` does; takes ONLY
-	$(TEST_CARGO) test --locked --test runner -- --long $(ONLY)
+test-long: install clients previous ### run the remaining tests and the upgrade from the previous release; takes ONLY
+	$(TEST_CARGO) test --locked --test runner -- --tier=checks $(ONLY)
+
+test-upgrades: install previous-all ### run the upgrades from the older releases; takes ONLY
+	$(TEST_CARGO) test --locked --test runner -- --tier=release-check $(ONLY)
 
 test-tools: clients ## install every tool the tests use, so that none is skipped; uses apt-get for PostgreSQL, Chromium and others
 	@$(INSTALL) --old-servers
@@ -81,13 +83,16 @@ test-install: install ### install the crate from its package and from a git URL,
 	$(CARGO) test --locked --test installation -- --nocapture
 
 features: ### lint the library with each of its cargo features alone
-	for feature in http sqlite postgres nkeys opentelemetry testing; do \
+	for feature in http sqlite postgres nkeys opentelemetry testing cli otlp-exporter; do \
 		$(CARGO) clippy --locked --lib --no-default-features --features $$feature -- -D warnings || exit 1; done
 
 verify: test checks ## everything a change must pass
 
-checks: ## linters, documentation, the simulation, upgrade and long fault tests, and short benchmarks
-	@MAKE='$(MAKE)' scripts/verify.sh
+checks: ## linters, the simulation, the remaining tests, and the upgrade from the previous release
+	@MAKE='$(MAKE)' scripts/verify.sh checks
+
+release-check: ## instruction counts, the archive, installation, older upgrades, long fault campaigns and 100 nodes
+	@MAKE='$(MAKE)' scripts/verify.sh release-check
 
 fix: ## format the code and apply clippy's fixes
 	$(CARGO) fmt
@@ -107,10 +112,10 @@ openapi: install clients ### check responses against /openapi.json with generate
 	OPENAPI_EXAMPLES='$(or $(OPENAPI_EXAMPLES),100)' $(TEST_CARGO) test --locked --test processes openapi
 
 monitoring: ### generate the Prometheus rules and Grafana dashboard in deploy/ from docs/reference/metrics.md
-	NATS_RING_WRITE_MONITORING=1 $(TEST_CARGO) test --locked --test processes rules_and_board
+	NATS_RING_WRITE_MONITORING=1 $(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test processes rules_and_board
 
 guards-table: ### generate the table in tests/sim/guards.md from src/types/guard.rs
-	NATS_RING_WRITE_GUARDS=1 $(TEST_CARGO) test --locked --test architecture table_of_guards
+	NATS_RING_WRITE_GUARDS=1 $(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test architecture table_of_guards
 
 explore: ### model-check a small ring; EXPLORE=<scenario> EXPLORE_LIMIT=<states>, 20 million by default
 	EXPLORE='$(or $(EXPLORE),every)' $(CARGO) test --release --locked --lib up_to_the_state_limit -- --nocapture
@@ -119,9 +124,10 @@ bench: table bench-workers bench-state ## `make table`, then all other benchmark
 	$(CARGO) bench --benches
 
 bench-check: install instructions ### fail if requests need more allocations, messages or instructions than recorded
-	$(TEST_CARGO) test --locked --test allocations
-	$(TEST_CARGO) test --locked --test memory costs::
-	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES_CHECKED:%=--bench %)
+	$(BENCH_CARGO) test --locked --test allocations
+	$(BENCH_CARGO) test --locked --test memory costs::
+	NATS_RING_BENCH_SHORT=1 $(BENCH_CARGO) bench --profile test --locked --bench instructions --bench simulation
+	NATS_RING_BENCH_SHORT=1 $(BENCH_CARGO) bench --profile test --locked --bench servers -- routed_get
 
 # The targets are defined for the program as it is shipped, so this needs a release build.
 instructions: install ### fail if the release program takes more instructions per command than its limits; SETTINGS=log
@@ -161,11 +167,11 @@ bench-ui: install build-release ### cost of an open web UI for the node and the 
 
 bench-overload: install build-release ### throughput at 100 Mbit/s under ten times the load that fits; VALUE_BYTES=250000 CONSISTENCY=quorum
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' VALUE_BYTES='$(VALUE_BYTES)' CONSISTENCY='$(CONSISTENCY)' \
-		$(TEST_CARGO) bench --profile test --locked --bench overload
+		$(BENCH_CARGO) bench --profile test --locked --bench servers -- overload
 
 large: install build-release ### start-up time and cost of a large ring; NODES=100 PARTITIONS=4096 BUSY=2 IDLE=30
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
-		BUSY='$(BUSY)' IDLE='$(IDLE)' $(TEST_CARGO) bench --profile test --locked --bench large_rings
+		BUSY='$(BUSY)' IDLE='$(IDLE)' $(BENCH_CARGO) bench --profile test --locked --bench servers -- large_rings
 
 faults: install ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7
 	$(CARGO) build $(RELEASE) --example fenced_writer
@@ -198,10 +204,26 @@ install: ### install nats-server and, if possible, the nats CLI into nats/.bin
 clients: ### install the Python, Go and JavaScript clients and checkers that the tests use into target/clients
 	@scripts/client_deps.sh
 
-previous: ### build the releases named in tests/previous-version, for the rolling-upgrade tests
+previous: ### build the previous release, for the upgrade tests
 	@scripts/previous.sh
 
-# The steps of `make checks`. scripts/verify.sh has their order and runs some side by side.
+previous-all: ### build all releases named in tests/previous-version
+	@scripts/previous.sh --all
+
+# The steps of `make run` and `make test`. The tools give way to cargo, which often uses only one core.
+server-beside:
+	@nice -n 10 $(INSTALL) --no-cli
+
+install-beside:
+	@nice -n 10 $(INSTALL)
+
+build-program:
+	MAKEFLAGS= $(QUICK_CARGO) build --locked --bin nats-ring $(QUICK_FEATURES)
+
+build-tests:
+	MAKEFLAGS= $(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- --no-run
+
+# The steps of `make checks` and `make release-check`. scripts/verify.sh has their order and runs some side by side.
 format-check:
 	$(CARGO) fmt --check
 
@@ -214,10 +236,9 @@ lint: ### lint and type-check the Python, JavaScript and Go code
 docs:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --no-deps --all-features
 
-# The library alone, as embedders build it, and the program as `make run` builds it.
+# The library alone, as embedders build it.
 light:
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings
-	$(CARGO) clippy --locked --lib --bins $(RUN_FEATURES) -- -D warnings
 
 deny:
 	@$(CARGO) deny --version >/dev/null 2>&1 || \
@@ -231,12 +252,10 @@ build-release:
 build-profiling: ### build target/release/nats-ring with its symbols, for a profiler
 	$(CARGO) rustc $(RELEASE) --bin nats-ring -- -C strip=none
 
-build-tests:
-	$(TEST_CARGO) test --locked --no-run
-
-# Built beforehand, so that the steps that measure do not wait for a compiler.
-build-checks: build-tests
-	$(TEST_CARGO) test --locked --no-run --test campaign --test distribution $(BENCHES:%=--bench %) $(BENCHES_CHECKED:%=--bench %)
+# Built beforehand, so that no test on real servers waits for a compiler.
+build-checks:
+	$(TEST_CARGO) test --locked --no-run --test runner --test sim --test campaign
+	$(TEST_CARGO) test --locked --test runner -- --tier=checks --no-run
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
 # and 120 that vary how a command reaches its owner. Then 60 stateful rings.
@@ -251,7 +270,8 @@ sim-short:
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.
 bench-short: install
-	NATS_RING_BENCH_SHORT=1 $(TEST_CARGO) bench --profile test --locked $(BENCHES:%=--bench %)
+	NATS_RING_BENCH_SHORT=1 $(BENCH_CARGO) bench --profile test --locked --bench servers -- \
+		named_writes overload plain_hops recovery switch
 
 # Two minutes of real faults, one minute on each topology.
 faults-short: install

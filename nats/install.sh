@@ -8,7 +8,7 @@ SERVER_MINIMUM=2.11.0   # what the program accepts
 OLD_VERSIONS="2.11.11 2.10.26 2.12.8"  # newest of the oldest accepted line, of the line before it, and one that loses keys
 CLI_VERSION=0.3.0       # the `nats` command line
 SERVER_RELEASES=${NATS_SERVER_RELEASES:-https://github.com/nats-io/nats-server/releases/download}
-STEP_LIMIT_SECONDS=900  # no download or build may take longer
+STEP_LIMIT_SECONDS=1800 # no download or build may take longer, even at low priority beside cargo
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 into=$here/.bin
@@ -121,7 +121,8 @@ link() {
 # our own that requires the version does the same.
 go_build() {
     local module=$1 version=$2 package=$3 output=$4
-    shift 4 # the rest are build flags
+    shift 4 # the rest are build flags, which may replace these
+    set -- -gcflags=github.com/...=-dwarf=false -ldflags=-w "$@" # debug information takes time, and stack traces need none
     have go || return 1
     export GOGC=${GOGC:-400} # the compiler otherwise spends much of its time collecting garbage
     if quietly env GOBIN="$work/gobin" go install "$@" "$package@v$version"; then
@@ -227,7 +228,7 @@ install_cli() {
         say "nats command line: the one on PATH, $found"
     elif have go && say "building the nats command line $CLI_VERSION with Go (a minute or two)" &&
         go_build github.com/nats-io/natscli "$CLI_VERSION" github.com/nats-io/natscli/nats "$work/nats" \
-            -gcflags='github.com/...=-N -l -dwarf=false' -ldflags=-w && # unoptimised, which compiles faster
+            -gcflags='github.com/...=-N -l -dwarf=false' && # unoptimised, which compiles faster
         cli_runs "$work/nats"; then
         place "$work/nats" nats
         say "nats command line $CLI_VERSION installed: $into/nats (built with Go)"

@@ -6,3 +6,8 @@
 case ${CARGO_PKG_NAME:-}:${prefix:-} in
     tikv-jemalloc-sys:*" "*) prefix=.. ;;
 esac
+
+# jemalloc always asks for full debug information, which slows its build. Cargo sets DEBUG from the profile.
+case ${CARGO_PKG_NAME:-}:${DEBUG:-} in
+    tikv-jemalloc-sys:false) EXTRA_CFLAGS="-g0 ${EXTRA_CFLAGS:-}" ;;
+esac

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the program of each release in tests/previous-version, for the upgrade tests. The result is
-# target/previous/nats-ring-COMMIT, named by the first seven digits of the commit.
+# Builds the program of the last release in tests/previous-version, or with --all of each, for the upgrade tests. The
+# result is target/previous/nats-ring-COMMIT, named by the first seven digits of the commit.
 #
 # The sources come from `git archive`. The releases are built in one workspace with
 # an empty copy of the current crate. They therefore compile in parallel, and reuse the dependencies that were compiled for
@@ -33,6 +33,9 @@ tables() { awk -v wanted="^[[]($1)[]]$" '/^\[/ { keep = $0 ~ wanted } keep && !/
 [ "$(git rev-parse --show-prefix 2>/dev/null || echo none)" = "" ] ||
     without "this folder is no clone of the repository, so there is no earlier commit (a source archive?)"
 
+releases=$(tail -n 1 tests/previous-version)
+[ "${1:-}" != --all ] || releases=$(cat tests/previous-version)
+
 missing=()
 while read -r commit; do
     [ ! -x "$into/nats-ring-${commit:0:7}" ] || continue
@@ -47,9 +50,9 @@ while read -r commit; do
         without "there is no commit $commit"
     fi
     missing+=("$commit")
-done <tests/previous-version
+done <<<"$releases"
 if [ ${#missing[@]} = 0 ]; then
-    say "all releases are built already"
+    say "built already"
     exit 0
 fi
 

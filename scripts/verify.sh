@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The steps of `make checks`, each a target of the Makefile, and how long each took.
+# Runs the steps of `make checks` or `make release-check`, each a target of the Makefile, and prints how long each took.
 #
 # Tests on real servers wait most of the time. What only computes runs beside them, and gives way to them: so both cores are
 # busy, and no lease ends for want of one. What measures runs alone.
@@ -7,6 +7,7 @@ set -uo pipefail
 set -m # each row in a process group of its own, with Ctrl-C as usual
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
+tier=$1
 make=${MAKE:-make}
 logs=$(mktemp -d "${TMPDIR:-/tmp}/verify.XXXXXX")
 rows=()
@@ -25,10 +26,10 @@ steps() {
     for step in "$@"; do
         begin=$SECONDS
         if ! $make --no-print-directory "$step"; then
-            echo "make checks: failed at $step"
+            echo "make $tier: failed at $step"
             return 1
         fi
-        echo "make checks: $step took $((SECONDS - begin)) s"
+        echo "make $tier: $step took $((SECONDS - begin)) s"
     done
 }
 
@@ -53,10 +54,26 @@ beside() {
     return "$failed"
 }
 
-# All compiling comes first, because tests on real servers fail beside a compiler. The release build has its own folder
-# and mostly uses one core, which leaves the other for the remaining builds.
-steps format-check lint deny &&
-    beside "build-release" "clippy docs light previous build-checks" &&
-    beside "faults-short test-long" "sim-short" &&
-    steps test-dist bench-short bench-check busy-short || exit 1
-echo "make checks: all passed in $SECONDS s"
+checks() {
+    # The exclusive tests run one at a time, which leaves a core for the simulation and the slow linters.
+    steps format-check lint deny build-checks previous &&
+        beside "faults-short test-long" "sim-short clippy docs light" &&
+        steps busy-short
+}
+
+release_check() {
+    export NO_SKIPS=1 NATS_RING_REQUIRE_VALGRIND=1 NATS_RING_REQUIRE_PREVIOUS=1
+
+    beside "build-release" "previous-all features" &&
+        steps test-upgrades bench-check bench-short test-dist test-install faults busy large
+}
+
+case $tier in
+    checks) checks || exit 1 ;;
+    release-check) release_check || exit 1 ;;
+    *)
+        echo "usage: scripts/verify.sh checks|release-check" >&2
+        exit 2
+        ;;
+esac
+echo "make $tier: all passed in $SECONDS s"

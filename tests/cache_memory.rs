@@ -1,7 +1,7 @@
 //! Checks that resident memory stays within 1.2 times the cache's memory limit, for any value size and under sustained
 //! turnover.
 //!
-//! This is a separate binary with a single test, so that no other test's memory is measured.
+//! This is a separate binary, so that no other test's memory is measured.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)]
 
@@ -14,6 +14,7 @@ use futures::executor::block_on;
 use nats_ring::cache::{CacheConfig, CacheService, MAX_VALUE_BYTES};
 use nats_ring::service::{Form, Gate, Grant, Request, Service, Validity};
 use nats_ring::types::{BootClock, Clock, Epoch, FencingToken, Generation, Incarnation, NodeName, PartitionId};
+use tikv_jemalloc_ctl::{Access, AsName};
 use tikv_jemallocator::Jemalloc;
 use uuid::Uuid;
 
@@ -132,5 +133,15 @@ fn resident_memory_stays_within_1_2_times_the_bound_over_values_of_all_sizes() {
         assert!(stats.bytes <= BOUND_BYTES, "{name}: entries of {} bytes", stats.bytes);
         assert!(stats.bytes > BOUND_BYTES * 8 / 10, "{name}: the bound is not used: {} bytes", stats.bytes);
         assert!(factor <= 1.2, "{name}: resident {resident} bytes, {factor:.3} times the bound");
+    }
+}
+
+#[test]
+fn jemalloc_accepts_the_decay_options() {
+    nats_ring::cli::configure_allocator();
+
+    for decay in ["dirty_decay_ms", "muzzy_decay_ms"] {
+        let decay_ms: isize = format!("arenas.{decay}\0").name().read().unwrap();
+        assert_eq!(decay_ms, 0, "{decay}");
     }
 }

@@ -293,7 +293,7 @@ async fn an_owner_executes_no_write_while_nats_is_frozen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_after_the_request_id_has_expired() {
+async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_when_the_owner_has_no_record_of_its_id() {
     let pair = ProxiedPair::start().await;
     let path = [(HttpPut(FAULTY), HEALTHY)];
     pair.wait_until_writable("before", &path).await;
@@ -305,8 +305,12 @@ async fn a_retried_increment_counts_once_if_its_first_attempt_arrives_after_the_
 
     // The frozen node cannot give up the connection on which its attempts wait.
     pair.cluster.nodes[FAULTY].sigstop();
-    pair.write(HttpIncrement(HEALTHY), keys).await;
-    sleep(Duration::from_secs(70)).await;
+
+    // A retry without the first attempt's ID leaves the owner as it is a minute later, when the ID has expired.
+    let retry = pair.cluster.nodes[HEALTHY].url(&format!("/v1/keys/{key}/incr")).await;
+    assert_eq!(pair.cluster.http.post(&retry, &json!(1)).await.unwrap().text(), "1");
+
+    sleep(FAULT_DURATION - WRITE_TIMEOUT).await;
     pair.proxy.set(Link::Open);
     pair.cluster.nodes[FAULTY].sigcont();
 

@@ -1,15 +1,19 @@
-//! The runner of `make test` tells passed, failed and skipped tests apart.
+//! The runner of `make test` tells passed, failed and skipped tests apart, and gives each test one tier.
 
 #[path = "../runner/execution.rs"]
 mod execution;
 #[path = "../runner/report.rs"]
 mod report;
+#[allow(dead_code)] // The runner uses the rest.
+#[path = "../runner/tiers.rs"]
+mod tiers;
 
 use std::process::Command;
 use std::time::Duration;
 
 use execution::{Outcome, execute};
 use report::Report;
+use tiers::Tier;
 
 use crate::common::skip;
 
@@ -57,4 +61,40 @@ fn a_failure_fails_the_run_and_a_skip_does_so_only_if_skips_are_forbidden() {
     let skipped = || Outcome::Skipped { missing_tool: "a tool".to_owned() };
     assert!(succeeds(Outcome::Passed, false) && succeeds(skipped(), true));
     assert!(!succeeds(skipped(), false) && !succeeds(Outcome::Failed { output: String::new() }, true));
+}
+
+#[test]
+fn the_summary_lists_the_ten_slowest_tests_slowest_first() {
+    let report = Report::new(12);
+    for seconds in [3, 12, 1, 7, 5, 11, 2, 9, 4, 10, 6, 8] {
+        report.record(&format!("test-{seconds}"), Outcome::Passed, Duration::from_secs(seconds));
+    }
+
+    let slowest = report.slowest();
+    assert_eq!(slowest.len(), 10);
+    assert_eq!([slowest[0].trim(), slowest[9].trim()], ["12.0s test-12", "3.0s test-3"]);
+}
+
+#[test]
+fn each_test_is_in_a_tier_that_builds_its_program() {
+    for (name, tier) in [
+        ("lib::cache::a_test", Tier::Test),
+        ("new_program::a_test", Tier::Test),
+        ("processes::manual::a_test", Tier::Test),
+        ("processes::node_memory::a_test", Tier::Checks),
+        ("processes::workers::any_stream::a_test::oldest", Tier::Checks),
+        ("faults::slow_links::a_test", Tier::Checks),
+        ("faults::rolling_upgrade::from_0_4::a_test", Tier::Checks),
+        ("faults::rolling_upgrade::from_0_3::a_test", Tier::ReleaseCheck),
+        ("processes::stateful_members::from_0_3::a_test", Tier::ReleaseCheck),
+    ] {
+        assert_eq!(Tier::of(name), tier, "{name}");
+        assert!(tier.has_tests_in(name.split("::").next().unwrap()), "{name}");
+    }
+}
+
+#[test]
+fn a_prefix_that_matches_no_test_of_its_program_is_reported() {
+    assert_eq!(tiers::stale_prefix(&["ui::a_test"]), None);
+    assert!(tiers::stale_prefix(&["processes::a_test"]).is_some_and(|prefix| prefix.starts_with("processes::")));
 }

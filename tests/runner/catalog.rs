@@ -1,24 +1,11 @@
 //! Builds the test programs, lists their tests, and decides which tests may share the machine.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// Name prefixes of the tests of `make test-long`: those that need earlier releases, and the long fault tests.
-const LONG: &[&str] = &[
-    "faults::drill::",
-    "faults::moves::",
-    "faults::plain_clients::",
-    "faults::rolling_upgrade::",
-    "faults::slow_links::",
-    "faults::suspended::",
-    "processes::stateful_members::a_node_of_0_3",
-    "processes::workers::exclusive::",
-    "processes::workers::stateful::faults::",
-    "processes::workers::stateful::streams::totals_are_exact",
-    "processes::workers::upgrade::",
-];
+use super::tiers::Tier;
 
 /// Name prefixes of the tests that are exclusive although the rest of their program is not.
 const EXCLUSIVE: &[&str] = &[
@@ -76,10 +63,6 @@ impl Test {
         Self { name, class, arguments }
     }
 
-    pub fn is_long(&self) -> bool {
-        LONG.iter().any(|prefix| self.name.starts_with(prefix))
-    }
-
     pub fn command(&self) -> Command {
         let mut command = without_package_variables("nice");
         command.args(["-n", if self.class == Class::Computing { "19" } else { "0" }]).args(&self.arguments);
@@ -87,16 +70,37 @@ impl Test {
     }
 }
 
-/// Everything that `cargo test` runs. The documentation tests count as one test.
-pub fn discover() -> Vec<Test> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut build = without_package_variables(&cargo);
-    build.args(["test", "--locked", "--no-run", "--message-format", "json-render-diagnostics"]);
+/// Builds the examples and the programs that have tests of this tier, and returns each program's name and path.
+pub fn build(tier: Tier) -> Vec<(String, String)> {
+    let mut build = cargo_test();
+    build.args(["--no-run", "--message-format", "json-render-diagnostics"]);
+
+    for program in program_names().into_iter().filter(|program| tier.has_tests_in(program)) {
+        match program.as_str() {
+            "lib" => build.arg("--lib"),
+            name => build.args(["--test", name]),
+        };
+    }
 
     let mut programs: Vec<(String, String)> = stdout_of(build).lines().filter_map(test_program).collect();
     programs.sort();
 
-    let mut tests = vec![Test::new("doc", "examples", cargo, &["test", "--locked", "--doc"])];
+    // `cargo test` would build named examples as tests.
+    let mut examples = cargo(&["build", "--locked"]);
+    examples.args(tier.examples()).args(features());
+    stdout_of(examples);
+
+    programs
+}
+
+/// The tests of these programs, of whichever tier. The documentation tests count as one test.
+pub fn discover(programs: Vec<(String, String)>) -> Vec<Test> {
+    let mut doc = cargo_test();
+    doc.arg("--doc");
+
+    let arguments: Vec<&str> = doc.get_args().filter_map(OsStr::to_str).collect();
+    let mut tests = vec![Test::new("doc", "examples", doc.get_program().to_owned(), &arguments)];
+
     for (program, executable) in programs {
         let mut list = Command::new(&executable);
         list.args(["--list", "--format", "terse"]);
@@ -109,18 +113,47 @@ pub fn discover() -> Vec<Test> {
     tests
 }
 
+/// The programs that plain `cargo test` runs.
+fn program_names() -> Vec<String> {
+    let metadata = stdout_of(cargo(&["metadata", "--locked", "--no-deps", "--format-version", "1"]));
+    let metadata: Value = serde_json::from_str(&metadata).unwrap();
+    let targets = metadata["packages"][0]["targets"].as_array().unwrap();
+
+    targets.iter().filter(|target| target["test"] == true).filter_map(program_name).collect()
+}
+
+fn program_name(target: &Value) -> Option<String> {
+    let name = if target["kind"][0] == "lib" { "lib" } else { target["name"].as_str()? };
+    Some(name.to_owned())
+}
+
 /// The name and the path of a test program, from one of cargo's build messages.
 fn test_program(message: &str) -> Option<(String, String)> {
     let message: Value = serde_json::from_str(message).ok()?;
-    let target = &message["target"];
     let executable = message["executable"].as_str()?;
-    let name = if target["kind"][0] == "lib" { "lib" } else { target["name"].as_str()? };
+    let name = program_name(&message["target"])?;
 
-    (message["profile"]["test"] == true).then(|| (name.to_owned(), executable.to_owned()))
+    (message["profile"]["test"] == true).then(|| (name, executable.to_owned()))
+}
+
+fn features() -> Vec<String> {
+    std::env::var("TEST_FEATURES").unwrap_or_default().split_whitespace().map(str::to_owned).collect()
+}
+
+fn cargo_test() -> Command {
+    let mut command = cargo(&["test", "--locked"]);
+    command.args(features());
+    command
+}
+
+fn cargo(arguments: &[&str]) -> Command {
+    let mut command = without_package_variables(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(arguments);
+    command
 }
 
 /// Cargo sets these variables for the runner. Some build scripts watch them, so a nested cargo would rebuild.
-fn without_package_variables(program: impl AsRef<std::ffi::OsStr>) -> Command {
+fn without_package_variables(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {

@@ -1,12 +1,12 @@
 //! The test runner behind `make test`. Arguments select the tests whose full name contains one of them.
-//! With `--long`, it runs the long tests instead of the others.
+//! `--tier=checks` and `--tier=release-check` run another [`Tier`], and `--no-run` only builds the tests.
 //!
 //! `cargo test` runs one test program at a time, with one test per core. Most tests here wait for servers and leases,
 //! so that leaves the machine idle, and it cannot report a test as skipped. This runner starts each test as its own
 //! process and runs tests that compute beside tests that wait.
 //!
 //! Environment: `TEST_JOBS` is the number of waiting tests that run at once. With `NO_SKIPS=1` a skipped test fails
-//! the run.
+//! the run. `TEST_FEATURES` has cargo's feature flags.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout, clippy::disallowed_methods, unreachable_pub)]
 
 mod catalog;
@@ -15,6 +15,7 @@ mod report;
 #[allow(dead_code)] // only the marker is used here
 #[path = "../common/skip.rs"]
 mod skip;
+mod tiers;
 
 use std::process::ExitCode;
 use std::sync::Mutex;
@@ -23,28 +24,64 @@ use std::time::Duration;
 
 use catalog::{Class, Test};
 use report::Report;
+use tiers::Tier;
 
 const TEST_LIMIT: Duration = Duration::from_secs(15 * 60);
 
 fn main() -> ExitCode {
-    let mut filters: Vec<String> = std::env::args().skip(1).collect();
-    let wants_long = filters.iter().any(|argument| argument == "--long");
-    filters.retain(|argument| argument != "--long");
+    let (options, filters): (Vec<String>, Vec<String>) =
+        std::env::args().skip(1).partition(|argument| argument.starts_with("--"));
 
-    let mut tests = catalog::discover();
-    tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter)));
-
-    let (tests, others): (Vec<Test>, Vec<Test>) = tests.into_iter().partition(|test| test.is_long() == wants_long);
-    if !others.is_empty() {
-        let target = if wants_long { "test" } else { "test-long" };
-        println!("`make {target}` runs {} other tests", others.len());
+    let mut tier = Tier::Test;
+    let mut only_builds = false;
+    for option in options {
+        match option.as_str() {
+            "--tier=checks" => tier = Tier::Checks,
+            "--tier=release-check" => tier = Tier::ReleaseCheck,
+            "--no-run" => only_builds = true,
+            _ => {
+                println!("unknown option {option}: expected --tier=checks, --tier=release-check or --no-run");
+                return ExitCode::FAILURE;
+            }
+        }
     }
+
+    let programs = catalog::build(tier);
+    if only_builds {
+        return ExitCode::SUCCESS;
+    }
+
+    match select(catalog::discover(programs), tier, &filters) {
+        Ok(tests) if run_all(&tests) => ExitCode::SUCCESS,
+        Ok(_) => ExitCode::FAILURE,
+        Err(problem) => {
+            println!("{problem}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// The tests of `tier` that match a filter.
+fn select(mut tests: Vec<Test>, tier: Tier, filters: &[String]) -> Result<Vec<Test>, String> {
+    let names: Vec<&str> = tests.iter().map(|test| test.name.as_str()).collect();
+    if let Some(prefix) = tiers::stale_prefix(&names) {
+        return Err(format!("tests/runner/tiers.rs lists {prefix}, but no test's name starts with that"));
+    }
+
+    tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter)));
+    tests.retain(|test| Tier::of(&test.name) == tier);
 
     if tests.is_empty() {
-        println!("no test matches {filters:?}");
-        return ExitCode::FAILURE;
+        let others = Tier::ALL.into_iter().filter(|other| *other != tier);
+        let others = others.map(|other| format!("`make {}`", other.make_target())).collect::<Vec<_>>().join(" or ");
+        return Err(format!("no test of `make {}` matches {filters:?}; try {others}", tier.make_target()));
     }
 
+    Ok(tests)
+}
+
+/// Returns whether the run succeeded.
+fn run_all(tests: &[Test]) -> bool {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let waiting_jobs = match std::env::var("TEST_JOBS") {
         Ok(text) => text.parse::<std::num::NonZeroUsize>().expect("TEST_JOBS must be a positive number").get(),
@@ -69,7 +106,7 @@ fn main() -> ExitCode {
     });
 
     let allows_skips = std::env::var_os("NO_SKIPS").is_none_or(|value| value != "1");
-    if report.finish(allows_skips) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    report.finish(allows_skips)
 }
 
 fn run(test: &Test, report: &Report) {

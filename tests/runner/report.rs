@@ -1,14 +1,23 @@
 //! Prints a line for each finished test, and the summary.
 
+use std::cmp::Reverse;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::execution::Outcome;
 
+const SLOWEST_SHOWN: usize = 10;
+
 pub struct Report {
     total: usize,
     started: Instant,
-    finished: Mutex<Vec<(String, Outcome)>>,
+    finished: Mutex<Vec<FinishedTest>>,
+}
+
+struct FinishedTest {
+    name: String,
+    outcome: Outcome,
+    duration: Duration,
 }
 
 impl Report {
@@ -27,7 +36,17 @@ impl Report {
             Outcome::Failed { output } => println!("{progress} FAILED  {name}\n{output}\n"),
         }
 
-        finished.push((name.to_owned(), outcome));
+        finished.push(FinishedTest { name: name.to_owned(), outcome, duration });
+    }
+
+    /// A line for each of the slowest tests, slowest first.
+    pub fn slowest(&self) -> Vec<String> {
+        let finished = self.finished.lock().unwrap();
+        let mut tests: Vec<&FinishedTest> = finished.iter().collect();
+        tests.sort_by_key(|test| Reverse(test.duration));
+        tests.truncate(SLOWEST_SHOWN);
+
+        tests.iter().map(|test| format!("{:6.1}s {}", test.duration.as_secs_f64(), test.name)).collect()
     }
 
     /// Prints the summary and returns whether the run succeeded.
@@ -36,9 +55,10 @@ impl Report {
         let mut failed = 0;
         let mut skipped = 0;
 
+        println!("\nslowest tests:\n{}", self.slowest().join("\n"));
         println!("\nfinished in {} s", self.started.elapsed().as_secs());
 
-        for (name, outcome) in self.finished.into_inner().unwrap() {
+        for FinishedTest { name, outcome, .. } in self.finished.into_inner().unwrap() {
             match outcome {
                 Outcome::Passed => passed += 1,
                 Outcome::Skipped { missing_tool } => {

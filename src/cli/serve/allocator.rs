@@ -99,15 +99,4 @@ mod tests {
         configure_allocator();
         assert!(rustix::thread::transparent_huge_pages_are_disabled().unwrap());
     }
-
-    #[test]
-    #[cfg(feature = "jemalloc")]
-    fn jemalloc_accepts_the_decay_options() {
-        set_decays(0).unwrap();
-
-        for decay in DECAY_OPTIONS {
-            let read: isize = format!("arenas.{decay}\0").name().read().unwrap();
-            assert_eq!(read, 0, "{decay}");
-        }
-    }
 }

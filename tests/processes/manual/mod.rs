@@ -5,6 +5,7 @@ mod page;
 mod reader;
 mod sandbox;
 
+use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::process::Command;
 
@@ -171,23 +172,47 @@ async fn make_run_starts_three_nodes_prints_commands_that_work_and_stops_on_ctrl
     }
 }
 
+fn stdout_of(command: &mut Command) -> String {
+    let output = command.current_dir(root()).output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// The commands that a make target would run.
+fn plan(target: &str) -> String {
+    stdout_of(Command::new("make").args(["-n", target, "CARGO=cargo"]))
+}
+
 /// `make test` runs this test, so only its plan can be checked.
 #[test]
-fn make_test_installs_its_tools_and_shares_the_profile_of_make_run() {
-    let plan = |target: &str| {
-        let output = Command::new("make").args(["-n", target, "CARGO=cargo"]).current_dir(root()).output().unwrap();
-        String::from_utf8(output.stdout).unwrap()
-    };
-
-    let run = plan("run");
+fn make_test_installs_its_tools_and_is_run_by_ci() {
     let test = plan("test");
-    for step in ["nats/install.sh", "scripts/client_deps.sh", "cargo test --locked --test runner"] {
+    for step in ["nats/install.sh", "--test runner"] {
         assert!(test.contains(step), "make test does not run {step}:\n{test}");
     }
 
-    for plan in [run, test] {
-        assert!(!plan.contains("--release") && !plan.contains("--profile"), "{plan}");
-    }
-
     assert!(read(".ci/run").lines().any(|line| line.starts_with("make test")));
+}
+
+/// Cargo compiles the library again if the wrapper, the profile or a feature of any dependency differs.
+#[test]
+fn make_test_reuses_the_library_that_make_run_built() {
+    let run = plan("run");
+    let build = run.lines().find_map(|line| line.strip_prefix("MAKEFLAGS= ")).unwrap();
+    let (environment, features) = build.split_once(" cargo build --locked --bin nats-ring ").unwrap();
+
+    let test = plan("test");
+    assert!(test.contains(&format!("{environment} cargo test --locked {features} --test runner")), "{test}");
+
+    let packages = |edges: &str| -> BTreeSet<String> {
+        let mut tree = Command::new(env!("CARGO"));
+        tree.args(["tree", "--locked", "--prefix", "none", "--format", "{p} {f}", "--edges", edges]);
+
+        let listing = stdout_of(tree.args(features.split_whitespace()));
+        listing.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    };
+
+    let of_tests = packages("normal,build,dev");
+    let changed: Vec<String> = packages("normal,build").difference(&of_tests).cloned().collect();
+    assert!(changed.is_empty(), "a dev-dependency adds features; enable them under [dependencies] too: {changed:#?}");
 }

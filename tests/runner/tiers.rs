@@ -1,0 +1,137 @@
+//! Decides which make target runs a test. CONTRIBUTING.md says which tier a new test belongs to.
+
+/// Test programs that `make test` does not build.
+const CHECKS_PROGRAMS: &[&str] = &["cache_memory", "faults", "model", "ui"];
+
+/// `make sim-short` runs this program, with more seeds than the runner would.
+const SIMULATION: &str = "sim";
+
+/// Name prefixes of the tests that `make test` leaves to `make checks`, although it builds their program.
+const CHECKS: &[&str] = &[
+    // These need a tool that `make test` does not install.
+    "embedded::store_conformance::edited::",
+    "processes::client_snippets::",
+    "processes::deploy::",
+    "processes::monitoring::promtool_",
+    "processes::monitoring::rules_fire_",
+    "processes::nginx::",
+    "processes::openapi::",
+    "processes::servers::",
+    "processes::workers::examples::counts_move_",
+    "processes::workers::examples::the_python_",
+    "processes::workers::frameworks::",
+    "processes::workers::prepare::the_oldest_server",
+    "processes::workers::stateful::examples::a_seat_",
+    "processes::workers::stateful::examples::counts_survive_",
+    // These need an optimised library or jemalloc.
+    "memory::determinism::",
+    "memory::loading::skewed_reads_",
+    "memory::planner::histories_",
+    "memory::planner::replicated_histories_",
+    "memory::small_nodes::",
+    "memory::warm_start::",
+    "processes::admission::",
+    "processes::node_memory::",
+    "processes::workers::exclusive::",
+    "processes::workers::stateful::faults::",
+    // These inject faults or wait for long timeouts. `make test` has the ordinary use of the same features.
+    "embedded::hook_faults::",
+    "embedded::store_conformance::cluster::",
+    "processes::admin::",
+    "processes::blocked_output::",
+    "processes::commands::backup::",
+    "processes::commands::health::",
+    "processes::commands::rolling_restart::",
+    "processes::data_dir::",
+    "processes::databases::",
+    "processes::dedup::",
+    "processes::dev::",
+    "processes::journal::",
+    "processes::membership::",
+    "processes::nats_changes::",
+    "processes::postgres::failover::",
+    "processes::postgres::tls::",
+    "processes::rejoin::",
+    "processes::release_flush::",
+    "processes::reservations::",
+    "processes::sqlite_stores::",
+    "processes::workers::consumer::",
+    "processes::workers::rolling_deploy::",
+    "processes::workers::sidecar::",
+    "processes::workers::stateful::backup::",
+    "processes::workers::stateful::streams::",
+    "processes::workers::stateful::supervision::",
+    "processes::workers::stream_changes::",
+];
+
+/// Ends the name of a test that repeats another on the oldest supported server, which `make test` does not install.
+const OLDEST_SERVER: &str = "::oldest";
+
+/// The programs with tests that start an earlier release. Each such test is in a module like `from_0_3`.
+const UPGRADE_PROGRAMS: &[&str] = &["faults", "processes"];
+const ANY_RELEASE: &str = "::from_0_";
+const PREVIOUS_RELEASE: &str = "::from_0_4::";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tier {
+    Test,
+    Checks,
+    ReleaseCheck,
+}
+
+impl Tier {
+    pub const ALL: [Self; 3] = [Self::Test, Self::Checks, Self::ReleaseCheck];
+
+    /// The tier of a test, given its full name.
+    pub fn of(name: &str) -> Self {
+        if name.contains(PREVIOUS_RELEASE) {
+            return Self::Checks;
+        }
+
+        if name.contains(ANY_RELEASE) {
+            return Self::ReleaseCheck;
+        }
+
+        let is_listed = CHECKS.iter().any(|prefix| name.starts_with(prefix)) || name.ends_with(OLDEST_SERVER);
+        if is_listed || CHECKS_PROGRAMS.contains(&program_of(name)) { Self::Checks } else { Self::Test }
+    }
+
+    pub fn has_tests_in(self, program: &str) -> bool {
+        let is_listed = CHECKS.iter().any(|prefix| program_of(prefix) == program);
+
+        match self {
+            Self::Test => !CHECKS_PROGRAMS.contains(&program) && program != SIMULATION,
+            Self::Checks => CHECKS_PROGRAMS.contains(&program) || UPGRADE_PROGRAMS.contains(&program) || is_listed,
+            Self::ReleaseCheck => UPGRADE_PROGRAMS.contains(&program),
+        }
+    }
+
+    /// Cargo's flags for the examples that the tier's tests start.
+    pub fn examples(self) -> &'static [&'static str] {
+        match self {
+            Self::Test => &["--examples"],
+            Self::Checks | Self::ReleaseCheck => &["--example", "fenced_writer"],
+        }
+    }
+
+    /// The target that runs only the runner's part of the tier.
+    pub fn make_target(self) -> &'static str {
+        match self {
+            Self::Test => "test",
+            Self::Checks => "test-long",
+            Self::ReleaseCheck => "test-upgrades",
+        }
+    }
+}
+
+/// A listed prefix that matches none of `names`, although they include its program. Its tests were probably renamed.
+pub fn stale_prefix(names: &[&str]) -> Option<&'static str> {
+    let is_built = |prefix: &str| names.iter().any(|name| program_of(name) == program_of(prefix));
+    let matches = |prefix: &str| names.iter().any(|name| name.starts_with(prefix));
+
+    CHECKS.iter().copied().find(|prefix| is_built(prefix) && !matches(prefix))
+}
+
+fn program_of(name: &str) -> &str {
+    name.split_once("::").map_or(name, |(program, _)| program)
+}

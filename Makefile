@@ -1,15 +1,18 @@
 # Commands for users, contributors and CI. `make help` lists them. Only `make test-tools` installs system packages.
 
 CARGO ?= cargo
+# sccache recognises a RUSTC_WORKSPACE_WRAPPER only if this variable is in its environment.
+export CARGO
 DENY_VERSION := 0.19.0
 INSTALL ?= nats/install.sh
-TARGET := $(or $(CARGO_TARGET_DIR),target)
+TARGET := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
 BINARY ?= $(TARGET)/debug/nats-ring
 RUN_DIR ?= $(TARGET)/run
 DEV_FLAGS ?=
 # `make run` and `make test` share one unoptimised build of the library. It lacks only jemalloc, which compiles slowly.
 QUICK_FEATURES := --no-default-features --features nkeys,postgres,otlp-exporter,testing,guard-switches
-QUICK_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/first_build.sh' TEST_FEATURES='$(QUICK_FEATURES)' $(CARGO)
+QUICK_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/first_build.sh' CARGO_TARGET_DIR='$(TARGET)' \
+	TEST_FEATURES='$(QUICK_FEATURES)' $(CARGO)
 RELEASE := --release --locked
 # The program keeps its symbols here, because benches/table/cores.py looks up functions by name.
 BUILD_BASELINES := $(CARGO) build $(RELEASE) --features baselines --bins --config profile.release.package.nats-ring.strip=false
@@ -17,8 +20,8 @@ BUILD_BASELINES := $(CARGO) build $(RELEASE) --features baselines --bins --confi
 ALL_TARGETS := --all-targets --features baselines --test campaign --test runner --test installation --test distribution
 # Cargo for the other tests: the same dependencies, the default features, and an optimised library.
 TEST_CARGO := RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/scripts/optimise_library.sh' $(CARGO)
-# The counts in benches/instructions.rs are those of an incremental build.
-BENCH_CARGO := CARGO_INCREMENTAL=1 $(TEST_CARGO)
+# The counts in benches/instructions.rs are those of an incremental build, which sccache rejects.
+BENCH_CARGO := RUSTC_WRAPPER= CARGO_INCREMENTAL=1 $(TEST_CARGO)
 # Makes two targets at once. Their recipes clear MAKEFLAGS, so that cargo keeps its own number of jobs.
 BOTH := --no-print-directory -j2
 
@@ -42,7 +45,7 @@ help-all: ## list all targets
 
 run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nodes 5'
 	@$(MAKE) $(BOTH) server-beside build-program
-	@exec $(BINARY) dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
+	@exec '$(BINARY)' dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
 
 test: ## test every feature, with real NATS servers; ONLY='http lib::cache' selects tests by name
 	@$(MAKE) $(BOTH) install-beside build-tests

@@ -74,7 +74,9 @@ have() { command -v "$1" >/dev/null 2>&1; }
 # Runs a command with the step limit, its output kept for the message in case nothing works.
 quietly() {
     printf '$ %s\n' "$*" >>"$work/log"
-    if have timeout; then timeout "$STEP_LIMIT_SECONDS" "$@" >>"$work/log" 2>&1; else "$@" >>"$work/log" 2>&1; fi
+    # Without --foreground, Ctrl-C would not reach the command. Only GNU's timeout has that flag.
+    if timeout --foreground 10 true 2>/dev/null; then set -- timeout --foreground "$STEP_LIMIT_SECONDS" "$@"; fi
+    "$@" >>"$work/log" 2>&1
 }
 
 # 2.11.3 -> 002011003, so that versions compare as numbers of equal length.

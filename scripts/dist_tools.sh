@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs bubblewrap and systemd-analyze, for the tests of the release archive and the images, unless the machine has
-# them. Those tests run only on Linux.
+# Installs bubblewrap and systemd-analyze, for the tests of the release archive and the images, and valgrind for the
+# instruction counts, unless the machine has them. Those checks run only on Linux.
 set -euo pipefail
 
 [ "$(uname)" = Linux ] || exit 0
@@ -8,6 +8,7 @@ set -euo pipefail
 missing=()
 command -v bwrap >/dev/null || missing+=(bubblewrap)
 command -v systemd-analyze >/dev/null || missing+=(systemd)
+command -v valgrind >/dev/null || missing+=(valgrind)
 [ -x /usr/bin/python3 ] || missing+=(python3)
 [ "${#missing[@]}" != 0 ] || exit 0
 
@@ -20,6 +21,6 @@ if log=$({ install_missing || { as_root apt-get update && install_missing; }; } 
     echo "scripts/dist_tools.sh: installed ${missing[*]}"
 else
     tail -n 20 <<<"$log" >&2
-    echo "scripts/dist_tools.sh: cannot install ${missing[*]}, which \`make test-dist\` needs" >&2
+    echo "scripts/dist_tools.sh: cannot install ${missing[*]}, which \`make release-check\` needs" >&2
     [ "${NO_SKIPS:-}" != 1 ]
 fi

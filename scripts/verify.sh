@@ -2,12 +2,12 @@
 # Runs the steps of `make checks` or `make release-check`, each a target of the Makefile, and prints how long each took.
 #
 # Tests on real servers wait most of the time. What only computes runs beside them, and gives way to them: so both cores are
-# busy, and no lease ends for want of one. What measures runs alone.
+# busy, and no lease expires. Steps that measure time run alone.
 set -uo pipefail
 set -m # each row in a process group of its own, with Ctrl-C as usual
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-tier=$1
+tier=${1:-}
 make=${MAKE:-make}
 logs=$(mktemp -d "${TMPDIR:-/tmp}/verify.XXXXXX")
 rows=()
@@ -63,6 +63,14 @@ checks() {
 
 release_check() {
     export NO_SKIPS=1 NATS_RING_REQUIRE_VALGRIND=1 NATS_RING_REQUIRE_PREVIOUS=1
+
+    local tool
+    for tool in valgrind bwrap systemd-analyze; do
+        if ! command -v "$tool" >/dev/null; then
+            echo "make $tier: $tool is missing; make test-tools installs it on Linux"
+            return 1
+        fi
+    done
 
     beside "build-release" "previous-all features" &&
         steps test-upgrades bench-check bench-short test-dist test-install faults busy large

@@ -89,8 +89,10 @@ fn each_test_is_in_a_tier_that_builds_its_program() {
         ("processes::stateful_members::from_0_3::a_test", Tier::ReleaseCheck),
     ] {
         assert_eq!(Tier::of(name), tier, "{name}");
-        assert!(tier.has_tests_in(name.split("::").next().unwrap()), "{name}");
+        assert!(tiers::is_built_by_its_tier(name), "{name}");
     }
+
+    assert!(!tiers::is_built_by_its_tier("released::from_0_3::a_test"));
 }
 
 #[test]

@@ -61,20 +61,28 @@ fn main() -> ExitCode {
     }
 }
 
-/// The tests of `tier` that match a filter.
+/// The tests of `tier` that match a filter. Each filter must match a test.
 fn select(mut tests: Vec<Test>, tier: Tier, filters: &[String]) -> Result<Vec<Test>, String> {
     let names: Vec<&str> = tests.iter().map(|test| test.name.as_str()).collect();
     if let Some(prefix) = tiers::stale_prefix(&names) {
         return Err(format!("tests/runner/tiers.rs lists {prefix}, but no test's name starts with that"));
     }
 
+    if let Some(name) = names.iter().find(|name| !tiers::is_built_by_its_tier(name)) {
+        return Err(format!("{name} would never run: list its program for its tier in tests/runner/tiers.rs"));
+    }
+
     tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter)));
     tests.retain(|test| Tier::of(&test.name) == tier);
 
-    if tests.is_empty() {
+    let matches_nothing = |filter: &&String| !tests.iter().any(|test| test.name.contains(*filter));
+    if let Some(filter) = filters.iter().find(matches_nothing) {
         let others = Tier::ALL.into_iter().filter(|other| *other != tier);
-        let others = others.map(|other| format!("`make {}`", other.make_target())).collect::<Vec<_>>().join(" or ");
-        return Err(format!("no test of `make {}` matches {filters:?}; try {others}", tier.make_target()));
+        let others = others.map(|other| format!("`make {}`", other.make_target())).collect::<Vec<_>>().join(", ");
+        return Err(format!(
+            "no test of `make {}` matches {filter:?}; try {others} or `make sim-short`",
+            tier.make_target()
+        ));
     }
 
     Ok(tests)

@@ -24,12 +24,20 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::examples::a_seat_",
     "processes::workers::stateful::examples::counts_survive_",
     // These need an optimised library or jemalloc.
+    "memory::backing_writes::acknowledged_writes_reach_",
+    "memory::busy_handoffs::",
+    "memory::catch_up::",
     "memory::determinism::",
+    "memory::garbage_collection::",
     "memory::loading::skewed_reads_",
     "memory::planner::histories_",
     "memory::planner::replicated_histories_",
+    "memory::planner::the_largest_ring_",
+    "memory::slow_drain::",
     "memory::small_nodes::",
+    "memory::testing_kit::a_simulated_idle_hour_",
     "memory::warm_start::",
+    "memory::withdrawal::withdrawals_at_any_moment_",
     "processes::admission::",
     "processes::node_memory::",
     "processes::workers::exclusive::",
@@ -130,6 +138,10 @@ pub fn stale_prefix(names: &[&str]) -> Option<&'static str> {
     let matches = |prefix: &str| names.iter().any(|name| name.starts_with(prefix));
 
     CHECKS.iter().copied().find(|prefix| is_built(prefix) && !matches(prefix))
+}
+
+pub fn is_built_by_its_tier(name: &str) -> bool {
+    Tier::of(name).has_tests_in(program_of(name))
 }
 
 fn program_of(name: &str) -> &str {

@@ -56,7 +56,11 @@ pub use compat::{Failure, give_freed_memory_back_at_once};
 
 /// Runs the program and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let arguments: Vec<OsString> = arguments.into_iter().collect();
+    run_arguments(arguments.into_iter().collect())
+}
+
+/// Not generic, or the program's crate would compile a second copy of much of the library, after the library's build.
+fn run_arguments(arguments: Vec<OsString>) -> ExitCode {
     if arguments.get(1).is_some_and(|argument| argument == crate::sidecar::REAPER_ARGUMENT) {
         crate::sidecar::reap();
         return ExitCode::SUCCESS;

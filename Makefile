@@ -49,7 +49,7 @@ run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nod
 
 test: ## test every feature, with real NATS servers; ONLY='http lib::cache' selects tests by name
 	@$(MAKE) $(BOTH) install-beside build-tests
-	$(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- $(ONLY)
+	@$(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- $(ONLY)
 
 test-long: install clients previous ### run the remaining tests and the upgrade from the previous release; takes ONLY
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks $(ONLY)
@@ -215,16 +215,16 @@ previous-all: ### build all releases named in tests/previous-version
 
 # The steps of `make run` and `make test`. The tools give way to cargo, which often uses only one core.
 server-beside:
-	@nice -n 10 $(INSTALL) --no-cli
+	@nice -n 19 $(INSTALL) --no-cli
 
 install-beside:
-	@nice -n 10 $(INSTALL)
+	@nice -n 19 $(INSTALL)
 
 build-program:
-	MAKEFLAGS= $(QUICK_CARGO) build --locked --bin nats-ring $(QUICK_FEATURES)
+	@MAKEFLAGS= $(QUICK_CARGO) build --locked --bin nats-ring $(QUICK_FEATURES)
 
 build-tests:
-	MAKEFLAGS= $(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- --no-run
+	@MAKEFLAGS= $(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- --no-run
 
 # The steps of `make checks` and `make release-check`. scripts/verify.sh has their order and runs some side by side.
 format-check:

@@ -584,6 +584,6 @@ fn production_builds_cannot_disable_guards() {
         }
     }
 
-    let own = r#"nats-ring = { path = ".", features = ["testing", "guard-switches"] }"#;
+    let own = r#"nats-ring = { path = ".", default-features = false, features = ["testing", "guard-switches"] }"#;
     assert_eq!(named, [("[features]", "guard-switches = []"), ("[dev-dependencies]", own)]);
 }

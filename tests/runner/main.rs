@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     }
 
     match select(catalog::discover(programs), tier, &filters) {
-        Ok(tests) if run_all(&tests) => ExitCode::SUCCESS,
+        Ok(tests) if run_all(&tests, tier) => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
         Err(problem) => {
             println!("{problem}");
@@ -89,11 +89,11 @@ fn select(mut tests: Vec<Test>, tier: Tier, filters: &[String]) -> Result<Vec<Te
 }
 
 /// Returns whether the run succeeded.
-fn run_all(tests: &[Test]) -> bool {
+fn run_all(tests: &[Test], tier: Tier) -> bool {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let waiting_jobs = match std::env::var("TEST_JOBS") {
         Ok(text) => text.parse::<std::num::NonZeroUsize>().expect("TEST_JOBS must be a positive number").get(),
-        Err(_) => (3 * cores).min(12),
+        Err(_) => (tier.waiting_jobs_per_core() * cores).min(12),
     };
 
     let report = Report::new(tests.len());

@@ -55,7 +55,7 @@ impl Report {
         let mut failed = 0;
         let mut skipped = 0;
 
-        println!("\nslowest tests:\n{}", self.slowest().join("\n"));
+        println!("\nslowest tests (those without servers run at low priority):\n{}", self.slowest().join("\n"));
         println!("\nfinished in {} s", self.started.elapsed().as_secs());
 
         for FinishedTest { name, outcome, .. } in self.finished.into_inner().unwrap() {

@@ -122,6 +122,14 @@ impl Tier {
         }
     }
 
+    /// Unoptimised nodes need more of a core.
+    pub fn waiting_jobs_per_core(self) -> usize {
+        match self {
+            Self::Test => 2,
+            Self::Checks | Self::ReleaseCheck => 3,
+        }
+    }
+
     /// The target that runs only the runner's part of the tier.
     pub fn make_target(self) -> &'static str {
         match self {

@@ -21,7 +21,7 @@ const KEYS: usize = 256;
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn main() {
     let rounds = if std::env::var_os("NATS_RING_BENCH_SHORT").is_some() { 300 } else { 20_000 };
-    let extra = include_str!("../nats/mapping.conf").to_owned();
+    let extra = include_str!("../../nats/mapping.conf").to_owned();
     let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
     let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &["--key-hash", "nats"]));
 

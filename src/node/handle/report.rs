@@ -14,7 +14,9 @@ use crate::node::base::{
 use crate::node::replication::{FullSyncProgress, MemoryShortage, ReplicaManager};
 use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationReport, Wait, WaitReport};
 use crate::rpc::status::SHUTTING_DOWN;
-use crate::types::{CollectByInsertion, Epoch, NodeName, PartitionId, release_of};
+#[cfg(feature = "http")]
+use crate::types::CollectByInsertion;
+use crate::types::{Epoch, NodeName, PartitionId, release_of};
 
 impl Ring {
     /// Whether this node currently accepts no handoff, because its hooks keep failing.

@@ -15,6 +15,7 @@ use common::eventually::eventually;
 use common::http::Http;
 use common::nats_server::{NatsServer, ServerOptions};
 use common::node::NodeProcess;
+use common::ports::free_ports;
 use futures::StreamExt;
 use nats_ring::types::{KeyHash, PartitionCount};
 use serde_json::{Value, json};
@@ -24,10 +25,17 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(10);
 const ATTEMPT_LIMIT: Duration = Duration::from_millis(500);
 const MAPPING: &str = include_str!("../../nats/mapping.conf");
 
-/// Two nodes, each with half of the partitions.
+/// Two nodes, each with half of the partitions, and each the only subscriber to the subjects of its half.
 async fn start_cluster(conf: &str, flags: &[&str]) -> Cluster {
-    let server = NatsServer::start_with(ServerOptions { extra: conf.to_owned(), ..ServerOptions::default() });
-    let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), flags));
+    let monitoring_port = free_ports(1)[0];
+    let extra = format!("http: 127.0.0.1:{monitoring_port}\n{conf}");
+    let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
+
+    // Nodes that start together would move partitions only on a busy machine. In this order, they always do.
+    let first = NodeProcess::spawn("node-1", &server.url(), flags);
+    first.wait_ready(READY).await;
+    let nodes = [first, NodeProcess::spawn("node-2", &server.url(), flags)];
+
     let options = async_nats::ConnectOptions::new().request_timeout(Some(REQUEST_LIMIT));
     let client = options.connect(server.url()).await.unwrap();
     let cluster = Cluster::new(server, nodes).with_nats(client);
@@ -48,7 +56,24 @@ async fn start_cluster(conf: &str, flags: &[&str]) -> Cluster {
         .await;
     }
 
+    wait_for_former_owners(monitoring_port).await;
     cluster
+}
+
+/// A former owner receives a share of a partition's requests for some seconds after the move.
+async fn wait_for_former_owners(monitoring_port: u16) {
+    let http = Http::new();
+    let url = format!("http://127.0.0.1:{monitoring_port}/subsz?subs=1");
+
+    eventually(READY, "each partition's subject has one subscriber", || async {
+        let listed = http.get(&url).await?.json();
+        let subscriptions = listed["subscriptions_list"].as_array().unwrap();
+        let subjects = subscriptions.iter().map(|subscription| subscription["subject"].as_str().unwrap());
+        let count = subjects.filter(|subject| subject.starts_with("cache-platform.p.")).count();
+
+        if count == 64 { Ok(()) } else { Err(format!("{count} subscriptions")) }
+    })
+    .await;
 }
 
 async fn send_request(cluster: &Cluster, subject: &str, headers: &[(&str, &str)], payload: &str) -> Message {

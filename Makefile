@@ -47,7 +47,7 @@ run: ## build and start NATS and three nodes on :8081 to :8083; DEV_FLAGS='--nod
 	@$(MAKE) $(BOTH) server-beside build-program
 	@exec '$(BINARY)' dev --logs '$(RUN_DIR)' $(DEV_FLAGS)
 
-test: ## test every feature, with real NATS servers; ONLY='http lib::cache' selects tests by name
+test: ## tier 1: test every feature, with real NATS servers; ONLY='http lib::cache' selects tests by name
 	@$(MAKE) $(BOTH) install-beside build-tests
 	@$(QUICK_CARGO) test --locked $(QUICK_FEATURES) --test runner -- $(ONLY)
 
@@ -89,13 +89,13 @@ features: ### lint the library with each of its cargo features alone
 	for feature in http sqlite postgres nkeys opentelemetry testing cli otlp-exporter; do \
 		$(CARGO) clippy --locked --lib --no-default-features --features $$feature -- -D warnings || exit 1; done
 
-verify: test checks ## everything a change must pass
-
-checks: ## linters, the simulation, the remaining tests, and the upgrade from the previous release
+checks: ## tier 2: linters, the simulation, the remaining tests, and the upgrade from the previous release
 	@MAKE='$(MAKE)' scripts/verify.sh checks
 
-release-check: ## instruction counts, the archive, installation, older upgrades, long fault campaigns and 100 nodes
+release-check: ## tier 3: instruction counts, the archive, installation, older upgrades, long fault campaigns and 100 nodes
 	@MAKE='$(MAKE)' scripts/verify.sh release-check
+
+verify: test checks ## tiers 1 and 2: everything a change must pass
 
 fix: ## format the code and apply clippy's fixes
 	$(CARGO) fmt
@@ -263,7 +263,7 @@ build-checks:
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
 # and 120 that vary how a command reaches its owner. Then 60 stateful rings.
 # Seeds below 501 never read from replicas.
-sim-short:
+sim-short: ### run the simulation's seeds of `make checks`
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=4000000000..4000000090 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture

@@ -17,6 +17,8 @@ mod report;
 mod skip;
 mod tiers;
 
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::thread;
@@ -51,14 +53,22 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    match select(catalog::discover(programs), tier, &filters) {
-        Ok(tests) if run_all(&tests, tier) => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
+    match run_tier(programs, tier, &filters) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(problem) => {
             println!("{problem}");
             ExitCode::FAILURE
         }
     }
+}
+
+/// Returns whether the run succeeded, or why it did not start.
+fn run_tier(programs: Vec<(String, String)>, tier: Tier, filters: &[String]) -> Result<bool, String> {
+    let waiting_jobs = waiting_jobs(tier)?;
+    let tests = select(catalog::discover(programs), tier, filters)?;
+
+    Ok(run_all(&tests, waiting_jobs))
 }
 
 /// The tests of `tier` that match a filter. Each filter must match a test.
@@ -72,30 +82,59 @@ fn select(mut tests: Vec<Test>, tier: Tier, filters: &[String]) -> Result<Vec<Te
         return Err(format!("{name} would never run: list its program for its tier in tests/runner/tiers.rs"));
     }
 
+    for filter in filters {
+        let matching = names.iter().filter(|name| name.contains(filter.as_str()));
+        let has_match = matching.clone().any(|name| Tier::of(name) == tier);
+
+        // A filter may also name a program that this tier does not build.
+        let mut targets: BTreeSet<&str> = matching.map(|name| tiers::target_of(name)).collect();
+        targets.extend(tiers::target_of_program(filter));
+        targets.remove(tier.make_target());
+
+        let commands: Vec<String> = targets.iter().map(|target| command_for(target, filter)).collect();
+        let commands = commands.join(" and ");
+        let target = tier.make_target();
+
+        match (has_match, commands.is_empty()) {
+            (true, true) => {}
+            (true, false) => println!("note: more tests match {filter:?} in {commands}"),
+            (false, false) => return Err(format!("no test of `make {target}` matches {filter:?}; run {commands}")),
+            (false, true) => {
+                let hint = "check the spelling, or start it with the test's program, such as `faults::`";
+                return Err(format!("no test of `make {target}` matches {filter:?}; {hint}"));
+            }
+        }
+    }
+
     tests.retain(|test| filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter)));
     tests.retain(|test| Tier::of(&test.name) == tier);
-
-    let matches_nothing = |filter: &&String| !tests.iter().any(|test| test.name.contains(*filter));
-    if let Some(filter) = filters.iter().find(matches_nothing) {
-        let others = Tier::ALL.into_iter().filter(|other| *other != tier);
-        let others = others.map(|other| format!("`make {}`", other.make_target())).collect::<Vec<_>>().join(", ");
-        return Err(format!(
-            "no test of `make {}` matches {filter:?}; try {others} or `make sim-short`",
-            tier.make_target()
-        ));
-    }
 
     Ok(tests)
 }
 
-/// Returns whether the run succeeded.
-fn run_all(tests: &[Test], tier: Tier) -> bool {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    let waiting_jobs = match std::env::var("TEST_JOBS") {
-        Ok(text) => text.parse::<std::num::NonZeroUsize>().expect("TEST_JOBS must be a positive number").get(),
-        Err(_) => (tier.waiting_jobs_per_core() * cores).min(12),
+fn command_for(target: &str, filter: &str) -> String {
+    match target {
+        tiers::SIMULATION_TARGET => format!("`make {target}`"),
+        _ => format!("`make {target} ONLY={filter}`"),
+    }
+}
+
+/// How many waiting tests run at once.
+fn waiting_jobs(tier: Tier) -> Result<usize, String> {
+    let Ok(text) = std::env::var("TEST_JOBS") else {
+        return Ok((tier.waiting_jobs_per_core() * cores()).min(12));
     };
 
+    let jobs = text.parse().map_err(|_| format!("TEST_JOBS is {text:?}, but must be a number of at least 1"));
+    jobs.map(NonZeroUsize::get)
+}
+
+fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
+/// Returns whether the run succeeded.
+fn run_all(tests: &[Test], waiting_jobs: usize) -> bool {
     let report = Report::new(tests.len());
     let run_class = |class: Class, jobs: usize| {
         let queue = Mutex::new(tests.iter().filter(|test| test.class == class));
@@ -108,7 +147,7 @@ fn run_all(tests: &[Test], tier: Tier) -> bool {
     };
 
     thread::scope(|scope| {
-        scope.spawn(|| run_class(Class::Computing, cores));
+        scope.spawn(|| run_class(Class::Computing, cores()));
         run_class(Class::Waiting, waiting_jobs);
         run_class(Class::Exclusive, 1);
     });

@@ -5,6 +5,7 @@ const CHECKS_PROGRAMS: &[&str] = &["cache_memory", "faults", "model", "ui"];
 
 /// `make sim-short` runs this program, with more seeds than the runner would.
 const SIMULATION: &str = "sim";
+pub const SIMULATION_TARGET: &str = "sim-short";
 
 /// Name prefixes of the tests that `make test` leaves to `make checks`, although it builds their program.
 const CHECKS: &[&str] = &[
@@ -88,8 +89,6 @@ pub enum Tier {
 }
 
 impl Tier {
-    pub const ALL: [Self; 3] = [Self::Test, Self::Checks, Self::ReleaseCheck];
-
     /// The tier of a test, given its full name.
     pub fn of(name: &str) -> Self {
         if name.contains(PREVIOUS_RELEASE) {
@@ -146,6 +145,19 @@ pub fn stale_prefix(names: &[&str]) -> Option<&'static str> {
     let matches = |prefix: &str| names.iter().any(|name| name.starts_with(prefix));
 
     CHECKS.iter().copied().find(|prefix| is_built(prefix) && !matches(prefix))
+}
+
+/// The make target that runs a test, given its full name.
+pub fn target_of(name: &str) -> &'static str {
+    if program_of(name) == SIMULATION { SIMULATION_TARGET } else { Tier::of(name).make_target() }
+}
+
+/// The make target for a filter that starts with a program that `make test` does not build.
+pub fn target_of_program(filter: &str) -> Option<&'static str> {
+    let program = program_of(filter);
+    let is_later = CHECKS_PROGRAMS.contains(&program) || program == SIMULATION;
+
+    is_later.then(|| target_of(filter))
 }
 
 pub fn is_built_by_its_tier(name: &str) -> bool {

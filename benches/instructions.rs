@@ -27,10 +27,10 @@ struct Case {
 }
 
 const CASES: [Case; 4] = [
-    Case { name: "get at the owner", nodes: 1, writes: None, instructions: 8_500.0 },
-    Case { name: "set at the owner, one copy", nodes: 1, writes: Some(Consistency::Eventual), instructions: 12_880.0 },
-    Case { name: "routed get", nodes: 3, writes: None, instructions: 47_840.0 },
-    Case { name: "routed set at quorum", nodes: 3, writes: Some(Consistency::Quorum), instructions: 197_210.0 },
+    Case { name: "get at the owner", nodes: 1, writes: None, instructions: 7_870.0 },
+    Case { name: "set at the owner, one copy", nodes: 1, writes: Some(Consistency::Eventual), instructions: 12_300.0 },
+    Case { name: "routed get", nodes: 3, writes: None, instructions: 43_340.0 },
+    Case { name: "routed set at quorum", nodes: 3, writes: Some(Consistency::Quorum), instructions: 178_250.0 },
 ];
 
 fn main() {

@@ -27,7 +27,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-upgrades previous-all
 .PHONY: build-program server-beside install-beside
@@ -192,6 +192,9 @@ endif
 
 sim-state: ### simulate stateful rings; SEEDS=0..1000
 	SIM_STATE_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+
+sim-memory: ### simulate caches that are short of memory, with data directories; SEEDS=0..1000
+	SIM_MEMORY_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 
 MODEL_TEST = cache_on_$(or $(DATABASE),sqlite)
 model: ## check the cache against its model; SEEDS=1..1001 DATABASE=postgres WITHOUT=crashes, SEED=n prints one history

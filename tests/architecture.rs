@@ -9,6 +9,8 @@
 mod imports;
 #[path = "architecture/source.rs"]
 mod source;
+#[path = "architecture/wrappers.rs"]
+mod wrappers;
 
 use std::collections::BTreeMap;
 use std::fs;

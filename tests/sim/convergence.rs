@@ -112,7 +112,7 @@ fn as_planned(plan: &PlanRecord, partition: PartitionId, claim: &Claim) -> Optio
     (!right).then(|| format!("partition {partition} is planned at {row:?}, {size} copies: {claim:?}"))
 }
 
-/// Checks that all replicas hold the same entries. An entry with a TTL may have expired on only some of them.
+/// Checks that all replicas hold the same entries. An entry may have expired or been evicted on only some of them.
 fn same(world: &World, judge: &Judge, partition: PartitionId, claim: &Claim) -> Option<String> {
     let copies = judge.copies.as_ref()?;
     let owner = &claim.owner;
@@ -123,7 +123,8 @@ fn same(world: &World, judge: &Judge, partition: PartitionId, claim: &Claim) -> 
         let held = copies.held(owner, partition, key);
         for id in &others {
             let other = copies.held(id, partition, key);
-            let ended = n < world.scenario.load.keys && expires(n) && (held.is_none() || other.is_none());
+            let may_end = n < world.scenario.load.keys && expires(n) || world.scenario.may_evict();
+            let ended = may_end && (held.is_none() || other.is_none());
             if other != held && !ended {
                 return Some(format!("partition {partition}, key {n}: {owner} has {held:?}, {id} has {other:?}"));
             }

@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::ways::{self, Way};
-use crate::{link_faults, schedule};
+use crate::{ballast, link_faults, schedule};
 
 /// The class of faults in a run. Injecting every class in every run would mask bugs that one class alone exposes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +46,8 @@ const FAULT_CLASSES: [FaultClass; 6] = [
 
 /// The production limit on parked requests.
 pub(crate) const PARKED_USUAL: usize = 2048;
+/// Far more than the workload writes, so nothing is evicted.
+const AMPLE_MEMORY_BYTES: u64 = 256 << 20;
 /// Percentage of seeds that use the [`Rare`] options.
 const RARE_PERCENT: u32 = 20;
 
@@ -58,6 +60,7 @@ pub(crate) struct NodeSpec {
     pub(crate) zone: Option<u8>,
     pub(crate) weight: u32,
     pub(crate) clock_rate: f64,
+    pub(crate) memory_bytes: u64,
 }
 
 /// The client workload.
@@ -166,6 +169,10 @@ impl Scenario {
         (link_faults::FIRST_SEED..ways::FIRST_SEED).contains(&self.seed)
     }
 
+    pub(crate) fn may_evict(&self) -> bool {
+        self.seed >= ballast::FIRST_SEED
+    }
+
     /// Whether the ring has all its replicas when the faults begin, and at most one node is faulty.
     pub(crate) fn keeps_quorum_writes(&self) -> bool {
         matches!(self.fault_class, FaultClass::OneFaultyNode | FaultClass::OneDistantNode | FaultClass::Saturated)
@@ -220,6 +227,10 @@ impl Scenario {
             ways::adapt(&mut rng, &mut scenario);
         }
 
+        if scenario.may_evict() {
+            ballast::adapt(&mut rng, &mut scenario);
+        }
+
         scenario
     }
 }
@@ -266,6 +277,7 @@ fn node(rng: &mut SmallRng) -> NodeSpec {
         zone: percent(rng, 60).then(|| rng.random_range(0..3)),
         weight: one_of(rng, &[1, 1, 1, 2, 3]),
         clock_rate: if percent(rng, 50) { 1.0 } else { rng.random_range(0.951..1.049) },
+        memory_bytes: AMPLE_MEMORY_BYTES,
     }
 }
 

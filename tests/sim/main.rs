@@ -7,9 +7,11 @@
 //! - `make sim` resumes the last campaign (`SIM_SEEDS=`).
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 //! - `make sim-state SEEDS=a..b` simulates the stateful service (`SIM_STATE_SEEDS=a..b`).
+//! - `make sim-memory SEEDS=a..b` simulates caches that are short of memory (`SIM_MEMORY_SEEDS=a..b`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 mod availability;
+mod ballast;
 mod campaign;
 mod change_log;
 mod convergence;
@@ -24,6 +26,7 @@ mod invariants;
 mod link_faults;
 mod link_model;
 mod load;
+mod memory;
 #[allow(dead_code)]
 #[path = "../memory/planner/optimum.rs"]
 mod optimum;
@@ -72,7 +75,7 @@ fn regression_seeds_pass() {
 
 #[test]
 fn the_same_seed_produces_the_same_history() {
-    for seed in [2, 3, 5, link_faults::FIRST_SEED, ways::FIRST_SEED + 5] {
+    for seed in [2, 3, 5, link_faults::FIRST_SEED, ways::FIRST_SEED + 5, ballast::FIRST_SEED] {
         let [first, second] = [replay(seed, Timeline::Kept), replay(seed, Timeline::Kept)];
         let text = |outcome: &run::Outcome| outcome.timeline.iter().map(ToString::to_string).collect::<Vec<_>>();
         let first = text(&first);

@@ -10,7 +10,9 @@ use nats_ring::node::RejoinSettings;
 use nats_ring::testing::{Observer, TestRing};
 use nats_ring::types::guard::Guard;
 use nats_ring::types::{KeyHash, PartitionCount, PartitionId};
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::ballast;
 use crate::convergence::{copies_agree, show_the_store, strongest};
 use crate::fault_counts::{Fired, Kind};
 use crate::generator::{FaultClass, Scenario};
@@ -211,6 +213,9 @@ async fn live(world: &Arc<World>) -> Result<(), Broken> {
 
     world.figures.must_succeed.store(world.scenario.fault_class == FaultClass::Planned, Ordering::Relaxed);
     let clients = start_clients(world);
+    let _ballast =
+        world.scenario.may_evict().then(|| AbortOnDropHandle::new(tokio::spawn(ballast::run(world.clone()))));
+
     happen(world, began).await?;
     world.heal().await;
 
@@ -269,6 +274,11 @@ async fn nothing_is_left_behind(world: &Arc<World>) -> Result<(), Broken> {
 
     // The last released partition is dropped within a second.
     world.ring.advance(DROPPED_WITHIN + told_within).await;
+
+    if world.scenario.may_evict() {
+        world.ring.advance(ballast::TTL).await;
+    }
+
     let more = world.holdings().await.into_iter().find(|(_, held, keys)| held.entries > *keys as u64);
     ensure(more.is_none(), "nobody keeps what it does not own", || {
         let (name, held, keys) = more.unwrap_or_default();

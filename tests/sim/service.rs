@@ -7,10 +7,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use nats_ring::cache::CacheService;
+use nats_ring::health::Vitals;
 use nats_ring::replica::ReplicatedChange;
-use nats_ring::service::{BoxError, Chunks, ExecutedNow, Grant, Preparation, Release, Request, Service, ServiceError};
+use nats_ring::service::{
+    BoxError, Chunks, CopyChunks, ExecutedNow, Grant, JournalBuffer, Memory, Preparation, Release, Request, Service,
+    ServiceError, UpcomingKey,
+};
 use nats_ring::testing::NodeProcess;
-use nats_ring::types::{Clock, Consistency, DedupInfo, PartitionId};
+use nats_ring::types::{Clock, Consistency, DedupInfo, NodeName, PartitionId, Version};
+use std::collections::BTreeMap;
 
 use crate::change_log::ObservedLog;
 use crate::history::{CopyDone, Hook, ProcessId, Term, What, Witness};
@@ -86,6 +91,8 @@ pub(crate) struct Recorded {
     pub(crate) discard_ms: u64,
     /// Whether its replicas serve reads.
     pub(crate) copies_answer: bool,
+    /// Whether the ring learns the memory limit. That changes the messages of a run, so recorded seeds leave it out.
+    pub(crate) reports_memory: bool,
     /// Maximum size of a full sync chunk. `None` without replication.
     pub(crate) chunk_bytes: Option<usize>,
     /// The ways into the engine that the run selects.
@@ -258,9 +265,13 @@ impl Service for Recorded {
     }
 
     async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError> {
+        self.perform(grant, request).await.0
+    }
+
+    async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         let seen = self.record_execution(Way::AsynchronousJob, grant, &request);
         let takes = self.execution_ms(&request);
-        let answer = self.cache.handle(&seen, request).await;
+        let answer = self.cache.perform(&seen, request).await;
 
         if takes > 0 {
             tokio::time::sleep(Duration::from_millis(takes)).await;
@@ -393,5 +404,90 @@ impl Service for Recorded {
     fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
         self.copy(partition, CopyDone::Chunk(chunk.len()));
         self.cache.copy_chunk(partition, chunk, age)
+    }
+
+    fn memory(&self) -> Option<Memory> {
+        if self.reports_memory { self.cache.memory() } else { None }
+    }
+
+    fn check_headers(&self, operation: &str, payload: &[u8], headers: &[(String, String)]) -> Result<(), ServiceError> {
+        self.cache.check_headers(operation, payload, headers)
+    }
+
+    fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
+        self.cache.copy_chunks(partition, chunk_bytes)
+    }
+
+    fn held_bytes(&self, partition: PartitionId) -> Option<u64> {
+        self.cache.held_bytes(partition)
+    }
+
+    fn share_memory(&self, retained_bytes: u64) -> Option<u64> {
+        self.cache.share_memory(retained_bytes)
+    }
+
+    fn require_memory(&self, required_bytes: u64) {
+        self.cache.require_memory(required_bytes);
+    }
+
+    fn vitals(&self) -> Vitals {
+        self.cache.vitals()
+    }
+
+    fn note_in(&self, journal: Arc<JournalBuffer>) {
+        self.cache.note_in(journal);
+    }
+
+    fn is_flushing(&self) -> bool {
+        self.cache.is_flushing()
+    }
+
+    fn labels(&self) -> Vec<String> {
+        self.cache.labels()
+    }
+
+    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
+        self.cache.set_peer_labels(labels);
+    }
+
+    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
+        self.cache.payload_for_older_owner(payload, error)
+    }
+
+    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
+        self.cache.prefetch_keys(keys);
+    }
+
+    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {
+        self.cache.prefetch_changes(bodies);
+    }
+
+    fn note_loaded(&self, partition: PartitionId, version: Version) {
+        self.cache.note_loaded(partition, version);
+    }
+
+    fn is_due_for_refresh(&self, partition: PartitionId, key: &[u8]) -> bool {
+        self.cache.is_due_for_refresh(partition, key)
+    }
+
+    fn renewal_after_read(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        ttl: Duration,
+    ) -> Option<(&'static str, Bytes)> {
+        self.cache.renewal_after_read(partition, request, ttl)
+    }
+
+    fn use_after_read(&self, partition: PartitionId, request: &Request) -> Option<(&'static str, Bytes)> {
+        self.cache.use_after_read(partition, request)
+    }
+
+    fn usage_record(&self) -> Option<Vec<u8>> {
+        self.cache.usage_record()
+    }
+
+    fn recall_usage(&self, record: Option<&[u8]>) {
+        self.cache.recall_usage(record);
     }
 }

@@ -32,8 +32,6 @@ use crate::schedule::{Action, Wires};
 use crate::service::{HookFaults, Recorded};
 use crate::ways::local::LocalObserver;
 
-/// Far more than the workload writes, so nothing is evicted.
-const MEMORY_BYTES: u64 = 256 << 20;
 /// Delay before restarting a process that exited by itself.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// Capacity in bytes and maximum entry age of a near cache.
@@ -64,6 +62,7 @@ pub(crate) struct Member {
     near: Option<CacheClient>,
     /// Anti-entropy task that compares the node's replicas with their owners.
     _comparer: Option<AbortOnDropHandle<()>>,
+    _sweeper: Option<AbortOnDropHandle<()>>,
 }
 
 /// A deferred step: the end of a fault, a restart or a scheduled action.
@@ -347,6 +346,9 @@ impl World {
             AbortOnDropHandle::new(tokio::spawn(comparing))
         });
 
+        let sweep = || AbortOnDropHandle::new(tokio::spawn(Arc::clone(&service.cache).run_sweeper()));
+        let _sweeper = self.scenario.may_evict().then(sweep);
+
         degraded::now_and_then(&self.scenario, &ring, self.ring.elapsed());
         let member = Member {
             name,
@@ -364,6 +366,7 @@ impl World {
             calls,
             near,
             _comparer,
+            _sweeper,
         };
 
         self.state().members.push(member);
@@ -403,7 +406,7 @@ impl World {
     /// Whether anti-entropy runs continuously. Also excludes the recorded seeds.
     fn compares_copies(&self) -> bool {
         let seed = self.scenario.seed;
-        seed >= 500 && seed % 15 == 2
+        seed >= 500 && seed % 15 == 2 || self.scenario.may_evict()
     }
 
     /// Numbers of replica entries compared and repaired.
@@ -423,7 +426,7 @@ impl World {
         let clock: Arc<dyn Clock> =
             Arc::new(Rated { inner: self.ring.clock(), began: self.began, rate: spec.clock_rate });
         let node = of.node.clone();
-        let config = CacheConfig { memory_bytes: MEMORY_BYTES, max_value_bytes: LIMITS.max_value_bytes, node };
+        let config = CacheConfig { memory_bytes: spec.memory_bytes, max_value_bytes: LIMITS.max_value_bytes, node };
 
         Recorded {
             process,
@@ -436,6 +439,7 @@ impl World {
             ways: self.scenario.ways,
             local: LocalObserver::default(),
             copies_answer: self.copies_answer(),
+            reports_memory: self.scenario.may_evict(),
             discard_ms: self.scenario.load.discard_ms,
             chunk_bytes: self.scenario.copying.map(|copying| copying.chunk_bytes),
         }

@@ -140,17 +140,23 @@ impl Judge {
         let act = scenario.timing.act();
         let seen_in_time = scenario.watch_lag + scenario.timing.beat() < scenario.timing.lease / 2;
 
+        let mut register = Register::new(partition_of, partitions);
+        register.may_evict = scenario.may_evict();
+
+        let mut copies = scenario.copying.map(|_| Copies::new(partitions));
+        copies.iter_mut().for_each(|copies| copies.may_evict = scenario.may_evict());
+
         Self {
             // Gates close after 3/4 of a lease; the rest allows for slow clocks.
             owners: Owners::new(partitions, act * 4 / 3),
             hooks: Hooks::default(),
-            register: Register::new(partition_of, partitions),
+            register,
             leases: Leases::default(),
             claims: Claims::new(partitions, scenario.copying.is_some()),
             gates: Gates::new(act, scenario.copying.is_some()),
             plans: Plans::new(scenario.watch_lag),
             grants: Grants::default(),
-            copies: scenario.copying.map(|_| Copies::new(partitions)),
+            copies,
             sizes: SetSizes::new(partitions, scenario.sets_known_after()),
             deadlines: Deadlines::default(),
             reached: Fired::default(),

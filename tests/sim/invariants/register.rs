@@ -133,6 +133,8 @@ pub(crate) struct Register {
     generation: u64,
     /// Whether messages, and therefore writes, may be duplicated.
     pub(crate) duplicates: bool,
+    /// Whether any entry may be missing for lack of memory.
+    pub(super) may_evict: bool,
     /// The generation of the last store rollback. Terms may restart for partitions that no live node holds.
     went_back: Option<u64>,
     /// Times that a partition began empty though it had had an owner.
@@ -160,6 +162,7 @@ impl Register {
             generation,
             went_back,
             duplicates,
+            may_evict: false,
             losses,
         }
     }
@@ -472,7 +475,8 @@ impl Register {
         let replaced = later.into_iter().any(|life| at >= life.began + life.ttl.div_f64(CLOCKS));
         let over = replaced || floor.may_end.is_some_and(|end| at >= end);
 
-        ensure(lost || deleted || over, NO_LOSS, || format!("key {key}: missing after {floor:?} was done"))
+        let is_explained = lost || deleted || over || self.may_evict;
+        ensure(is_explained, NO_LOSS, || format!("key {key}: missing after {floor:?} was done"))
     }
 }
 

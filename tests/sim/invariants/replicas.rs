@@ -86,6 +86,8 @@ pub(crate) struct Copies {
     recalled: Recalled,
     /// A majority of the configured replicas.
     majority: usize,
+    /// Whether any entry may be missing for lack of memory.
+    pub(super) may_evict: bool,
     /// Number of takeovers by a member. `lost` counts those with no surviving member.
     pub(crate) takeovers: u32,
     pub(crate) lost: u32,
@@ -118,6 +120,7 @@ impl Copies {
             newest: Generation::default(),
             recalled: Recalled::default(),
             majority: 1,
+            may_evict: false,
             takeovers: 0,
             lost: 0,
             chunks: 0,
@@ -275,7 +278,7 @@ impl Copies {
         let place = &self.places[partition.index()];
         let lacking = place.committed.iter().find(|(key, (version, there))| match cache.local_entry(partition, key) {
             Some((held, _)) => held < *version,
-            None => *there && place.may_be_gone.get(*key).is_none_or(|gone| gone < version),
+            None => !self.may_evict && *there && place.may_be_gone.get(*key).is_none_or(|gone| gone < version),
         });
 
         ensure(lacking.is_none(), HOLDS, || {
@@ -307,7 +310,9 @@ impl Copies {
         };
 
         let held = |key: &Bytes| cache.local_entry(partition, key).map(|(version, _)| version);
-        self.recalled.owned(partition, held)?;
+        if !self.may_evict {
+            self.recalled.owned(partition, held)?;
+        }
 
         let Some(claim) = place.claim.clone().filter(|claim| claim.is_of(term)) else { return Ok(None) };
 

@@ -10,7 +10,7 @@ use super::types::{
     ReservationOverview,
 };
 use crate::coord::{ClaimState, Lease, LeaseState, MemberState, PlanReservation, RingConfig};
-use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName, release_of};
+use crate::types::{Epoch, NodeId, NodeName, PartitionId, RingName};
 
 pub(super) fn overview(ring: &RingName, view: &BucketView, observation: &LeaseObservation) -> Overview {
     let config = view.effective_config();
@@ -213,7 +213,7 @@ fn node_overview(
         copies: view.claims.values().filter(|claim| claim.replicas.contains(&id)).count(),
         zone: member.and_then(|member| member.zone.clone()),
         weight: member.map(|member| member.weight),
-        version: member.map(|member| release_of(&member.version).to_owned()),
+        version: member.map(|member| member.release().to_owned()),
         http: member.and_then(|member| member.http.clone()),
         start: lease.incarnation.start,
         incarnation: lease.incarnation.token(),

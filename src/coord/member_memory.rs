@@ -1,13 +1,12 @@
 //! A member's memory, as labels in the version of its record. Planned moves use it to avoid losing entries.
 
-use super::records::Member;
 use crate::types::MEMORY_LABEL_PREFIX;
 
 const SYNCED_PREFIX: &str = "synced-";
 const EVICTED_LABEL: &str = "evicted";
 const FULL_LABEL: &str = "full";
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct MemberMemory {
     pub(crate) limit_bytes: u64,
     /// Its replicas may lack entries.
@@ -20,13 +19,7 @@ pub(crate) struct MemberMemory {
 }
 
 impl MemberMemory {
-    /// `None` if the member's service has no memory limit, or its release is older than 0.4.
-    pub(crate) fn of(member: &Member) -> Option<Self> {
-        Self::parse(&member.version)
-    }
-
-    fn parse(version: &str) -> Option<Self> {
-        let labels = version.split_once('+')?.1.split('.');
+    pub(super) fn parse<'a>(labels: impl Iterator<Item = &'a str> + Clone) -> Option<Self> {
         let number = |prefix| labels.clone().find_map(|label| label.strip_prefix(prefix)?.parse().ok());
 
         Some(Self {
@@ -37,9 +30,8 @@ impl MemberMemory {
         })
     }
 
-    /// The text to append to the member's version.
-    pub(crate) fn labels(self) -> String {
-        let limit = format!(".{MEMORY_LABEL_PREFIX}{}", self.limit_bytes);
+    pub(super) fn labels(self) -> String {
+        let limit = format!("{MEMORY_LABEL_PREFIX}{}", self.limit_bytes);
 
         match self.synced_plan {
             _ if self.is_full => format!("{limit}.{EVICTED_LABEL}.{FULL_LABEL}"),
@@ -59,16 +51,15 @@ mod tests {
         let new = MemberMemory { limit_bytes: 1024, has_evicted: false, is_full: false, synced_plan: None };
 
         for (memory, labels) in [
-            (new, ".memory-1024"),
-            (MemberMemory { synced_plan: Some(7), ..new }, ".memory-1024.synced-7"),
-            (MemberMemory { has_evicted: true, ..new }, ".memory-1024.evicted"),
-            (MemberMemory { has_evicted: true, is_full: true, ..new }, ".memory-1024.evicted.full"),
+            (new, "memory-1024"),
+            (MemberMemory { synced_plan: Some(7), ..new }, "memory-1024.synced-7"),
+            (MemberMemory { has_evicted: true, ..new }, "memory-1024.evicted"),
+            (MemberMemory { has_evicted: true, is_full: true, ..new }, "memory-1024.evicted.full"),
         ] {
             assert_eq!(memory.labels(), labels);
-            assert_eq!(MemberMemory::parse(&format!("0.4.0+tags{labels}.wal")), Some(memory));
+            assert_eq!(MemberMemory::parse(labels.split('.')), Some(memory));
         }
 
-        assert_eq!(MemberMemory::parse("0.3.0+tags.wal"), None);
-        assert_eq!(MemberMemory::parse("0.1.0"), None);
+        assert_eq!(MemberMemory::parse(["tags", "wal"].into_iter()), None);
     }
 }

@@ -11,6 +11,7 @@ mod compat;
 mod drains;
 mod generation_start;
 pub mod mem;
+mod member_facts;
 mod member_memory;
 pub mod nats;
 mod record_watcher;
@@ -23,6 +24,7 @@ mod store;
 
 pub(crate) use drains::{ApprovedDrains, DRAINS_KEY};
 pub(crate) use generation_start::GenerationStart;
+pub(crate) use member_facts::MemberFacts;
 pub(crate) use member_memory::MemberMemory;
 pub use record_watcher::{ReadMetaError, RecordEvent, RecordWatcher, Update, read_meta};
 pub(crate) use record_watcher::{read_entry, read_leases, read_meta_value, read_records};

@@ -178,13 +178,6 @@ pub struct Member {
 }
 
 impl Member {
-    /// The label in `version` of a node whose replicas survive a crash.
-    pub(crate) const WRITE_AHEAD_LOG_LABEL: &str = "wal";
-
-    pub(crate) fn has_write_ahead_log(&self) -> bool {
-        self.version.split('.').any(|label| label == Self::WRITE_AHEAD_LOG_LABEL)
-    }
-
     /// Whether the node has left and will bring back no replicas, which is how `forget` marks a dead node.
     pub(crate) fn is_forgotten(&self) -> bool {
         self.state == MemberState::Left && self.return_ms == 0 && !self.replicates

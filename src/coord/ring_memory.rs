@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::member_facts::MemberFacts;
 use super::member_memory::MemberMemory;
 use super::records::{Member, PlanMember};
 use crate::types::NodeName;
@@ -24,7 +25,7 @@ impl<'a> RingMemory<'a> {
         let mut memory = Self { by_node: BTreeMap::new(), spare_limit_bytes: 0 };
 
         for (node, record) in records {
-            let Some(announced) = MemberMemory::of(record) else { continue };
+            let Some(announced) = MemberFacts::of(record).memory else { continue };
             memory.by_node.insert(node, announced);
 
             let remains = is_draining.get(node).map_or(record.is_present_or_expected(), |is_draining| !is_draining);

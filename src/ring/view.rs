@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::coord::{
-    Claim, Key, Lease, LeaseState, Member, MemberMemory, PlanMember, PlanRecord, Record, Revision, RingConfig,
-    RingMemory, Update,
+    Claim, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanMember, PlanRecord, Record, Revision,
+    RingConfig, RingMemory, Update,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
@@ -39,6 +39,8 @@ pub(crate) struct View {
     config_seen: Option<Revisioned<Option<String>>>,
     /// By name.
     pub(crate) members: BTreeMap<NodeName, Revisioned<Member>>,
+    /// The facts in each record of `members`.
+    facts: BTreeMap<NodeName, MemberFacts>,
     /// By name; only those in the scope of the lease watch.
     pub(crate) leases: BTreeMap<NodeName, Revisioned<Lease>>,
     /// By partition.
@@ -101,7 +103,14 @@ impl View {
                 newer
             }
             (Key::Member(node), Record::Member(record)) => {
-                insert_if_newer(&mut self.members, node, Revisioned { revision, record })
+                let facts = MemberFacts::of(&record);
+                let newer = insert_if_newer(&mut self.members, node.clone(), Revisioned { revision, record });
+
+                if newer {
+                    self.facts.insert(node, facts);
+                }
+
+                newer
             }
             (Key::Lease(node), Record::Lease(record)) => {
                 insert_if_newer(&mut self.leases, node, Revisioned { revision, record })
@@ -222,9 +231,25 @@ impl View {
         self.plan.as_ref()?.record.rows.get(partition.index())?.first()
     }
 
+    pub(crate) fn remove_member(&mut self, node: &NodeName) {
+        self.members.remove(node);
+        self.facts.remove(node);
+    }
+
+    /// The facts that the node has last announced, in any incarnation.
+    pub(crate) fn facts_of(&self, node: &NodeName) -> Option<&MemberFacts> {
+        self.facts.get(node)
+    }
+
+    /// Each member's name, record and facts.
+    pub(crate) fn members_with_facts(&self) -> impl Iterator<Item = (&NodeName, &Revisioned<Member>, &MemberFacts)> {
+        // The two maps have the same keys.
+        self.members.iter().zip(self.facts.values()).map(|((node, seen), facts)| (node, seen, facts))
+    }
+
     /// The memory that the node has last announced, in any incarnation.
     pub(crate) fn memory_of(&self, node: &NodeName) -> Option<MemberMemory> {
-        MemberMemory::of(&self.members.get(node)?.record)
+        self.facts_of(node)?.memory
     }
 
     /// The memory of a ring with these members.

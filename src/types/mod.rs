@@ -30,9 +30,7 @@ mod version;
 
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub use capability::Capability;
-#[cfg(feature = "cli")]
-pub(crate) use capability::announces;
-pub(crate) use capability::{MEMORY_LABEL_PREFIX, announced_version, release_of};
+pub(crate) use capability::MEMORY_LABEL_PREFIX;
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;

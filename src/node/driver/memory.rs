@@ -43,11 +43,7 @@ impl MemoryTracker {
         Self { memory: None, earlier, next_poll_at: Time::ZERO, evictions: 0, spare_check_at: Time::ZERO }
     }
 
-    pub(super) fn labels(&self) -> String {
-        self.announced().map(MemberMemory::labels).unwrap_or_default()
-    }
-
-    fn announced(&self) -> Option<MemberMemory> {
+    pub(super) fn announced(&self) -> Option<MemberMemory> {
         let memory = self.memory?;
         let EarlierEvictions::Unrepaired { limit_bytes, .. } = self.earlier else { return Some(memory) };
 

@@ -11,8 +11,6 @@ use crate::types::Time;
 
 /// Shorter than the time for which the coordinator waits before it plans a joining node.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Starts the label of an operation, among the capabilities in a member's version.
-const LABEL_PREFIX: &str = "op-";
 
 #[derive(Default)]
 pub(super) struct OperationsTracker {
@@ -41,16 +39,8 @@ impl OperationsTracker {
         true
     }
 
-    /// The text to append to the member's version.
-    pub(super) fn labels(&self) -> String {
-        // A dot separates the labels. A name with one fits only `<ring>.<operation>`, which needs no announcement.
-        let names = self.operations.iter().filter(|operation| !operation.contains('.'));
-        names.map(|operation| format!(".{LABEL_PREFIX}{operation}")).collect()
-    }
-
     pub(super) fn share_peer_operations(machine: &Machine, table: &RouteTable) {
-        let peer_labels = machine.live_peer_versions().flat_map(|version| version.split('.'));
-        let offered: BTreeSet<&str> = peer_labels.filter_map(|label| label.strip_prefix(LABEL_PREFIX)).collect();
+        let offered: BTreeSet<&str> = machine.live_peer_operations().collect();
         table.set_peer_operations(offered.into_iter().map(str::to_owned).collect());
     }
 }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::node_persistence::{DataDirError, FinalState, NodePersistence};
 use super::session::{NodeCommand, Session};
-use crate::coord::{Member, end_lease};
+use crate::coord::{MemberFacts, end_lease};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
@@ -358,20 +358,18 @@ impl NodeRunner {
         }
     }
 
-    fn version_with_labels(&self) -> String {
-        let mut parts = vec![crate::types::announced_version()];
-        parts.extend(self.parts.service.labels());
-
-        if self.persistence.wal().is_some() {
-            parts.push(Member::WRITE_AHEAD_LOG_LABEL.to_owned());
+    fn facts(&self) -> MemberFacts {
+        MemberFacts {
+            service_labels: self.parts.service.labels(),
+            has_write_ahead_log: self.persistence.wal().is_some(),
+            ..MemberFacts::of_this_build()
         }
-
-        parts.join(".")
     }
 
     fn new_session(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {
         let AgreedMeta { shape, identity, position, .. } = agreed;
         let parts = &self.parts;
+        let facts = self.facts();
         let random_id = parts.chance.uuid();
         let id =
             carried.incarnation_id.map_or(random_id, |previous_id| Incarnation::inheriting_id(previous_id, random_id));
@@ -391,10 +389,11 @@ impl NodeRunner {
                 zone: parts.zone.clone(),
                 weight: parts.weight,
                 http: parts.http.clone(),
-                version: self.version_with_labels(),
+                version: facts.encode(),
                 replicates: parts.service.replicates(),
                 former: carried.previous_membership.clone(),
             },
+            facts,
             backup: carried.backup.clone(),
             timing: self.timing(),
             router: Arc::clone(&self.router),

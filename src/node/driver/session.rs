@@ -17,7 +17,7 @@ use super::executor::Executor;
 use super::memory::MemoryTracker;
 use super::operations::OperationsTracker;
 use crate::connect::SUBSCRIPTION_CAPACITY;
-use crate::coord::{GenerationStart, Position, StoreIdentity, WatchScope};
+use crate::coord::{GenerationStart, MemberFacts, Position, StoreIdentity, WatchScope};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
 use crate::node::events::EventSender;
 use crate::node::handoff::{Hooks, Offers, Staging};
@@ -58,6 +58,8 @@ pub(super) struct Session {
     pub(super) position: Position,
     /// This node's name, incarnation ID and settings, for the state machine.
     pub(super) node_identity: Identity,
+    /// The facts in `node_identity`, which hold for the whole incarnation.
+    pub(super) facts: MemberFacts,
     /// The ring's metadata as earlier incarnations saw it.
     pub(super) backup: MetadataBackup,
     pub(super) timing: Timing,
@@ -335,7 +337,7 @@ impl SessionLoop {
             return;
         }
 
-        self.announce_labels();
+        self.announce_facts();
         OperationsTracker::share_peer_operations(&self.machine.lock(), router.table());
 
         if let Some(executor) = &self.executor {
@@ -348,13 +350,15 @@ impl SessionLoop {
         let has_changed = self.memory.poll(parts.clock.now(), &*parts.service, &self.machine.lock());
 
         if has_changed {
-            self.announce_labels();
+            self.announce_facts();
         }
     }
 
-    fn announce_labels(&self) {
-        let base = &self.session.node_identity.version;
-        self.machine.lock().set_version(format!("{base}{}{}", self.operations.labels(), self.memory.labels()));
+    fn announce_facts(&self) {
+        let operations = self.operations.operations().iter().map(|operation| (*operation).to_owned()).collect();
+        let facts = MemberFacts { operations, memory: self.memory.announced(), ..self.session.facts.clone() };
+
+        self.machine.lock().set_facts(&facts);
     }
 
     /// Tells the machine if a silent member needs a full sync. `Input` is a released type, and has no field for that.

@@ -16,7 +16,7 @@ use crate::ring::{CopiesReport, MachineReport, OwnershipStatus, ReservationRepor
 use crate::rpc::status::SHUTTING_DOWN;
 #[cfg(feature = "http")]
 use crate::types::CollectByInsertion;
-use crate::types::{Epoch, NodeName, PartitionId, release_of};
+use crate::types::{Epoch, NodeName, PartitionId};
 
 impl Ring {
     /// Whether this node currently accepts no handoff, because its hooks keep failing.
@@ -226,7 +226,7 @@ fn member_status(member: &crate::ring::MemberReport) -> MemberStatus {
         zone: member.member.zone.clone(),
         weight: member.member.weight,
         http: member.member.http.clone(),
-        version: release_of(&member.member.version).to_owned(),
+        version: member.member.release().to_owned(),
         owned: member.owned,
         coordinator: member.coordinator,
     }

@@ -7,7 +7,7 @@ use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
 use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
-use crate::coord::{CasError, Key, Member, MemberMemory, Record, Revision, Update};
+use crate::coord::{CasError, Key, Member, MemberFacts, MemberMemory, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
@@ -247,7 +247,7 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
 /// `synced_plan` must not count: every new plan changes it, so planning would never end.
 fn changes_small_nodes(state: &MachineState, node: &NodeName, member: &Member) -> bool {
     let relevant = |record: &Member| {
-        let memory = MemberMemory { synced_plan: None, ..MemberMemory::of(record)? };
+        let memory = MemberMemory { synced_plan: None, ..MemberFacts::of(record).memory? };
         Some((memory, record.is_present_or_expected()))
     };
 
@@ -256,5 +256,5 @@ fn changes_small_nodes(state: &MachineState, node: &NodeName, member: &Member) -
     }
 
     let known = state.view.members.values().map(|seen| &seen.record);
-    known.chain([member]).filter_map(MemberMemory::of).any(|memory| memory.has_evicted)
+    known.chain([member]).filter_map(|record| MemberFacts::of(record).memory).any(|memory| memory.has_evicted)
 }

@@ -34,7 +34,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::coord::{GenerationStart, Revision};
+use crate::coord::{GenerationStart, MemberFacts, Revision};
 use crate::ring::io::{Action, Input};
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, Timing};
@@ -121,9 +121,9 @@ impl Machine {
         partition::handoff::extend_parking(&mut self.state.slots, partition, epoch, deadline);
     }
 
-    /// Changes the version, with its labels, that the next step announces in the member record.
-    pub(crate) fn set_version(&mut self, version: String) {
-        self.state.identity.version = version;
+    /// Changes the facts that the next step announces in the member record.
+    pub(crate) fn set_facts(&mut self, facts: &MemberFacts) {
+        self.state.identity.version = facts.encode();
     }
 
     /// Loses all partitions and ends the incarnation. The next step returns the actions.

@@ -224,22 +224,21 @@ impl Machine {
     pub(crate) fn member_without(&self, capability: Capability) -> Option<NodeName> {
         let view = &self.state.view;
         let plan = self.state.view.plan.as_ref()?;
-        let lacks_it =
-            |node: &&NodeName| view.members.get(*node).is_none_or(|seen| !capability.is_in(&seen.record.version));
+        let lacks_it = |node: &&NodeName| view.facts_of(node).is_none_or(|facts| !facts.has(capability));
 
         plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
     /// The members whose records announce `capability`.
     pub(crate) fn members_with(&self, capability: Capability) -> impl Iterator<Item = NodeId> {
-        let members = self.state.view.members.iter().filter(move |(_, seen)| capability.is_in(&seen.record.version));
-        members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
+        let members = self.state.view.members_with_facts().filter(move |(_, _, facts)| facts.has(capability));
+        members.map(|(node, seen, _)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
     /// The members that have no write-ahead log.
     pub(crate) fn members_without_log(&self) -> impl Iterator<Item = NodeId> {
-        let members = self.state.view.members.iter().filter(|(_, seen)| !seen.record.has_write_ahead_log());
-        members.map(|(node, seen)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
+        let members = self.state.view.members_with_facts().filter(|(_, _, facts)| !facts.has_write_ahead_log);
+        members.map(|(node, seen, _)| NodeId { node: node.clone(), incarnation: seen.record.incarnation })
     }
 
     /// The members of the plan.
@@ -247,23 +246,21 @@ impl Machine {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)
     }
 
-    /// The capabilities and labels of the other members that have not left, each with one member that announces it. A
+    /// The service labels of the other members that have not left, each with one member that announces it. A
     /// member that has failed still counts. `None` until a member record has been seen.
     pub(crate) fn peer_labels(&self) -> Option<BTreeMap<String, NodeName>> {
         let members = &self.state.view.members;
         let mut labels = BTreeMap::new();
 
-        for (node, seen) in members {
-            let Some((_, announced)) = seen.record.version.split_once('+') else { continue };
-
+        for (node, seen, facts) in self.state.view.members_with_facts() {
             // A node that restarts will have room again for the entries that a smaller one would evict meanwhile.
-            let counts = |label: &&str| {
+            let counts = |label: &&String| {
                 seen.record.state != MemberState::Left
                     || (seen.record.is_present_or_expected() && label.starts_with(MEMORY_LABEL_PREFIX))
             };
 
             if *node != self.state.identity.node {
-                labels.extend(announced.split('.').filter(counts).map(|label| (label, node)));
+                labels.extend(facts.service_labels.iter().filter(counts).map(|label| (label, node)));
             }
         }
 
@@ -275,30 +272,31 @@ impl Machine {
     #[cfg(feature = "cli")]
     pub(crate) fn announces(&self, id: &NodeId, label: &str) -> Option<bool> {
         let record = &self.state.view.members.get(&id.node)?.record;
+        let facts = self.state.view.facts_of(&id.node)?;
 
-        (record.incarnation == id.incarnation).then(|| crate::types::announces(&record.version, label))
+        (record.incarnation == id.incarnation).then(|| facts.service_labels.iter().any(|known| known == label))
     }
 
     /// Whether every member that has not left announces `label`.
     #[cfg(feature = "cli")]
     pub(crate) fn all_members_announce(&self, label: &str) -> bool {
-        let records = self.state.view.members.values().map(|seen| &seen.record);
-        let mut present = records.filter(|record| record.state != MemberState::Left);
+        let members = self.state.view.members_with_facts();
+        let mut present = members.filter(|(_, seen, _)| seen.record.state != MemberState::Left);
 
-        present.all(|record| crate::types::announces(&record.version, label))
+        present.all(|(_, _, facts)| facts.service_labels.iter().any(|known| known == label))
     }
 
-    /// The versions, with their labels, of the other members that are in the plan or have joined since it was written.
-    pub(crate) fn live_peer_versions(&self) -> impl Iterator<Item = &str> {
+    /// The operations of the other members that are in the plan or have joined since it was written.
+    pub(crate) fn live_peer_operations(&self) -> impl Iterator<Item = &str> {
         let view = &self.state.view;
-        let peers = view.members.iter().filter(move |(node, seen)| {
+        let peers = view.members_with_facts().filter(move |(node, seen, _)| {
             let is_new = view.plan.as_ref().is_none_or(|plan| seen.revision > plan.revision);
             let is_live = seen.record.state != MemberState::Left && (is_new || view.plan_member(node).is_some());
 
             is_live && **node != self.state.identity.node
         });
 
-        peers.map(|(_, seen)| seen.record.version.as_str())
+        peers.flat_map(|(_, _, facts)| &facts.operations).map(String::as_str)
     }
 
     /// The default consistency level.

@@ -73,7 +73,7 @@ pub(crate) fn take_stale(state: &mut MachineState, retention: Duration) -> Vec<S
 fn remove_from_view(state: &mut MachineState, stale: &[StaleRecords]) {
     for StaleRecords { node, .. } in stale {
         state.view.leases.remove(node);
-        state.view.members.remove(node);
+        state.view.remove_member(node);
         state.observer.forget(node);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::coord::{Claim, MemberMemory, PlanMember};
+use crate::coord::{Claim, MemberFacts, PlanMember};
 use crate::ring::machine::state::MachineState;
 use crate::ring::view::View;
 use crate::types::{NodeId, PartitionId};
@@ -53,7 +53,8 @@ pub(crate) fn synced_plan(state: &MachineState, limit_bytes: u64) -> Option<u64>
     let plan = &view.plan.as_ref()?.record;
 
     let records = view.members.values().map(|seen| &seen.record);
-    let mut memories = records.filter(|record| record.is_present_or_expected()).filter_map(MemberMemory::of);
+    let mut memories =
+        records.filter(|record| record.is_present_or_expected()).filter_map(|record| MemberFacts::of(record).memory);
     if !state.plan_is_current() || !memories.any(|memory| memory.limit_bytes > limit_bytes) {
         return None;
     }

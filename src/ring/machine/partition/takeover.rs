@@ -641,7 +641,8 @@ fn may_restart_from_log(state: &MachineState, claim: &Claim) -> bool {
     let Some(owner) = claim.holder() else { return false };
     let member = state.view.members.get(&owner.node).map(|seen| &seen.record);
 
-    member.is_some_and(|member| member.has_write_ahead_log() && !member.is_forgotten())
+    member.is_some_and(|member| !member.is_forgotten())
+        && state.view.facts_of(&owner.node).is_some_and(|facts| facts.has_write_ahead_log)
         && state.view.plan_member(&owner.node).is_none()
         && state.current_plan().is_some_and(|plan| plan.config.factor().get() > 1)
 }

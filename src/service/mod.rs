@@ -1,12 +1,13 @@
 //! The interface between the ring and a service: ownership hooks, request handling and grants. Start at [`Service`].
 
+mod adapter;
+mod builtin;
 mod change_log;
 mod compat;
 mod error;
 mod grant;
 mod journal_buffer;
 
-use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,9 @@ use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+#[doc(hidden)]
+pub use builtin::BuiltinHooks;
+pub(crate) use builtin::{FastPath, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
@@ -26,7 +30,7 @@ pub use journal_buffer::JournalBuffer;
 use crate::health::Vitals;
 #[doc(inline)]
 pub use crate::replica::ReplicatedChange;
-use crate::types::{Consistency, DedupInfo, ErrorCode, NodeName, PartitionId, Version};
+use crate::types::{Consistency, DedupInfo, ErrorCode, PartitionId};
 
 #[doc(hidden)]
 #[allow(deprecated)]
@@ -210,14 +214,21 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 
 /// A service that shards its work by key.
 ///
-/// # Core methods
-/// Only `handle` is required. A service with per-partition state usually implements all five:
+/// # Methods
+/// Only `handle` is required. Most services need no more than these ten:
 ///
-/// - [`handle`](Self::handle) executes a request for a key that this node owns.
-/// - [`on_own`](Self::on_own) is called when this node acquires partitions, before it serves them.
-/// - [`on_release`](Self::on_release) is called when this node hands off or loses partitions.
-/// - [`snapshot`](Self::snapshot) exports a partition's state during a handoff.
-/// - [`restore`](Self::restore) imports that state on the new owner.
+/// | Purpose | Method | |
+/// |---|---|---|
+/// | Requests | [`handle`](Self::handle) | Executes a request for a key that this node owns |
+/// | | [`operations`](Self::operations) | Names the operations for plain NATS clients |
+/// | | [`plain_key`](Self::plain_key) | Finds the key in such a client's request |
+/// | | [`only_reads`](Self::only_reads) | Marks the operations that are safe to retry |
+/// | | [`calls_per_key`](Self::calls_per_key) | Limits the concurrent requests for one key |
+/// | Ownership | [`on_own`](Self::on_own) | Runs when this node acquires partitions |
+/// | | [`on_release`](Self::on_release) | Runs when it hands off or loses partitions |
+/// | State | [`snapshot`](Self::snapshot) | Exports a partition's state during a handoff |
+/// | | [`restore`](Self::restore) | Imports that state on the new owner |
+/// | | [`discard`](Self::discard) | Drops the state on the old owner |
 ///
 /// Keep a partition's state through `on_release`, and through the `snapshot` that follows it. If the handoff is
 /// abandoned, or the new owner fails to start the partition, `on_own` is called here again at a higher epoch, without
@@ -245,22 +256,75 @@ pub type CopyChunks = Box<dyn Iterator<Item = Result<Bytes, BoxError>> + Send>;
 /// `examples/counter.rs` shows state that follows its partition from node to node.
 ///
 /// # Other methods
-/// All of these have defaults. In their names, `copy` means a replica.
+/// The remaining methods have defaults that suit most services.
 ///
-/// - **Request execution:** [`prepare`](Self::prepare), [`perform`](Self::perform), [`only_reads`](Self::only_reads),
-///   [`calls_per_key`](Self::calls_per_key).
-/// - **Plain NATS clients:** [`operations`](Self::operations), [`plain_key`](Self::plain_key),
-///   [`check_headers`](Self::check_headers), [`keyed_payload`](Self::keyed_payload).
-/// - **Replication:** [`replicates`](Self::replicates), [`copy_snapshot`](Self::copy_snapshot),
-///   [`copy_chunk`](Self::copy_chunk), [`copy_changes`](Self::copy_changes), [`follow`](Self::follow),
-///   [`read_copy`](Self::read_copy).
-/// - **Persistence:** [`copy_chunks`](Self::copy_chunks).
-/// - **Dropping state:** [`discard`](Self::discard), [`clear`](Self::clear),
-///   [`waits_for_successor`](Self::waits_for_successor).
-/// - **Memory:** [`held_bytes`](Self::held_bytes), [`memory`](Self::memory), [`share_memory`](Self::share_memory).
-/// - **Monitoring:** [`vitals`](Self::vitals), [`note_in`](Self::note_in).
+/// - To have the ring replicate your state, start at [`replicates`](Self::replicates). In the names of its methods,
+///   `copy` means a replica.
+/// - The methods from [`prepare`](Self::prepare) on are for special needs: waiting for a database, reading headers,
+///   sharing a memory limit with the ring, and reporting statistics.
 #[async_trait]
 pub trait Service: Send + Sync + 'static {
+    // Requests.
+
+    /// Executes one request. Calls may run concurrently.
+    ///
+    /// The grant was current when the call began, with one exception: a replicated service is also called while its
+    /// node is suspended. The response is then withheld until all in-sync replicas confirm that the node was still the
+    /// owner.
+    ///
+    /// # Errors
+    /// The error is returned to the caller.
+    async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError>;
+
+    /// The operations available to plain NATS clients, on `<ring>.<operation>` and `<ring>.key.<operation>.<key>`.
+    /// Empty by default. A name that starts with `$` is ignored: such an operation is only for native callers.
+    ///
+    /// The list may differ between members, and change while the node runs. Any node routes an operation that some
+    /// member lists, and an owner that lacks it responds with `unavailable`. Called often, and must not block.
+    fn operations(&self) -> Vec<&'static str> {
+        Vec::new()
+    }
+
+    /// Extracts the key from a plain client's request. By default, reads the `key` field of a JSON object.
+    ///
+    /// # Errors
+    /// [`ServiceError`] if the key is missing or the request is malformed. The request is rejected before routing.
+    fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
+        #[derive(serde::Deserialize)]
+        struct KeyedPayload {
+            key: String,
+        }
+
+        let keyed: KeyedPayload = serde_json::from_slice(payload).map_err(|error| {
+            ServiceError::new(
+                ErrorCode::BadRequest,
+                format!("{operation}: expected JSON with a field \"key\": {error}"),
+            )
+        })?;
+
+        Ok(Bytes::from(keyed.key))
+    }
+
+    /// Whether the operation is read-only, and therefore safe to retry if no response arrives. Defaults to false.
+    fn only_reads(&self, operation: &str) -> bool {
+        let _ = operation;
+        false
+    }
+
+    /// The maximum number of requests for one key that execute at once. The default, `None`, sets no limit. It is
+    /// read when the node joins.
+    ///
+    /// Further requests for that key wait in the order of their arrival. They do not count as running: if the partition
+    /// moves, they continue on the new owner. A request stops counting when [`Service::perform`] returns.
+    ///
+    /// A request fails as `overloaded` if its key's queue is full, and as `unavailable` if it is still waiting shortly
+    /// before its deadline. One that waits for [`Service::prepare`] rejoins the queue at its end.
+    fn calls_per_key(&self) -> Option<NonZeroUsize> {
+        None
+    }
+
+    // Ownership.
+
     /// Called when this node has acquired the partitions, before it serves them. Must be idempotent. Does nothing by
     /// default.
     ///
@@ -283,6 +347,126 @@ pub trait Service: Send + Sync + 'static {
         Ok(())
     }
 
+    // State that moves with its partition.
+
+    /// Exports a partition's state for a handoff, in chunks of at most `max_bytes`. Called after `on_release(Handoff)`.
+    /// Returns no chunks by default.
+    ///
+    /// During a rolling upgrade, the receiver may run an older or newer program. Start with a format version, so that
+    /// it can reject state that it would misread.
+    ///
+    /// # Errors
+    /// An error, or waiting `hook_limit` for this call or for a chunk, abandons the handoff. It is retried later.
+    async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        let _ = (grant, max_bytes);
+        Ok(Box::pin(futures::stream::empty()))
+    }
+
+    /// Imports the state of a handed-off partition, replacing any existing state. Called before `on_own` for the same
+    /// grant. `waited` is the time since the last chunk was read from the old owner's [`Service::snapshot`], excluding
+    /// one message's transit time.
+    ///
+    /// # Errors
+    /// An error makes the node release the partition, and the previous owner resumes with its state.
+    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
+        let _ = (grant, chunks, waited);
+        Ok(())
+    }
+
+    /// Called when the partition's state can be dropped: the new owner has started it, or it was lost. A replicated
+    /// service gets [`Service::clear`] instead, except when the node's incarnation ends: this method is then called for
+    /// many partitions concurrently.
+    async fn discard(&self, partition: PartitionId) {
+        let _ = partition;
+    }
+
+    // Only for a replicated service.
+
+    /// Whether the ring replicates this service's partitions. Defaults to false. If true, every change must be appended
+    /// to [`Grant::log`]. Handoffs then need no pause to transfer state, and a replica can take over with a failed
+    /// owner's data.
+    ///
+    /// A replicated service must keep its state in `on_release`, even for `Release::Lost`, so that a node that returns
+    /// soon can resume from it. The ring manages the state through these calls, one at a time per partition:
+    ///
+    /// - [`Service::clear`] drops the state, or starts an empty replica.
+    /// - [`Service::copy_chunk`] and [`Service::copy_changes`] fill a replica and keep it up to date.
+    /// - [`Service::follow`] turns a former owner's state into a replica, also after `on_release(Lost)`.
+    /// - `on_own` makes the current state authoritative.
+    ///
+    /// [`Service::copy_snapshot`] is the source of a full sync. [`Service::read_copy`] lets replicas serve reads, and
+    /// [`Service::copy_chunks`] lets a node save them in its data directory.
+    fn replicates(&self) -> bool {
+        false
+    }
+
+    /// Drops the partition's state, because it no longer belongs on this node or is starting empty, as a replica or for
+    /// its first owner. Must return quickly and take effect before returning, so that later writes are kept.
+    fn clear(&self, partition: PartitionId) {
+        let _ = partition;
+    }
+
+    /// Called when this node stops owning the partition but keeps its state as a replica. The replica then either
+    /// follows the new owner, or becomes authoritative again at this node's next `on_own`.
+    ///
+    /// Without replication, it is called only before an `on_own` that resumes with the state kept from a handoff.
+    fn follow(&self, partition: PartitionId) {
+        let _ = partition;
+    }
+
+    /// Exports a partition's state for a full sync, while writes continue. The chunks are passed to
+    /// [`Service::copy_chunk`] in order. Calls [`Service::snapshot`] by default.
+    async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
+        self.snapshot(grant, max_bytes).await
+    }
+
+    /// Applies one chunk of the owner's [`Service::copy_snapshot`], created `age` ago. Must keep stored data that is
+    /// newer than the chunk.
+    ///
+    /// # Errors
+    /// An error discards the replica and restarts its sync.
+    fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
+        let _ = (partition, chunk, age);
+        Ok(())
+    }
+
+    /// Applies the owner's changes to a replica, in order. Must skip a change that is older than the stored data, and
+    /// return quickly, because the changes are acknowledged only afterwards.
+    ///
+    /// # Errors
+    /// An error discards the replica and restarts its sync.
+    fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
+        let _ = (partition, changes);
+        Ok(())
+    }
+
+    /// Serves a read-only request from the local replica, for example while the owner is not responding. The result may
+    /// lack the owner's latest writes. `default_level` is the consistency level for requests that specify none; a
+    /// replica may respond only at `eventual`.
+    ///
+    /// # Errors
+    /// Fails if a replica cannot serve the request. The default always fails.
+    fn read_copy(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        default_level: Consistency,
+    ) -> Result<Bytes, ServiceError> {
+        let _ = (partition, request, default_level);
+        Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
+    }
+
+    /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
+    /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread: at shutdown, once the replica
+    /// receives no more writes, and for a periodic checkpoint, while writes continue. Empty chunks are not saved.
+    /// The default, `None`, means that persistence is unsupported.
+    fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
+        let _ = (partition, chunk_bytes);
+        None
+    }
+
+    // Only for special needs.
+
     /// Returns a dependency that must complete before the request executes, such as a database load. Called for every
     /// request, and again after each dependency completes, until it returns `None`, which is the default. A failed
     /// dependency fails the request.
@@ -294,93 +478,11 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Executes one request. Calls may run concurrently.
-    ///
-    /// The grant was current when the call began, with one exception: a replicated service is also called while its
-    /// node is suspended. The response is then withheld until all in-sync replicas confirm that the node was still the
-    /// owner.
-    ///
-    /// # Errors
-    /// The error is returned to the caller.
-    async fn handle(&self, grant: &Grant, request: Request) -> Result<Bytes, ServiceError>;
-
-    /// The maximum number of requests for one key that execute at once. The default, `None`, sets no limit. It is
-    /// read when the node joins.
-    ///
-    /// Further requests for that key wait in the order of their arrival. They do not count as running: if the partition
-    /// moves, they continue on the new owner. A request stops counting when [`Service::perform`] returns.
-    ///
-    /// A request fails as `overloaded` if its key's queue is full, and as `unavailable` if it is still waiting shortly
-    /// before its deadline. One that waits for [`Service::prepare`] rejoins the queue at its end.
-    fn calls_per_key(&self) -> Option<NonZeroUsize> {
-        None
-    }
-
     /// Like [`Service::handle`], which it calls by default, but may also return a dependency that the response must
     /// wait for, such as a database write. During that wait the request does not count as running, and its partition
     /// may move.
     async fn perform(&self, grant: &Grant, request: Request) -> (Result<Bytes, ServiceError>, Option<Preparation>) {
         (self.handle(grant, request).await, None)
-    }
-
-    /// Executes a request synchronously, in place of `prepare` and `perform`, and appends the response to `response`.
-    /// Returns `None`, the default, if it has changed nothing and the request needs those methods.
-    ///
-    /// The key may be a part of a much larger buffer, so it must not be retained.
-    #[doc(hidden)]
-    fn execute_now(&self, _grant: &Grant, _request: &Request, _response: &mut Vec<u8>) -> Option<ExecutedNow> {
-        None
-    }
-
-    /// If `error` means that an owner of an older release cannot decode `payload`, returns a form that it can decode.
-    /// Deduplication must treat both forms as the same request.
-    #[doc(hidden)]
-    fn payload_for_older_owner(&self, _payload: &[u8], _error: &ServiceError) -> Option<Bytes> {
-        None
-    }
-
-    /// Announces the keys of requests that are about to be executed, so that their data can be read from memory
-    /// together.
-    #[doc(hidden)]
-    fn prefetch_keys(&self, _keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {}
-
-    /// Like `prefetch_keys`, with the bodies of changes that are about to be applied.
-    #[doc(hidden)]
-    fn prefetch_changes(&self, _bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {}
-
-    /// The operations available to plain NATS clients, on `<ring>.<operation>` and `<ring>.key.<operation>.<key>`.
-    /// Empty by default. A name that starts with `$` is ignored: such an operation is only for native callers.
-    ///
-    /// The list may differ between members, and change while the node runs. Any node routes an operation that some
-    /// member lists, and an owner that lacks it responds with `unavailable`. Called often, and must not block.
-    fn operations(&self) -> Vec<&'static str> {
-        Vec::new()
-    }
-
-    /// Whether the operation is read-only, and therefore safe to retry if no response arrives. Defaults to false.
-    fn only_reads(&self, operation: &str) -> bool {
-        let _ = operation;
-        false
-    }
-
-    /// Extracts the key from a plain client's request. By default, reads the `key` field of a JSON object.
-    ///
-    /// # Errors
-    /// [`ServiceError`] if the key is missing or the request is malformed. The request is rejected before routing.
-    fn plain_key(&self, operation: &str, payload: &[u8]) -> Result<Bytes, ServiceError> {
-        #[derive(serde::Deserialize)]
-        struct KeyedPayload {
-            key: String,
-        }
-
-        let keyed: KeyedPayload = serde_json::from_slice(payload).map_err(|error| {
-            ServiceError::new(
-                ErrorCode::BadRequest,
-                format!("{operation}: expected JSON with a field \"key\": {error}"),
-            )
-        })?;
-
-        Ok(Bytes::from(keyed.key))
     }
 
     /// Validates the headers of a plain client's request that has its key in the payload. The headers are not
@@ -410,197 +512,11 @@ pub trait Service: Send + Sync + 'static {
         Ok(payload)
     }
 
-    /// Replaces the operation of a plain client's request, to give it a parameter that is derived from the headers.
-    #[doc(hidden)]
-    fn plain_operation(&self, _request: &Request, _headers: &[(String, String)]) -> Option<String> {
-        None
-    }
-
-    /// Removes the headers for a plain client from a successful response of `handle`, and returns them.
-    #[doc(hidden)]
-    fn take_plain_headers(&self, _response: &mut Bytes) -> Vec<(String, String)> {
-        Vec::new()
-    }
-
-    /// Exports a partition's state for a handoff, in chunks of at most `max_bytes`. Called after `on_release(Handoff)`.
-    /// Returns no chunks by default.
-    ///
-    /// During a rolling upgrade, the receiver may run an older or newer program. Start with a format version, so that
-    /// it can reject state that it would misread.
-    ///
-    /// # Errors
-    /// An error, or waiting `hook_limit` for this call or for a chunk, abandons the handoff. It is retried later.
-    async fn snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        let _ = (grant, max_bytes);
-        Ok(Box::pin(futures::stream::empty()))
-    }
-
     /// Whether a drain waits for a withdrawn node to rejoin, if no other can take over. The node keeps serving, and
     /// ends with `DrainIncomplete` at the drain timeout. With the default, false, it leaves and its state is lost.
     fn waits_for_successor(&self) -> bool {
         false
     }
-
-    /// Whether `on_release` is saving state under a deadline of its own. Neither it nor a drain times out meanwhile.
-    #[doc(hidden)]
-    fn is_flushing(&self) -> bool {
-        false
-    }
-
-    /// Whether requests run only this crate's code, as in the cache. They then neither take long nor call the ring, and
-    /// each release has a fixed set of operations.
-    #[doc(hidden)]
-    fn is_builtin(&self) -> bool {
-        false
-    }
-
-    /// Names a kind of service that must not share its ring with any other kind.
-    #[doc(hidden)]
-    fn exclusive_kind(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Facts about this service that the node announces in its member record, each of letters, digits and hyphens.
-    #[doc(hidden)]
-    fn labels(&self) -> Vec<String> {
-        Vec::new()
-    }
-
-    /// Receives everything that the other members announce, each label with one such member. Called before the first
-    /// `on_own`, and after each change. Must not block.
-    #[doc(hidden)]
-    fn set_peer_labels(&self, _labels: &BTreeMap<String, NodeName>) {}
-
-    /// Exports a partition's state for a full sync, while writes continue. The chunks are passed to
-    /// [`Service::copy_chunk`] in order. Calls [`Service::snapshot`] by default.
-    async fn copy_snapshot(&self, grant: &Grant, max_bytes: usize) -> Result<Chunks, BoxError> {
-        self.snapshot(grant, max_bytes).await
-    }
-
-    /// Imports the state of a handed-off partition, replacing any existing state. Called before `on_own` for the same
-    /// grant. `waited` is the time since the last chunk was read from the old owner's [`Service::snapshot`], excluding
-    /// one message's transit time.
-    ///
-    /// # Errors
-    /// An error makes the node release the partition, and the previous owner resumes with its state.
-    async fn restore(&self, grant: &Grant, chunks: Vec<Bytes>, waited: Duration) -> Result<(), BoxError> {
-        let _ = (grant, chunks, waited);
-        Ok(())
-    }
-
-    /// Whether the ring replicates this service's partitions. Defaults to false. If true, every change must be appended
-    /// to [`Grant::log`]. Handoffs then need no pause to transfer state, and a replica can take over with a failed
-    /// owner's data.
-    ///
-    /// A replicated service must keep its state in `on_release`, even for `Release::Lost`, so that a node that returns
-    /// soon can resume from it. The ring manages the state through these calls, one at a time per partition:
-    ///
-    /// - [`Service::clear`] drops the state, or starts an empty replica.
-    /// - [`Service::copy_chunk`] and [`Service::copy_changes`] fill a replica and keep it up to date.
-    /// - [`Service::follow`] turns a former owner's state into a replica, also after `on_release(Lost)`.
-    /// - `on_own` makes the current state authoritative.
-    fn replicates(&self) -> bool {
-        false
-    }
-
-    /// Drops the partition's state, because it no longer belongs on this node or is starting empty, as a replica or for
-    /// its first owner. Must return quickly and take effect before returning, so that later writes are kept.
-    fn clear(&self, partition: PartitionId) {
-        let _ = partition;
-    }
-
-    /// Called when this node stops owning the partition but keeps its state as a replica. The replica then either
-    /// follows the new owner, or becomes authoritative again at this node's next `on_own`.
-    ///
-    /// Without replication, it is called only before an `on_own` that resumes with the state kept from a handoff.
-    fn follow(&self, partition: PartitionId) {
-        let _ = partition;
-    }
-
-    /// Applies the owner's changes to a replica, in order. Must skip a change that is older than the stored data, and
-    /// return quickly, because the changes are acknowledged only afterwards.
-    ///
-    /// # Errors
-    /// An error discards the replica and restarts its sync.
-    fn copy_changes(&self, partition: PartitionId, changes: &[ReplicatedChange]) -> Result<(), BoxError> {
-        let _ = (partition, changes);
-        Ok(())
-    }
-
-    /// Applies one chunk of the owner's [`Service::copy_snapshot`], created `age` ago. Must keep stored data that is
-    /// newer than the chunk.
-    ///
-    /// # Errors
-    /// An error discards the replica and restarts its sync.
-    fn copy_chunk(&self, partition: PartitionId, chunk: Bytes, age: Duration) -> Result<(), BoxError> {
-        let _ = (partition, chunk, age);
-        Ok(())
-    }
-
-    /// Reports that a replica whose chunks came from a file has received all writes up to `version`.
-    #[doc(hidden)]
-    fn note_loaded(&self, _partition: PartitionId, _version: Version) {}
-
-    /// Serves a read-only request from the local replica, for example while the owner is not responding. The result may
-    /// lack the owner's latest writes. `default_level` is the consistency level for requests that specify none; a
-    /// replica may respond only at `eventual`.
-    ///
-    /// # Errors
-    /// Fails if a replica cannot serve the request. The default always fails.
-    fn read_copy(
-        &self,
-        partition: PartitionId,
-        request: &Request,
-        default_level: Consistency,
-    ) -> Result<Bytes, ServiceError> {
-        let _ = (partition, request, default_level);
-        Err(ServiceError::new(ErrorCode::Unavailable, "only the partition's owner can serve this request"))
-    }
-
-    /// Whether the owner would refresh the key's data before a read. A replica then serves the key only if the owner
-    /// does not respond.
-    #[doc(hidden)]
-    fn is_due_for_refresh(&self, _partition: PartitionId, _key: &[u8]) -> bool {
-        false
-    }
-
-    /// Called after [`Service::read_copy`] has served `request`, if the ring's default TTL slides. Returns the
-    /// operation and native payload of a read that makes the owner renew the entry, if that is due.
-    #[doc(hidden)]
-    fn renewal_after_read(
-        &self,
-        _partition: PartitionId,
-        _request: &Request,
-        _sliding_ttl: Duration,
-    ) -> Option<(&'static str, Bytes)> {
-        None
-    }
-
-    /// Like `renewal_after_read`, for a read that keeps the owner from evicting the entry, if it might do so.
-    #[doc(hidden)]
-    fn use_after_read(&self, _partition: PartitionId, _request: &Request) -> Option<(&'static str, Bytes)> {
-        None
-    }
-
-    /// Exports a local replica for persistence across a restart, in chunks of about `chunk_bytes` that
-    /// [`Service::copy_chunk`] accepts. The iterator is consumed on a separate thread: at shutdown, once the replica
-    /// receives no more writes, and for a periodic checkpoint, while writes continue. Empty chunks are not saved.
-    /// The default, `None`, means that persistence is unsupported.
-    fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
-        let _ = (partition, chunk_bytes);
-        None
-    }
-
-    /// Describes which state is in use, if the service would need that to choose what to evict during a replay of the
-    /// write-ahead log. Called periodically, on a separate thread.
-    #[doc(hidden)]
-    fn usage_record(&self) -> Option<Vec<u8>> {
-        None
-    }
-
-    /// Called before a replay with the last `usage_record`, which may be old or damaged, and afterwards with `None`.
-    #[doc(hidden)]
-    fn recall_usage(&self, _record: Option<&[u8]>) {}
 
     /// The approximate size of the partition's [`Service::snapshot`], used to report the progress of a full sync. The
     /// default, `None`, means unknown.
@@ -628,12 +544,6 @@ pub trait Service: Send + Sync + 'static {
         let _ = required_bytes;
     }
 
-    /// An interface that the service's typed client calls instead of `perform` for the partitions of its own node.
-    #[doc(hidden)]
-    fn local_api(&self) -> Option<&dyn std::any::Any> {
-        None
-    }
-
     /// Statistics for alerts and the journal. Polled once a second, and must not block. Empty by default.
     fn vitals(&self) -> Vitals {
         Vitals::default()
@@ -645,10 +555,11 @@ pub trait Service: Send + Sync + 'static {
         let _ = journal;
     }
 
-    /// Called when the partition's state can be dropped: the new owner has started it, or it was lost. A replicated
-    /// service gets [`Service::clear`] instead, except when the node's incarnation ends: this method is then called for
-    /// many partitions concurrently.
-    async fn discard(&self, partition: PartitionId) {
-        let _ = partition;
+    /// The hooks of a service that is part of this crate. A wrapper that forwards this method forwards all of them.
+    #[doc(hidden)]
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks::default()
     }
+
+    adapter::released_hooks!();
 }

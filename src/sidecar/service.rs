@@ -23,7 +23,9 @@ use super::settings::{CallLimits, Passthrough};
 use super::worker::{PROBE_INTERVAL, ProbeError, ResponseLimits, Worker, not_executed, outcome_unknown};
 use crate::node::{Ring, WeakRing};
 use crate::rpc::Headers;
-use crate::service::{BoxError, Chunks, Form, Grant, Release, Request, Service, ServiceError};
+use crate::service::{
+    BoxError, BuiltinHooks, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request, Service, ServiceError,
+};
 use crate::types::{BootClock, Clock, ErrorCode, PartitionId, lazy_timeout};
 
 /// Announced by a sidecar that reads a `BodyLabel` and responds with a `CallResponse`.
@@ -398,31 +400,6 @@ impl Service for WorkerService {
         self.worker.instance().operations.clone()
     }
 
-    fn labels(&self) -> Vec<String> {
-        vec![LABELLED_BODIES.to_owned()]
-    }
-
-    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
-        let label = BodyLabel::of_nats(headers);
-        if label.is_implied_by(&request.payload) {
-            return None;
-        }
-
-        let ring = self.ring()?;
-        let is_understood = ring.owner_announces(&request.key, LABELLED_BODIES);
-
-        is_understood
-            .unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES))
-            .then(|| label.attach_to(&request.operation))
-    }
-
-    fn take_plain_headers(&self, response: &mut Bytes) -> Headers {
-        let Ok(CallResponse { head, body }) = CallResponse::decode(response) else { return Headers::new() };
-
-        *response = body;
-        head.into_nats_headers()
-    }
-
     fn calls_per_key(&self) -> Option<NonZeroUsize> {
         Some(self.limits.calls_per_key)
     }
@@ -458,5 +435,38 @@ impl Service for WorkerService {
         } else {
             bare_body(response)
         }
+    }
+
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks { membership: Some(self), plain_headers: Some(self), ..BuiltinHooks::default() }
+    }
+}
+
+impl MembershipHooks for WorkerService {
+    fn labels(&self) -> Vec<String> {
+        vec![LABELLED_BODIES.to_owned()]
+    }
+}
+
+impl PlainHeaders for WorkerService {
+    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
+        let label = BodyLabel::of_nats(headers);
+        if label.is_implied_by(&request.payload) {
+            return None;
+        }
+
+        let ring = self.ring()?;
+        let is_understood = ring.owner_announces(&request.key, LABELLED_BODIES);
+
+        is_understood
+            .unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES))
+            .then(|| label.attach_to(&request.operation))
+    }
+
+    fn take_plain_headers(&self, response: &mut Bytes) -> Headers {
+        let Ok(CallResponse { head, body }) = CallResponse::decode(response) else { return Headers::new() };
+
+        *response = body;
+        head.into_nats_headers()
     }
 }

@@ -17,7 +17,8 @@ use super::stats::StateStats;
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
-    BoxError, Chunks, CopyChunks, Grant, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
+    BoxError, BuiltinHooks, Chunks, CopyChunks, Grant, MembershipHooks, Preparation, Release, ReplicatedChange,
+    Request, Service, ServiceError,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{NodeName, PartitionId, Version};
@@ -116,20 +117,6 @@ impl Service for StateService {
         matches!(operation, CENSUS_OPERATION | EXPORT_OPERATION) || self.executor.is_read(operation)
     }
 
-    fn exclusive_kind(&self) -> Option<&'static str> {
-        Some(STATE_KIND)
-    }
-
-    fn labels(&self) -> Vec<String> {
-        vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)]
-    }
-
-    /// Any member may come to hold any partition, so the smallest quota applies.
-    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
-        let quotas = labels.keys().filter_map(|label| label.strip_prefix(QUOTA_LABEL)?.parse().ok());
-        self.executor.store.set_quota_bytes(quotas.fold(self.own_quota_bytes, u64::min));
-    }
-
     fn replicates(&self) -> bool {
         true
     }
@@ -188,6 +175,26 @@ impl Service for StateService {
     fn vitals(&self) -> Vitals {
         let consumer = self.consumer.get().map(|consumer| consumer.report());
         Vitals { consumer, ..self.stats().into_vitals(self.executor.handler.unable_to_serve()) }
+    }
+
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks { membership: Some(self), ..BuiltinHooks::default() }
+    }
+}
+
+impl MembershipHooks for StateService {
+    fn labels(&self) -> Vec<String> {
+        vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)]
+    }
+
+    /// Any member may come to hold any partition, so the smallest quota applies.
+    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
+        let quotas = labels.keys().filter_map(|label| label.strip_prefix(QUOTA_LABEL)?.parse().ok());
+        self.executor.store.set_quota_bytes(quotas.fold(self.own_quota_bytes, u64::min));
+    }
+
+    fn exclusive_kind(&self) -> Option<&'static str> {
+        Some(STATE_KIND)
     }
 }
 

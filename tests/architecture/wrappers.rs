@@ -22,7 +22,7 @@ fn service_methods(file: &str) -> BTreeSet<String> {
 #[test]
 fn each_wrapper_of_the_cache_implements_every_method_that_the_cache_does() {
     let of_cache = service_methods(CACHE);
-    assert!(of_cache.contains("handle") && of_cache.contains("copy_chunks"), "{of_cache:?}");
+    assert!(of_cache.contains("handle") && of_cache.contains("builtin_hooks"), "{of_cache:?}");
 
     for wrapper in WRAPPERS {
         let of_wrapper = service_methods(wrapper);

@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 
 use nats_ring::cache::{CacheConfig, CacheService, Limits};
 use nats_ring::health::Vitals;
-use nats_ring::service::{CopyChunks, ExecutedNow, JournalBuffer, Memory, Preparation, ReplicatedChange, UpcomingKey};
-use nats_ring::types::{BootClock, Consistency, Version};
+use nats_ring::service::{BuiltinHooks, CopyChunks, JournalBuffer, Memory, Preparation, ReplicatedChange};
+use nats_ring::types::{BootClock, Consistency};
 use nats_ring::{
     BoxError, Bytes, Chunks, ConnectOptions, Connections, Grant, NodeBuilder, NodeName, PartitionId, Release, Request,
     RingName, Service, ServiceError, Timing, async_trait,
 };
-use std::collections::BTreeMap;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::clients::CACHE_RING;
@@ -123,10 +122,6 @@ impl Service for FaultyCache {
         self.cache.perform(grant, request).await
     }
 
-    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
-        self.cache.execute_now(grant, request, response)
-    }
-
     fn operations(&self) -> Vec<&'static str> {
         self.cache.operations()
     }
@@ -217,64 +212,7 @@ impl Service for FaultyCache {
         self.cache.keyed_payload(operation, key, payload, headers)
     }
 
-    fn is_builtin(&self) -> bool {
-        self.cache.is_builtin()
-    }
-
-    fn local_api(&self) -> Option<&dyn std::any::Any> {
-        self.cache.local_api()
-    }
-
-    fn is_flushing(&self) -> bool {
-        self.cache.is_flushing()
-    }
-
-    fn labels(&self) -> Vec<String> {
-        self.cache.labels()
-    }
-
-    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
-        self.cache.set_peer_labels(labels);
-    }
-
-    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        self.cache.payload_for_older_owner(payload, error)
-    }
-
-    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
-        self.cache.prefetch_keys(keys);
-    }
-
-    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {
-        self.cache.prefetch_changes(bodies);
-    }
-
-    fn note_loaded(&self, partition: PartitionId, version: Version) {
-        self.cache.note_loaded(partition, version);
-    }
-
-    fn is_due_for_refresh(&self, partition: PartitionId, key: &[u8]) -> bool {
-        self.cache.is_due_for_refresh(partition, key)
-    }
-
-    fn renewal_after_read(
-        &self,
-        partition: PartitionId,
-        request: &Request,
-        ttl: Duration,
-    ) -> Option<(&'static str, Bytes)> {
-        self.cache.renewal_after_read(partition, request, ttl)
-    }
-
-    fn use_after_read(&self, partition: PartitionId, request: &Request) -> Option<(&'static str, Bytes)> {
-        self.cache.use_after_read(partition, request)
-    }
-
-    fn usage_record(&self) -> Option<Vec<u8>> {
-        self.cache.usage_record()
-    }
-
-    fn recall_usage(&self, record: Option<&[u8]>) {
-        self.cache.recall_usage(record);
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        self.cache.builtin_hooks()
     }
 }

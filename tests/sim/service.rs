@@ -10,12 +10,11 @@ use nats_ring::cache::CacheService;
 use nats_ring::health::Vitals;
 use nats_ring::replica::ReplicatedChange;
 use nats_ring::service::{
-    BoxError, Chunks, CopyChunks, ExecutedNow, Grant, JournalBuffer, Memory, Preparation, Release, Request, Service,
-    ServiceError, UpcomingKey,
+    BoxError, BuiltinHooks, Chunks, CopyChunks, ExecutedNow, Grant, JournalBuffer, Memory, Preparation, Release,
+    Request, Service, ServiceError,
 };
 use nats_ring::testing::NodeProcess;
-use nats_ring::types::{Clock, Consistency, DedupInfo, NodeName, PartitionId, Version};
-use std::collections::BTreeMap;
+use nats_ring::types::{Clock, Consistency, DedupInfo, PartitionId};
 
 use crate::change_log::ObservedLog;
 use crate::history::{CopyDone, Hook, ProcessId, Term, What, Witness};
@@ -291,10 +290,6 @@ impl Service for Recorded {
         self.cache.execute_now(&self.record_execution(way, grant, request), request, response)
     }
 
-    fn is_builtin(&self) -> bool {
-        self.cache.is_builtin()
-    }
-
     fn local_api(&self) -> Option<&dyn std::any::Any> {
         if self.local.is_observing() { self.cache.local_api() } else { None }
     }
@@ -438,56 +433,7 @@ impl Service for Recorded {
         self.cache.note_in(journal);
     }
 
-    fn is_flushing(&self) -> bool {
-        self.cache.is_flushing()
-    }
-
-    fn labels(&self) -> Vec<String> {
-        self.cache.labels()
-    }
-
-    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
-        self.cache.set_peer_labels(labels);
-    }
-
-    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        self.cache.payload_for_older_owner(payload, error)
-    }
-
-    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
-        self.cache.prefetch_keys(keys);
-    }
-
-    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {
-        self.cache.prefetch_changes(bodies);
-    }
-
-    fn note_loaded(&self, partition: PartitionId, version: Version) {
-        self.cache.note_loaded(partition, version);
-    }
-
-    fn is_due_for_refresh(&self, partition: PartitionId, key: &[u8]) -> bool {
-        self.cache.is_due_for_refresh(partition, key)
-    }
-
-    fn renewal_after_read(
-        &self,
-        partition: PartitionId,
-        request: &Request,
-        ttl: Duration,
-    ) -> Option<(&'static str, Bytes)> {
-        self.cache.renewal_after_read(partition, request, ttl)
-    }
-
-    fn use_after_read(&self, partition: PartitionId, request: &Request) -> Option<(&'static str, Bytes)> {
-        self.cache.use_after_read(partition, request)
-    }
-
-    fn usage_record(&self) -> Option<Vec<u8>> {
-        self.cache.usage_record()
-    }
-
-    fn recall_usage(&self, record: Option<&[u8]>) {
-        self.cache.recall_usage(record);
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        self.cache.builtin_hooks()
     }
 }

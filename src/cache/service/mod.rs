@@ -4,7 +4,7 @@
 //! `request`.
 //!
 //! - `CacheService`: `cache_service` (public API), `request` (the request path), `preparation` (the waits before it),
-//!   `ring_service` (the ring's callbacks).
+//!   `ring_service` and `hooks` (the ring's callbacks).
 //! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy) and `retention` (replicas
 //!   keep what is read), with `comparison` as the owner's side of the last two.
 //! - `export` reads a replica's entries for `nats-ring restore`.
@@ -13,6 +13,7 @@ pub(super) mod cache_service;
 mod comparison;
 #[cfg(feature = "cli")]
 pub(super) mod export;
+mod hooks;
 mod preparation;
 pub(super) mod publisher;
 pub(super) mod repair;

@@ -1,7 +1,6 @@
 //! The cache's implementation of [`Service`], which connects the `CacheStore` to the ring's requests, handoff and
 //! replication.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,31 +13,25 @@ use super::cache_service::CacheService;
 use super::preparation::{prepare_backing, prepare_replication};
 use super::request::DecodedRequest;
 use super::retention;
-use crate::cache::engine::context::stale_for;
 use crate::cache::engine::replica;
 use crate::cache::engine::store::CacheStore;
-use crate::cache::engine::ttl::is_renewal_due;
 use crate::cache::model::limits::{UNAVAILABLE, check_key};
 use crate::cache::protocol::command::{CacheResponse, Command};
-use crate::cache::protocol::compat::{is_unknown_command, without_ttl_mark};
 use crate::cache::protocol::json::{self, RequestFields, ResponseOrigin};
 use crate::cache::protocol::keyed;
 use crate::cache::protocol::misnamed_fields::reject_options_outside_body;
 use crate::cache::protocol::misspellings::Misspelling;
 use crate::cache::protocol::native;
 use crate::cache::protocol::table;
-use crate::cache::storage::change::Effect;
-use crate::cache::storage::prefetch::prefetch;
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::{CacheStats, add, read};
-use crate::cache::storage::usage::UsageRecord;
 use crate::health::Vitals;
 use crate::replica::ReplicatedChange;
 use crate::service::{
-    BoxError, Chunks, CopyChunks, ExecutedNow, Form, Grant, JournalBuffer, Memory, Preparation, Release,
-    ReplicationState, Request, Service, ServiceError, UpcomingKey,
+    BoxError, BuiltinHooks, Chunks, CopyChunks, Form, Grant, JournalBuffer, Memory, Preparation, Release,
+    ReplicationState, Request, Service, ServiceError,
 };
-use crate::types::{Consistency, NodeName, PartitionId, Time, Version};
+use crate::types::{Consistency, PartitionId, Time};
 
 #[async_trait]
 impl Service for CacheService {
@@ -71,19 +64,6 @@ impl Service for CacheService {
         Ok(())
     }
 
-    fn is_flushing(&self) -> bool {
-        self.backing.releases.is_any_waiting()
-    }
-
-    fn labels(&self) -> Vec<String> {
-        self.backing.labels()
-    }
-
-    fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
-        self.store.missing_stores.update(&self.labels(), labels);
-        self.store.set_peer_limits(labels.keys().map(String::as_str));
-    }
-
     fn prepare(&self, grant: &Grant, request: &Request) -> Option<Preparation> {
         prepare_replication(self, grant, request).or_else(|| prepare_backing(self, grant, request))
     }
@@ -104,35 +84,6 @@ impl Service for CacheService {
             }
             Err(error) => (Err(error), None),
         }
-    }
-
-    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
-        self.try_execute(grant, request, response).unwrap_or_else(|error| {
-            add(&self.store.counters.failures, 1);
-            Some(ExecutedNow::Finished(Err(error)))
-        })
-    }
-
-    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes> {
-        if is_unknown_command(error) { without_ttl_mark(payload) } else { None }
-    }
-
-    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>) {
-        prefetch(keys.filter_map(|key| Some((self.store.partition(key.partition)?, key))));
-    }
-
-    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>) {
-        self.prefetch_keys(&mut bodies.filter_map(|(partition, body)| {
-            Some(UpcomingKey { partition, key: Effect::key_of_set(body)?, request_id: None })
-        }));
-    }
-
-    fn is_builtin(&self) -> bool {
-        true
-    }
-
-    fn local_api(&self) -> Option<&dyn std::any::Any> {
-        Some(&self.executor)
     }
 
     fn operations(&self) -> Vec<&'static str> {
@@ -217,12 +168,6 @@ impl Service for CacheService {
         Ok(replica::apply_chunk(&self.store, partition, &chunk, age)?)
     }
 
-    fn note_loaded(&self, partition: PartitionId, version: Version) {
-        if let Some(partition) = self.store.partition(partition) {
-            partition.write().record_loaded(version);
-        }
-    }
-
     fn read_copy(
         &self,
         partition: PartitionId,
@@ -259,41 +204,6 @@ impl Service for CacheService {
         replica::read_replica(&self.store, partition, &request.key, is_written_through, &command, &encode)
     }
 
-    fn is_due_for_refresh(&self, id: PartitionId, key: &[u8]) -> bool {
-        let Some(backed) = self.executor.backing_of(key) else { return false };
-        let Some(partition) = self.store.partition(id) else { return false };
-
-        let now = self.now();
-        let data = partition.read();
-        data.map.peek_key(key, now).is_some_and(|item| stale_for(&item, backed.grace, now).is_some())
-    }
-
-    fn renewal_after_read(&self, id: PartitionId, request: &Request, ttl: Duration) -> Option<(&'static str, Bytes)> {
-        if request.operation == Command::Inspect.name() {
-            return None;
-        }
-
-        let partition = self.store.partition(id)?;
-        if !is_renewal_due(&partition.read(), &request.key, ttl, self.now()) {
-            return None;
-        }
-
-        Some((Command::Exists.name(), native::encode_command(&Command::Exists, Some(Consistency::Eventual), 0).ok()?))
-    }
-
-    fn use_after_read(&self, id: PartitionId, request: &Request) -> Option<(&'static str, Bytes)> {
-        // Nodes are sized alike, so this node's memory stands for the owner's.
-        let is_at_risk = request.operation == Command::Get.name()
-            && self.store.is_filling_up()
-            && self.store.local_version(id, &request.key).is_some();
-        if !is_at_risk {
-            return None;
-        }
-
-        let payload = native::encode_command(&Command::MarkUsed, Some(Consistency::Eventual), 0).ok()?;
-        Some((Command::MarkUsed.name(), payload))
-    }
-
     fn copy_chunks(&self, partition: PartitionId, chunk_bytes: usize) -> Option<CopyChunks> {
         let partition = self.store.partition(partition)?;
 
@@ -301,14 +211,6 @@ impl Service for CacheService {
         let max_bytes = chunk_bytes.max(2 * self.limits.max_value_bytes);
         let writer = snapshot::SnapshotWriter::new(partition, max_bytes, self.store.clock().clone());
         Some(Box::new(writer.map(|chunk| chunk.map_err(BoxError::from))))
-    }
-
-    fn usage_record(&self) -> Option<Vec<u8>> {
-        self.store.is_filling_up().then(|| UsageRecord::encode(&self.store.partitions()))
-    }
-
-    fn recall_usage(&self, record: Option<&[u8]>) {
-        self.store.recall_usage(record.and_then(UsageRecord::decode).map(Arc::new));
     }
 
     fn held_bytes(&self, partition: PartitionId) -> Option<u64> {
@@ -352,6 +254,17 @@ impl Service for CacheService {
 
     fn require_memory(&self, required_bytes: u64) {
         self.store.require_for_ring(required_bytes);
+    }
+
+    #[inline]
+    fn builtin_hooks(&self) -> BuiltinHooks<'_> {
+        BuiltinHooks {
+            fast_path: Some(self),
+            membership: Some(self),
+            replica_reads: Some(self),
+            persistence: Some(self),
+            ..BuiltinHooks::default()
+        }
     }
 }
 

@@ -1,0 +1,114 @@
+//! The hooks that only this crate's services implement, in one small private trait for each purpose.
+//!
+//! A service offers them through `Service::builtin_hooks`. New hooks belong here, where they can still be changed.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{ExecutedNow, Grant, Request, ServiceError, UpcomingKey};
+use crate::types::{NodeName, PartitionId, Version};
+
+/// The private hooks of a service. Other crates can only pass it on.
+#[doc(hidden)]
+#[derive(Default, Clone, Copy)]
+pub struct BuiltinHooks<'a> {
+    pub(crate) fast_path: Option<&'a dyn FastPath>,
+    pub(crate) membership: Option<&'a dyn MembershipHooks>,
+    pub(crate) plain_headers: Option<&'a dyn PlainHeaders>,
+    pub(crate) replica_reads: Option<&'a dyn ReplicaReadHooks>,
+    pub(crate) persistence: Option<&'a dyn PersistenceHooks>,
+}
+
+impl fmt::Debug for BuiltinHooks<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BuiltinHooks").finish_non_exhaustive()
+    }
+}
+
+/// Shortcuts on the path of a request. A service that has them runs only this crate's code: its requests neither take
+/// long nor call the ring, and each release has a fixed set of operations.
+pub(crate) trait FastPath: Sync {
+    /// Executes a request synchronously, in place of `prepare` and `perform`, and appends the response to `response`.
+    /// Returns `None` if it has changed nothing and the request needs those methods.
+    ///
+    /// The key may be a part of a much larger buffer, so it must not be retained.
+    fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow>;
+
+    /// Announces the keys of requests that are about to be executed, so that their data can be read from memory
+    /// together.
+    fn prefetch_keys(&self, keys: &mut dyn Iterator<Item = UpcomingKey<'_>>);
+
+    /// Like `prefetch_keys`, with the bodies of changes that are about to be applied.
+    fn prefetch_changes(&self, bodies: &mut dyn Iterator<Item = (PartitionId, &[u8])>);
+
+    /// An interface that the service's typed client calls instead of `perform` for the partitions of its own node.
+    fn local_api(&self) -> Option<&dyn std::any::Any>;
+
+    /// If `error` means that an owner of an older release cannot decode `payload`, returns a form that it can decode.
+    /// Deduplication must treat both forms as the same request.
+    fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes>;
+}
+
+/// What a service tells the ring about itself, and learns about the other members.
+pub(crate) trait MembershipHooks: Sync {
+    /// Facts about this service that the node announces in its member record, each of letters, digits and hyphens.
+    fn labels(&self) -> Vec<String>;
+
+    /// Receives the labels of the other members, each with one such member. Called before the first
+    /// `on_own`, and after each change. Must not block.
+    fn set_peer_labels(&self, _labels: &BTreeMap<String, NodeName>) {}
+
+    /// Names a kind of service that must not share its ring with any other kind.
+    fn exclusive_kind(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Whether `on_release` is saving state under a deadline of its own. Neither it nor a drain times out meanwhile.
+    fn is_flushing(&self) -> bool {
+        false
+    }
+}
+
+/// Carries the headers of a plain client's request to the service, and those of the response back.
+pub(crate) trait PlainHeaders: Sync {
+    /// Replaces the operation of a plain client's request, to give it a parameter that is derived from the headers.
+    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String>;
+
+    /// Removes the headers for a plain client from a successful response of `handle`, and returns them.
+    fn take_plain_headers(&self, response: &mut Bytes) -> Vec<(String, String)>;
+}
+
+/// Keeps the owner's entries current when a replica serves their reads.
+pub(crate) trait ReplicaReadHooks: Sync {
+    /// Whether the owner would refresh the key's data before a read. A replica then serves the key only if the owner
+    /// does not respond.
+    fn is_due_for_refresh(&self, partition: PartitionId, key: &[u8]) -> bool;
+
+    /// Called after [`Service::read_copy`] has served `request`, if the ring's default TTL slides. Returns the
+    /// operation and native payload of a read that makes the owner renew the entry, if that is due.
+    fn renewal_after_read(
+        &self,
+        partition: PartitionId,
+        request: &Request,
+        sliding_ttl: Duration,
+    ) -> Option<(&'static str, Bytes)>;
+
+    /// Like `renewal_after_read`, for a read that keeps the owner from evicting the entry, if it might do so.
+    fn use_after_read(&self, partition: PartitionId, request: &Request) -> Option<(&'static str, Bytes)>;
+}
+
+/// Helps a service to resume from the data directory.
+pub(crate) trait PersistenceHooks: Sync {
+    /// Reports that a replica whose chunks came from a file has received all writes up to `version`.
+    fn note_loaded(&self, partition: PartitionId, version: Version);
+
+    /// Describes which state is in use, if the service would need that to choose what to evict during a replay of the
+    /// write-ahead log. Called periodically, on a separate thread.
+    fn usage_record(&self) -> Option<Vec<u8>>;
+
+    /// Called before a replay with the last `usage_record`, which may be old or damaged, and afterwards with `None`.
+    fn recall_usage(&self, record: Option<&[u8]>);
+}

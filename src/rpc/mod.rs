@@ -28,7 +28,7 @@ mod wire;
 #[cfg(feature = "http")]
 pub(crate) use router::Pauses;
 pub use router::RoutedCall;
-pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit, error_cause};
+pub(crate) use router::{InSyncLookup, LocalReplicaReader, QueuedCall, RouterRef, WriteLimit};
 #[doc(hidden)]
 pub use router::{Router, RouterParts};
 pub(crate) use routes::Loss;
@@ -42,6 +42,8 @@ pub use trace::{TRACE_HEADER, parse_traceparent};
 pub use trace::{current_trace, traced};
 #[doc(hidden)]
 pub use transport::{mem, micro, nats};
+#[cfg(feature = "cli")]
+pub(crate) use wire::StatedVerdict;
 pub use wire::status;
 pub(crate) use wire::{
     BATCH_OPERATION, REPLICA_READ_PREFIX, REQUEST_ID_HEADER, ReplicaReadReason, ReplicaResponse, stale_seconds,
@@ -49,7 +51,7 @@ pub(crate) use wire::{
 };
 pub use wire::{Bus, BusError};
 pub use wire::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use wire::{DEADLINE_PASSED, FINAL_REJECTION_SUFFIX, RETRY_AGE_HEADER};
+pub(crate) use wire::{DEADLINE_PASSED, PARTLY_APPLIED, RETRY_AGE_HEADER, Rejection, UNKNOWN_COMMAND};
 #[doc(hidden)]
 pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 #[doc(hidden)]

@@ -28,7 +28,7 @@ use super::stats::Counters;
 use super::store::StateStore;
 use super::subjects::{MESSAGE_ID_HEADER, PublishRules, check_message_id};
 use super::turn::{TurnEffects, Update};
-use crate::rpc::FINAL_REJECTION_SUFFIX;
+use crate::rpc::Rejection;
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::guard::{self, Guard};
 use crate::types::{ErrorCode, Executed, RandomSource, RequestId, Version};
@@ -115,7 +115,7 @@ impl TurnExecutor {
 
         // The router need not wait for its unanswered attempts, because they would get the same rejection.
         if is_ring_retry && let Err(rejection) = &mut finished.outcome {
-            rejection.message.push_str(FINAL_REJECTION_SUFFIX);
+            Rejection::mark_final(rejection);
         }
 
         Ok(finished)

@@ -20,6 +20,7 @@ use super::executor::TurnExecutor;
 use super::store::{HeldPartition, StateSlot};
 use super::subjects::{MESSAGE_ID_HEADER, message_id};
 use crate::connect::StreamClient;
+use crate::rpc::Rejection;
 use crate::service::Grant;
 use crate::types::guard::{self, Guard};
 
@@ -321,7 +322,7 @@ async fn wait_until_committed(grant: &Grant, id: MessageId) -> Result<(), String
 
     match tokio::time::timeout(COMMIT_TIMEOUT, committed).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(crate::rpc::error_cause(&error.message).to_owned()),
+        Ok(Err(error)) => Err(Rejection::of(&error).cause().to_owned()),
         Err(_) => Err(grant
             .log()
             .and_then(|log| log.durability_problem())

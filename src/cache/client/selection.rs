@@ -13,12 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::cache_client::CacheClient;
 use super::decode::{decode_response, unexpected};
-use crate::cache::model::limits::{BAD_REQUEST, UNAVAILABLE, bad_request, check_key};
+use crate::cache::model::limits::{UNAVAILABLE, bad_request, check_key};
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags;
 use crate::cache::protocol::command::{CacheResponse, Command, ListCursor};
-use crate::cache::protocol::compat::is_unknown_command;
-use crate::rpc::{CallError, OneCall, Reply, error_cause};
+use crate::rpc::{CallError, OneCall, PARTLY_APPLIED, Rejection, Reply};
 use crate::service::ServiceError;
 use crate::types::{CollectByInsertion, ErrorCode, Executed, NodeName, PartitionId, SharedSort, Version};
 
@@ -290,7 +289,6 @@ impl CacheClient {
 /// Combines the results of all partitions, in order. An error may mean "not executed" only if every partition rejected
 /// the invalidation. Otherwise the outcome is unknown.
 fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> Result<(), CallError> {
-    const PARTLY_APPLIED: &str = "the invalidation may have been applied to some partitions and should be repeated";
     let is_rejection = |error: &CallError| {
         ErrorCode::named(error.code()).is_some_and(|code| matches!(code.executed(), Executed::No | Executed::NotNow))
     };
@@ -308,7 +306,7 @@ fn invalidation_result(results: impl Iterator<Item = Result<(), CallError>>) -> 
 
     let cause = match error {
         CallError::Unknown { reason, .. } => reason,
-        error => error_cause(&error.to_string()).to_string(),
+        error => Rejection::from_message(&error.to_string()).cause().to_string(),
     };
     Err(CallError::Unknown { partition, reason: format!("{PARTLY_APPLIED}: {cause}") })
 }
@@ -320,12 +318,8 @@ fn explain_old_release(error: CallError, partition: u16) -> CallError {
 
 /// `None` unless the error says that the owner does not support a command for a whole partition.
 pub(super) fn upgrade_advice(error: &CallError, partition: u16) -> Option<String> {
-    /// Release 0.1 has no commands that are addressed to a partition, and checks the key before it decodes the command.
-    const EMPTY_KEY_IN_0_1: &str = "field \"key\": it is empty";
-
-    let wants_key = |error: &ServiceError| error.code == BAD_REQUEST && error.message.starts_with(EMPTY_KEY_IN_0_1);
     match error {
-        CallError::Service(error) if wants_key(error) || is_unknown_command(error) => {
+        CallError::Service(error) if Rejection::of(error).is_unknown_partition_command() => {
             Some(format!("the owner of partition {partition} runs an earlier release; upgrade all nodes first"))
         }
         _ => None,

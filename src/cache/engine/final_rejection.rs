@@ -14,7 +14,7 @@ use crate::cache::model::rejection::RejectedRequest;
 use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::{DedupKey, DedupOutcome};
 use crate::cache::storage::partition::ensure_serving;
-use crate::rpc::{FINAL_REJECTION_SUFFIX, WRITE_TIMEOUT};
+use crate::rpc::{Rejection, WRITE_TIMEOUT};
 use crate::service::{REQUEST_ID_REUSED, ServiceError};
 use crate::types::{ErrorCode, Version};
 
@@ -29,12 +29,12 @@ pub(super) fn finalize(
     error: &ServiceError,
 ) -> Option<RejectedRequest> {
     let dedup_key = context.dedup_key?;
-    let (error, version) = match error.code == REQUEST_ID_REUSED {
+    let (mut error, version) = match error.code == REQUEST_ID_REUSED {
         true => replay(store, context, dedup_key)?,
         false => (error.clone(), record(store, context, dedup_key, &error.code)?),
     };
 
-    let error = ServiceError { message: error.message + FINAL_REJECTION_SUFFIX, ..error };
+    Rejection::mark_final(&mut error);
     Some(RejectedRequest { error, based_on: Some(version) })
 }
 

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 
 use super::command::Command;
-use super::native::{UNKNOWN_COMMAND, WANTS_TTL, split_prefix};
-use crate::cache::model::limits::BAD_REQUEST;
+use super::native::{WANTS_TTL, split_prefix};
+use crate::rpc::Rejection;
 use crate::service::ServiceError;
 
 /// Whether an older node rejected the command as unknown. Such a command was certainly not executed.
 pub(in crate::cache) fn is_unknown_command(error: &ServiceError) -> bool {
-    error.code == BAD_REQUEST && error.message.contains(UNKNOWN_COMMAND)
+    Rejection::of(error).is_unknown_command()
 }
 
 /// Undoes `native::ask_for_ttl`. `None` if the request has no such mark.

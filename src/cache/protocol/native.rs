@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{CacheResponse, Command};
 use crate::cache::model::limits::bad_request;
+use crate::rpc::UNKNOWN_COMMAND;
 use crate::service::ServiceError;
 use crate::types::{Consistency, ErrorCode};
 
@@ -20,9 +21,6 @@ const ADDS_TAGS: u8 = 127;
 /// Precedes an `incr` whose sender can decode a sum with its TTL. Release 0.2 takes this byte for an unknown command
 /// too, and no variant of [`Command`] may have this index either.
 pub(super) const WANTS_TTL: u8 = 126;
-
-/// Clients match on this text to detect an unsupported command. It must not change, because older releases send it too.
-pub(in crate::cache) const UNKNOWN_COMMAND: &str = "unknown operation";
 
 /// Encodes a [`Command`] and its optional consistency level.
 pub(in crate::cache) fn encode_command(

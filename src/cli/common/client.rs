@@ -31,7 +31,8 @@ use crate::connect::{ConnectOptions, Connection};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
 use crate::rpc::{
-    Bus, BusError, CallError, Message, REQUEST_ID_HEADER, RETRY_AGE_HEADER, RequestError, error_cause, subject,
+    Bus, BusError, CallError, Message, PARTLY_APPLIED, REQUEST_ID_HEADER, RETRY_AGE_HEADER, Rejection, RequestError,
+    StatedVerdict, subject,
 };
 use crate::types::{ErrorCode, Executed, NodeName, RandomSource, RequestId, RingName};
 
@@ -324,43 +325,6 @@ struct ErrorText {
     message: String,
 }
 
-/// The extent to which a node's error message says whether the request was executed.
-#[derive(PartialEq, Eq)]
-enum StatedVerdict {
-    Absent,
-    /// The verdict may be that of a single partition.
-    Unscoped,
-    AllPartitions,
-}
-
-/// The parts that a node's error message already has. Responses have no field for them, so they are parsed from the
-/// text. They only select the hints to print, and never the exit code or a retry.
-struct MessageContents {
-    verdict: StatedVerdict,
-    has_advice: bool,
-}
-
-impl MessageContents {
-    fn parse(message: &str) -> Self {
-        let has_verdict =
-            |text: &str| ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word));
-
-        let verdict = if message.starts_with("not executed: ") || message.contains("been applied") {
-            StatedVerdict::AllPartitions
-        } else if has_verdict(message) {
-            StatedVerdict::Unscoped
-        } else {
-            StatedVerdict::Absent
-        };
-
-        // Any clause after the first "; " that is not a verdict counts as advice.
-        let has_advice = ["retry", "should be repeated"].iter().any(|word| message.contains(word))
-            || message.split("; ").skip(1).any(|clause| !has_verdict(clause));
-
-        Self { verdict, has_advice }
-    }
-}
-
 /// Returns the JSON of a response, or the error that it reports.
 fn parse_response(operation: &str, response: Message) -> Result<Box<RawValue>, CliError> {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(&response.payload) {
@@ -391,18 +355,19 @@ fn failure_from_error(operation: &str, ErrorText { code, message }: &ErrorText) 
         }
     };
 
-    let contents = MessageContents::parse(message);
-    if operation == "invalidate" && exit_code == Code::TryAgain && contents.verdict != StatedVerdict::AllPartitions {
+    let rejection = Rejection::from_message(message);
+    let stated_verdict = rejection.verdict();
+
+    if operation == "invalidate" && exit_code == Code::TryAgain && stated_verdict != StatedVerdict::AllPartitions {
         // Earlier releases report the verdict of one partition as that of the whole invalidation.
-        let hint = "the invalidation may have been applied to some partitions and should be repeated";
-        return CliError::new(exit_code, format!("{} ({code}): {hint}", error_cause(message)));
+        return CliError::new(exit_code, format!("{} ({code}): {PARTLY_APPLIED}", rejection.cause()));
     }
 
     let mut hints = Vec::new();
-    if contents.verdict == StatedVerdict::Absent {
+    if stated_verdict == StatedVerdict::Absent {
         hints.extend(verdict);
     }
-    if !contents.has_advice {
+    if !rejection.has_advice() {
         hints.push(advice);
     }
 

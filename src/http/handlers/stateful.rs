@@ -24,7 +24,7 @@ use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits, state_json};
 use crate::metrics::Metrics;
 use crate::node::Ring;
-use crate::rpc::FINAL_REJECTION_SUFFIX;
+use crate::rpc::Rejection;
 use crate::service::{Service, ServiceError};
 use crate::state::{self, StateClient, StateService};
 use crate::types::{AdmissionBudget, ErrorCode, RequestId, RingName};
@@ -134,10 +134,7 @@ fn callers_request_id(
 
 /// A rejection must read the same whichever of the ring's attempts it answers.
 fn without_routing_note(mut error: ServiceError) -> ServiceError {
-    if let Some(message) = error.message.strip_suffix(FINAL_REJECTION_SUFFIX) {
-        error.message.truncate(message.len());
-    }
-
+    Rejection::remove_final_mark(&mut error);
     error
 }
 

@@ -39,7 +39,9 @@ use crate::health::HealthBoard;
 use crate::rpc::routes::{LinkIo, RouteTable};
 use crate::rpc::server::{Job, Refusal, RequestObserver, ResponseTarget, Server, Unobserved};
 use crate::rpc::trace::trace_context;
-use crate::rpc::wire::{Bus, CallError, CallOptions, Caller, OneCall, ReplicaReadReason, Reply, Resend, may_write};
+use crate::rpc::wire::{
+    Bus, CallError, CallOptions, Caller, OneCall, Rejection, ReplicaReadReason, Reply, Resend, may_write,
+};
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
     Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped, Time,
@@ -54,8 +56,7 @@ pub(crate) use queued::{QueuedCall, RouterRef};
 use remote::RemoteCaller;
 use replica_read::ReplicaSources;
 pub(crate) use replica_read::{InSyncLookup, LocalReplicaReader};
-pub(crate) use retry::error_cause;
-use retry::{RejectionScope, RetryState};
+use retry::RetryState;
 pub use routed_call::RoutedCall;
 pub(crate) use write_limit::WriteLimit;
 
@@ -475,7 +476,7 @@ impl Router {
             call.deadline = call.deadline.min(self.now() + timeout);
         }
 
-        let scope = RejectionScope::decode(&error);
+        let scope = Rejection::of(&error).scope();
         while call.retry.is_inconclusive(scope) {
             match tokio::time::timeout(self.time_left(call), call.earlier_attempts.next()).await {
                 Ok(Some(response)) => match call.resolve_earlier(response) {

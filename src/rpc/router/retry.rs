@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::rpc::wire::{CallError, FINAL_REJECTION_SUFFIX, Resend, may_write};
+use crate::rpc::wire::{CallError, Rejection, RejectionScope, Resend, may_write};
 use crate::service::ServiceError;
 use crate::types::{DedupInfo, Epoch, ErrorCode, PartitionId, RequestId, Time};
 
@@ -21,30 +21,6 @@ pub(super) struct AttemptPath {
     pub(super) epoch: Epoch,
     /// The bus's connect count.
     pub(super) connects: u64,
-}
-
-/// The attempts of a call that a service's rejection holds for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RejectionScope {
-    ThisAttempt,
-    AllAttempts,
-}
-
-impl RejectionScope {
-    /// Decodes the scope from a response. The wire format has no field for it.
-    pub(super) fn decode(error: &ServiceError) -> Self {
-        match ErrorCode::named(&error.code) {
-            // A request ID that belongs to another request was just as invalid for the earlier attempts.
-            Some(ErrorCode::RequestIdReused) => Self::AllAttempts,
-            // Another caller holds the load permit. If an earlier attempt held it, the retry would have received it.
-            Some(ErrorCode::Loading) => Self::AllAttempts,
-            // The database's verdict on the one execution that the request ID allows.
-            Some(ErrorCode::WriteRefused) => Self::AllAttempts,
-            // The owner has recorded the rejection under the request ID.
-            _ if error.message.ends_with(FINAL_REJECTION_SUFFIX) => Self::AllAttempts,
-            _ => Self::ThisAttempt,
-        }
-    }
 }
 
 /// The retry state of one call.
@@ -166,17 +142,14 @@ impl RetryState {
     /// The final error for a rejection by the service. It is `Unknown` if an earlier attempt may have been executed, or
     /// may yet be. `AnswerGone` is passed on, because it says that an earlier attempt definitely was.
     pub(super) fn rejection_error(&self, partition: PartitionId, error: ServiceError) -> CallError {
+        let rejection = Rejection::of(&error);
         match &self.unresolved_reason {
             Some(earlier_reason)
-                if self.is_inconclusive(RejectionScope::decode(&error))
-                    && error.code != ErrorCode::AnswerGone.as_str() =>
+                if self.is_inconclusive(rejection.scope()) && error.code != ErrorCode::AnswerGone.as_str() =>
             {
-                let earlier_reason = error_cause(earlier_reason);
-                let reason = format!(
-                    "{earlier_reason}, and a retry was rejected with {}: {}",
-                    error.code,
-                    error_cause(&error.message)
-                );
+                let earlier_reason = Rejection::from_message(earlier_reason).cause();
+                let reason =
+                    format!("{earlier_reason}, and a retry was rejected with {}: {}", error.code, rejection.cause());
 
                 CallError::Unknown { partition, reason }
             }
@@ -186,8 +159,10 @@ impl RetryState {
 
     /// The final error when the call runs out of time.
     pub(super) fn timeout_error(&self, partition: PartitionId, waited: Duration, last_reason: String) -> CallError {
-        let last_reason = error_cause(&last_reason).to_owned();
-        match self.unresolved_reason.as_deref().map(error_cause) {
+        let last_reason = Rejection::from_message(&last_reason).cause().to_owned();
+        let earlier_rejection = self.unresolved_reason.as_deref().map(Rejection::from_message);
+
+        match earlier_rejection.map(Rejection::cause) {
             // A read has no effect, so it can be reported as not executed.
             Some(earlier_reason) if !self.may_write => {
                 CallError::Unavailable { partition, waited, reason: earlier_reason.to_owned() }
@@ -202,23 +177,6 @@ impl RetryState {
             None => CallError::Unavailable { partition, waited, reason: last_reason },
         }
     }
-}
-
-/// The cause in an error message, without its verdict ("not executed", "outcome unknown") and advice ("safe to retry").
-/// Those hold for one attempt and may be wrong for the whole call: a retry can be rejected after the first attempt was
-/// executed.
-pub(crate) fn error_cause(message: &str) -> &str {
-    const PREFIXES: [&str; 2] = ["not executed: ", "outcome unknown: "];
-
-    // Older versions say "nothing was executed".
-    const SUFFIXES: [&str; 4] =
-        ["; not executed", "; outcome unknown", "; nothing was executed", ": nothing was executed"];
-
-    if let Some(rest) = PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {
-        return rest.rsplit_once("; ").map_or(rest, |(cause, _advice)| cause);
-    }
-
-    SUFFIXES.iter().find_map(|suffix| message.split_once(suffix)).map_or(message, |(cause, _verdict)| cause)
 }
 
 #[cfg(test)]

@@ -13,9 +13,6 @@ use crate::types::{Epoch, ErrorCode, Executed, NodeName, PartitionCount, Partiti
 
 /// Header with a plain client's request ID. Retries with the same ID are executed only once.
 pub(crate) const REQUEST_ID_HEADER: &str = "Nats-Ring-Request-Id";
-/// Ends the message of a rejection that holds for every attempt of the request, so that the sender need not wait for
-/// its unanswered attempts. Nodes of different releases match on this text, so it must not change.
-pub(crate) const FINAL_REJECTION_SUFFIX: &str = "; no other attempt was or will be executed";
 /// Why a request that has waited too long is not executed.
 pub(crate) const DEADLINE_PASSED: &str = "the request deadline had passed";
 /// Limit on the total size of the responses to a batch. Once it is exceeded, the remaining reads fail without being

@@ -5,6 +5,7 @@
 //!
 //! - `bus`: the transport trait and its message type.
 //! - `call`: the `Caller` trait, and the options and results of a call.
+//! - `rejection`: the verdict, scope and cause in the wording of an error.
 //! - `subject`: the subjects of a ring.
 //! - `envelope`: the binary format between nodes.
 //! - `outgoing_head`: encodes a request in that format from borrowed fields.
@@ -21,6 +22,7 @@ pub mod drain;
 pub mod envelope;
 pub(super) mod link_probe;
 pub(super) mod outgoing_head;
+mod rejection;
 mod replica_read;
 pub(crate) mod reply_relay;
 pub(crate) mod reply_subject;
@@ -32,5 +34,9 @@ pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Sour
 pub(crate) use call::REQUEST_ID_HEADER;
 pub(super) use call::may_write;
 pub use call::{CallError, CallOptions, Caller, OneCall, READ_TIMEOUT, Reply, Resend, WRITE_TIMEOUT};
-pub(crate) use call::{DEADLINE_PASSED, FINAL_REJECTION_SUFFIX, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
+pub(crate) use call::{DEADLINE_PASSED, RESPONSES_MAX_BYTES, RETRY_AGE_HEADER};
+pub(super) use rejection::RejectionScope;
+#[cfg(feature = "cli")]
+pub(crate) use rejection::StatedVerdict;
+pub(crate) use rejection::{PARTLY_APPLIED, Rejection, UNKNOWN_COMMAND};
 pub(crate) use replica_read::{REPLICA_READ_PREFIX, ReplicaReadReason, ReplicaResponse, stale_seconds, with_stale};

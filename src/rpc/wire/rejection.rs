@@ -1,0 +1,169 @@
+//! Decodes what a node's error says beyond its code: its verdict, scope and cause.
+//!
+//! The wire format has only a code and a message, so these facts travel in the message's wording. Nodes of different
+//! releases match on that wording, so it must not change. No other file may search a message for it, which
+//! `tests/architecture/wording.rs` checks.
+
+use crate::service::ServiceError;
+use crate::types::ErrorCode;
+
+/// Ends the message of a rejection that holds for every attempt of the request.
+const FINAL_SUFFIX: &str = "; no other attempt was or will be executed";
+const NOT_EXECUTED_PREFIX: &str = "not executed: ";
+/// Part of the message for a cache command that the owner cannot decode.
+pub(crate) const UNKNOWN_COMMAND: &str = "unknown operation";
+/// The verdict and advice for an invalidation that failed on only some partitions.
+pub(crate) const PARTLY_APPLIED: &str =
+    "the invalidation may have been applied to some partitions and should be repeated";
+
+/// The attempts of a call that a rejection holds for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RejectionScope {
+    ThisAttempt,
+    AllAttempts,
+}
+
+/// The extent to which a message says whether the request was executed.
+#[cfg(feature = "cli")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StatedVerdict {
+    Absent,
+    /// The verdict may be that of a single partition.
+    Unscoped,
+    AllPartitions,
+}
+
+/// A node's error, as its receiver reads it.
+///
+/// Each part is decoded on demand, because some rejections are frequent (a failed condition) and need only their scope.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rejection<'a> {
+    /// `None` for a service's custom code, and for a message without a code.
+    code: Option<ErrorCode>,
+    message: &'a str,
+}
+
+impl<'a> Rejection<'a> {
+    pub(crate) fn of(error: &'a ServiceError) -> Self {
+        Self { code: ErrorCode::named(&error.code), message: &error.message }
+    }
+
+    /// For an error of which only the message is at hand. Its verdict and cause do not depend on the code.
+    pub(crate) fn from_message(message: &'a str) -> Self {
+        Self { code: None, message }
+    }
+
+    /// Tells the sender that `error` holds for every attempt, so that it need not wait for its unanswered ones.
+    pub(crate) fn mark_final(error: &mut ServiceError) {
+        error.message.push_str(FINAL_SUFFIX);
+    }
+
+    /// Undoes [`Self::mark_final`], if `error` has the mark.
+    #[cfg(feature = "http")]
+    pub(crate) fn remove_final_mark(error: &mut ServiceError) {
+        if let Some(message) = error.message.strip_suffix(FINAL_SUFFIX) {
+            error.message.truncate(message.len());
+        }
+    }
+
+    pub(crate) fn scope(self) -> RejectionScope {
+        match self.code {
+            // A request ID that belongs to another request was just as invalid for the earlier attempts.
+            Some(ErrorCode::RequestIdReused) => RejectionScope::AllAttempts,
+            // Another caller holds the load permit. If an earlier attempt held it, the retry would have received it.
+            Some(ErrorCode::Loading) => RejectionScope::AllAttempts,
+            // The database's verdict on the one execution that the request ID allows.
+            Some(ErrorCode::WriteRefused) => RejectionScope::AllAttempts,
+            // The owner has recorded the rejection under the request ID.
+            _ if self.message.ends_with(FINAL_SUFFIX) => RejectionScope::AllAttempts,
+            _ => RejectionScope::ThisAttempt,
+        }
+    }
+
+    /// The message without its verdict ("not executed", "outcome unknown") and advice ("safe to retry"). Those hold for
+    /// one attempt and may be wrong for the whole call: a retry can be rejected after the first attempt was executed.
+    pub(crate) fn cause(self) -> &'a str {
+        const PREFIXES: [&str; 2] = [NOT_EXECUTED_PREFIX, "outcome unknown: "];
+
+        // Older versions say "nothing was executed".
+        const SUFFIXES: [&str; 4] =
+            ["; not executed", "; outcome unknown", "; nothing was executed", ": nothing was executed"];
+
+        let message = self.message;
+        if let Some(rest) = PREFIXES.iter().find_map(|prefix| message.strip_prefix(prefix)) {
+            return rest.rsplit_once("; ").map_or(rest, |(cause, _advice)| cause);
+        }
+
+        SUFFIXES.iter().find_map(|suffix| message.split_once(suffix)).map_or(message, |(cause, _verdict)| cause)
+    }
+
+    /// Only fit to select the hints to print. The code, not the wording, decides whether a retry is safe.
+    #[cfg(feature = "cli")]
+    pub(crate) fn verdict(self) -> StatedVerdict {
+        if self.message.starts_with(NOT_EXECUTED_PREFIX) || self.message.contains("been applied") {
+            StatedVerdict::AllPartitions
+        } else if has_verdict(self.message) {
+            StatedVerdict::Unscoped
+        } else {
+            StatedVerdict::Absent
+        }
+    }
+
+    /// Whether the message says what to do next.
+    #[cfg(feature = "cli")]
+    pub(crate) fn has_advice(self) -> bool {
+        // Any clause after the first "; " that is not a verdict counts as advice.
+        ["retry", "should be repeated"].iter().any(|word| self.message.contains(word))
+            || self.message.split("; ").skip(1).any(|clause| !has_verdict(clause))
+    }
+
+    /// Whether an older node rejected a cache command as unknown. Such a command was certainly not executed.
+    pub(crate) fn is_unknown_command(self) -> bool {
+        self.code == Some(ErrorCode::BadRequest) && self.message.contains(UNKNOWN_COMMAND)
+    }
+
+    /// Like [`Self::is_unknown_command`], for a command that is addressed to a whole partition.
+    pub(crate) fn is_unknown_partition_command(self) -> bool {
+        /// Release 0.1 has no such commands, and checks the key before it decodes the command.
+        const EMPTY_KEY_IN_0_1: &str = "field \"key\": it is empty";
+
+        let wants_key = self.code == Some(ErrorCode::BadRequest) && self.message.starts_with(EMPTY_KEY_IN_0_1);
+        wants_key || self.is_unknown_command()
+    }
+}
+
+#[cfg(feature = "cli")]
+fn has_verdict(text: &str) -> bool {
+    ["executed", "outcome unknown", "been applied"].iter().any(|word| text.contains(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_final_mark_widens_the_scope_and_keeps_its_released_wording() {
+        let mut error = ServiceError::new(ErrorCode::PreconditionFailed, "the key exists");
+        assert_eq!(Rejection::of(&error).scope(), RejectionScope::ThisAttempt);
+
+        Rejection::mark_final(&mut error);
+        assert_eq!(error.message, "the key exists; no other attempt was or will be executed");
+        assert_eq!(Rejection::of(&error).scope(), RejectionScope::AllAttempts);
+    }
+
+    #[test]
+    fn only_a_bad_request_reports_an_unknown_command() {
+        for (code, message, expected) in [
+            (ErrorCode::BadRequest, "cache message of format 1: unknown operation or malformed", (true, true)),
+            (ErrorCode::BadRequest, "field \"key\": it is empty", (false, true)),
+            (ErrorCode::BadRequest, "the prefix is empty", (false, false)),
+            (ErrorCode::Internal, "unknown operation", (false, false)),
+            (ErrorCode::Internal, "field \"key\": it is empty", (false, false)),
+        ] {
+            let error = ServiceError::new(code, message);
+            let rejection = Rejection::of(&error);
+
+            assert_eq!((rejection.is_unknown_command(), rejection.is_unknown_partition_command()), expected, "{error}");
+        }
+    }
+}

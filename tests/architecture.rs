@@ -11,6 +11,8 @@ mod imports;
 mod source;
 #[path = "architecture/wrappers.rs"]
 mod wrappers;
+#[path = "architecture/wording.rs"]
+mod wording;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,0 +1,70 @@
+//! Checks that only the decoders base a decision on the wording of an error, so that rewording a message elsewhere
+//! cannot change behaviour.
+//!
+//! The check is textual. It misses a search whose text and pattern have both been bound to other names.
+
+use super::source::Source;
+use super::{assert_none, product_files};
+
+const DECODERS: &[&str] = &["src/rpc/wire/rejection.rs", "src/ring/failure.rs"];
+
+const SEARCHES: &[&str] =
+    &["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once", "rsplit_once"];
+
+/// The phrases that `Rejection` decodes, and the constants that it exports for writing them.
+const PHRASES: &[&str] =
+    &["executed", "outcome unknown", "been applied", "unknown operation", "UNKNOWN_COMMAND", "PARTLY_APPLIED"];
+
+/// Returns one message for each search in a `.message` field, and each search on a line with one of `PHRASES`.
+fn wording_violations(file: &str, text: &str) -> Vec<String> {
+    let lines: Vec<&str> = text.lines().collect();
+    let mut wrong = Vec::new();
+
+    for window in Source::read(text).tokens.windows(6) {
+        let words: Vec<&str> = window.iter().map(|token| token.text.as_str()).collect();
+        let [before, receiver, ".", method, "(", argument] = words[..] else { continue };
+        if !SEARCHES.contains(&method) {
+            continue;
+        }
+
+        // A borrowed argument is text built at run time, as when a message is checked for a repetition.
+        let line = window[3].line;
+        let is_fixed_text = argument != "&";
+        let searches_message = before == "." && receiver == "message" && is_fixed_text;
+        let has_phrase = PHRASES.iter().any(|phrase| lines[line - 1].contains(phrase));
+
+        if searches_message || has_phrase {
+            wrong.push(format!("{file}:{line}: `{method}` reads the wording of an error; use rpc::Rejection"));
+        }
+    }
+
+    wrong
+}
+
+#[test]
+fn only_the_decoders_read_the_wording_of_an_error() {
+    let mut wrong = Vec::new();
+    for (file, text) in product_files() {
+        let file = file.to_string_lossy().replace('\\', "/");
+        if !DECODERS.contains(&file.as_str()) {
+            wrong.extend(wording_violations(&file, &text));
+        }
+    }
+
+    assert_none(&wrong);
+}
+
+#[test]
+fn a_search_for_wording_is_detected() {
+    for (code, violations) in [
+        ("if error.message.ends_with(SUFFIX) {}", 1),
+        ("let busy = error\n.message\n.contains(\"busy\");", 1),
+        ("let cause = reason.strip_prefix(\"not executed: \");", 1),
+        ("let found = [\"outcome unknown\"].iter().any(|word| text.contains(word));", 1),
+        ("let is_repeated = failure.message.contains(&exit);", 0),
+        ("let parts = text.split_once(':');", 0),
+        ("#[cfg(test)] mod tests { fn f() { error.message.contains(\"not executed\"); } }", 0),
+    ] {
+        assert_eq!(wording_violations("src/planted.rs", code).len(), violations, "{code}");
+    }
+}

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use super::parts::{ClientParts, FoundRing};
 use crate::coord::{Key, Meta, Record, RecordEvent, RecordWatcher, Revision, Update, WatchScope};
 use crate::rpc::{RouteTable, Router, RouterParts};
-use crate::types::{Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
+use crate::types::{Backoff, Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 
 /// Initial backoff between attempts to read the ring's metadata. It doubles up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -115,7 +115,7 @@ impl Routing {
     pub(super) async fn keep_following(self: Arc<Self>, first: FoundRing) {
         let ring = &self.parts.ring;
         let mut found = first;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
 
         loop {
             let started = self.parts.clock.now();
@@ -136,7 +136,7 @@ impl Routing {
 
             // A watch that lasted a while was healthy, so the backoff starts again.
             if self.parts.clock.now().since(started) > MAX_BACKOFF {
-                backoff = INITIAL_BACKOFF;
+                backoff.reset();
             }
 
             found = self.wait_for_ring(&mut backoff).await;
@@ -144,10 +144,9 @@ impl Routing {
     }
 
     /// Retries with backoff until the ring's metadata can be read.
-    async fn wait_for_ring(&self, backoff: &mut Duration) -> FoundRing {
+    async fn wait_for_ring(&self, backoff: &mut Backoff) -> FoundRing {
         loop {
-            tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.0))).await;
-            *backoff = (*backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(0.5..1.0))).await;
 
             match self.parts.find_ring().await {
                 Ok(Some(found)) => {

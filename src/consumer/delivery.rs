@@ -18,7 +18,7 @@ use super::key::{KEY_MAX_BYTES, MessageKey};
 use super::relay::position_store::AlreadyFailed;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
-use crate::types::{BootClock, Clock, ErrorCode, lazy_timeout};
+use crate::types::{Backoff, BootClock, Clock, ErrorCode, lazy_timeout};
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -201,8 +201,8 @@ async fn handle_failure(
         partition.advanced.notify_one();
     }
 
-    let doubled = settings.retry_delay.saturating_mul(2_u32.saturating_pow(message.attempt - 1));
-    let delay = doubled.min(RETRY_DELAY_MAX).max(settings.retry_delay);
+    let backoff = Backoff::new(settings.retry_delay, RETRY_DELAY_MAX.max(settings.retry_delay));
+    let delay = backoff.delay_after(message.attempt - 1);
     stop.run_until_cancelled(tokio::time::sleep(delay)).await;
 
     false

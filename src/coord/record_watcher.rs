@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 
 use super::records::{Key, Lease, Meta, Record, RecordError};
 use super::store::{Entry, Position, Revision, Store, StoreIdentity, WatchItem, WatchScope, WatchStream};
-use crate::types::RandomSource;
+use crate::types::{Backoff, RandomSource};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -49,7 +49,7 @@ pub struct RecordWatcher {
     identity: StoreIdentity,
     position: Position,
     items: Option<Peekable<WatchStream>>,
-    backoff: Duration,
+    backoff: Backoff,
     rng: RandomSource,
     finished: bool,
 }
@@ -59,7 +59,8 @@ impl RecordWatcher {
     pub fn new(store: Arc<dyn Store>, scope: WatchScope, identity: StoreIdentity) -> Self {
         let position = Position::default();
         let rng = RandomSource::real();
-        Self { store, scope, identity, position, items: None, backoff: MIN_BACKOFF, rng, finished: false }
+        let backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
+        Self { store, scope, identity, position, items: None, backoff, rng, finished: false }
     }
 
     /// Shares the position that the caller's other watches have reached.
@@ -130,13 +131,13 @@ impl RecordWatcher {
         }
 
         // Jitter keeps the watchers from all retrying at once.
-        tokio::time::sleep(self.rng.jittered(self.backoff)).await;
-        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        tokio::time::sleep(self.rng.jittered(self.backoff.delay())).await;
+        self.backoff.double();
         None
     }
 
     fn decode_item(&mut self, item: WatchItem) -> Option<RecordEvent> {
-        self.backoff = MIN_BACKOFF;
+        self.backoff.reset();
 
         if let Some(error) = unsupported_format(&item) {
             self.finished = true;

@@ -9,7 +9,7 @@ use super::process::WorkerProcess;
 use super::service::WorkerService;
 use super::worker::{PROBE_INTERVAL, ProbeError};
 use crate::node::{Phase, Ring};
-use crate::types::{BootClock, Clock};
+use crate::types::{Backoff, BootClock, Clock};
 
 /// The delay before a restart doubles up to this. A worker that has run for this long resets it.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ impl WorkerSupervisor {
 
     /// Never returns.
     pub(crate) async fn run(&mut self, ring: &Ring) {
-        let mut delay = PROBE_INTERVAL;
+        let mut backoff = Backoff::new(PROBE_INTERVAL, RESTART_DELAY_MAX);
         loop {
             let adopted_at = BootClock.now();
             let mut reason = tokio::select! {
@@ -62,7 +62,7 @@ impl WorkerSupervisor {
             self.drain_failure = (status.phase == Phase::Draining && status.owned() > 0).then(|| reason.clone());
 
             if BootClock.now().since(adopted_at) > RESTART_DELAY_MAX {
-                delay = PROBE_INTERVAL;
+                backoff.reset();
             }
 
             loop {
@@ -74,8 +74,7 @@ impl WorkerSupervisor {
                 }
 
                 ring.withdraw(reason).await;
-                sleep(delay).await;
-                delay = (delay * 2).min(RESTART_DELAY_MAX);
+                sleep(backoff.next_delay()).await;
 
                 let Err(error) = self.start().await else { break };
                 reason = error.to_string();

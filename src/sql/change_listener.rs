@@ -10,7 +10,7 @@ use futures::StreamExt;
 
 use super::driver::Engine;
 use crate::cache::{CacheClient, Selection};
-use crate::types::run_catching_panic;
+use crate::types::{Backoff, run_catching_panic};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ async fn eviction_loop(
     cache: &CacheClient,
     mut is_first_attempt: bool,
 ) {
-    let mut backoff = BACKOFF_MIN;
+    let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
     loop {
         let subscription = engine.listen(channel).await;
 
@@ -45,7 +45,7 @@ async fn eviction_loop(
         let may_have_missed = !std::mem::take(&mut is_first_attempt);
         match subscription {
             Ok(mut subscription) => {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
 
                 if may_have_missed {
                     invalidate_prefix(cache, prefix).await;
@@ -64,8 +64,7 @@ async fn eviction_loop(
             }
         }
 
-        tokio::time::sleep(backoff).await;
-        backoff = (backoff * 2).min(BACKOFF_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

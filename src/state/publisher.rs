@@ -22,6 +22,7 @@ use super::subjects::{MESSAGE_ID_HEADER, message_id};
 use crate::connect::StreamClient;
 use crate::rpc::Rejection;
 use crate::service::Grant;
+use crate::types::Backoff;
 use crate::types::guard::{self, Guard};
 
 const BATCH_MESSAGES_MAX: usize = 256;
@@ -193,16 +194,15 @@ impl<'a> Publisher<'a> {
 
     /// Sends the first message of each blocked key until that is stored. Returns when the grant has ended.
     async fn retry_blocked(&self, outbox: &Outbox<'_>) {
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
 
         loop {
             while outbox.progress().blocked.is_empty() {
-                delay = RETRY_DELAY_MIN;
+                backoff.reset();
                 outbox.has_blocked_keys.notified().await;
             }
 
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(RETRY_DELAY_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
 
             let mut recovered = outbox.progress().blocked.clone();
             let messages = self.read_when_active(&outbox.grant, |held| first_messages(held, recovered.clone())).await;

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, watch};
 use crate::connect::link::PayloadLimit;
 use crate::connect::options::ResolvedOptions;
 use crate::connect::raw;
+use crate::types::Backoff;
 
 /// Range of the interval between queries while the limit is unknown or lowered.
 const REPEAT_MIN: Duration = Duration::from_secs(2);
@@ -47,17 +48,21 @@ impl PayloadQuery {
     /// Repeats the query whenever the limit may have changed. `is_known` says whether the first query succeeded.
     pub(super) async fn follow(&self, mut connected: watch::Receiver<bool>, mut is_known: bool) {
         let mut current = self.limit.bytes();
-        let mut interval = REPEAT_MIN;
+        let mut interval = Backoff::new(REPEAT_MIN, REPEAT_MAX);
         let mut highest = current;
 
         loop {
             let is_repeat = tokio::select! {
                 Ok(()) = connected.changed() => false,
                 () = self.outdated.notified() => false,
-                () = tokio::time::sleep(interval), if !is_known || current < highest => true,
+                () = tokio::time::sleep(interval.delay()), if !is_known || current < highest => true,
             };
 
-            interval = if is_repeat { (interval * 2).min(REPEAT_MAX) } else { REPEAT_MIN };
+            if is_repeat {
+                interval.double();
+            } else {
+                interval.reset();
+            }
 
             if !*connected.borrow_and_update() {
                 continue;

@@ -13,6 +13,7 @@ use crate::consumer::delivery::handle_until;
 use crate::consumer::pull::inbox_capacity;
 use crate::consumer::scheduler::Scheduler;
 use crate::service::{BoxError, Grant};
+use crate::types::Backoff;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -52,12 +53,12 @@ pub(in crate::consumer) async fn run(partition: &PartitionContext, prepared: &Pr
 
 /// Feeds the scheduler from one JetStream consumer after another.
 async fn read(partition: &PartitionContext, durable: &mut Durable<'_>) -> StreamReplaced {
-    let mut delay = RETRY_DELAY;
+    let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
     loop {
         partition.wait_until(Grant::is_current).await;
         let reason = match open_reader(durable).await {
             Ok(reader) => {
-                delay = RETRY_DELAY;
+                backoff.reset();
                 let Err(reason) = reader.run(durable).await else { continue };
                 reason
             }
@@ -67,8 +68,7 @@ async fn read(partition: &PartitionContext, durable: &mut Durable<'_>) -> Stream
 
         partition.warn("cannot read the partition; retrying with a new consumer", &reason);
         partition.progress().read_error = Some(reason);
-        tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -22,7 +22,7 @@ use crate::consumer::key::MessageKey;
 use crate::consumer::layout::covers;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
 use crate::service::BoxError;
-use crate::types::SharedSort;
+use crate::types::{Backoff, SharedSort};
 
 const PULL_MESSAGES: u64 = 2048;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -64,7 +64,7 @@ impl<'a> RelaySource<'a> {
 
     /// Never returns.
     pub(super) async fn run(&mut self) {
-        let mut delay = RETRY_DELAY;
+        let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
 
         // Until then, the consumer that this one replaces may have the only record.
         let _ = self.relay.stored.subscribe().wait_for(Option::is_some).await;
@@ -72,7 +72,7 @@ impl<'a> RelaySource<'a> {
         loop {
             let error = match self.open().await {
                 Ok(consumer) => {
-                    delay = RETRY_DELAY;
+                    backoff.reset();
                     let Err(error) = self.read(consumer).await else { continue };
                     error
                 }
@@ -81,8 +81,7 @@ impl<'a> RelaySource<'a> {
 
             tracing::warn!(%error, "cannot read the stream; retrying with a new consumer");
             self.relay.read_problem.send_replace(Some(error.to_string()));
-            sleep(delay).await;
-            delay = (delay * 2).min(RETRY_DELAY_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::types::Backoff;
+
 /// Idle heartbeats from the server that may be missed before a consumer counts as lost.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// Maximum number of times that the heartbeat timeout doubles.
@@ -63,9 +65,10 @@ impl WatchBackoff {
     }
 }
 
-/// Jittered, so that the nodes of a ring do not all retry at once. Six doublings already exceed [`PAUSE_MAX`].
+/// Jittered, so that the nodes of a ring do not all retry at once.
 fn retry_delay(doublings: u32) -> Duration {
-    (PAUSE_MIN * 2_u32.pow(doublings.min(6))).min(PAUSE_MAX).mul_f64(rand::random_range(0.5..=1.0))
+    let delay = Backoff::new(PAUSE_MIN, PAUSE_MAX).delay_after(doublings);
+    delay.mul_f64(rand::random_range(0.5..=1.0))
 }
 
 #[cfg(test)]

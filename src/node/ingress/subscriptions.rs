@@ -22,7 +22,7 @@ use crate::connect::{NOP_HEADER, SUBSCRIPTION_CAPACITY};
 
 use crate::rpc::{Bus, BusError, Message, Subscription, subject};
 use crate::types::guard::{self, Guard};
-use crate::types::{PartitionId, Process, RingName, Time};
+use crate::types::{Backoff, PartitionId, Process, RingName, Time};
 
 /// Time limit for ending all subscriptions.
 const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -209,7 +209,7 @@ impl Subscriptions {
             tokio::time::sleep(PARTITION_GRACE).await;
             let _permit = subscriptions.nop_permits.acquire().await;
 
-            let mut pause = NOP_PAUSE;
+            let mut pause = Backoff::new(NOP_PAUSE, NOP_PAUSE_MAX);
             // If this node has resubscribed meanwhile, the new subscription stays open and takes a share of the no-ops.
             // Stop once no other subscription remains.
             for _ in 0..NOP_ROUNDS_MAX {
@@ -223,7 +223,7 @@ impl Subscriptions {
         });
     }
 
-    async fn send_nop_round(&self, subjects: &[String], pause: &mut Duration) {
+    async fn send_nop_round(&self, subjects: &[String], pause: &mut Backoff) {
         for subject in subjects {
             // Any subject that matches the subscription's wildcards will do, because no-ops are recognised by their
             // header.
@@ -231,8 +231,7 @@ impl Subscriptions {
         }
 
         // Sleep even if nothing could be sent, so that other tasks can run.
-        let _ = futures::future::join(tokio::time::sleep(*pause), self.ingress.bus.flush()).await;
-        *pause = (*pause * 2).min(NOP_PAUSE_MAX);
+        let _ = futures::future::join(tokio::time::sleep(pause.next_delay()), self.ingress.bus.flush()).await;
     }
 
     /// Ends all subscriptions, sending no-ops to speed that up.
@@ -241,10 +240,10 @@ impl Subscriptions {
         std::mem::take(&mut *locked(&self.partitions)).into_values().for_each(|signal| signal.unsubscribe());
 
         let wait_for_end = async {
-            let mut pause = NOP_PAUSE;
+            let mut pause = Backoff::new(NOP_PAUSE, NOP_PAUSE_MAX);
 
             // Busy subscriptions may end without no-ops.
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(pause.delay()).await;
 
             loop {
                 let subjects: Vec<String> = locked(&self.open).keys().cloned().collect();

@@ -18,7 +18,7 @@ use crate::node::base::{catch_panic, catch_panic_sync};
 use crate::replica::{CHUNK_WINDOW, ReplicationFailure, ReplicationRequest, ReplicationResponse};
 use crate::ring::{Event, FailureKind, SNAPSHOT_FAILED, StepFailure};
 use crate::service::ServiceError;
-use crate::types::{ErrorCode, NodeId, Throttle, Time, Version};
+use crate::types::{Backoff, ErrorCode, NodeId, Throttle, Time, Version};
 
 /// Upper bound on the message overhead of a chunk.
 const CHUNK_OVERHEAD_BYTES: usize = 1024;
@@ -96,15 +96,14 @@ impl FullSyncSender<'_> {
 
     /// Probes the peer with a duplicate `CopyBegin`, which is much cheaper than resending the chunk.
     async fn wait_for_peer(&self, started_at: Time) -> Result<(), ReplicationFailure> {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
             let last_ack = *self.last_ack.lock().unwrap_or_else(PoisonError::into_inner);
             if self.now().since(last_ack.max(started_at)) >= STALLED_AFTER {
                 return Err(ReplicationFailure::Timeout);
             }
 
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
+            tokio::time::sleep(backoff.next_delay()).await;
 
             if let Some(reply) = self.request(&self.begin()).await? {
                 return expect_accepted(reply.response);

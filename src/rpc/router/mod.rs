@@ -44,8 +44,8 @@ use crate::rpc::wire::{
 };
 use crate::service::{Form, JournalBuffer, Request, ServiceError, UNKNOWN};
 use crate::types::{
-    Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped, Time,
-    lazy_timeout,
+    Backoff, Clock, Epoch, KeyHash, PartitionCount, PartitionId, Process, RandomSource, ReadFrom, RequestId, Striped,
+    Time, lazy_timeout,
 };
 
 use attempt::{AttemptOutcome, EarlierAttempts, StartedAttempt, outcome_of_rejection, unknown_error};
@@ -292,7 +292,7 @@ impl Router {
         let timeout = call.timeout;
         let deadline = call.deadline;
         let mut changes = None;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut unanswered_attempts = 0;
 
         loop {
@@ -301,7 +301,7 @@ impl Router {
                 None => self.retry(call).await,
             };
 
-            let (reason, delay) = match self.next_step(call, outcome, backoff) {
+            let (reason, delay) = match self.next_step(call, outcome, backoff.delay()) {
                 RetryDecision::End(result) => return result,
                 RetryDecision::Rejected(error) => return self.finish_rejected(call, error).await,
                 RetryDecision::Retry(reason, delay) => (reason, delay),
@@ -346,7 +346,7 @@ impl Router {
                 // A route change triggers an immediate retry; this sleep bounds their rate.
                 tokio::time::sleep(INITIAL_BACKOFF / 4).await;
                 let _ = tokio::time::timeout(jittered.min(remaining), changes.changed()).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                backoff.double();
 
                 // An attempt without time for its response would turn "not executed" into "unknown".
                 if self.time_left(call) <= INITIAL_BACKOFF {

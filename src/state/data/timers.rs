@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::types::Time;
+use crate::types::{Backoff, Time};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -35,7 +35,7 @@ impl Postponement {
     /// A timer that crashes the handler fails the other keys' turns too, so its retries must be rare.
     fn retry_delay(&self, key: &str) -> Duration {
         if self.crashes < CRASHES_TO_REPORT {
-            return RETRY_DELAY_MIN.saturating_mul(1 << self.failures.min(16)).min(RETRY_DELAY_MAX);
+            return Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).delay_after(self.failures);
         }
 
         // Timers that only ran beside the culprit must not meet it again.

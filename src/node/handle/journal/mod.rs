@@ -23,7 +23,7 @@ use crate::node::base::log_panic;
 use crate::ring::Event;
 use crate::rpc::server::{Refusal, RequestObserver};
 use crate::service::JournalBuffer;
-use crate::types::{Clock, NodeName, PartitionId, RandomSource, RequestId, RequestTotals, Time};
+use crate::types::{Backoff, Clock, NodeName, PartitionId, RandomSource, RequestId, RequestTotals, Time};
 use entry::{EntryBuilder, JournalDraft};
 
 /// Backoff range for failed writes.
@@ -187,7 +187,7 @@ impl StreamWriter {
             });
 
             let mut pending = identified.collect();
-            let mut backoff = MIN_BACKOFF;
+            let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
             loop {
                 let is_last_attempt = node_ended.is_cancelled();
                 let failure = self.write(&mut pending).await.err().map(|error| error.0);
@@ -201,7 +201,7 @@ impl StreamWriter {
                 }
 
                 // Warn only about the batch's first failure.
-                if backoff == MIN_BACKOFF {
+                if backoff.delay() == MIN_BACKOFF {
                     tracing::warn!(
                         %reason,
                         "cannot write the journal at the moment; the ring keeps running without it"
@@ -209,8 +209,7 @@ impl StreamWriter {
                 }
 
                 // The backoff may be longer than the time that an ended node has left.
-                let _ = tokio::time::timeout(backoff, node_ended.cancelled()).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
+                let _ = tokio::time::timeout(backoff.next_delay(), node_ended.cancelled()).await;
             }
         }
     }

@@ -12,8 +12,16 @@ const SEARCHES: &[&str] =
     &["contains", "starts_with", "ends_with", "strip_prefix", "strip_suffix", "split_once", "rsplit_once"];
 
 /// The phrases that `Rejection` decodes, and the constants that it exports for writing them.
-const PHRASES: &[&str] =
-    &["executed", "outcome unknown", "been applied", "unknown operation", "UNKNOWN_COMMAND", "PARTLY_APPLIED"];
+/// The first two start with a quote or a space, so that they do not match a field named `executed`.
+const PHRASES: &[&str] = &[
+    "\"executed",
+    " executed",
+    "outcome unknown",
+    "been applied",
+    "unknown operation",
+    "UNKNOWN_COMMAND",
+    "PARTLY_APPLIED",
+];
 
 /// Returns one message for each search in a `.message` field, and each search on a line with one of `PHRASES`.
 fn wording_violations(file: &str, text: &str) -> Vec<String> {
@@ -63,6 +71,7 @@ fn a_search_for_wording_is_detected() {
         ("let found = [\"outcome unknown\"].iter().any(|word| text.contains(word));", 1),
         ("let is_repeated = failure.message.contains(&exit);", 0),
         ("let parts = text.split_once(':');", 0),
+        ("let is_known = records.contains(record.executed.id);", 0),
         ("#[cfg(test)] mod tests { fn f() { error.message.contains(\"not executed\"); } }", 0),
     ] {
         assert_eq!(wording_violations("src/planted.rs", code).len(), violations, "{code}");

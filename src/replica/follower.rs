@@ -11,6 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+#[cfg(feature = "guard-switches")]
+use super::Validate;
 use super::bounds::Bounds;
 use super::incoming_sync::{IncomingSync, SyncChunk};
 use super::leader::Leader;
@@ -38,7 +40,7 @@ pub enum Apply {
 
 /// The state of the local replica.
 #[derive(Debug, Clone)]
-enum ReplicaState {
+pub(super) enum ReplicaState {
     /// No usable data.
     Empty,
     /// A full sync is in progress.
@@ -48,13 +50,13 @@ enum ReplicaState {
 }
 
 #[derive(Debug, Clone)]
-struct CompleteReplica {
+pub(super) struct CompleteReplica {
     log: Log,
     /// The full sync overlapped with writes. Until the replica reaches this version, it may contain parts of later
     /// writes.
-    consistent_from: Option<Version>,
+    pub(super) consistent_from: Option<Version>,
     /// ID of the current owner's full sync that produced this replica.
-    stream: Option<u64>,
+    pub(super) stream: Option<u64>,
 }
 
 impl CompleteReplica {
@@ -75,7 +77,7 @@ pub struct Follower {
     promised: Epoch,
     /// Highest message number received from the current owner. Lower numbers are late.
     last_message_number: u64,
-    state: ReplicaState,
+    pub(super) state: ReplicaState,
     /// When writes were last received, and the age of the newest at that time.
     last_received: Option<(Time, Duration)>,
 }
@@ -186,6 +188,9 @@ impl Follower {
             self.follow(epoch);
         }
 
+        #[cfg(feature = "guard-switches")]
+        self.validate();
+
         self.at()
     }
 
@@ -203,6 +208,15 @@ impl Follower {
 
     /// Handles a request. Returns the operations to apply, and the response to send afterwards.
     pub fn handle(&mut self, now: Time, request: ReplicationRequest) -> (Vec<Apply>, ReplicationResponse) {
+        let outcome = self.handle_request(now, request);
+
+        #[cfg(feature = "guard-switches")]
+        self.validate();
+
+        outcome
+    }
+
+    fn handle_request(&mut self, now: Time, request: ReplicationRequest) -> (Vec<Apply>, ReplicationResponse) {
         let epoch = request.epoch();
         if epoch < self.promised && holds(Guard::ReplicaEpoch) {
             return respond_only(ReplicationResponse::Stale { promised: self.promised });

@@ -18,7 +18,7 @@ pub(super) struct SyncChunk {
 
 /// A chunk that arrived before its predecessors.
 #[derive(Debug, Clone)]
-struct BufferedChunk {
+pub(super) struct BufferedChunk {
     chunk: SyncChunk,
     arrived: Time,
 }
@@ -31,10 +31,10 @@ pub(super) struct IncomingSync {
     /// The owner's tail when its snapshot began. The replica's log starts here.
     pub(super) since: Version,
     /// Number of the next chunk to pass to the service.
-    next: u32,
-    buffered: BTreeMap<u32, BufferedChunk>,
+    pub(super) next: u32,
+    pub(super) buffered: BTreeMap<u32, BufferedChunk>,
     buffered_bytes: usize,
-    max_buffered_bytes: usize,
+    pub(super) max_buffered_bytes: usize,
 }
 
 impl IncomingSync {

@@ -9,6 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+#[cfg(feature = "guard-switches")]
+use super::Validate;
 use super::bounds::Bounds;
 use super::confirm::ConfirmationState;
 use super::log::{Log, ReplicatedChange};
@@ -98,7 +100,7 @@ pub struct Leader {
     bounds: Bounds,
     pub(super) peers: BTreeMap<NodeId, Peer>,
     offline: OfflineReplicas,
-    committed: Version,
+    pub(super) committed: Version,
     /// Number of the last message sent to any follower.
     pub(super) last_number: u64,
     /// A follower reported a later epoch, so nothing more is sent.
@@ -310,6 +312,9 @@ impl Leader {
         peer.sends_at(self.log.tail(), None).filter(|at| now >= *at)?;
         self.last_number += 1;
         peer.in_flight = Some(InFlightRequest::FullSync { stream: self.last_number, since: None });
+
+        #[cfg(feature = "guard-switches")]
+        self.validate();
 
         Some((self.last_number, SendKind::Copy))
     }
@@ -618,6 +623,9 @@ impl Leader {
         }
 
         self.update_log_pin();
+
+        #[cfg(feature = "guard-switches")]
+        self.validate();
     }
 
     fn update_log_pin(&mut self) {

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "guard-switches")]
+use super::Validate;
 use crate::types::{Time, Version};
 
 /// Fixed cost of a change in addition to its body: its version and its queue slot.
@@ -53,27 +55,27 @@ pub(super) fn follows(previous: Version, next: Version) -> bool {
 pub struct Log {
     /// The version just before the oldest retained write.
     base: Version,
-    entries: VecDeque<LogEntry>,
+    pub(super) entries: VecDeque<LogEntry>,
     /// The running byte total at `base`; see [`LogEntry::total_bytes`].
-    total_at_base: u64,
-    max_bytes: usize,
-    pin: Option<Pin>,
+    pub(super) total_at_base: u64,
+    pub(super) max_bytes: usize,
+    pub(super) pin: Option<Pin>,
     /// The unused end of the newest chunk.
     chunk: BytesMut,
 }
 
 #[derive(Debug, Clone)]
-struct LogEntry {
-    change: ReplicatedChange,
+pub(super) struct LogEntry {
+    pub(super) change: ReplicatedChange,
     /// Running total of bytes appended, including this write. Subtracting two totals gives the size of a range.
-    total_bytes: u64,
+    pub(super) total_bytes: u64,
 }
 
 /// Retains writes beyond the log's normal bound, because a follower still needs them.
 #[derive(Debug, Clone, Copy)]
-struct Pin {
-    after: Version,
-    max_bytes: usize,
+pub(super) struct Pin {
+    pub(super) after: Version,
+    pub(super) max_bytes: usize,
 }
 
 impl Log {
@@ -123,6 +125,9 @@ impl Log {
         let total_bytes = self.total_at_tail() + change.weight() as u64;
         self.entries.push_back(LogEntry { change, total_bytes });
         self.trim();
+
+        #[cfg(feature = "guard-switches")]
+        self.validate();
     }
 
     /// Returns the writes after `version`, up to `max_bytes`; the first is included whatever its size. Returns `None`
@@ -152,6 +157,9 @@ impl Log {
     pub(super) fn pin(&mut self, after: Option<Version>, max_bytes: usize) {
         self.pin = after.map(|after| Pin { after, max_bytes });
         self.trim();
+
+        #[cfg(feature = "guard-switches")]
+        self.validate();
     }
 
     /// Whether a pinned write was dropped, because the log outgrew the pin's bound.

@@ -28,6 +28,8 @@ mod peer;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, clippy::panic)]
 mod tests;
+#[cfg(feature = "guard-switches")]
+mod validate;
 
 pub use bounds::Bounds;
 pub use confirm::{Confirmed, Ticket};
@@ -41,3 +43,17 @@ pub use peer::{PeerState, Progress};
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use compat::{Ask, Change, Due, Failure, Report, Send, Standing, Told};
+
+/// State that checks its invariants in test builds. The implementations are in `validate`.
+#[cfg(feature = "guard-switches")]
+trait Validate {
+    /// Panics with the name of the first invariant that does not hold.
+    fn assert_invariants(&self);
+
+    /// Asserts the invariants, unless a test has disabled a guard.
+    fn validate(&self) {
+        if crate::types::guard::all_hold() {
+            self.assert_invariants();
+        }
+    }
+}

@@ -393,6 +393,12 @@ mod switches {
         DISABLED.get() & bit(guard) == 0
     }
 
+    /// Whether every rule is enforced on this thread. The state machines validate their invariants only then, because a
+    /// test that disables a rule expects its own checker to report the damage.
+    pub(crate) fn all_hold() -> bool {
+        DISABLED.get() == 0
+    }
+
     fn bit(guard: Guard) -> u128 {
         1 << guard as u32
     }
@@ -420,6 +426,8 @@ mod switches {
     }
 }
 
+#[cfg(feature = "guard-switches")]
+pub(crate) use switches::all_hold;
 #[cfg(feature = "guard-switches")]
 pub use switches::{Without, holds, without};
 

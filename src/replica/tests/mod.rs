@@ -6,3 +6,4 @@ mod follower;
 mod guards;
 mod leader;
 mod sim;
+mod validate;

@@ -36,6 +36,9 @@ pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Act
         }
     }
 
+    #[cfg(feature = "guard-switches")]
+    super::validate::node(state);
+
     std::mem::take(&mut state.actions)
 }
 
@@ -213,6 +216,10 @@ fn advance(state: &mut MachineState) {
 
     hooks::start_owned(state, &reconciled);
     state.slots.reschedule(&reconciled, state.now, &state.timing);
+
+    #[cfg(feature = "guard-switches")]
+    super::validate::partitions(state, &reconciled);
+
     shutdown::advance_drain(state);
 }
 

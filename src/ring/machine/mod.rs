@@ -12,7 +12,8 @@
 //! 4. `pacing`: congestion control for claims, new replicas and handoffs.
 //! 5. `partition`: each partition's phases on this node, and its in-sync set.
 //! 6. `lifecycle`: acquiring and renewing this node's lease, and ending the incarnation.
-//! 7. `initial_sync`, `dispatch`, `queries`: what the methods of [`Machine`] do.
+//! 7. `validate`: the invariants that test builds check in each step.
+//! 8. `initial_sync`, `dispatch`, `queries`: what the methods of [`Machine`] do.
 //!
 //! Throughout, the *store* is the ring's bucket, and a write *lands* when the store applies it, which can happen after
 //! it has timed out. A write is *settled* once its outcome is known. An incarnation is *gone* once it can never act
@@ -30,6 +31,8 @@ mod queries;
 mod state;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "guard-switches")]
+mod validate;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

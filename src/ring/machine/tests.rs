@@ -22,4 +22,5 @@ mod reservations;
 mod restore;
 mod shutdown;
 mod small_nodes;
+mod validate;
 mod world;

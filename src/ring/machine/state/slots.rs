@@ -242,6 +242,22 @@ impl Slots {
     }
 }
 
+/// What the indexes say, for `validate` to compare with the slots.
+#[cfg(feature = "guard-switches")]
+impl Slots {
+    pub(crate) fn is_indexed_as_active(&self, partition: PartitionId) -> bool {
+        self.index.active.contains(&partition)
+    }
+
+    pub(crate) fn is_write_indexed(&self, op: OpId, partition: PartitionId) -> bool {
+        self.index.writes.get(&op) == Some(&partition)
+    }
+
+    pub(crate) fn is_hook_indexed(&self, op: OpId, partition: PartitionId) -> bool {
+        self.index.hooks.get(&op).is_some_and(|partitions| partitions.binary_search(&partition).is_ok())
+    }
+}
+
 impl Hash for Slots {
     /// Omits the derived fields.
     fn hash<H: Hasher>(&self, state: &mut H) {

@@ -242,6 +242,13 @@ lint: ### lint and type-check the Python, JavaScript and Go code
 docs:
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --no-deps --all-features
 
+.PHONY: api api-record
+api: ### compare the public API with tests/public-api.txt
+	@scripts/api/run.sh check
+
+api-record: ### add new public items to tests/public-api.txt; FORCE=1 also drops or changes recorded lines
+	@scripts/api/run.sh $(if $(filter 1,$(FORCE)),force,write)
+
 # The library alone, as embedders build it.
 light:
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings

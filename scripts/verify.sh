@@ -57,7 +57,7 @@ beside() {
 checks() {
     # The exclusive tests run one at a time, which leaves a core for the simulation and the slow linters.
     steps format-check lint deny build-checks previous &&
-        beside "faults-short test-long" "sim-short clippy docs light" &&
+        beside "faults-short test-long" "sim-short clippy api docs light" &&
         steps busy-short
 }
 

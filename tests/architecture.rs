@@ -9,10 +9,10 @@
 mod imports;
 #[path = "architecture/source.rs"]
 mod source;
-#[path = "architecture/wrappers.rs"]
-mod wrappers;
 #[path = "architecture/wording.rs"]
 mod wording;
+#[path = "architecture/wrappers.rs"]
+mod wrappers;
 
 use std::collections::BTreeMap;
 use std::fs;

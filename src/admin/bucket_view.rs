@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::coord::{
     Claim, Entry, Key, Lease, LeaseState, Member, MemberState, Meta, PlanMember, PlanRecord, Record, Revision,
-    RingConfig, RingMemory,
+    RingConfig,
 };
 use crate::types::{NodeId, NodeName, PartitionCount, PartitionId, SharedSort};
 
@@ -55,12 +55,6 @@ impl BucketView {
         }
 
         true
-    }
-
-    /// The memory of the live nodes. One that may never return must not forbid a drain.
-    pub(super) fn memory(&self) -> RingMemory<'_> {
-        let live = self.members.iter().filter(|(node, _)| self.live_incarnation(node).is_some());
-        RingMemory::new(live, &self.live_members())
     }
 
     fn insert_record(&mut self, key: Key, record: Record, revision: Revision) {

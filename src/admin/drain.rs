@@ -9,8 +9,9 @@ use tokio::time::Instant;
 use super::bucket::{BucketChanges, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
-use super::node_reports::mark_shutting_down;
-use super::preview::{are_others_too_small, below_consistency_without, live_node, stranded_by};
+use super::node_reports::{collect_memory, mark_shutting_down};
+use super::preview::{below_consistency_without, live_node, stranded_by};
+use super::projection::objection_to_stop;
 use super::types::{DrainOptions, DrainStep, DrainSteps};
 use crate::coord::{ApprovedDrains, DRAINS_KEY, LeaseState, MemberState};
 use crate::rpc::drain::{CheckedDrainRequest, DrainAnswer, DrainApproval, DrainRejection, DrainRequest};
@@ -88,6 +89,7 @@ async fn start_with_retries(
         if let Some(approved) = &mut approved {
             mark_shutting_down(bus, bucket, &mut view, node).await;
             approve(approved, &mut view, &id)?;
+            check_memory(bucket, bus, &view, &id, options).await?;
         }
 
         let approved = approved.map(|ApprovedDrains { revision, nodes }| DrainApproval { revision, nodes });
@@ -126,18 +128,32 @@ pub(super) fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: 
         }
     }
 
-    let is_owned = |partition: &PartitionId| view.claims.get(partition).is_some_and(|claim| claim.holder() == Some(id));
-    let stranded = match are_others_too_small(view, &id.node) {
-        true => view.partitions().ids().filter(is_owned).collect(),
-        false => stranded_by(view, id)?,
-    };
-
+    let stranded = stranded_by(view, id)?;
     if !stranded.is_empty() || !below_consistency_without(view, &id.node)?.is_empty() {
         return Err(AdminError::NobodyElse { node: id.node.clone(), owned: view.owned_count(id), stranded });
     }
 
     approved.nodes.push(id.clone());
     Ok(())
+}
+
+/// Fails if the other nodes lack the memory for this one's entries. The error is a released type without a field for the
+/// figures, which `Admin::safe_to_stop` has.
+async fn check_memory(
+    bucket: &RingBucket,
+    bus: &dyn Bus,
+    view: &BucketView,
+    id: &NodeId,
+    options: &DrainOptions,
+) -> Result<(), AdminError> {
+    let reports = collect_memory(bus, bucket, view).await;
+    if objection_to_stop(view, &reports, &id.node, options.for_good)?.is_none() {
+        return Ok(());
+    }
+
+    let stranded: Vec<PartitionId> =
+        view.partitions().ids().filter(|partition| view.owner(*partition) == Some(id)).collect();
+    Err(AdminError::NobodyElse { node: id.node.clone(), owned: stranded.len(), stranded })
 }
 
 async fn request_drain(

@@ -311,12 +311,54 @@ impl Admin {
         preview::with_node(&self.bucket.read().await?, node, zone, weight)
     }
 
+    /// The bytes that each node would hold if `node` left for good.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn project_without(&self, node: &NodeName) -> Result<Vec<super::NodeProjection>, AdminError> {
+        let view = self.bucket.read().await?;
+        self.project(&view, &preview::other_members(&view, node)).await
+    }
+
+    /// The bytes that each node would hold if this one joined.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn project_with(
+        &self,
+        node: &NodeName,
+        zone: Option<&str>,
+        weight: u32,
+    ) -> Result<Vec<super::NodeProjection>, AdminError> {
+        let view = self.bucket.read().await?;
+        self.project(&view, &preview::members_with(&view, node, zone, weight)?).await
+    }
+
+    #[cfg(feature = "cli")]
+    async fn project(
+        &self,
+        view: &super::bucket_view::BucketView,
+        members: &[crate::coord::PlanMember],
+    ) -> Result<Vec<super::NodeProjection>, AdminError> {
+        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, view).await;
+        Ok(super::projection::project(&reports, &preview::planned_rows(view, members)?))
+    }
+
+    /// Explains why the other nodes lack the memory for `node`'s entries, if they do.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn memory_objection(
+        &self,
+        node: &NodeName,
+        is_for_good: bool,
+    ) -> Result<Option<String>, AdminError> {
+        let view = self.bucket.read().await?;
+        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await;
+
+        super::projection::objection_to_stop(&view, &reports, node, is_for_good)
+    }
+
     /// Checks whether `node` can be stopped gracefully without rejecting a request or losing an entry. Call it between
     /// the steps of a rolling restart. Stopping is safe if:
     ///
     /// - the plan reflects the current configuration and every partition is owned as planned;
     /// - no node is joining, draining or suspect (leases are observed for up to one lease);
-    /// - other nodes can take all of this node's partitions;
+    /// - other nodes can take all of this node's partitions, and have the memory for them;
     /// - with replication, each partition on this node has another in-sync replica, and enough replicas remain for the
     ///   ring's consistency level.
     ///
@@ -341,12 +383,13 @@ impl Admin {
     }
 
     /// Waits until the ring has converged: the plan reflects the current configuration, no node is joining or draining,
-    /// and every claim, including its in-sync set, matches the plan.
+    /// and every claim, including its in-sync set, matches the plan. A partition whose planned owner has no memory for it
+    /// is not waited for.
     ///
     /// # Errors
     /// [`AdminError::Restless`] after `limit`.
     pub async fn wait_for_convergence(&self, limit: Duration) -> Result<Overview, AdminError> {
-        safety::wait_for_convergence(&self.bucket, limit).await
+        safety::wait_for_convergence(&self.bucket, &*self.bus, limit).await
     }
 
     /// Finds a JetStream stream that captures these operations' subjects and replies in place of the nodes. Returns

@@ -8,6 +8,7 @@
 //! - `bucket`, `bucket_view`: read and decode the bucket.
 //! - `overview`, `events`: the ring's state, and its changes.
 //! - `preview`, `safety`: run the nodes' planner to preview a change, or to check that a node can stop.
+//! - `projection`: the bytes that each node would hold after a change.
 //! - `config`: changes the configuration.
 //! - `forget`: declares that a dead node will not return.
 //! - `drain`, `node_reports`: requests that go directly to the nodes.
@@ -24,12 +25,15 @@ mod handle;
 mod node_reports;
 mod overview;
 mod preview;
+mod projection;
 mod safety;
 mod types;
 
 pub use error::AdminError;
 pub use handle::Admin;
 pub use node_reports::{NodeReports, SuspendedNode};
+#[cfg(feature = "cli")]
+pub(crate) use projection::NodeProjection;
 pub use types::{
     ConfigChange, ConfigView, DrainOptions, DrainStep, DrainSteps, NodeOverview, NodeShare, NodeState, Overview,
     OwnershipState, PartitionMove, PartitionOverview, Preview, Reason, ReservationOverview, RingEvent, RingEvents,

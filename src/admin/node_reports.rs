@@ -14,12 +14,13 @@ use super::bucket::{LeaseObservation, RingBucket};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::overview::overview;
+use super::projection::MemoryReports;
 use super::types::{NodeOverview, Overview};
 use crate::coord::MemberState;
-use crate::rpc::Bus;
 use crate::rpc::status::{CatchUpProgress, LISTED_MAX, SHUTTING_DOWN, StatusAnswer, Suspended, WaitingPartition};
 use crate::rpc::subject::{self, Intent};
-use crate::types::{NodeName, PartitionId, RingName, SharedSort};
+use crate::rpc::{Bus, MEMORY_QUERY};
+use crate::types::{NodeId, NodeName, PartitionId, RingName, SharedSort};
 
 /// Short, because nodes serve the status from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -100,6 +101,22 @@ pub(super) async fn mark_shutting_down(bus: &dyn Bus, bucket: &RingBucket, view:
             member.state = MemberState::Draining;
         }
     }
+}
+
+/// Asks the live nodes for their memory. Those that do not respond, or have no memory limit, are left out.
+pub(super) async fn collect_memory(bus: &dyn Bus, bucket: &RingBucket, view: &BucketView) -> MemoryReports {
+    let query = |id: NodeId| async move {
+        let subject = Intent::Status.at(&subject::node(&bucket.ring, &id));
+        let timeout = STATUS_TIMEOUT.min(bucket.timeout);
+        let response = bus.request(&subject, Vec::new(), Bytes::from_static(MEMORY_QUERY), timeout).await.ok()?;
+
+        Some((id.node, serde_json::from_slice(&response.payload).ok()?))
+    };
+
+    let queries = Vec::from_iter(view.live_members().into_iter().map(|member| query(member.id)));
+    let reports: Vec<_> = futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
+
+    reports.into_iter().flatten().collect()
 }
 
 async fn query_live(

@@ -236,14 +236,8 @@ pub(super) fn ineffective_pin_warning(view: &BucketView, partition: PartitionId,
         None => "the node is offline",
         Some(member) if member.draining => "the node is draining",
         Some(member) if member.excluded.contains(&partition) => "the node recently failed to start the partition",
-        Some(_) if is_too_small(view, partition, node) => "the node has evicted entries, and another has more memory",
         Some(_) => return None,
     };
 
     Some(format!("the pin of partition {partition} to node '{node}' has no effect: {reason}"))
-}
-
-fn is_too_small(view: &BucketView, partition: PartitionId, node: &NodeName) -> bool {
-    let owner = view.claims.get(&partition).and_then(|claim| claim.holder());
-    owner.is_some_and(|owner| view.memory().is_too_small(node, &owner.node))
 }

@@ -10,15 +10,22 @@ use super::bucket_view::BucketView;
 use super::error::AdminError;
 use super::overview::replicas_needed;
 use super::types::{NodeShare, NodeState, PartitionMove, Preview};
-use crate::coord::{LeaseState, PlanMember, Revision};
+use crate::coord::{LeaseState, PlanMember, PlanReservation, Revision};
 use crate::ring::plan::{PlanConstraints, plan_rows};
 use crate::types::{Incarnation, NodeId, NodeName, PartitionId};
 
 /// Plans each partition's replicas on `members`, owner first.
-fn planned_rows(view: &BucketView, members: &[PlanMember]) -> Result<Vec<Vec<NodeName>>, AdminError> {
+pub(super) fn planned_rows(view: &BucketView, members: &[PlanMember]) -> Result<Vec<Vec<NodeName>>, AdminError> {
+    planned_rows_with(view, members, view.plan.as_ref().map_or(&[], |plan| &plan.kept))
+}
+
+fn planned_rows_with(
+    view: &BucketView,
+    members: &[PlanMember],
+    reservations: &[PlanReservation],
+) -> Result<Vec<Vec<NodeName>>, AdminError> {
     let config = view.effective_config();
     let claim = |partition| view.claims.get(&partition);
-    let reservations = view.plan.as_ref().map_or(&[][..], |plan| &plan.kept);
 
     // The planner assigns nothing new to a *frozen* member, one whose lease renewal is overdue. A preview assumes that
     // there is none.
@@ -82,14 +89,24 @@ pub(super) fn stranded_by(view: &BucketView, id: &NodeId) -> Result<Vec<Partitio
     Ok(plan_without_node.stranded.into_iter().filter(depends_on_node).collect())
 }
 
-/// Whether other nodes would remain, and all of them may lack entries that `node` has room for.
-pub(super) fn are_others_too_small(view: &BucketView, node: &NodeName) -> bool {
-    let memory = view.memory();
+/// The plan's rows once `node` has stopped. If it `is_expected_back`, its replica assignments may stay reserved.
+pub(super) fn rows_after_stop(
+    view: &BucketView,
+    node: &NodeName,
+    is_expected_back: bool,
+) -> Result<Vec<Vec<NodeName>>, AdminError> {
+    let mut reservations = view.plan.as_ref().map(|plan| plan.kept.clone()).unwrap_or_default();
+    let member = view.live_members().into_iter().find(|member| member.id.node == *node);
 
-    let mut remaining = other_members(view, node);
-    remaining.retain(|member| !member.draining);
+    if let Some(PlanMember { id, zone, .. }) = member.filter(|_| is_expected_back) {
+        let rows = view.plan.iter().flat_map(|plan| view.partitions().ids().zip(&plan.rows));
+        let partitions = rows.filter(|(_, row)| row.contains(node)).map(|(partition, _)| partition).collect();
 
-    !remaining.is_empty() && remaining.iter().all(|other| memory.is_too_small(&other.id.node, node))
+        reservations.retain(|reservation| reservation.id.node != *node);
+        reservations.push(PlanReservation { id, zone, return_ms: u64::MAX, partitions });
+    }
+
+    planned_rows_with(view, &other_members(view, node), &reservations)
 }
 
 /// The partitions that would have too few replicas for the ring's consistency level once `node` has left. A draining
@@ -120,6 +137,16 @@ pub(super) fn with_node(
     zone: Option<&str>,
     weight: u32,
 ) -> Result<Preview, AdminError> {
+    preview(view, &members_with(view, node, zone, weight)?)
+}
+
+/// The live members and a new one.
+pub(super) fn members_with(
+    view: &BucketView,
+    node: &NodeName,
+    zone: Option<&str>,
+    weight: u32,
+) -> Result<Vec<PlanMember>, AdminError> {
     if view.live_incarnation(node).is_some() {
         return Err(AdminError::AlreadyMember { node: node.clone() });
     }
@@ -137,5 +164,5 @@ pub(super) fn with_node(
         return_ms: 0,
     });
 
-    preview(view, &members)
+    Ok(members)
 }

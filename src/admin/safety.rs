@@ -1,15 +1,18 @@
 //! Decides whether the ring has converged, and whether a node can be stopped without harm. Nothing is written.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
+use tokio::time::Instant;
 
 use super::bucket::{LeaseObservation, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
 use super::error::AdminError;
-use super::node_reports::mark_shutting_down;
+use super::node_reports::{collect_memory, mark_shutting_down};
 use super::overview::{effective_replicas, live_replicas, overview};
-use super::preview::{are_others_too_small, below_consistency_without, other_members, stranded_by};
+use super::preview::{below_consistency_without, other_members, stranded_by};
+use super::projection::{MemoryReports, declines_partitions, objection_to_stop};
 use super::types::{NodeState, Overview, PartitionMove, Reason, Safety};
 use crate::coord::LeaseState;
 use crate::rpc::Bus;
@@ -17,6 +20,8 @@ use crate::types::{NodeId, NodeName, PartitionId};
 
 /// Maximum number of partitions listed in one message.
 const MAX_LISTED: usize = 8;
+/// A declined handoff leaves no trace in the bucket, so a wait asks the nodes this often.
+const MEMORY_QUERY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Observes the leases, then collects the reasons not to stop `node`.
 pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &NodeName) -> Result<Safety, AdminError> {
@@ -30,7 +35,12 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
     }
 
     mark_shutting_down(bus, bucket, &mut view, node).await;
-    let mut reasons = convergence_blockers(&overview(&bucket.ring, &view, &observation), Some(node));
+    let reports = collect_memory(bus, bucket, &view).await;
+    let mut snapshot = overview(&bucket.ring, &view, &observation);
+
+    discount_declined(&mut snapshot, &reports);
+
+    let mut reasons = convergence_blockers(&snapshot, Some(node));
 
     if let Some(id) = view.live_incarnation(node) {
         let stranded = stranded_by(&view, &id)?;
@@ -42,7 +52,10 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
         }
 
         reasons.extend(sole_replica_reason(&view, &id));
-        reasons.extend(memory_reason(&view, node));
+
+        let is_for_good = false;
+        let objection = objection_to_stop(&view, &reports, node, is_for_good)?;
+        reasons.extend(objection.map(|message| Reason { code: "not_enough_memory", message }));
         reasons.extend(consistency_reason(&view, node)?);
     }
 
@@ -50,24 +63,50 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
 }
 
 /// Watches the bucket for up to `limit`, until nothing blocks convergence.
-pub(super) async fn wait_for_convergence(bucket: &RingBucket, limit: Duration) -> Result<Overview, AdminError> {
+pub(super) async fn wait_for_convergence(
+    bucket: &RingBucket,
+    bus: &dyn Bus,
+    limit: Duration,
+) -> Result<Overview, AdminError> {
     let (mut view, mut changes) = bucket.read_and_watch().await?;
     let mut last_reason = String::new();
+    let mut reports = MemoryReports::new();
+    let mut next_query_at = Instant::now() + MEMORY_QUERY_INTERVAL;
+
     let converge = async {
         loop {
-            let snapshot = overview(&bucket.ring, &view, &LeaseObservation::default());
+            let mut snapshot = overview(&bucket.ring, &view, &LeaseObservation::default());
+            discount_declined(&mut snapshot, &reports);
+
             let reason =
                 convergence_blockers(&snapshot, None).into_iter().next().or_else(|| replica_sync_reason(&snapshot));
             let Some(reason) = reason else { return Ok(snapshot) };
 
             last_reason = reason.message;
-            let item = changes.next().await.ok_or_else(watch_closed)?;
-            into_entries(item)?.iter().for_each(|entry| _ = view.apply(entry));
+
+            if Instant::now() >= next_query_at {
+                reports = collect_memory(bus, bucket, &view).await;
+                next_query_at = Instant::now() + MEMORY_QUERY_INTERVAL;
+            } else if let Ok(item) = tokio::time::timeout_at(next_query_at, changes.next()).await {
+                into_entries(item.ok_or_else(watch_closed)?)?.iter().for_each(|entry| _ = view.apply(entry));
+            }
         }
     };
 
     let converged = tokio::time::timeout(limit, converge).await;
     converged.unwrap_or(Err(AdminError::Restless { limit, reason: last_reason }))
+}
+
+/// Removes the moves to nodes that have no room. They wait until such a node has more memory or a lower weight, which
+/// takes restarts.
+fn discount_declined(snapshot: &mut Overview, reports: &MemoryReports) {
+    let is_declined =
+        |pending: &mut PartitionMove| pending.to.as_ref().is_some_and(|to| declines_partitions(reports, to));
+    let declined: BTreeSet<PartitionId> =
+        snapshot.moves.extract_if(.., is_declined).map(|pending| pending.partition).collect();
+
+    // The owner stays in the in-sync set, although the plan may not list it.
+    snapshot.copying.retain(|partition| !declined.contains(partition));
 }
 
 /// Reports partitions whose only live in-sync replica is on this node, unless the ring is unreplicated.
@@ -85,15 +124,6 @@ fn sole_replica_reason(view: &BucketView, id: &NodeId) -> Option<Reason> {
 
     let message = format!("'{}' has the only in-sync replica of {}", id.node, describe_partitions(&at_risk));
     Some(Reason { code: "only_copy", message })
-}
-
-fn memory_reason(view: &BucketView, node: &NodeName) -> Option<Reason> {
-    if !are_others_too_small(view, node) {
-        return None;
-    }
-
-    let message = format!("all other nodes have less memory than '{node}' and have evicted, so entries would be lost");
-    Some(Reason { code: "not_enough_memory", message })
 }
 
 /// Reports partitions that would reject requests at the ring's consistency level without this node.

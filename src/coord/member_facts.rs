@@ -19,14 +19,13 @@ pub(crate) struct MemberFacts {
     /// The program's version, such as `0.4.0`.
     pub(crate) release: String,
     pub(crate) capabilities: BTreeSet<Capability>,
-    /// The labels of the member's service, and those of later releases.
+    /// The labels of the member's service, and those that this release does not know.
     pub(crate) service_labels: Vec<String>,
     /// Whether its replicas survive a crash.
     pub(crate) has_write_ahead_log: bool,
     /// The operations of a service whose operations can change.
     pub(crate) operations: Vec<String>,
-    /// `None` if its service has no memory limit, or its release is older than 0.4.
-    pub(crate) memory: Option<MemberMemory>,
+    pub(crate) memory: MemberMemory,
 }
 
 impl MemberFacts {
@@ -50,9 +49,7 @@ impl MemberFacts {
             return facts;
         };
 
-        facts.memory = MemberMemory::parse(labels.split('.'));
         labels.split('.').for_each(|label| facts.add_label(label));
-
         facts
     }
 
@@ -63,7 +60,7 @@ impl MemberFacts {
             self.operations.push(operation.to_owned());
         } else if label == WRITE_AHEAD_LOG_LABEL {
             self.has_write_ahead_log = true;
-        } else {
+        } else if !self.memory.add_label(label) {
             self.service_labels.push(label.to_owned());
         }
     }
@@ -80,7 +77,7 @@ impl MemberFacts {
         // A name with a dot fits only `<ring>.<operation>`, which needs no announcement.
         let operations = self.operations.iter().filter(|operation| !operation.contains('.'));
         labels.extend(operations.map(|operation| format!("{OPERATION_PREFIX}{operation}")));
-        labels.extend(self.memory.map(MemberMemory::labels));
+        labels.extend(self.memory.labels().map(str::to_owned));
 
         format!("{}+{}", self.release, labels.join("."))
     }
@@ -133,5 +130,15 @@ mod tests {
         assert_eq!(facts.service_labels, ["quota-9"]);
         assert_eq!(facts.operations, ["add", "get"]);
         assert_eq!(facts.encode(), version);
+    }
+
+    #[test]
+    fn the_memory_labels_are_those_of_release_0_4_without_the_limit() {
+        let memory = MemberMemory { has_incomplete_replica: true, is_full: true };
+        assert_eq!(MemberFacts::decode("0.4.0+tags.memory-1024.evicted.full").memory, memory);
+        assert_eq!(MemberFacts::decode("0.4.0+tags.memory-1024.synced-7").memory, MemberMemory::default());
+
+        let facts = MemberFacts { memory, ..MemberFacts::decode("0.5.0+refills") };
+        assert_eq!(facts.encode(), "0.5.0+refills.evicted.full");
     }
 }

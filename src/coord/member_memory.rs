@@ -1,65 +1,31 @@
-//! A member's memory, as labels in the version of its record. Planned moves use it to avoid losing entries.
+//! Whether a member lacks entries that other replicas may have. A takeover prefers a member that does not.
 
-use crate::types::MEMORY_LABEL_PREFIX;
-
-const SYNCED_PREFIX: &str = "synced-";
 const EVICTED_LABEL: &str = "evicted";
 const FULL_LABEL: &str = "full";
 
+/// Release 0.4 has the same labels with nearly the same meaning. It ignores them in a record without its label
+/// `memory-<bytes>`, and then applies none of its own rules to that member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct MemberMemory {
-    pub(crate) limit_bytes: u64,
-    /// Its replicas may lack entries.
-    pub(crate) has_evicted: bool,
-    /// It has had no memory to spare since its last eviction.
+    /// One of its replicas may lack entries that the owner holds.
+    pub(crate) has_incomplete_replica: bool,
+    /// It has evicted entries that it owns, and has had no memory to spare since.
     pub(crate) is_full: bool,
-    /// The latest plan of which it has held every assignment without evicting. Announced only while another member has
-    /// more memory.
-    pub(crate) synced_plan: Option<u64>,
 }
 
 impl MemberMemory {
-    pub(super) fn parse<'a>(labels: impl Iterator<Item = &'a str> + Clone) -> Option<Self> {
-        let number = |prefix| labels.clone().find_map(|label| label.strip_prefix(prefix)?.parse().ok());
-
-        Some(Self {
-            limit_bytes: number(MEMORY_LABEL_PREFIX)?,
-            has_evicted: labels.clone().any(|label| label == EVICTED_LABEL),
-            is_full: labels.clone().any(|label| label == FULL_LABEL),
-            synced_plan: number(SYNCED_PREFIX),
-        })
-    }
-
-    pub(super) fn labels(self) -> String {
-        let limit = format!("{MEMORY_LABEL_PREFIX}{}", self.limit_bytes);
-
-        match self.synced_plan {
-            _ if self.is_full => format!("{limit}.{EVICTED_LABEL}.{FULL_LABEL}"),
-            _ if self.has_evicted => format!("{limit}.{EVICTED_LABEL}"),
-            Some(version) => format!("{limit}.{SYNCED_PREFIX}{version}"),
-            None => limit,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_labels_are_stable_and_an_older_release_has_none() {
-        let new = MemberMemory { limit_bytes: 1024, has_evicted: false, is_full: false, synced_plan: None };
-
-        for (memory, labels) in [
-            (new, "memory-1024"),
-            (MemberMemory { synced_plan: Some(7), ..new }, "memory-1024.synced-7"),
-            (MemberMemory { has_evicted: true, ..new }, "memory-1024.evicted"),
-            (MemberMemory { has_evicted: true, is_full: true, ..new }, "memory-1024.evicted.full"),
-        ] {
-            assert_eq!(memory.labels(), labels);
-            assert_eq!(MemberMemory::parse(labels.split('.')), Some(memory));
+    /// Returns `false` if the label is about something else.
+    pub(super) fn add_label(&mut self, label: &str) -> bool {
+        match label {
+            EVICTED_LABEL => self.has_incomplete_replica = true,
+            FULL_LABEL => self.is_full = true,
+            _ => return false,
         }
 
-        assert_eq!(MemberMemory::parse(["tags", "wal"].into_iter()), None);
+        true
+    }
+
+    pub(super) fn labels(self) -> impl Iterator<Item = &'static str> {
+        self.has_incomplete_replica.then_some(EVICTED_LABEL).into_iter().chain(self.is_full.then_some(FULL_LABEL))
     }
 }

@@ -18,7 +18,6 @@ mod record_watcher;
 mod records;
 mod revoke;
 mod ring_config;
-mod ring_memory;
 mod service_kind;
 mod store;
 
@@ -36,7 +35,6 @@ pub use revoke::end_lease;
 #[cfg(feature = "cli")]
 pub(crate) use revoke::revoke_lease;
 pub use ring_config::RingConfig;
-pub(crate) use ring_memory::RingMemory;
 pub(crate) use service_kind::{encode_key_hash, exclusive_kind_in};
 pub use store::{
     AnsweringStream, CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,

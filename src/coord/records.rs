@@ -182,11 +182,6 @@ impl Member {
     pub(crate) fn is_forgotten(&self) -> bool {
         self.state == MemberState::Left && self.return_ms == 0 && !self.replicates
     }
-
-    /// False once the node has left without the intention to return. A crashed node may restart at any time.
-    pub(crate) fn is_present_or_expected(&self) -> bool {
-        self.state != MemberState::Left || self.return_ms > 0
-    }
 }
 
 /// A member as recorded in the plan.

@@ -42,7 +42,7 @@ pub enum AlertKind {
     MoveStuck,
     /// A node's heartbeats are acknowledged so late that its lease repeatedly comes close to expiring.
     LeaseMarginLow,
-    /// A node is near its memory limit, or evicts a large share of its entries.
+    /// A node is near its memory limit, evicts a large share of its entries, or has no room for its share of the ring.
     MemoryShort,
     /// One key accounts for much of a node's load.
     HotKey,

@@ -16,6 +16,7 @@ mod history;
 mod meter;
 mod reports;
 mod rules;
+mod share;
 #[cfg(feature = "http")]
 mod verdict;
 
@@ -32,5 +33,6 @@ pub use reports::{Health, NodeLoad};
 pub(crate) use reports::{HealthBoard, HealthReport, LOAD_STEPS};
 pub use rules::Vitals;
 pub(crate) use rules::{AlertRules, RingSignals};
+pub(crate) use share::NodeShareEstimate;
 #[cfg(feature = "http")]
 pub(crate) use verdict::{HealthEvidence, HealthStatus, HealthVerdict, expected_replicas};

@@ -134,6 +134,18 @@ pub(crate) struct HealthBoard {
 }
 
 impl HealthBoard {
+    /// The bytes that each reporting cache node holds, and its capacity for them.
+    pub(crate) fn cache_sizes(&self, now: Time) -> Vec<(NodeName, u64, u64)> {
+        let size = |(node, received): (&NodeName, &ReceivedReport)| {
+            received.fresh_load(now)?;
+            let activity = received.report.activity.as_ref()?;
+
+            Some((node.clone(), activity.entry_bytes, activity.cache?.capacity_bytes))
+        };
+
+        self.reports.read().unwrap_or_else(PoisonError::into_inner).iter().filter_map(size).collect()
+    }
+
     pub(crate) fn token_file_error(&self) -> MutexGuard<'_, Option<String>> {
         self.token_file_error.lock().unwrap_or_else(PoisonError::into_inner)
     }

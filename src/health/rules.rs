@@ -44,10 +44,6 @@ pub struct Vitals {
     pub(crate) owned_entries: u64,
     /// The limit on `bytes`. Only the cache sets it.
     pub(crate) capacity_bytes: Option<u64>,
-    /// Whether the cache is far from its limit.
-    pub(crate) has_spare_memory: bool,
-    /// Rounds in which the cache has found all of its replicas to agree with their owners.
-    pub(crate) clean_repair_rounds: Option<u64>,
     /// Reads that found an entry.
     pub hits: u64,
     /// Reads that found none.
@@ -103,6 +99,8 @@ pub(crate) struct RingSignals {
     pub(crate) self_probe_failure: Option<String>,
     /// The recent failures of the service's hooks.
     pub(crate) hook_failures: Option<String>,
+    /// Describes the node's share of the ring, if that does not fit in its memory.
+    pub(crate) excess_share: Option<String>,
     /// The reason that the node has withdrawn from the ring.
     pub(crate) withdrawal_reason: Option<String>,
     /// The reason that the file of HTTP tokens cannot be reloaded.
@@ -153,7 +151,7 @@ impl AlertRules {
             }
             AlertKind::MoveStuck => self.move_stuck(ring),
             AlertKind::LeaseMarginLow => self.margin_low(ring),
-            AlertKind::MemoryShort => self.memory_short(vitals, load),
+            AlertKind::MemoryShort => ring.excess_share.clone().or_else(|| self.memory_short(vitals, load)),
             AlertKind::HotKey => self.hot_key(vitals),
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),

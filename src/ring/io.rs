@@ -386,3 +386,21 @@ pub enum Action {
     /// End this incarnation.
     Finish(IncarnationOutcome),
 }
+
+/// Asks the driver to send the target of a handoff the entries that its replica lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RefillRequest {
+    pub(crate) op: OpId,
+    pub(crate) partition: PartitionId,
+    pub(crate) epoch: Epoch,
+    pub(crate) to: NodeId,
+    /// The target must take the partition even if it has no room.
+    pub(crate) is_forced: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum RefillOutcome {
+    Done,
+    NoRoom,
+    Failed(String),
+}

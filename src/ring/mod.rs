@@ -23,6 +23,7 @@ pub(crate) use congestion::CongestionWindow;
 pub use event::{Event, MemberChange, Origin, RemovalReason, ReservationEnd};
 pub(crate) use failure::{FailureKind, RESTORE_FAILED, SNAPSHOT_FAILED, StepFailure};
 pub use io::{Action, CopySet, IncarnationOutcome, Input, Offer, OpId};
+pub(crate) use io::{RefillOutcome, RefillRequest};
 pub use machine::Machine;
 pub(crate) use machine::{ExpiredFailure, GcRound, StaleRecords};
 pub(crate) use metadata_backup::MetadataBackup;

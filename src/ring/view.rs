@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::coord::{
-    Claim, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanMember, PlanRecord, Record, Revision,
-    RingConfig, RingMemory, Update,
+    Claim, Key, Lease, LeaseState, Member, MemberFacts, MemberMemory, PlanRecord, Record, Revision, RingConfig, Update,
 };
 use crate::types::guard::{self, Guard};
 use crate::types::{CollectByInsertion, Epoch, Generation, Incarnation, NodeId, NodeName, PartitionId};
@@ -166,6 +165,11 @@ impl View {
         self.claim_refs.iter().map(|(id, counts)| (id, counts.as_holder))
     }
 
+    /// How many held claims have `id` in their in-sync set.
+    pub(crate) fn listed_count(&self, id: &NodeId) -> usize {
+        self.claim_refs.get(id).map_or(0, |counts| counts.as_replica)
+    }
+
     /// Whether `id` owns a held claim.
     pub(crate) fn is_holder(&self, id: &NodeId) -> bool {
         self.claim_refs.get(id).is_some_and(|counts| counts.as_holder > 0)
@@ -173,7 +177,7 @@ impl View {
 
     /// Whether `id` is in the in-sync set of a held claim.
     pub(crate) fn is_listed(&self, id: &NodeId) -> bool {
-        self.claim_refs.get(id).is_some_and(|counts| counts.as_replica > 0)
+        self.listed_count(id) > 0
     }
 
     /// Drops watched live leases that are missing from a complete snapshot. They were deleted manually or expired, so
@@ -248,13 +252,8 @@ impl View {
     }
 
     /// The memory that the node has last announced, in any incarnation.
-    pub(crate) fn memory_of(&self, node: &NodeName) -> Option<MemberMemory> {
-        self.facts_of(node)?.memory
-    }
-
-    /// The memory of a ring with these members.
-    pub(crate) fn memory_among(&self, members: &[PlanMember]) -> RingMemory<'_> {
-        RingMemory::new(self.members.iter().map(|(node, seen)| (node, &seen.record)), members)
+    pub(crate) fn memory_of(&self, node: &NodeName) -> MemberMemory {
+        self.facts_of(node).map(|facts| facts.memory).unwrap_or_default()
     }
 
     /// A plan member by name.

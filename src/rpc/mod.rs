@@ -59,6 +59,7 @@ pub use wire::{drain, envelope, subject};
 
 pub(crate) use server::relayed_response;
 pub(crate) use wire::link_probe::{LINK_PROBE, ProbeReport};
+pub(crate) use wire::memory_report::{MEMORY_QUERY, MemoryReport};
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{ExecutedNow, Grant, Request, ServiceError, UpcomingKey};
+use super::{ExecutedNow, Grant, MemoryHooks, Request, ServiceError, UpcomingKey};
 use crate::types::{NodeName, PartitionId, Version};
 
 /// The private hooks of a service. Other crates can only pass it on.
@@ -20,6 +20,7 @@ pub struct BuiltinHooks<'a> {
     pub(crate) plain_headers: Option<&'a dyn PlainHeaders>,
     pub(crate) replica_reads: Option<&'a dyn ReplicaReadHooks>,
     pub(crate) persistence: Option<&'a dyn PersistenceHooks>,
+    pub(crate) memory: Option<&'a dyn MemoryHooks>,
 }
 
 impl fmt::Debug for BuiltinHooks<'_> {

@@ -7,6 +7,7 @@ mod compat;
 mod error;
 mod grant;
 mod journal_buffer;
+mod memory_hooks;
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
 pub use journal_buffer::JournalBuffer;
+pub(crate) use memory_hooks::{AppliedRefill, MemoryHooks, MemoryUsage, Refill, RefillPosition, RefillStep, Shortage};
 
 use crate::health::Vitals;
 #[doc(inline)]

@@ -45,7 +45,9 @@ impl SettleCheck<'_> {
                 return Err(format!("partition {partition} never had an owner"));
             };
 
-            check_claim(plan, partition, claim, &backing_off)?;
+            let is_declined =
+                || nodes.iter().any(|node| *node.name() == claim.owner.node && node.is_declined(partition));
+            check_claim(plan, partition, claim, &backing_off, is_declined)?;
             claims.push((partition, claim));
         }
 
@@ -133,19 +135,22 @@ fn check_incarnations(plan: &PlanRecord, nodes: &[Status]) -> Result<(), String>
     Err(format!("the plan lists {}, but the running nodes are {}", names(&planned), names(&running)))
 }
 
-/// Checks that the planned owner holds the claim. While that node is backing off, another member may hold it.
+/// Checks that the planned owner holds the claim. While that node is backing off, or has no room for the
+/// partition, another member may hold it.
 fn check_claim(
     plan: &PlanRecord,
     partition: PartitionId,
     claim: &Claim,
     backing_off: &BTreeSet<&NodeName>,
+    is_declined: impl Fn() -> bool,
 ) -> Result<(), String> {
     let Some(planned_owner) = plan.rows.get(partition.index()).and_then(|row| row.first()) else {
         return Err(format!("the plan has no owner for partition {partition}"));
     };
 
     let may_hold = |member: &PlanMember| {
-        member.id.node == *planned_owner || (backing_off.contains(planned_owner) && !member.draining)
+        let may_stay = || backing_off.contains(planned_owner) || (member.id == claim.owner && is_declined());
+        member.id.node == *planned_owner || (!member.draining && may_stay())
     };
 
     match claim.state {

@@ -2,9 +2,6 @@
 //!
 //! A member announces them in its record; see `coord::MemberFacts`.
 
-/// Starts the label with a member's memory limit in bytes.
-pub(crate) const MEMORY_LABEL_PREFIX: &str = "memory-";
-
 /// A feature that some releases lack. Add a variant for each new feature that an older member would mishandle.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,12 +19,24 @@ pub enum Capability {
     GroupedAppends,
     /// Takes reports of the entries that were read at a replica.
     UseReports,
+    /// Sends and takes the entries that the target of a handoff has evicted. Only a service that evicts has this.
+    Refills,
+    /// Takes over a partition in place of a survivor that comes first in the plan but has an incomplete replica.
+    CompleteFirst,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Tags, Self::DatabaseWrites, Self::Renewals, Self::Requeue, Self::GroupedAppends, Self::UseReports];
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Tags,
+        Self::DatabaseWrites,
+        Self::Renewals,
+        Self::Requeue,
+        Self::GroupedAppends,
+        Self::UseReports,
+        Self::Refills,
+        Self::CompleteFirst,
+    ];
 
     /// The announced name, of letters, digits and hyphens. It must never change.
     pub(crate) fn label(self) -> &'static str {
@@ -38,6 +47,8 @@ impl Capability {
             Self::Requeue => "db-requeue",
             Self::GroupedAppends => "grouped-appends",
             Self::UseReports => "use-reports",
+            Self::Refills => "refills",
+            Self::CompleteFirst => "complete-first",
         }
     }
 }

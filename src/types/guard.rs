@@ -355,18 +355,22 @@ guards! {
     ///
     /// Without it: a timer that replaced a due one fires early.
     TimerRecheck = "timer-recheck",
-    /// A smaller node gets a partition only once it has held its whole share without evicting (`coord::ring_memory`).
+    /// A node declines a handoff if it has no room for the partition beside those that it owns (`cache::service`).
     ///
-    /// Without it: the node takes partitions, and then runs out of memory for the rest of its share.
+    /// Without it: a small node evicts entries that their owner had room for.
     ShareFitsFirst = "share-fits-first",
-    /// A smaller node that has evicted gains no partition that another node could own (`coord::ring_memory`).
+    /// A replica that has evicted gains the partition only after a refill (`cache::service`).
     ///
-    /// Without it: a planned move loses the entries that its replica lacks.
+    /// Without it: a planned move loses the entries that the target's replica lacks.
     EvictedGainsNothing = "evicted-gains-nothing",
-    /// A smaller node that owns entries drops what a full sync has no room for (`cache::engine::memory`).
+    /// Copying or repairing a replica evicts no entry that the node owns (`cache::storage::budget`).
     ///
-    /// Without it: a new replica evicts entries that the node owns.
+    /// Without it: the replicas that a drain adds evict owned entries.
     SyncSparesOwned = "sync-spares-owned",
+    /// A takeover prefers a member whose replica is complete (`ring::machine`).
+    ///
+    /// Without it: a crash or a restart of the ring loses entries that another replica has.
+    CompleteTakesOver = "complete-takes-over",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

@@ -30,7 +30,6 @@ mod version;
 
 pub(crate) use admission::{AdmissionBudget, BudgetPermit, BudgetShare, OVERLOADED_HEADER};
 pub use capability::Capability;
-pub(crate) use capability::MEMORY_LABEL_PREFIX;
 pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
@@ -57,7 +56,7 @@ pub(crate) use striped::Striped;
 pub(crate) use text::OPERATION_PARAMETER_SEPARATOR;
 #[cfg(feature = "http")]
 pub(crate) use text::nearest_name;
-pub(crate) use text::{describe_json_error, parse_duration, split_operation};
+pub(crate) use text::{describe_bytes, describe_json_error, parse_duration, split_operation};
 pub use throttle::Throttle;
 pub use time::{BootClock, Clock, ManualClock, Time};
 pub(crate) use timeout::lazy_timeout;

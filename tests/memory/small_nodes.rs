@@ -8,8 +8,9 @@ use futures::future::try_join_all;
 use nats_ring::admin::{Admin, DrainOptions};
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
 use nats_ring::coord::OnLoss;
+use nats_ring::health::Usage;
 use nats_ring::node::RejoinSettings;
-use nats_ring::testing::{TestRing, TestRingBuilder};
+use nats_ring::testing::{TestNode, TestRing, TestRingBuilder};
 use nats_ring::types::guard::{Guard, without};
 use nats_ring::types::{Factor, RandomSource};
 use nats_ring::{Bytes, NodeName, PartitionId};
@@ -23,6 +24,8 @@ const SMALL: u64 = 600_000;
 /// A third of the entries fit, but not half of them.
 const MEDIUM: u64 = 1_100_000;
 const LARGE: u64 = 64 * MEGABYTE;
+/// Until then, they take half of a small node's memory.
+const REQUEST_IDS_EXPIRE_AFTER: Duration = Duration::from_secs(61);
 
 /// From this seed on, the store is slow, so that plans change while handoffs are in flight.
 const FIRST_SLOW_SEED: u64 = 1_000_000;
@@ -52,6 +55,7 @@ impl Fixture {
 
         let fixture = Self { ring, admin };
         fixture.store("key", ENTRIES).await;
+        fixture.ring.advance(REQUEST_IDS_EXPIRE_AFTER).await;
 
         fixture
     }
@@ -97,6 +101,19 @@ impl Fixture {
         missing
     }
 
+    /// The node and the text of each active `memory-short`, once the nodes have been monitored for long enough.
+    async fn memory_alerts(&self) -> Vec<(String, String)> {
+        for node in self.ring.nodes() {
+            self.ring.node(node.as_str()).monitor_by(|_| Usage::default());
+        }
+
+        self.ring.advance(Duration::from_secs(90)).await;
+        let mut alerts = self.ring.node("a").health().alerts;
+        alerts.retain(|alert| alert.is_active() && alert.name == "memory-short");
+
+        alerts.into_iter().map(|alert| (alert.node.unwrap().to_string(), alert.detail)).collect()
+    }
+
     fn owned(&self, node: &str) -> usize {
         self.ring.node(node).status().owned()
     }
@@ -108,11 +125,16 @@ fn with_files(folder: &TempDir, has_log: bool) -> TestRingBuilder {
 }
 
 async fn add(ring: &TestRing, node: &str, memory_bytes: u64) {
+    add_weighted(ring, node, memory_bytes, 1).await;
+}
+
+async fn add_weighted(ring: &TestRing, node: &str, memory_bytes: u64, weight: u32) {
     let config = CacheConfig { memory_bytes, max_value_bytes: MAX_VALUE_BYTES, node: NodeName::new(node).unwrap() };
     let service = Arc::new(CacheService::new(config, ring.clock()));
-    let node = ring.add_node(node, service.clone()).await;
+    let node = ring.add_node(TestNode::new(node).weight(weight), service.clone()).await;
     let cache = CacheClient::new(Arc::new(node.clone()), Limits { max_value_bytes: MAX_VALUE_BYTES });
 
+    tokio::spawn(service.clone().run_sweeper());
     tokio::spawn(service.run_repair(cache, move || node.copies_held()));
 }
 
@@ -215,7 +237,7 @@ fn moves_among_nodes_of_random_sizes_lose_no_entries() {
 
 #[test]
 fn each_guard_for_small_nodes_has_a_seed_that_fails_without_it() {
-    for guard in [Guard::ShareFitsFirst, Guard::EvictedGainsNothing, Guard::SyncSparesOwned] {
+    for guard in [Guard::ShareFitsFirst, Guard::EvictedGainsNothing, Guard::SyncSparesOwned, Guard::CompleteTakesOver] {
         let _disabled = without(&[guard]);
         let loses_entries = |seed| run_seed(seed).is_err_and(|failure| failure.ends_with(ENTRIES_LOST));
 
@@ -224,12 +246,16 @@ fn each_guard_for_small_nodes_has_a_seed_that_fails_without_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_too_small_takes_no_partition_at_its_join_or_in_a_drain() {
+async fn a_node_that_is_too_small_takes_only_the_partitions_that_fit_at_its_join_and_in_a_drain() {
     for (seed, replicas) in (0..6).zip([1, 2, 3].into_iter().cycle()) {
         let fixture = Fixture::filled(seed, &["a", "b"], replicas).await;
 
         fixture.join("small", SMALL).await;
-        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0), "seed {seed}");
+        let owned = fixture.owned("small");
+        assert_eq!(fixture.missing().await, 0, "seed {seed}");
+
+        // Its share is five, and partitions differ in size.
+        assert!((3..=4).contains(&owned), "seed {seed}: {owned}");
 
         let plan = fixture.ring.node("a").status().plan_version;
         fixture.ring.advance(Duration::from_secs(60)).await;
@@ -237,7 +263,7 @@ async fn a_node_that_is_too_small_takes_no_partition_at_its_join_or_in_a_drain()
 
         fixture.ring.leave("a").await.unwrap();
         fixture.ring.settled().await;
-        assert_eq!((fixture.missing().await, fixture.owned("b")), (0, 16), "seed {seed}");
+        assert_eq!((fixture.missing().await, fixture.owned("b")), (0, 16 - owned), "seed {seed}");
     }
 }
 
@@ -253,23 +279,23 @@ async fn a_smaller_node_whose_share_fits_gets_that_share() {
 
 /// Its files hold only the entries that fitted, so loading them evicts nothing.
 #[tokio::test(start_paused = true)]
-async fn a_small_node_that_resumes_from_its_files_takes_partitions_only_once_they_are_repaired() {
+async fn a_small_node_that_resumes_from_its_files_is_sent_the_entries_that_they_lack() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = Fixture::filled_from(with_files(&folder, false), &["a", "b"], 3).await;
     fixture.join("small", SMALL).await;
 
-    for (memory_bytes, owned_later) in [(SMALL, 0), (LARGE, 5)] {
+    for (memory_bytes, owned) in [(SMALL, 3), (LARGE, 5)] {
         fixture.ring.leave("small").await.unwrap();
         fixture.join("small", memory_bytes).await;
-        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 0));
+        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned));
 
         fixture.ring.advance(Duration::from_secs(200)).await;
-        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned_later));
+        assert_eq!((fixture.missing().await, fixture.owned("small")), (0, owned));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_restart_of_the_ring_a_small_node_leaves_its_partitions_to_the_large_one() {
+async fn after_a_restart_of_the_ring_a_small_node_leaves_its_incomplete_replicas_to_the_large_one() {
     for stop in [Stop::SmallestFirst, Stop::AllAtOnce, Stop::Crash] {
         for (on_loss, delay_secs) in [(OnLoss::Accept, 0), (OnLoss::Accept, 3), (OnLoss::Wait, 200)] {
             let (fixture, _folder) = stopped_ring(on_loss, stop).await;
@@ -292,7 +318,7 @@ async fn a_restarted_small_node_serves_what_it_has_if_the_large_one_is_given_up(
             fixture.ring.advance(Duration::from_secs(60)).await;
 
             if on_loss == OnLoss::Wait {
-                assert_eq!(fixture.owned("small"), 0);
+                assert_eq!(fixture.owned("small"), if stop == Stop::SmallestFirst { 0 } else { 3 });
                 fixture.admin.forget(&NodeName::new("large").unwrap()).await.unwrap();
             }
 
@@ -348,7 +374,7 @@ async fn a_full_sync_evicts_nothing_that_a_smaller_node_owns() {
     fixture.ring.leave("a").await.unwrap();
     fixture.ring.settled().await;
 
-    assert_eq!((fixture.missing().await, fixture.owned("smaller")), (0, 5));
+    assert_eq!((fixture.missing().await, fixture.owned("smaller")), (0, 7));
 }
 
 #[tokio::test(start_paused = true)]
@@ -359,6 +385,9 @@ async fn the_last_large_node_is_not_safe_to_stop_but_drains_without_delay() {
     let safety = fixture.admin.safe_to_stop(&NodeName::new("a").unwrap()).await.unwrap();
     assert_eq!(Vec::from_iter(safety.reasons.iter().map(|reason| reason.code)), ["not_enough_memory"]);
 
+    let figures = "node 'small' would own 2.1 MiB of entries but has room for 512.7 KiB";
+    assert!(safety.reasons[0].message.contains(figures), "{safety:?}");
+
     let rejection = fixture.admin.drain(&NodeName::new("a").unwrap(), DrainOptions::default()).await.err().unwrap();
     assert_eq!(rejection.code(), "nobody_else");
 
@@ -367,6 +396,53 @@ async fn the_last_large_node_is_not_safe_to_stop_but_drains_without_delay() {
 
     assert!(fixture.ring.elapsed() - started < Duration::from_secs(5));
     assert_eq!(fixture.owned("small"), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_decline_partitions_do_not_block_a_rolling_restart() {
+    for replicas in [1, 2] {
+        let fixture = Fixture::filled(0, &["a", "b"], replicas).await;
+        fixture.join("tiny-1", SMALL / 2).await;
+        fixture.join("tiny-2", SMALL / 2).await;
+        assert!(fixture.owned("tiny-1") < 4 && fixture.owned("tiny-2") < 4);
+
+        fixture.admin.wait_for_convergence(Duration::from_secs(10)).await.unwrap();
+        let safety = fixture.admin.safe_to_stop(&NodeName::new("tiny-1").unwrap()).await.unwrap();
+        assert!(safety.reasons.iter().all(|reason| reason.code != "moving"), "{safety:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_owner_keeps_a_declined_partition_only_while_it_evicts_nothing() {
+    let fixture = Fixture::filled(0, &["first"], 1).await;
+    fixture.join("full", 2 * MEGABYTE).await;
+    fixture.ring.leave("first").await.unwrap();
+    fixture.ring.advance(Duration::from_secs(10)).await;
+
+    let missing = fixture.missing().await;
+    assert!(missing > 0);
+
+    fixture.join("small", SMALL).await;
+    assert_eq!(fixture.missing().await, missing);
+    assert!(fixture.owned("small") < 8);
+
+    for round in 0..8 {
+        fixture.store(&format!("round-{round}"), ENTRIES / 2).await;
+        fixture.ring.advance(Duration::from_secs(5)).await;
+    }
+
+    assert_eq!(fixture.owned("small"), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_leaves_room_for_the_request_ids_that_come_with_its_partitions() {
+    let fixture = Fixture::filled(0, &["a", "b"], 1).await;
+    fixture.store("key", ENTRIES).await;
+    fixture.store("key", ENTRIES).await;
+
+    fixture.join("small", SMALL).await;
+    assert_eq!(fixture.missing().await, 0);
+    assert!(fixture.owned("small") > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -381,13 +457,61 @@ async fn a_large_replica_takes_over_before_a_small_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pin_to_a_node_that_is_too_small_has_no_effect_and_says_why() {
+async fn pins_to_a_node_that_is_too_small_take_effect_only_as_far_as_they_fit() {
     let fixture = Fixture::filled(0, &["a", "b"], 3).await;
     fixture.join("small", SMALL).await;
 
-    let change = fixture.admin.pin(PartitionId::new(0), &NodeName::new("small").unwrap()).await.unwrap();
-    fixture.ring.advance(Duration::from_secs(10)).await;
+    for partition in 0..8 {
+        fixture.admin.pin(PartitionId::new(partition), &NodeName::new("small").unwrap()).await.unwrap();
+    }
 
-    assert!(change.notes[0].contains("another has more memory"), "{:?}", change.notes);
-    assert_eq!(fixture.owned("small"), 0);
+    fixture.ring.advance(Duration::from_secs(20)).await;
+    assert_eq!((fixture.missing().await, fixture.owned("small")), (0, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_alert_names_a_node_whose_share_does_not_fit_and_its_weight_ends_the_alert() {
+    let fixture = Fixture::filled(0, &["a", "b"], 2).await;
+    fixture.join("small", SMALL).await;
+
+    let alerts = fixture.memory_alerts().await;
+    let [(node, detail)] = &alerts[..] else { panic!("{alerts:?}") };
+    assert_eq!(node, "small");
+
+    let (_, advice) =
+        detail.split_once("it would fit with --weight 1, if the weights of the other nodes were ").unwrap();
+    let weight: u32 = advice.strip_suffix(" times as high").unwrap().parse().unwrap();
+
+    let safety = fixture.admin.safe_to_stop(&NodeName::new("small").unwrap()).await.unwrap();
+    assert!(safety.safe, "{safety:?}");
+    fixture.ring.leave("small").await.unwrap();
+
+    for node in ["a", "b"] {
+        fixture.ring.leave(node).await.unwrap();
+        add_weighted(&fixture.ring, node, LARGE, weight).await;
+        fixture.ring.settled().await;
+    }
+
+    fixture.join("small", SMALL).await;
+    assert_eq!((fixture.memory_alerts().await, fixture.missing().await), (Vec::new(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_that_would_make_the_other_nodes_evict_is_not_safe_but_loses_no_entry() {
+    let fixture = Fixture::filled(0, &["first"], 3).await;
+    for node in ["a", "b", "c", "d"] {
+        add(&fixture.ring, node, 2_200_000).await;
+    }
+
+    fixture.ring.settled().await;
+    fixture.ring.leave("first").await.unwrap();
+    fixture.ring.settled().await;
+
+    let safety = fixture.admin.safe_to_stop(&NodeName::new("a").unwrap()).await.unwrap();
+    let messages = Vec::from_iter(safety.reasons.iter().map(|reason| reason.message.as_str()));
+    assert!(messages.concat().contains("would hold 2.1 MiB with its replicas but has room for 2."), "{messages:?}");
+
+    fixture.ring.leave("a").await.unwrap();
+    fixture.ring.settled().await;
+    assert_eq!(fixture.missing().await, 0);
 }

@@ -135,6 +135,7 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::ShareFitsFirst, ByTest),
     (Guard::EvictedGainsNothing, ByTest),
     (Guard::SyncSparesOwned, ByTest),
+    (Guard::CompleteTakesOver, ByTest),
 ];
 
 /// A seed that fails without the guards and passes with them.

@@ -30,6 +30,7 @@ mod memory;
 #[allow(dead_code)]
 #[path = "../memory/planner/optimum.rs"]
 mod optimum;
+mod panics;
 mod regressions;
 mod run;
 mod schedule;

@@ -20,6 +20,7 @@ use crate::history::{Answered, Line, Timeline, Witness};
 use crate::invariants::{Broken, Judge, Saturation, ensure, is_best};
 use crate::link_faults::LARGE_KEYS;
 use crate::load::{self, Wanted};
+use crate::panics;
 use crate::ways::Way;
 use crate::world::{End, World};
 
@@ -99,6 +100,11 @@ pub(crate) fn replay(seed: u64, timeline: Timeline) -> Outcome {
 }
 
 fn run(scenario: Scenario, timeline: Timeline) -> Outcome {
+    let (outcome, broken) = panics::watch(|| run_in_new_runtime(scenario, timeline));
+    Outcome { broken: broken.or(outcome.broken.clone()), ..outcome }
+}
+
+fn run_in_new_runtime(scenario: Scenario, timeline: Timeline) -> Outcome {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
     let seed = scenario.seed;

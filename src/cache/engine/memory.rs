@@ -16,22 +16,18 @@ use std::sync::atomic::Ordering;
 use super::store::CacheStore;
 use crate::cache::model::item::{Item, max_weight};
 use crate::cache::model::limits::too_large;
-use crate::cache::storage::bounded_map::{BoundedMap, Growth, KeyLookup};
-use crate::cache::storage::budget::{Eviction, MemoryBudget, Requester};
+use crate::cache::storage::bounded_map::{BoundedMap, Growth, KeyLookup, RemovalCounts};
+use crate::cache::storage::budget::{Eviction, MemoryBudget, Purpose, Requester};
 use crate::cache::storage::partition::{Locked, Partition, PartitionData};
 use crate::cache::storage::stats::add;
 use crate::service::ServiceError;
-use crate::types::guard::{self, Guard};
-use crate::types::{ErrorCode, MEMORY_LABEL_PREFIX, PartitionId, Time};
+use crate::types::{ErrorCode, PartitionId, Time};
 
 /// Maximum due deadlines to sweep before evicting live entries.
 const SWEPT_BEFORE_EVICTION: usize = 32;
 
 /// A node is filling up when less than this fraction (1/n) of its memory is free.
 const FILLING_UP_DIVISOR: u64 = 4;
-
-/// A full sync that must not evict leaves this fraction (1/n) of the limit free, for the writes that arrive meanwhile.
-const SYNC_HEADROOM_DIVISOR: u64 = 16;
 
 /// Ring data is guaranteed this fraction (1/n) of the limit.
 const RING_SHARE_DIVISOR: u64 = 8;
@@ -129,11 +125,35 @@ impl CacheStore {
         }
 
         drop(data);
-        self.grow(partition, key, weight, now)
+        self.grow(Purpose::Write, partition, key, weight, now)
+    }
+
+    /// Like [`CacheStore::make_room`], for an entry that is copied from another node or a file. It evicts no owned
+    /// entry for a replica, so the caller must check that there is room.
+    pub(in crate::cache) fn make_room_for_copy<'a>(
+        &self,
+        partition: &'a Arc<Partition>,
+        data: Locked<'a>,
+        item: &Item<'_>,
+        now: Time,
+    ) -> Locked<'a> {
+        if data.map.has_room_for(item.weight()) {
+            return data;
+        }
+
+        drop(data);
+        self.grow(Purpose::Copy, partition, item.key, item.weight(), now)
     }
 
     /// Makes room with free memory, and with evictions anywhere on the node.
-    fn grow<'a>(&self, partition: &'a Arc<Partition>, key: &[u8], weight: u64, now: Time) -> Locked<'a> {
+    fn grow<'a>(
+        &self,
+        purpose: Purpose,
+        partition: &'a Arc<Partition>,
+        key: &[u8],
+        weight: u64,
+        now: Time,
+    ) -> Locked<'a> {
         let budget = &mut *self.budget();
 
         while weight <= budget.for_entries() && self.holds(partition) {
@@ -154,7 +174,7 @@ impl CacheStore {
             };
             drop(data);
 
-            let Some(eviction) = budget.next_eviction(Some(requester), now) else { break };
+            let Some(eviction) = budget.next_eviction(purpose, Some(requester), now) else { break };
             self.evict(budget, eviction, Some((partition.id, growth)), now);
         }
 
@@ -164,7 +184,7 @@ impl CacheStore {
     /// Performs one step of eviction. `request` is the partition that needs the room, if any. No partition may be
     /// locked.
     fn evict(&self, budget: &mut MemoryBudget, eviction: Eviction, request: Option<(PartitionId, Growth)>, now: Time) {
-        let (Eviction::Unused(id, _) | Eviction::Aging(id)) = eviction;
+        let (Eviction::Unused(id, _) | Eviction::Aging(id) | Eviction::Trim(id)) = eviction;
         // A partition that has left the table is being freed.
         let Some(victim) = self.partition(id) else { return budget.remove(id) };
 
@@ -172,6 +192,7 @@ impl CacheStore {
         let data = &mut *victim.write();
 
         let removals = match eviction {
+            Eviction::Trim(_) => RemovalCounts::default(),
             Eviction::Aging(_) => data.map.age(own_growth.and_then(|growth| growth.entry), now),
             Eviction::Unused(_, bounds) => {
                 let growth = own_growth.unwrap_or(Growth { bytes: budget.eviction_step(), entry: None });
@@ -192,7 +213,7 @@ impl CacheStore {
 
     /// Moves a map's capacity towards `wanted`, which is at least its weight, and reports its content to the budget.
     fn resize(&self, budget: &mut MemoryBudget, id: PartitionId, map: &mut BoundedMap, wanted: u64, now: Time) {
-        let capacity = budget.resize(id, wanted, map.protected_weight());
+        let capacity = budget.resize(id, wanted, map.weight(), map.protected_weight());
 
         if capacity != map.capacity() {
             self.counters.record_removals(map.resize(capacity, now));
@@ -222,31 +243,17 @@ impl CacheStore {
 
     /// Whether more memory is free than a burst of writes would claim for ring data.
     pub(in crate::cache) fn has_spare_memory(&self) -> bool {
-        self.budget().free() > self.limit_bytes / RING_SHARE_DIVISOR
+        self.budget().unused() > self.limit_bytes / RING_SHARE_DIVISOR
     }
 
-    pub(in crate::cache) fn set_peer_limits<'a>(&self, labels: impl Iterator<Item = &'a str>) {
-        let mut limits = labels.filter_map(|label| label.strip_prefix(MEMORY_LABEL_PREFIX)?.parse::<u64>().ok());
-        self.has_larger_peer.store(limits.any(|limit| limit > self.limit_bytes), Ordering::Relaxed);
+    /// The memory that entries and deduplication records keep, even if the ring data takes its whole share.
+    pub(super) fn guaranteed_bytes(&self) -> u64 {
+        self.limit_bytes - self.limit_bytes / RING_SHARE_DIVISOR - self.pending_bytes()
     }
 
-    /// Whether a full sync or a repair must drop what does not fit. It would otherwise evict entries that this node
-    /// owns, or may take over after a restart, for entries that a larger node has room for. A node without such entries
-    /// evicts as usual, which keeps those in use. No partition may be locked.
-    pub(in crate::cache) fn must_sync_without_evicting(&self) -> bool {
-        let is_needed = |partition: &Arc<Partition>| {
-            let data = partition.read();
-            (!data.is_replica() || data.is_from_file()) && data.map.weight() > 0
-        };
-
-        guard::holds(Guard::SyncSparesOwned)
-            && self.has_larger_peer.load(Ordering::Relaxed)
-            && self.partitions().iter().any(is_needed)
-    }
-
-    /// No partition may be locked.
-    pub(in crate::cache) fn can_sync_without_evicting(&self, weight: u64) -> bool {
-        self.budget().free() > weight + self.limit_bytes / SYNC_HEADROOM_DIVISOR
+    /// Replicated writes can exceed the limit on pending writes, and must not take all the memory of the entries.
+    fn pending_bytes(&self) -> u64 {
+        self.pending_writes.bytes().min(self.limit_bytes / 4)
     }
 
     /// Records the size of the ring data, and returns the size that it may have.
@@ -273,13 +280,11 @@ impl CacheStore {
         let retained_bytes =
             self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.limit_bytes / RING_SHARE_DIVISOR);
         let required_bytes = self.reservation.required_bytes.load(Ordering::Relaxed).saturating_sub(RING_MARGIN_BYTES);
-        // Replicated writes can exceed the limit on pending writes, and must not take all the memory of the entries.
-        let pending_bytes = self.pending_writes.bytes().min(self.limit_bytes / 4);
-        let reserved_bytes = dedup_bytes + pending_bytes + retained_bytes.max(required_bytes);
+        let reserved_bytes = dedup_bytes + self.pending_bytes() + retained_bytes.max(required_bytes);
 
         let budget = &mut *self.budget();
         while !budget.reserve(reserved_bytes) {
-            let Some(eviction) = budget.next_eviction(None, now) else { break };
+            let Some(eviction) = budget.next_eviction(Purpose::Copy, None, now) else { break };
             self.evict(budget, eviction, None, now);
         }
 

@@ -24,6 +24,7 @@ pub(super) mod load;
 mod memory;
 pub(super) mod missing_stores;
 mod modify;
+pub(super) mod ownership_room;
 mod reads;
 pub(super) mod replica;
 pub(super) mod store;

@@ -14,10 +14,11 @@ use crate::cache::model::item::{Item, NEVER, WrittenAt};
 use crate::cache::model::limits::UNAVAILABLE;
 use crate::cache::protocol::command::{CacheResponse, Command, Encode, entry_metadata, found_entry};
 use crate::cache::storage::bounded_map::KeyLookup;
+use crate::cache::storage::budget::Purpose;
 use crate::cache::storage::change::{ChangeDecodeError, DedupUnsupported, Effect};
 use crate::cache::storage::dedup::{DEDUP_RETENTION, DedupRecord};
 use crate::cache::storage::outbox::Outbox;
-use crate::cache::storage::partition::{Locked, Partition, PartitionData, PartitionRole, live_version};
+use crate::cache::storage::partition::{Locked, Partition, PartitionData, live_version};
 use crate::cache::storage::snapshot::{self, SnapshotError};
 use crate::cache::storage::stats::add;
 use crate::replica::ReplicatedChange;
@@ -38,7 +39,7 @@ pub(in crate::cache) fn apply_changes(
     changes: &[ReplicatedChange],
 ) -> Result<(), ChangeDecodeError> {
     let now = store.now();
-    let partition = replica_partition(store, id);
+    let partition = store.replica(id);
     for batch in changes.chunks(APPLY_BATCH_CHANGES) {
         let mut data = partition.write();
         for change in batch {
@@ -81,8 +82,10 @@ fn apply_change<'a>(
             let version = renewed_version.unwrap_or(version);
             let item = Item { key, value, content_type, version, deadline: expiry(ttl_ns), written };
 
-            if renewed_version.is_none() || !extend_expiry(store, &mut data, &item, now) {
-                data = apply_item(store, partition, data, &item, now);
+            if renewed_version.is_none() {
+                data = apply_item(store, partition, data, &item, Purpose::Write, now);
+            } else if !extend_expiry(store, &mut data, &item, now) {
+                data = apply_item(store, partition, data, &item, Purpose::Copy, now);
             }
         }
         Effect::Delete { key } if is_older(&data, key) => _ = data.map.remove(key, now),
@@ -129,6 +132,7 @@ fn apply_item<'a>(
     partition: &'a Arc<Partition>,
     mut data: Locked<'a>,
     item: &Item<'_>,
+    purpose: Purpose,
     now: Time,
 ) -> Locked<'a> {
     let is_superseded = |lookup: &KeyLookup| lookup.live_version.is_some_and(|stored| stored >= item.version);
@@ -149,7 +153,10 @@ fn apply_item<'a>(
     }
 
     if !data.map.has_room_for(item.weight()) {
-        data = store.make_room(partition, data, item.key, item.weight(), now);
+        data = match purpose {
+            Purpose::Write => store.make_room(partition, data, item.key, item.weight(), now),
+            Purpose::Copy => store.make_room_for_copy(partition, data, item, now),
+        };
         lookup = data.map.look_up(item.key, now);
     }
 
@@ -169,7 +176,7 @@ pub(in crate::cache) fn apply_chunk(
     age: Duration,
 ) -> Result<(), SnapshotError> {
     let now = store.now();
-    let partition = replica_partition(store, id);
+    let partition = store.replica(id);
     if snapshot::each_pending(chunk, |write| partition.write().outbox.add_synced(&write))? {
         return Ok(());
     }
@@ -187,35 +194,27 @@ pub(in crate::cache) fn apply_chunk(
 
     // Later chunks may hold entries that an invalidation covers, so keep invalidations active until those have arrived.
     partition.write().map.defer_sweep_until(now + CHUNK_IN_FLIGHT_TIMEOUT);
-    let must_not_evict = store.must_sync_without_evicting();
 
     snapshot::each_entry_with_uses(chunk, now, age, |item, uses| {
-        let is_dropped = must_not_evict && !item.is_expired(now) && !store.can_sync_without_evicting(item.weight());
         let mut data = partition.write();
         data.record_synced(item.version);
 
-        if is_dropped {
-            data.map.evict_key(item.key, now);
-            add(&store.counters.evicted, 1);
-            return Ok(());
-        }
-
-        apply_item(store, &partition, data, &item, now).map.restore_uses(item.key, uses);
-
+        apply_item(store, &partition, data, &item, Purpose::Copy, now).map.restore_uses(item.key, uses);
         Ok(())
     })
 }
 
-/// Puts back an entry that the replica had evicted and has fetched from the owner. `version_before_fetch` is the
-/// replica's last version when it sent the request.
+/// Puts back an entry that the replica had evicted and has received from the owner. `is_current` tells whether the
+/// replica has certainly applied no write of the key since the owner read the entry.
 ///
-/// Returns `false` if the replica may have written the key since then. Such a write may have deleted the entry,
-/// and may have left no trace, so the entry must be fetched again.
+/// Returns `false` if it may have. Such a write may have deleted the entry, and may have left no trace, so the entry
+/// must be sent again.
 pub(in crate::cache) fn restore_evicted(
     store: &CacheStore,
     partition: &Arc<Partition>,
     item: &Item<'_>,
-    version_before_fetch: Version,
+    uses: u8,
+    is_current: impl Fn(&PartitionData) -> bool,
 ) -> bool {
     let now = store.now();
 
@@ -224,20 +223,28 @@ pub(in crate::cache) fn restore_evicted(
         data.is_replica() && data.has_received(item.version) && live_version(data, item.key, now).is_none()
     };
 
-    let is_held = store.holds(partition);
-    let content_len = item.content_len();
-    if !is_held || !is_wanted(&partition.read()) || store.ensure_can_ever_fit(content_len, item.value.len()).is_err() {
+    if !store.holds(partition) || !is_wanted(&partition.read()) {
         return true;
     }
 
-    let mut data = store.lock_with_room(partition, item.key, item.weight(), now);
-    let is_current = data.is_unchanged_since(item.key, version_before_fetch);
-    if is_current && is_wanted(&data) {
-        // An entry that does not fit stays evicted.
-        let _ = store.insert(&mut data, item, now);
+    let can_fit = store.ensure_can_ever_fit(item.content_len(), item.value.len()).is_ok();
+    let mut data = partition.write();
+    if can_fit {
+        data = store.make_room_for_copy(partition, data, item, now);
     }
 
-    is_current
+    if !is_current(&data) {
+        return false;
+    }
+
+    if is_wanted(&data) {
+        match can_fit && store.insert(&mut data, item, now).is_ok() {
+            true => data.map.restore_uses(item.key, uses),
+            false => data.map.evict_key(item.key, now),
+        }
+    }
+
+    true
 }
 
 /// Serves a read-only command from a replica. A write-through key is left to the owner while the database may still
@@ -277,11 +284,6 @@ pub(in crate::cache) fn read_replica(
     };
 
     encode(&response)
-}
-
-/// Returns the partition, installing an empty replica if this node does not hold it.
-fn replica_partition(store: &CacheStore, id: PartitionId) -> Arc<Partition> {
-    store.partition(id).unwrap_or_else(|| store.install(id, PartitionRole::Replica))
 }
 
 /// Records a replicated write in the outbox (the writes that the backing database lacks), so that this node can flush

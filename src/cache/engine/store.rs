@@ -4,7 +4,7 @@
 //!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
@@ -60,8 +60,8 @@ pub(in crate::cache) struct CacheStore {
     pub(super) load_waiters: AtomicUsize,
     pub(in crate::cache) pending_writes: Arc<PendingWrites>,
     pub(in crate::cache) missing_stores: MissingStores,
-    /// Whether another member has a higher memory limit.
-    pub(super) has_larger_peer: AtomicBool,
+    /// When the node last had no room to own a partition, and that partition's size.
+    pub(super) last_decline: Mutex<Option<(Time, u64)>>,
 }
 
 impl CacheStore {
@@ -84,7 +84,7 @@ impl CacheStore {
             load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
             missing_stores: MissingStores::default(),
-            has_larger_peer: AtomicBool::new(false),
+            last_decline: Mutex::new(None),
         }
     }
 
@@ -118,11 +118,20 @@ impl CacheStore {
             existing.unwrap_or_else(|| self.install(grant.partition, PartitionRole::Owned(grant.token.clone())));
 
         partition.write().attach_log(grant);
+        self.budget().set_owned(grant.partition, true);
     }
 
     /// Installs an empty partition, to be filled with `insert_versioned` before its grant starts.
     pub(in crate::cache) fn begin_restore(&self, grant: &Grant) -> Arc<Partition> {
-        self.install(grant.partition, PartitionRole::Restored(grant.token.clone()))
+        let partition = self.install(grant.partition, PartitionRole::Restored(grant.token.clone()));
+        self.budget().set_owned(grant.partition, true);
+
+        partition
+    }
+
+    /// Returns the partition, installing an empty replica if this node does not hold it.
+    pub(in crate::cache) fn replica(&self, id: PartitionId) -> Arc<Partition> {
+        self.partition(id).unwrap_or_else(|| self.install(id, PartitionRole::Replica))
     }
 
     /// Inserts an entry with its existing version and uses.
@@ -136,7 +145,7 @@ impl CacheStore {
         self.ensure_can_ever_fit(content_len, item.value.len())?;
         let now = self.clock.now();
 
-        let mut data = self.lock_with_room(partition, item.key, item.weight(), now);
+        let mut data = self.make_room_for_copy(partition, partition.write(), item, now);
         self.insert(&mut data, item, now).inspect_err(|_| data.map.evict_key(item.key, now))?;
         data.map.restore_uses(item.key, uses);
         Ok(())
@@ -315,6 +324,7 @@ impl CacheStore {
     pub(in crate::cache) fn follow(&self, id: PartitionId) {
         if let Some(partition) = self.partition(id) {
             partition.write().follow();
+            self.budget().set_owned(id, false);
         }
     }
 

@@ -19,6 +19,7 @@ pub(crate) mod misspellings;
 pub(super) mod native;
 #[doc(hidden)]
 pub mod plain;
+pub(super) mod refill;
 pub(super) mod subjects;
 pub(super) mod summary;
 pub(crate) mod table;

@@ -160,7 +160,7 @@ impl CacheService {
 
     /// Replica repair statistics.
     pub fn repair_stats(&self) -> RepairStats {
-        let RepairCounters { compared, repaired, fetched_bytes, .. } = &self.store.repairs;
+        let RepairCounters { compared, repaired, fetched_bytes } = &self.store.repairs;
         RepairStats { compared: read(compared), repaired: read(repaired), fetched_bytes: read(fetched_bytes) }
     }
 

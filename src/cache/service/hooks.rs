@@ -1,12 +1,13 @@
 //! The cache's implementation of the hooks that only built-in services have.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::cache_service::CacheService;
+use super::refill::{self, RefillSender};
 use crate::cache::engine::context::stale_for;
 use crate::cache::engine::ttl::is_renewal_due;
 use crate::cache::protocol::command::Command;
@@ -17,8 +18,8 @@ use crate::cache::storage::prefetch::prefetch;
 use crate::cache::storage::stats::add;
 use crate::cache::storage::usage::UsageRecord;
 use crate::service::{
-    ExecutedNow, FastPath, Grant, MembershipHooks, PersistenceHooks, ReplicaReadHooks, Request, ServiceError,
-    UpcomingKey,
+    AppliedRefill, BoxError, ExecutedNow, FastPath, Grant, MembershipHooks, MemoryHooks, MemoryUsage, PersistenceHooks,
+    Refill, RefillPosition, ReplicaReadHooks, Request, ServiceError, Shortage, UpcomingKey,
 };
 use crate::types::{Consistency, NodeName, PartitionId, Version};
 
@@ -56,7 +57,6 @@ impl MembershipHooks for CacheService {
 
     fn set_peer_labels(&self, labels: &BTreeMap<String, NodeName>) {
         self.store.missing_stores.update(&self.labels(), labels);
-        self.store.set_peer_limits(labels.keys().map(String::as_str));
     }
 
     fn is_flushing(&self) -> bool {
@@ -114,5 +114,38 @@ impl PersistenceHooks for CacheService {
 
     fn recall_usage(&self, record: Option<&[u8]>) {
         self.store.recall_usage(record.and_then(UsageRecord::decode).map(Arc::new));
+    }
+}
+
+impl MemoryHooks for CacheService {
+    fn shortage(&self) -> Shortage {
+        self.store.shortage()
+    }
+
+    fn usage(&self) -> MemoryUsage {
+        self.store.usage()
+    }
+
+    fn expect_ownership(&self, partition: PartitionId, within: Duration) {
+        self.store.expect_ownership(partition, 0, within);
+    }
+
+    fn set_vacant(&self, partitions: &BTreeSet<PartitionId>) {
+        self.store.set_vacant(partitions);
+    }
+
+    fn begin_refill(&self, grant: &Grant, is_forced: bool, max_bytes: usize) -> Result<Box<dyn Refill>, ServiceError> {
+        let partition = self.store.owned(grant)?;
+        Ok(Box::new(RefillSender::new(partition, Arc::clone(self.store.clock()), is_forced, max_bytes)))
+    }
+
+    fn apply_refill(
+        &self,
+        partition: PartitionId,
+        position: RefillPosition,
+        message: &Bytes,
+        age: Duration,
+    ) -> Result<AppliedRefill, BoxError> {
+        refill::apply(&self.store, partition, position, message, age)
     }
 }

@@ -7,6 +7,7 @@
 //!   `ring_service` and `hooks` (the ring's callbacks).
 //! - Background tasks: `sweeper` (expiry), `publisher` (change feed), `repair` (anti-entropy) and `retention` (replicas
 //!   keep what is read), with `comparison` as the owner's side of the last two.
+//! - `refill` sends the target of a handoff the entries that it has evicted.
 //! - `export` reads a replica's entries for `nats-ring restore`.
 
 pub(super) mod cache_service;
@@ -16,6 +17,7 @@ pub(super) mod export;
 mod hooks;
 mod preparation;
 pub(super) mod publisher;
+mod refill;
 pub(super) mod repair;
 pub(super) mod request;
 mod retention;

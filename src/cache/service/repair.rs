@@ -96,7 +96,6 @@ impl RepairHandler<'_> {
         loop {
             let partitions = replicas();
             if partitions.is_empty() {
-                add(&self.store.repairs.clean_rounds, 1);
                 tokio::time::sleep(IDLE_DELAY).await;
                 continue;
             }
@@ -106,21 +105,15 @@ impl RepairHandler<'_> {
             // Run concurrently, so that waiting to recheck a difference does not delay other partitions.
             let comparisons = partitions.into_iter().zip(1_u32..).map(|(partition, number)| async move {
                 tokio::time::sleep(spacing * number).await;
-
-                let mut is_clean = false;
-                let compare = async { is_clean = self.compare_replica(client, partition).await };
-                run_catching_panic("replica repair", compare).await;
-
-                is_clean
+                run_catching_panic("replica repair", self.compare_replica(client, partition)).await;
             });
 
-            let is_clean = join_all(comparisons).await.into_iter().all(|is_clean| is_clean);
-            add(&self.store.repairs.clean_rounds, is_clean.into());
+            join_all(comparisons).await;
         }
     }
 
-    /// Refills the replicas as soon as a node that had to evict has memory to spare, because it may become their owner
-    /// before their next comparison. That comparison fetches whatever this pass misses.
+    /// Refills the replicas as soon as a node that had to evict has memory to spare, because it may have to take one
+    /// over before its next comparison. That comparison fetches whatever this pass misses.
     async fn refill_promptly(&self, client: &CacheClient, replicas: impl Fn() -> Vec<PartitionId>) {
         let mut refilled_evictions = 0;
         loop {
@@ -141,47 +134,48 @@ impl RepairHandler<'_> {
     }
 
     async fn refill_replica(&self, client: &CacheClient, id: PartitionId) {
-        let is_due = |partition: &Arc<Partition>| self.store.has_spare_memory() && partition.read().map.has_evicted();
+        let is_due = |partition: &Arc<Partition>| self.store.has_spare_memory() && !partition.read().is_complete();
         let Some(partition) = self.store.partition(id).filter(is_due) else { return };
 
-        let refill = async { self.refill(client, &partition, &self.differing_groups(client, &partition).await?).await };
+        let evictions = partition.read().map.evictions();
+        let refill = async {
+            let groups = self.differing_groups(client, &partition).await?;
+            self.refill(client, &partition, &groups, evictions).await
+        };
+
         if let Err(error) = refill.await {
             tracing::debug!(partition = %id, %error, "cannot fetch a replica's evicted entries");
         }
     }
 
-    /// Returns whether the replica was found to need no repair.
-    async fn compare_replica(&self, client: &CacheClient, id: PartitionId) -> bool {
-        let result = self.repair_replica(client, id).await;
-
-        match &result {
-            Ok(None | Some(0)) => {}
-            Ok(Some(repaired)) => {
+    async fn compare_replica(&self, client: &CacheClient, id: PartitionId) {
+        match self.repair_replica(client, id).await {
+            Ok(0) => {}
+            Ok(repaired) => {
                 tracing::warn!(partition = %id, repaired, "repaired replica entries that differed from the owner's");
             }
             // The owner is offline or its release does not support comparison. The next round retries.
             Err(error) => tracing::debug!(partition = %id, %error, "cannot compare a replica with its owner"),
         }
-
-        matches!(result, Ok(Some(0)))
     }
 
-    /// Returns the number of entries repaired, or `None` if the replica is behind its owner.
-    async fn repair_replica(&self, client: &CacheClient, id: PartitionId) -> Result<Option<usize>, CallError> {
+    /// Returns the number of entries repaired.
+    async fn repair_replica(&self, client: &CacheClient, id: PartitionId) -> Result<usize, CallError> {
         let Some(partition) = self.store.partition(id).filter(|partition| partition.read().is_replica()) else {
-            return Ok(Some(0));
+            return Ok(0);
         };
 
+        let evictions = partition.read().map.evictions();
         let groups = self.differing_groups(client, &partition).await?;
         add(&self.store.repairs.compared, partition.read().map.len() as u64);
 
-        if partition.read().map.has_evicted() {
-            self.refill(client, &partition, &groups).await?;
+        if partition.read().may_lack_entries() {
+            self.refill(client, &partition, &groups, evictions).await?;
         }
 
         let first_seen = self.differences(client, &partition, &groups).await?;
         if first_seen.is_empty() {
-            return Ok(Some(0));
+            return Ok(0);
         }
 
         tokio::time::sleep(RECHECK_DELAY).await;
@@ -191,11 +185,11 @@ impl RepairHandler<'_> {
 
         if is_replaced || owner_version.is_some_and(|version| !partition.read().has_received(version)) {
             // A full sync or replication itself will bring the replica up to date.
-            return Ok(None);
+            return Ok(0);
         }
 
         confirmed.retain(|key, difference| first_seen.get(key) == Some(difference));
-        self.repair_entries(client, &partition, confirmed).await.map(Some)
+        self.repair_entries(client, &partition, confirmed).await
     }
 
     /// The groups of keys whose digests differ from the owner's.
@@ -213,24 +207,30 @@ impl RepairHandler<'_> {
         Ok(groups.map(|(number, _)| KeyGroup { bits, number }).collect())
     }
 
-    /// While the node has memory to spare, fetches entries that the replica has evicted and the owner still has.
+    /// While the node has memory to spare, fetches entries that the replica has evicted and the owner still has. If
+    /// none remains, the replica was complete when it had evicted `evictions` entries, before `groups` was computed.
     async fn refill(
         &self,
         client: &CacheClient,
         partition: &Arc<Partition>,
         groups: &[KeyGroup],
+        evictions: u64,
     ) -> Result<(), CallError> {
         let mut groups = groups.iter().copied();
         let mut missing = Vec::new();
         for _ in 0..MAX_REFILL_FETCHES {
-            if !self.store.has_spare_memory() {
-                break;
-            }
-
             while missing.is_empty() {
-                let Some(group) = groups.next() else { return Ok(()) };
+                let Some(group) = groups.next() else {
+                    partition.write().mark_complete(evictions);
+                    return Ok(());
+                };
+
                 let differences = self.compare_group(client, partition, group, true).await?;
                 missing.extend(differences.iter().filter(|(_, sides)| sides.local.is_none()).map(|(hash, _)| *hash));
+            }
+
+            if !self.store.has_spare_memory() {
+                break;
             }
 
             let keys = missing[..missing.len().min(MAX_ENTRIES_PER_FETCH)].to_vec();
@@ -343,7 +343,6 @@ impl RepairHandler<'_> {
         to_fetch: &mut Vec<u64>,
     ) -> Result<usize, CallError> {
         let now = self.store.now();
-        let must_not_evict = self.store.must_sync_without_evicting();
         let mut installed = 0;
 
         let result = snapshot::each_entry(chunk, now, Duration::ZERO, |item| {
@@ -351,12 +350,7 @@ impl RepairHandler<'_> {
             let compared_version =
                 differences.get(&key).and_then(|difference| difference.local).map(|local| local.version);
 
-            let is_dropped = must_not_evict && !self.store.can_sync_without_evicting(item.weight());
-            let mut data = match is_dropped {
-                true => partition.write(),
-                false => self.store.lock_with_room(partition, item.key, item.weight(), now),
-            };
-
+            let mut data = self.store.make_room_for_copy(partition, partition.write(), &item, now);
             if !data.is_replica() || !data.is_unchanged_since(item.key, version_before_fetch) {
                 return Ok(());
             }
@@ -366,7 +360,7 @@ impl RepairHandler<'_> {
                 return Ok(());
             }
 
-            if !is_dropped && self.store.insert(&mut data, &item, now).is_ok() {
+            if self.store.insert(&mut data, &item, now).is_ok() {
                 installed += 1;
             } else {
                 data.map.evict_key(item.key, now);
@@ -389,8 +383,8 @@ impl RepairHandler<'_> {
     }
 }
 
-/// Returns the differences that lag or eviction cannot explain. A side is *complete* if it has evicted nothing, so only
-/// then is an entry that it lacks a difference.
+/// Returns the differences that lag or eviction cannot explain. A side counts as complete if none of its data was ever
+/// evicted, so only then is an entry that it lacks a difference.
 fn unexplained_differences(
     local: Vec<EntrySummary>,
     is_local_complete: bool,

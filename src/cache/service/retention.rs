@@ -19,7 +19,7 @@ use crate::cache::model::item::Item;
 use crate::cache::protocol::command::{CacheResponse, Command};
 use crate::cache::protocol::summary::ReadCursor;
 use crate::cache::storage::change::Effect;
-use crate::cache::storage::partition::Partition;
+use crate::cache::storage::partition::{Partition, PartitionData};
 use crate::cache::storage::snapshot;
 use crate::replica::ReplicatedChange;
 use crate::rpc::CallError;
@@ -137,7 +137,10 @@ pub(super) async fn fetch_evicted(
     let result = snapshot::each_entry(&reply.payload.slice_ref(chunk), store.now(), Duration::ZERO, |item| {
         received += 1;
 
-        if restore_evicted(store, partition, &item, version_before_fetch) {
+        let is_current = |data: &PartitionData| data.is_unchanged_since(item.key, version_before_fetch);
+        let uses = 0;
+
+        if restore_evicted(store, partition, &item, uses, is_current) {
             on_done(item.key);
         }
 

@@ -24,7 +24,7 @@ use crate::cache::protocol::misspellings::Misspelling;
 use crate::cache::protocol::native;
 use crate::cache::protocol::table;
 use crate::cache::storage::snapshot::{self, SnapshotError};
-use crate::cache::storage::stats::{CacheStats, add, read};
+use crate::cache::storage::stats::{CacheStats, add};
 use crate::health::Vitals;
 use crate::replica::ReplicatedChange;
 use crate::service::{
@@ -231,8 +231,6 @@ impl Service for CacheService {
             bytes,
             owned_entries: owned.entries,
             capacity_bytes: Some(capacity_bytes),
-            has_spare_memory: self.store.has_spare_memory(),
-            clean_repair_rounds: Some(read(&self.store.repairs.clean_rounds)),
             hits,
             misses,
             evicted,
@@ -263,6 +261,7 @@ impl Service for CacheService {
             membership: Some(self),
             replica_reads: Some(self),
             persistence: Some(self),
+            memory: Some(self),
             ..BuiltinHooks::default()
         }
     }

@@ -66,8 +66,8 @@ pub(in crate::cache) struct BoundedMap {
     sweep_pass: Option<InvalidationPass>,
     /// Older entries may still arrive from a snapshot until this time, so invalidations must stay active.
     sweep_not_before: Time,
-    /// Whether a live entry has ever been evicted.
-    has_evicted: bool,
+    /// The number of live entries that were evicted.
+    evictions: u64,
     /// The uses that new entries start with while the write-ahead log is replayed.
     recalled: Option<Arc<UsageRecord>>,
 }
@@ -109,7 +109,7 @@ impl BoundedMap {
             invalidations: Invalidations::default(),
             sweep_pass: None,
             sweep_not_before: Time::ZERO,
-            has_evicted: false,
+            evictions: 0,
             recalled: None,
         }
     }
@@ -213,7 +213,7 @@ impl BoundedMap {
     }
 
     /// Like [`BoundedMap::digests`], with the entries most worth keeping first.
-    pub(super) fn digests_by_priority(&self) -> Vec<KeyDigest> {
+    pub(in crate::cache) fn digests_by_priority(&self) -> Vec<KeyDigest> {
         self.entries.digests_by_priority()
     }
 
@@ -404,15 +404,15 @@ impl BoundedMap {
         (self.evict_excess(removals, Some(digest), now), true)
     }
 
-    /// Whether a live entry was ever evicted, in which case a missing key may once have been stored.
-    pub(in crate::cache) fn has_evicted(&self) -> bool {
-        self.has_evicted
+    /// The number of live entries that were evicted. Unless it is zero, a missing key may once have been stored.
+    pub(in crate::cache) fn evictions(&self) -> u64 {
+        self.evictions
     }
 
     /// Treats a replicated value that does not fit as evicted, so that the previous value is never served.
     pub(in crate::cache) fn evict_key(&mut self, key: &[u8], now: Time) {
         self.remove(key, now);
-        self.has_evicted = true;
+        self.evictions += 1;
     }
 
     /// Removes an entry, if stored, and returns the state it was in.
@@ -568,7 +568,7 @@ impl BoundedMap {
         let location = self.entries.evict(index);
         let liveness = self.release_entry(location, now);
 
-        self.has_evicted |= liveness == Liveness::Live;
+        self.evictions += u64::from(liveness == Liveness::Live);
         liveness
     }
 

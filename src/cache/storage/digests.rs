@@ -56,8 +56,8 @@ impl Partition {
         digests
     }
 
-    /// Returns the summaries of a group's entries, and whether the partition is complete, meaning that nothing was
-    /// evicted.
+    /// Returns the summaries of a group's entries, and whether no entry of this data was ever evicted, here or on the
+    /// nodes that it was copied from.
     pub(in crate::cache) fn summaries(&self, group: KeyGroup, now: Time) -> (Vec<EntrySummary>, bool) {
         let mut summaries = Vec::new();
         self.for_each_live(now, |_, item| {
@@ -66,7 +66,7 @@ impl Partition {
             }
         });
 
-        (summaries, !self.read().map.has_evicted())
+        (summaries, !self.read().may_lack_entries())
     }
 
     /// Finds the entries with these key hashes.

@@ -72,6 +72,12 @@ pub(in crate::cache) struct PartitionData {
     is_from_file: bool,
     /// The data came from a snapshot, of another node or on disk, that may have lacked evicted entries.
     pub(super) has_inherited_evictions: bool,
+    /// The snapshot was made of an incomplete replica. That matters only for a file, as a full sync is from the owner.
+    pub(super) is_source_incomplete: bool,
+    /// The map's evictions when the data was last known to be complete.
+    complete_at: Option<u64>,
+    /// When the target of a handoff last had no room for the partition, and the map's evictions then.
+    pub(in crate::cache) last_decline: Option<(Time, u64)>,
     /// Deduplication records of writes with a request ID.
     pub(in crate::cache) dedup: DedupTable,
     pub(in crate::cache) permits: Permits,
@@ -86,9 +92,24 @@ pub(in crate::cache) struct PartitionData {
 }
 
 impl PartitionData {
+    /// The memory of the entries and of the deduplication records.
+    pub(in crate::cache) fn bytes(&self) -> u64 {
+        self.map.weight() + self.dedup.bytes()
+    }
+
     /// Whether entries were evicted here, or from any earlier copy that this data stems from.
     pub(in crate::cache) fn may_lack_entries(&self) -> bool {
-        self.map.has_evicted() || self.has_inherited_evictions
+        self.map.evictions() > 0 || self.has_inherited_evictions
+    }
+
+    /// Whether nothing was evicted here that another replica may still hold.
+    pub(in crate::cache) fn is_complete(&self) -> bool {
+        self.complete_at == Some(self.map.evictions())
+    }
+
+    /// Records that the data lacked nothing when the map had evicted this many entries.
+    pub(in crate::cache) fn mark_complete(&mut self, evictions: u64) {
+        self.complete_at = self.complete_at.max(Some(evictions));
     }
 
     /// Whether this node took ownership at `epoch`. It stays true after a handoff, until the data is discarded.
@@ -209,6 +230,10 @@ impl PartitionData {
     pub(in crate::cache) fn record_loaded(&mut self, version: Version) {
         self.is_from_file = true;
         self.record_synced(version);
+
+        if self.is_source_incomplete {
+            self.complete_at = None;
+        }
     }
 
     pub(in crate::cache) fn is_from_file(&self) -> bool {
@@ -298,6 +323,9 @@ impl Partition {
             inherited_version: last_version,
             is_from_file: false,
             has_inherited_evictions: false,
+            is_source_incomplete: false,
+            complete_at: Some(0),
+            last_decline: None,
             owned_since: now,
             dedup,
             permits,

@@ -9,9 +9,9 @@
 //!   receiver that applies chunks one by one can read these; `verify` does not accept them, so a handoff has none.
 //! - Trailer, the last chunk: `[1][1]`, then in postcard the number of entry chunks, the number of entries and its age
 //!   mark; then the deduplication records; then the records of no-op writes and those of writes that the database
-//!   rejected, and whether entries were evicted, omitting empty lists and `false` at the end (earlier releases ignore
-//!   what they do not know); then the little-endian XXH3-64 of all preceding bytes, including this chunk's but not
-//!   those of pending chunks.
+//!   rejected, whether entries were evicted, and whether the replica is complete nevertheless, omitting empty lists and
+//!   `false` at the end (earlier releases ignore what they do not know); then the little-endian XXH3-64 of all
+//!   preceding bytes, including this chunk's but not those of pending chunks.
 //!   A replica receives as many trailers as the records need.
 //!
 //! An entry carries its age and remaining TTL as of its chunk's creation. The difference between the trailer's and the
@@ -117,9 +117,12 @@ struct WireDedupRecords {
     /// report success to their retries.
     #[serde(skip)]
     rejected: Vec<WireDedupRecord>,
-    /// See `PartitionData::may_lack_entries`. Encoded last.
+    /// See `PartitionData::may_lack_entries`. Encoded after the lists.
     #[serde(skip)]
     may_lack_entries: bool,
+    /// See `PartitionData::is_complete`. Encoded last, and only if entries were evicted.
+    #[serde(skip)]
+    is_complete: bool,
 }
 
 /// Version, age in nanoseconds, and the write.
@@ -132,6 +135,7 @@ pub(in crate::cache) struct ReceivedDedupRecords {
     rejected: Vec<Version>,
     dropped_until: Option<Time>,
     may_lack_entries: bool,
+    is_complete: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -164,6 +168,8 @@ pub(in crate::cache) struct SnapshotWriter {
     for_replica: bool,
     /// Whether this is a handoff, which abandons the pending database writes.
     for_handoff: bool,
+    /// The map's evictions when the snapshot began, if the replica was complete then.
+    was_complete_at: Option<u64>,
     /// Whether to write use markers. An earlier release would store one if it came among fetched entries.
     marks_uses: bool,
     /// Pending database writes still to be sent; `None` until that phase starts.
@@ -177,8 +183,12 @@ impl SnapshotWriter {
     /// Starts a snapshot of the entries that the partition has now. They are written in eviction order, so that the
     /// receiver evicts the same entries first.
     pub(in crate::cache) fn new(partition: Arc<Partition>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
-        let unwritten = partition.read().map.digests_by_priority();
-        Self::of(partition, unwritten, max_bytes, clock)
+        let data = partition.read();
+        let unwritten = data.map.digests_by_priority();
+        let was_complete_at = data.is_complete().then(|| data.map.evictions());
+        drop(data);
+
+        Self { was_complete_at, ..Self::of(partition, unwritten, max_bytes, clock) }
     }
 
     fn of(partition: Arc<Partition>, unwritten: Vec<KeyDigest>, max_bytes: usize, clock: Arc<dyn Clock>) -> Self {
@@ -203,6 +213,7 @@ impl SnapshotWriter {
             done,
             for_replica,
             for_handoff: false,
+            was_complete_at: None,
             marks_uses: true,
             pending,
             dedup,
@@ -217,6 +228,21 @@ impl SnapshotWriter {
         clock: Arc<dyn Clock>,
     ) -> Self {
         Self { marks_uses: false, pending: Some(VecDeque::new()), ..Self::of(partition, unwritten, max_bytes, clock) }
+    }
+
+    /// Starts a snapshot of the given entries, with their uses, for [`SnapshotWriter::next_entry_chunk`].
+    pub(in crate::cache) fn for_refill(
+        partition: Arc<Partition>,
+        unwritten: Vec<KeyDigest>,
+        max_bytes: usize,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { marks_uses: true, ..Self::for_entries(partition, unwritten, max_bytes, clock) }.for_replica()
+    }
+
+    /// Like `next`, but ends with the entries.
+    pub(in crate::cache) fn next_entry_chunk(&mut self) -> Option<Result<Bytes, SnapshotError>> {
+        if self.unwritten.is_empty() { None } else { self.next() }
     }
 
     /// Makes this a snapshot for a replica's full sync.
@@ -315,6 +341,10 @@ impl SnapshotWriter {
             out = append(out, &true);
         }
 
+        if records.may_lack_entries && records.is_complete {
+            out = append(out, &true);
+        }
+
         self.hash.update(&out);
         out.extend_from_slice(&self.hash.digest().to_le_bytes());
         out.into()
@@ -344,12 +374,15 @@ impl SnapshotWriter {
 
         self.done = remaining_records.is_empty();
         self.dedup = Some((remaining_records, dropped_until));
+        let data = self.partition.read();
+
         WireDedupRecords {
             dropped_age_ns: dropped_until.map(|until| nanos(now.since(until))),
             writes,
             no_ops,
             rejected,
-            may_lack_entries: self.partition.read().may_lack_entries(),
+            may_lack_entries: data.may_lack_entries(),
+            is_complete: self.was_complete_at == Some(data.map.evictions()),
         }
     }
 }
@@ -366,7 +399,13 @@ impl WireDedupRecords {
         records.sort_unstable_by_key(|record| record.version);
         let dropped_until = self.dropped_age_ns.map(ago);
 
-        ReceivedDedupRecords { records, rejected, dropped_until, may_lack_entries: self.may_lack_entries }
+        ReceivedDedupRecords {
+            records,
+            rejected,
+            dropped_until,
+            may_lack_entries: self.may_lack_entries,
+            is_complete: self.is_complete,
+        }
     }
 }
 
@@ -375,6 +414,7 @@ impl ReceivedDedupRecords {
         data.dedup.merge(self.records, self.dropped_until);
         data.outbox.add_earlier_rejections(self.rejected);
         data.has_inherited_evictions |= self.may_lack_entries;
+        data.is_source_incomplete |= self.may_lack_entries && !self.is_complete;
     }
 }
 
@@ -496,6 +536,7 @@ fn read_trailer(chunk: &Bytes, position: usize) -> Result<TrailerChunk<'_>, Snap
 
     // Any further bytes are fields of a later release, and are ignored.
     records.may_lack_entries = rest.first() == Some(&1);
+    records.is_complete = rest.get(1) == Some(&1);
 
     Ok(TrailerChunk { trailer, records: Some(records), checksum })
 }

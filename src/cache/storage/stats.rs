@@ -87,8 +87,6 @@ pub(in crate::cache) struct RepairCounters {
     pub(in crate::cache) compared: AtomicU64,
     pub(in crate::cache) repaired: AtomicU64,
     pub(in crate::cache) fetched_bytes: AtomicU64,
-    /// Rounds in which no replica needed repair.
-    pub(in crate::cache) clean_rounds: AtomicU64,
 }
 
 /// Adds to a statistics counter, with relaxed ordering.

@@ -8,7 +8,7 @@ use serde::Serialize;
 use tokio::time::MissedTickBehavior;
 
 use super::change::ChangeArgs;
-use crate::admin::{DrainOptions, DrainStep, DrainSteps};
+use crate::admin::{Admin, AdminError, DrainOptions, DrainStep, DrainSteps};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output};
@@ -128,8 +128,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
     let mut signals = Signals::listen()?;
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
-    let steps =
-        admin.drain(&args.node, DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good }).await?;
+    let steps = start_drain(&admin, &args).await?;
 
     tokio::select! {
         result = follow(steps, &args.node, &args.client.platform, &mut output) => result,
@@ -138,6 +137,20 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> CommandResult {
             Err(CliError::new(Code::Interrupted, message).into())
         }
     }
+}
+
+/// Adds the figures if the drain is rejected for lack of memory.
+async fn start_drain(admin: &Admin, args: &DrainArgs) -> Result<DrainSteps, CliError> {
+    let options = DrainOptions { force: args.force, limit: args.limit, for_good: args.for_good };
+    let result = admin.drain(&args.node, options).await;
+
+    if let Err(AdminError::NobodyElse { .. }) = result
+        && let Ok(Some(objection)) = admin.memory_objection(&args.node, args.for_good).await
+    {
+        return Err(CliError::new(Code::NotSafe, format!("drain not started: {objection}, or use 'drain --force'")));
+    }
+
+    Ok(result?)
 }
 
 /// Prints each step as it arrives. On a terminal, also keeps the elapsed time up to date.

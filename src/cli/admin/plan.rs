@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use serde::Serialize;
 
 use super::partition_map;
-use crate::admin::Preview;
+use crate::admin::{NodeProjection, Preview};
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
-use crate::types::NodeName;
+use crate::types::{NodeName, describe_bytes};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 This is a dry run: nothing is changed. The result includes moves that are already pending.
@@ -48,14 +49,53 @@ fn parse_added_node(text: &str) -> Result<(NodeName, Option<String>), String> {
 pub(in crate::cli) async fn plan(args: PlanArgs) -> CommandResult {
     let mut output = args.client.output();
     let admin = args.client.admin().await?;
-    let preview = match (&args.without, &args.with) {
-        (Some(node), _) => admin.plan_without(node).await?,
-        (None, Some((node, zone))) => admin.plan_with(node, zone.as_deref(), args.weight).await?,
+    let (preview, memory) = match (&args.without, &args.with) {
+        (Some(node), _) => (admin.plan_without(node).await?, admin.project_without(node).await?),
+        (None, Some((node, zone))) => {
+            let preview = admin.plan_with(node, zone.as_deref(), args.weight).await?;
+            (preview, admin.project_with(node, zone.as_deref(), args.weight).await?)
+        }
         // Unreachable: clap requires one of the two flags.
         (None, None) => return Ok(()),
     };
 
-    if output.json { output.document(&preview) } else { write_preview(&preview, &mut output) }
+    if output.json {
+        return output.document(&PlanDocument { preview, memory });
+    }
+
+    write_preview(&preview, &mut output)?;
+    write_memory(&memory, &mut output)
+}
+
+#[derive(Serialize)]
+struct PlanDocument {
+    #[serde(flatten)]
+    preview: Preview,
+    memory: Vec<NodeProjection>,
+}
+
+/// Prints nothing for a ring without entries.
+fn write_memory(nodes: &[NodeProjection], output: &mut Output) -> CommandResult {
+    if nodes.iter().all(|node| node.bytes_after == 0) {
+        return Ok(());
+    }
+
+    let mut table = Table::titled(&["node", "holds", "would hold", "would own", "capacity", "fits"]);
+    for node in nodes {
+        let fits = node.capacity_bytes.map_or("-", |capacity| if node.bytes_after <= capacity { "yes" } else { "no" });
+
+        table.row(vec![
+            node.node.as_str().into(),
+            describe_bytes(node.bytes_before).into(),
+            describe_bytes(node.bytes_after).into(),
+            describe_bytes(node.owned_bytes_after).into(),
+            node.capacity_bytes.map_or_else(|| "-".to_owned(), describe_bytes).into(),
+            fits.into(),
+        ]);
+    }
+
+    output.line("")?;
+    output.table(&table)
 }
 
 fn write_preview(preview: &Preview, output: &mut Output) -> CommandResult {

@@ -8,6 +8,7 @@ mod executor;
 mod memory;
 mod node_persistence;
 mod operations;
+mod refills;
 mod runner;
 mod session;
 

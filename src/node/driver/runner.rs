@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::node_persistence::{DataDirError, FinalState, NodePersistence};
 use super::session::{NodeCommand, Session};
 use crate::coord::{MemberFacts, end_lease};
-use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, WithdrawalRequest};
+use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, WithdrawalRequest, catch_panic_sync};
 use crate::node::events::EventSender;
 use crate::node::handoff::Hooks;
 use crate::node::ingress::LocalQueries;
@@ -21,7 +21,7 @@ use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas,
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
 use crate::rpc::Router;
 use crate::service::Gate;
-use crate::types::{Incarnation, NodeId, Time};
+use crate::types::{Capability, Incarnation, NodeId, Time};
 
 /// Backoff range for retrying an unusable store.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -359,11 +359,17 @@ impl NodeRunner {
     }
 
     fn facts(&self) -> MemberFacts {
-        MemberFacts {
-            service_labels: self.parts.service.labels(),
-            has_write_ahead_log: self.persistence.wal().is_some(),
-            ..MemberFacts::of_this_build()
+        let service = &self.parts.service;
+        let mut facts = MemberFacts::of_this_build();
+        facts.service_labels = service.labels();
+        facts.has_write_ahead_log = self.persistence.wal().is_some();
+
+        let has_memory_limit = catch_panic_sync(|| service.memory()).unwrap_or_default().is_some();
+        if !has_memory_limit || service.builtin_hooks().memory.is_none() {
+            facts.capabilities.remove(&Capability::Refills);
         }
+
+        facts
     }
 
     fn new_session(&self, agreed: &AgreedMeta, carried: &CarriedState, hooks: &Arc<Hooks>) -> Session {

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::executor::Executor;
 use super::memory::MemoryTracker;
 use super::operations::OperationsTracker;
+use super::refills;
 use crate::connect::SUBSCRIPTION_CAPACITY;
 use crate::coord::{GenerationStart, MemberFacts, Position, StoreIdentity, WatchScope};
 use crate::node::base::{LeaveSignal, NodeParts, RingShape, Supervisor, Withdrawal, WithdrawalRequest};
@@ -124,7 +125,7 @@ impl Session {
             lease_watch: WatchSlot::default(),
             commands: self.commands.clone(),
             operations: OperationsTracker::default(),
-            memory: MemoryTracker::new(self.parts.returning.keep.is_some()),
+            memory: MemoryTracker::default(),
             session: self,
             machine,
             receiver,
@@ -304,6 +305,8 @@ impl SessionLoop {
                 }
             }
 
+            self.publish_vacant();
+            self.start_refills();
             let has_queued_inputs = !self.receiver.is_empty();
 
             if let Some(executor) = &mut self.executor {
@@ -345,11 +348,25 @@ impl SessionLoop {
         }
     }
 
+    fn publish_vacant(&self) {
+        let Some(vacant) = self.machine.lock().take_vacant().cloned() else { return };
+
+        if let Some(hooks) = self.session.parts.service.builtin_hooks().memory {
+            hooks.set_vacant(&vacant);
+        }
+    }
+
+    fn start_refills(&self) {
+        let Some(executor) = &self.executor else { return };
+        let requests = self.machine.lock().take_refills();
+
+        requests.into_iter().for_each(|request| refills::spawn(executor, &self.machine, request));
+    }
+
     fn follow_memory(&mut self) {
         let parts = &self.session.parts;
-        let has_changed = self.memory.poll(parts.clock.now(), &*parts.service, &self.machine.lock());
 
-        if has_changed {
+        if self.memory.poll(parts.clock.now(), &*parts.service) {
             self.announce_facts();
         }
     }

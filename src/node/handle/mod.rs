@@ -10,6 +10,7 @@ mod queries;
 mod report;
 mod ring;
 mod self_probe;
+mod share;
 
 pub use builder::{DEFAULT_LEASE, NodeBuilder, StartError};
 pub use queries::Queries;

@@ -18,6 +18,7 @@ use tokio::sync::broadcast::error::TryRecvError;
 
 use super::report::phase;
 use super::ring::{Ring, WeakRing};
+use super::share;
 use crate::health::{
     ActivityReading, AlertChange, AlertKind, AlertRules, AlertTracker, ConsumerReport, Degradation, Health,
     HealthReport, Meter, NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
@@ -163,7 +164,7 @@ impl Monitor {
     /// Runs one health check, and returns the report to publish if one is due.
     fn check(&mut self, ring: &Ring, now: Time, usage: Usage) -> Option<Message> {
         let error = self.last_error(now);
-        let signals = ring_signals(ring, self.hook_failures.describe(now));
+        let signals = ring_signals(ring, self.hook_failures.describe(now), share::describe_excess(ring, now));
         let mut vitals = catch_panic_sync(|| ring.inner.parts.service.vitals()).unwrap_or_default();
         if let Some(consumer) = vitals.consumer.as_mut() {
             let non_consumer = ring.inner.router.health().describe_non_consumer(&consumer.stream, now);
@@ -266,7 +267,7 @@ impl Monitor {
 
 /// Collects the inputs for the alert rules. Avoids `Ring::status`, which takes milliseconds with thousands of
 /// partitions.
-fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
+fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option<String>) -> RingSignals {
     let view = ring.inner.view.borrow().clone();
     let lease_margin = ring.inner.gates.borrow().margin();
     let machine = view.machine.as_ref().map(|machine| machine.lock());
@@ -293,6 +294,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>) -> RingSignals {
         journal_error: ring.inner.journal.get().and_then(|journal| journal.write_error.borrow().clone()),
         self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
         hook_failures,
+        excess_share,
         withdrawal_reason: ring.inner.withdrawal.latest().reason,
         token_file_error: ring.inner.router.health().token_file_error().clone(),
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::ring::{Ring, WeakRing};
 use crate::node::base::{LaterAnswer, Status};
 use crate::node::ingress::LocalQueries;
-use crate::rpc::Message;
+use crate::rpc::{MemoryReport, Message};
 use crate::service::{ReadThrough, Request, ServiceError, json};
 
 /// The query through which commands read alerts and load. It needs no handler.
@@ -96,6 +96,17 @@ impl QueryContext {
 impl LocalQueries for QueryContext {
     fn status(&self) -> Option<Status> {
         self.ring().map(|ring| ring.status())
+    }
+
+    fn memory_report(&self) -> Option<MemoryReport> {
+        let ring = self.ring()?;
+        let parts = &ring.inner.parts;
+        let usage = parts.service.builtin_hooks().memory?.usage();
+
+        Some(MemoryReport {
+            usage,
+            is_expected_back: parts.returning.keep.is_some() && !parts.returning.delay.is_zero(),
+        })
     }
 
     fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>> {

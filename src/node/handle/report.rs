@@ -25,6 +25,12 @@ impl Ring {
         self.shared_machine().is_some_and(|machine| machine.lock().is_backing_off(self.inner.parts.clock.now()))
     }
 
+    /// Whether this node keeps the partition because its planned owner has no room for it.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_declined(&self, partition: PartitionId) -> bool {
+        self.shared_machine().is_some_and(|machine| machine.lock().is_declined(partition))
+    }
+
     /// Whether the lease of `node` was ended by another node or by its supervising process. Only the coordinator knows
     /// this for all nodes.
     pub(crate) fn was_evicted(&self, node: &NodeName) -> bool {

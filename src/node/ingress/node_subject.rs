@@ -18,8 +18,8 @@ use super::read_failover::LIVENESS_PROBE;
 use super::state::{Ingress, is_marked_overloaded};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
 use crate::node::replication::{
-    DISK_SYNC_TIMEOUT, HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_response,
-    is_disk_sync_request, replica_spans,
+    DISK_SYNC_TIMEOUT, HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_refill,
+    encode_response, handle_refill, is_disk_sync_request, replica_spans,
 };
 use crate::replica::{ReplicationRequest, ReplicationResponse};
 use crate::ring::{Input, Offer, OpId};
@@ -30,10 +30,10 @@ use crate::rpc::envelope::{
 use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
-    BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, Message, ProbeReport, REPLICA_READ_PREFIX,
-    ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
+    BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, MEMORY_QUERY, Message, ProbeReport,
+    REPLICA_READ_PREFIX, ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
 };
-use crate::service::{Form, Request};
+use crate::service::{Form, Request, json};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, PartitionId, Time, Version};
 
 /// How long to wait for the routing table to reach the epochs in a leave notification. The leaving node stops waiting
@@ -288,6 +288,7 @@ impl Ingress {
                 encode_group_response(&self.replica_manager.handle_group(appends))
             }
             Ok(ReplicationMessage::Durability(versions)) => return self.confirm_durability(subject, versions),
+            Ok(ReplicationMessage::Refill(refill)) => encode_refill(&handle_refill(&self.replica_manager, &refill)),
             Ok(ReplicationMessage::Single(partition, request)) => {
                 let is_sync_start = matches!(request, ReplicationRequest::CopyBegin { .. });
                 wants_disk_sync = is_disk_sync_request(&request);
@@ -427,12 +428,14 @@ impl Ingress {
         }
     }
 
-    /// Responds with this node's own status.
+    /// Responds with this node's own status, or with its memory if the request asks for that.
     async fn handle_status(&self, message: Message) {
-        let Some(status) = self.queries.status() else { return };
         let Some(subject) = message.reply else { return };
 
-        let payload = status.answer().encode();
+        let report = if message.payload == MEMORY_QUERY { self.queries.memory_report() } else { None };
+        let report = report.and_then(|report| json(&report).ok());
+        let Some(payload) = report.or_else(|| Some(self.queries.status()?.answer().encode())) else { return };
+
         self.send(Message { subject, payload, ..Message::default() }).await;
     }
 }

@@ -17,7 +17,7 @@ use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
 use crate::rpc::server::{LARGE_RESPONSE_BYTES, Refusal, Server, respond_plain};
-use crate::rpc::{Bus, Message, RouteTable};
+use crate::rpc::{Bus, MemoryReport, Message, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
 use crate::types::{AdmissionBudget, BudgetShare, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Throttle};
 
@@ -66,10 +66,13 @@ pub(super) fn wait_for_response_room(budget: &Arc<AdmissionBudget>) -> BoxFuture
 /// Produces the responses that need the node's handle. This is a trait because `Ring` is defined in a higher sub-layer,
 /// `handle`.
 ///
-/// Apart from `status`, each method calls the method of the same name in [`crate::node::Queries`].
+/// Apart from the first two, each method calls the method of the same name in [`crate::node::Queries`].
 pub(in crate::node) trait LocalQueries: Send + Sync {
     /// The node's status, or `None` while the node is starting or leaving.
     fn status(&self) -> Option<Status>;
+
+    /// `None` if the service has no memory limit.
+    fn memory_report(&self) -> Option<MemoryReport>;
 
     /// Returns `None` while the node is starting or leaving, or has no query handler.
     fn answer(&self, query: &str, payload: &[u8]) -> Option<Result<Bytes, ServiceError>>;

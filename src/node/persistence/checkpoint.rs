@@ -95,6 +95,12 @@ pub(in crate::node) async fn write_checkpoints(
 }
 
 impl Wal {
+    /// Has the partition checkpointed soon, because it has gained entries that the log lacks.
+    pub(in crate::node) fn request_checkpoint(&self, partition: PartitionId) {
+        self.state().outdated_checkpoints.insert(partition);
+        self.checkpoint_wanted.notify_one();
+    }
+
     /// Brings the files up to date at shutdown, and returns the partitions that they lack. Blocks.
     pub(in crate::node) fn finish(
         &self,
@@ -150,10 +156,17 @@ struct Checkpoints {
 }
 
 impl CheckpointRound<'_> {
-    /// Checkpoints the complete replicas that are not yet recoverable from disk. Returns those for which that failed.
+    /// Checkpoints the complete replicas that are not yet recoverable from disk, and those whose checkpoint is
+    /// outdated. Returns those of the former for which that failed.
     fn checkpoint_new(&self) -> BTreeSet<PartitionId> {
         let recoverable = self.wal.state().recoverable.clone();
-        self.checkpoint_each(|partition| !recoverable.contains(&partition)).failed
+        let outdated = std::mem::take(&mut self.wal.state().outdated_checkpoints);
+
+        let is_due = |partition| !recoverable.contains(&partition) || outdated.contains(&partition);
+        let failed = self.checkpoint_each(is_due).failed;
+
+        self.wal.state().outdated_checkpoints.extend(failed.intersection(&outdated));
+        failed.difference(&recoverable).copied().collect()
     }
 
     /// Checkpoints every replica, then removes the older logs. Returns the new replicas that could not be saved, or

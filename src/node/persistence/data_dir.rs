@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use std::time::Duration;
 use uuid::Uuid;
 
 use super::alert::PersistenceAlert;
@@ -25,6 +26,10 @@ use crate::coord::Lease;
 use crate::node::base::{NodeParts, RingShape, replica_bounds};
 use crate::ring::MetadataBackup;
 use crate::types::{CollectByInsertion, PartitionId, Version};
+
+const LOAD_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// A node that has restarted takes its partitions back within this time, unless another node has them.
+const TAKEOVER_TIME: Duration = Duration::from_secs(60);
 
 /// Options for loading the data directory.
 pub(in crate::node) struct DataDirOptions {
@@ -71,7 +76,11 @@ pub(in crate::node) fn load(
     let stamp = Stamp::read(&dir.lock_file()).map_err(at(&dir.path("lock")))?.unwrap_or_default();
     let bounds = replica_bounds(&parts.timing, parts.returning.delay, parts.bus.max_payload(), shape.partitions);
     let reader = SnapshotReader { service: &*parts.service, shape: Some(shape), bounds, boot_clock: boot_clock(parts) };
+
+    expect_own_partitions(parts, shape, &options.backup, LOAD_TIME_MAX);
     let recovery = recover(dir, &reader, &files, stamp, &options.previous)?;
+    expect_own_partitions(parts, shape, &options.backup, TAKEOVER_TIME);
+
     let archived = archive(dir, parts, &files, stamp, &recovery, &options)?;
 
     let RecoveredFiles { state, is_from_log, .. } = recovery;
@@ -99,6 +108,16 @@ pub(in crate::node) fn load(
     rejected.retain(|partition| shape.partitions.contains(*partition) && !followers.contains_key(partition));
     let replicas = RetainedReplicas::new(shape, followers).saved_by(incarnation).with_unusable(rejected);
     Ok(Loaded { replicas, wal, files: archived })
+}
+
+/// If the files hold more than fits, the partitions that this node owned keep their entries, because no other replica
+/// need be complete.
+fn expect_own_partitions(parts: &NodeParts, shape: &RingShape, backup: &MetadataBackup, within: Duration) {
+    let Some(hooks) = parts.service.builtin_hooks().memory else { return };
+    let was_owned =
+        |partition: &PartitionId| backup.claim(*partition).is_some_and(|claim| claim.owner.node == parts.node);
+
+    shape.partitions.ids().filter(was_owned).for_each(|partition| hooks.expect_ownership(partition, within));
 }
 
 /// Recovers from the write-ahead log if there is one, and otherwise from the snapshots saved by a drain. Changes no

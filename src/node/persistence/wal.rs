@@ -190,6 +190,8 @@ pub(super) struct WalState {
     /// Partitions recoverable from disk, unless `is_outdated`: a checkpoint or an `Empty` record, plus all later
     /// changes.
     pub(super) recoverable: BTreeSet<PartitionId>,
+    /// Recoverable partitions that have gained entries which were not logged.
+    pub(super) outdated_checkpoints: BTreeSet<PartitionId>,
     /// The partition being checkpointed. Cleared if its replica is dropped or replaced meanwhile.
     pub(super) checkpointing: Option<PartitionId>,
     pub(super) durability: DurabilityState,
@@ -508,6 +510,7 @@ impl Wal {
             stamp,
             is_outdated: false,
             recoverable,
+            outdated_checkpoints: BTreeSet::new(),
             checkpointing: None,
             durability: DurabilityState::default(),
         };

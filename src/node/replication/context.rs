@@ -16,8 +16,9 @@ use super::rate_limit::{SyncPermits, SyncRateLimiter};
 use super::step_queue::StepQueue;
 use super::traces::HEADERS_MAX_BYTES;
 use super::wire::{
-    DurabilityResponse, WireResponse, decode_durability_response, decode_group_response, decode_response,
-    disk_sync_request, encode_durability, encode_group, encode_request,
+    DurabilityResponse, RefillMessage, RefillResponse, WireResponse, decode_durability_response, decode_group_response,
+    decode_refill_response, decode_response, disk_sync_request, encode_durability, encode_group, encode_refill,
+    encode_request,
 };
 use crate::node::events::EventSender;
 use crate::replica::{ReplicationFailure, ReplicationRequest, ReplicationResponse};
@@ -152,6 +153,16 @@ impl ReplicationContext {
         let link = self.peers.to(to, now);
 
         self.exchange(to, &link, message, Headers::new(), |reply| decode_response(reply, self.clock.now())).await
+    }
+
+    /// Waits for the response until the message is known to be lost.
+    pub(super) async fn request_refill(
+        &self,
+        to: &NodeId,
+        message: &RefillMessage,
+    ) -> Result<RefillResponse, ReplicationFailure> {
+        let link = self.peers.to(to, self.clock.now());
+        self.exchange(to, &link, encode_refill(message), Headers::new(), decode_refill_response).await
     }
 
     fn subject_of(&self, peer: &NodeId) -> String {

@@ -24,6 +24,7 @@ mod progress;
 mod rate_limit;
 mod read_reports;
 mod reads;
+mod refill;
 mod replicator;
 mod ring_facts;
 mod step_queue;
@@ -41,9 +42,11 @@ pub(super) use leader::{LeaderChangeLog, LeaderHandle};
 pub(super) use manager::{InitialState, ReplicaManager};
 pub(super) use progress::{FullSyncProgress, MemoryShortage};
 pub(super) use reads::ReplicaReads;
+pub(super) use refill::{handle_refill, run_refill};
 pub(super) use takeover::recover;
 pub(super) use traces::replica_spans;
 pub(super) use unassigned::DropDecision;
 pub(super) use wire::{
-    HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_response, is_disk_sync_request,
+    HandoffHeader, ReplicationMessage, decode_message, encode_group_response, encode_refill, encode_response,
+    is_disk_sync_request,
 };

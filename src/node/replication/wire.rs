@@ -23,6 +23,8 @@ const OVERHEAD_BYTES_HINT: usize = 32;
 const GROUP: PartitionId = PartitionId::new(u16::MAX);
 /// The partition in the header of a durability request and of its reply.
 const DURABILITY: PartitionId = PartitionId::new(u16::MAX - 2);
+/// The partition in the header of a refill's message and of its reply.
+const REFILL: PartitionId = PartitionId::new(u16::MAX - 3);
 /// Upper bound on the bytes of an append apart from its changes, and on those of its response.
 const APPEND_OVERHEAD_BYTES: usize = 192;
 
@@ -33,7 +35,23 @@ pub(in crate::node) enum ReplicationMessage {
     Group(Vec<(PartitionId, ReplicationRequest)>),
     /// Asks the receiver to make its replicas durable up to these versions.
     Durability(Vec<(PartitionId, Version)>),
+    Refill(RefillMessage),
 }
+
+/// A message of a refill. Only a member with `Capability::Refills` is sent one.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::node) struct RefillMessage {
+    pub(super) partition: PartitionId,
+    pub(super) epoch: Epoch,
+    /// The owner's last write before it made `body`.
+    pub(super) tail: Version,
+    pub(super) age_ms: u32,
+    /// In the service's own encoding.
+    pub(super) body: Bytes,
+}
+
+/// The service's response, or why the message was rejected.
+pub(in crate::node) type RefillResponse = Result<Bytes, String>;
 
 /// Whether each requested version is durable, or why the node can make none durable.
 pub(super) type DurabilityResponse = Result<Vec<bool>, String>;
@@ -168,6 +186,16 @@ pub(super) fn decode_durability_response(message: &Bytes) -> Result<DurabilityRe
     Ok(postcard::take_from_bytes(&payload).map_err(malformed)?.0)
 }
 
+/// Encodes a message of a refill or its response.
+pub(in crate::node) fn encode_refill(content: &impl Serialize) -> Result<Bytes, EnvelopeError> {
+    Ok(postcard::to_io(content, start_message(REFILL, 0)?).map_err(malformed)?.into())
+}
+
+pub(super) fn decode_refill_response(message: &Bytes) -> Result<RefillResponse, EnvelopeError> {
+    let (ReplicationHeader { .. }, payload) = open(message)?;
+    Ok(postcard::take_from_bytes(&payload).map_err(malformed)?.0)
+}
+
 fn not_an_append() -> EnvelopeError {
     EnvelopeError::Malformed("a group may contain only appends".to_owned())
 }
@@ -231,6 +259,10 @@ pub(in crate::node) fn decode_message(message: &Bytes, now: Time) -> Result<Repl
     let (ReplicationHeader { partition }, payload) = open(message)?;
     if partition == GROUP {
         return decode_group(&payload, now).map(ReplicationMessage::Group);
+    }
+
+    if partition == REFILL {
+        return Ok(ReplicationMessage::Refill(postcard::take_from_bytes(&payload).map_err(malformed)?.0));
     }
 
     if partition == DURABILITY {

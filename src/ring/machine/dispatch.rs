@@ -7,12 +7,12 @@ use super::lifecycle::{self, own_lease, records, shutdown};
 use super::pacing;
 use super::partition::{self, followers, handoff, hooks, recovery, replica_set};
 use super::state::{LeasePermissions, MachineState, ReconcileContext, Stage, Wakes};
-use crate::coord::{CasError, Key, Member, MemberFacts, MemberMemory, Record, Revision, Update};
+use crate::coord::{CasError, Key, Record, Revision, Update};
 use crate::ring::event::Event;
 use crate::ring::failure::StepFailure;
 use crate::ring::io::{Action, IncarnationOutcome, Input, OpId};
+use crate::types::Time;
 use crate::types::guard::{self, Guard};
-use crate::types::{NodeName, Time};
 
 /// Applies an input, then reconciles. Returns the actions that both produced.
 pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Action> {
@@ -31,7 +31,8 @@ pub(super) fn step(state: &mut MachineState, now: Time, input: Input) -> Vec<Act
 
         advance(state);
 
-        while pacing::resume(state) {
+        // A node that has declined a handoff changes where the other partitions go.
+        while pacing::resume(state) || state.refills.take_new_decline() {
             advance(state);
         }
     }
@@ -122,10 +123,8 @@ fn apply_update(state: &mut MachineState, update: Update) {
 
     let is_config = key == Key::Config;
     let is_forgotten = matches!(&record, Record::Member(member) if member.is_forgotten());
-    let may_change_owners = match (&key, &record) {
-        (Key::Member(node), Record::Member(member)) => changes_small_nodes(state, node, member),
-        _ => false,
-    };
+    let member = if let Key::Member(node) = &key { Some(node.clone()) } else { None };
+    let memory_before = member.as_ref().map(|node| state.view.memory_of(node));
     let is_awaited_successor = matches!(&key, Key::Member(node) if state.awaited_successors.contains(node));
     let known_incarnation = own_lease::stored_holder(&state.view, &state.identity);
 
@@ -137,12 +136,11 @@ fn apply_update(state: &mut MachineState, update: Update) {
         config_changed(state);
     }
 
-    if may_change_owners {
-        state.coordination.invalidate_plan();
-    }
+    let has_memory_changed = member.map(|node| state.view.memory_of(&node)) != memory_before;
+    let may_change_successors = has_memory_changed && awaits_successors(state);
 
     // Partitions may be waiting for that node's files, for its return, or for it to take over.
-    if (is_forgotten && state.identity.replicates) || is_awaited_successor || may_change_owners {
+    if (is_forgotten && state.identity.replicates) || is_awaited_successor || may_change_successors {
         state.slots.touch_all();
     }
 
@@ -154,6 +152,13 @@ fn apply_update(state: &mut MachineState, update: Update) {
         state.slots.touch(partition);
         state.emit_route(partition);
     }
+}
+
+/// Whether a partition may be waiting for a takeover, or for a node with room.
+fn awaits_successors(state: &MachineState) -> bool {
+    let owned: usize =
+        state.view.held_by().filter(|(id, _)| state.view.is_live_target(id)).map(|(_, count)| count).sum();
+    owned < usize::from(state.identity.partitions.get()) || !state.refills.declined.is_empty()
 }
 
 fn config_changed(state: &mut MachineState) {
@@ -247,21 +252,4 @@ pub(super) fn next_wake(state: &MachineState) -> Option<Time> {
     wakes.extend(state.slots.next_wake(&state.timing, state.now));
 
     wakes.next
-}
-
-/// Whether a new member record can change which nodes are too small. None is, until one has evicted.
-///
-/// `synced_plan` must not count: every new plan changes it, so planning would never end.
-fn changes_small_nodes(state: &MachineState, node: &NodeName, member: &Member) -> bool {
-    let relevant = |record: &Member| {
-        let memory = MemberMemory { synced_plan: None, ..MemberFacts::of(record).memory? };
-        Some((memory, record.is_present_or_expected()))
-    };
-
-    if state.view.members.get(node).and_then(|seen| relevant(&seen.record)) == relevant(member) {
-        return false;
-    }
-
-    let known = state.view.members.values().map(|seen| &seen.record);
-    known.chain([member]).filter_map(|record| MemberFacts::of(record).memory).any(|memory| memory.has_evicted)
 }

@@ -38,7 +38,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::coord::{GenerationStart, MemberFacts, Revision};
-use crate::ring::io::{Action, Input};
+use crate::ring::io::{Action, Input, RefillOutcome, RefillRequest};
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::settings::{Identity, Timing};
 use crate::types::{Epoch, NodeId, NodeName, PartitionId, Time};
@@ -122,6 +122,29 @@ impl Machine {
     pub(crate) fn extend_parking(&mut self, now: Time, partition: PartitionId, epoch: Epoch) {
         let deadline = now + self.state.timing.move_timeout;
         partition::handoff::extend_parking(&mut self.state.slots, partition, epoch, deadline);
+    }
+
+    /// The refills to start after a step.
+    pub(crate) fn take_refills(&mut self) -> Vec<RefillRequest> {
+        std::mem::take(&mut self.state.refills.requests)
+    }
+
+    /// The partitions that this node may have to take over, if they have changed since the last call.
+    pub(crate) fn take_vacant(&mut self) -> Option<&BTreeSet<PartitionId>> {
+        let refills = &mut self.state.refills;
+        let was_published = std::mem::replace(&mut refills.is_vacant_published, true);
+
+        (!was_published).then_some(&refills.vacant)
+    }
+
+    /// Records that a refill is making progress. Returns `false` if it should stop.
+    pub(crate) fn continue_refill(&mut self, now: Time, request: &RefillRequest) -> bool {
+        partition::refill::note_progress(&mut self.state, now, request)
+    }
+
+    /// Records the outcome of a refill, on which the next step acts.
+    pub(crate) fn finish_refill(&mut self, request: &RefillRequest, outcome: RefillOutcome) {
+        partition::refill::finish(&mut self.state, request, outcome);
     }
 
     /// Changes the facts that the next step announces in the member record.

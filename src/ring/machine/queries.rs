@@ -7,17 +7,15 @@ use super::Machine;
 use super::coordinator::{crash_loops, failure_detector, reservations};
 use super::generation::fencing;
 use super::initial_sync;
-use super::partition::{room, takeover};
+use super::partition::{successor, takeover};
 use super::state::{HandoffStep, MachineState, PartitionPhase, Stage};
-use crate::coord::{ClaimState, LeaseState, Member, MemberMemory, MemberState, Revision, RingConfig, WatchScope};
+use crate::coord::{ClaimState, LeaseState, Member, MemberState, PlanRecord, Revision, RingConfig, WatchScope};
 use crate::ring::lease::OwnLease;
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
 use crate::ring::settings::PreviousMembership;
 use crate::ring::view::{Revisioned, View};
-use crate::types::{
-    Capability, Consistency, Epoch, MEMORY_LABEL_PREFIX, NodeId, NodeName, PartitionId, ReadFrom, Time,
-};
+use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
 
 impl Machine {
     /// The ID of this incarnation, or `None` before it has its lease.
@@ -111,21 +109,22 @@ impl Machine {
         self.state.lease.as_ref().map(|lease| (lease.incarnation.id, lease.beat))
     }
 
-    /// See [`room::synced_plan`].
-    pub(crate) fn synced_plan(&self, limit_bytes: u64) -> Option<u64> {
-        room::synced_plan(&self.state, limit_bytes)
+    pub(crate) fn plan(&self) -> Option<&PlanRecord> {
+        self.state.current_plan()
     }
 
-    pub(crate) fn has_ownerless_partition(&self) -> bool {
-        self.state.identity.partitions.ids().any(|partition| room::is_ownerless(&self.state.view, partition))
+    /// The number of partitions that a member of the plan owns or replicates.
+    pub(crate) fn replicas_on(&self, node: &NodeName) -> usize {
+        self.state.view.plan_member(node).map_or(0, |id| self.state.view.listed_count(id))
     }
 
-    /// The memory in this node's stored record, which may be that of an earlier incarnation.
-    pub(crate) fn announced_memory(&self) -> Option<MemberMemory> {
-        self.state.view.memory_of(&self.state.identity.node)
+    /// Whether this node keeps the partition because its planned owner has no room for it.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_declined(&self, partition: PartitionId) -> bool {
+        successor::is_declined(&self.state, partition)
     }
 
-    /// The number of partitions owned here that the plan assigns to other nodes.
+    /// The number of partitions owned here that the plan assigns to other nodes, unless those have no room for them.
     pub(crate) fn pending_handoffs(&self) -> usize {
         let owned = self
             .state
@@ -135,6 +134,7 @@ impl Machine {
             .filter(|(_, seen)| seen.record.holder().is_some_and(|id| self.state.is_me(id)));
 
         owned
+            .filter(|(id, _)| !successor::is_declined(&self.state, **id))
             .filter(|(id, _)| {
                 self.state.view.planned_owner(**id).is_some_and(|planned| *planned != self.state.identity.node)
             })
@@ -253,14 +253,8 @@ impl Machine {
         let mut labels = BTreeMap::new();
 
         for (node, seen, facts) in self.state.view.members_with_facts() {
-            // A node that restarts will have room again for the entries that a smaller one would evict meanwhile.
-            let counts = |label: &&String| {
-                seen.record.state != MemberState::Left
-                    || (seen.record.is_present_or_expected() && label.starts_with(MEMORY_LABEL_PREFIX))
-            };
-
-            if *node != self.state.identity.node {
-                labels.extend(facts.service_labels.iter().filter(counts).map(|label| (label, node)));
+            if *node != self.state.identity.node && seen.record.state != MemberState::Left {
+                labels.extend(facts.service_labels.iter().map(|label| (label, node)));
             }
         }
 
@@ -394,6 +388,9 @@ fn partition_report(state: &MachineState, partition: PartitionId) -> (Option<Nod
     let holder = claim.and_then(|claim| claim.holder());
 
     let status = match (&state.slot(partition).phase, holder) {
+        (PartitionPhase::Moving(handoff), _) if matches!(handoff.step, HandoffStep::Refilling { .. }) => {
+            OwnershipStatus::Serving
+        }
         (PartitionPhase::Moving(_), _) => OwnershipStatus::Moving,
         (PartitionPhase::Recovering { .. } | PartitionPhase::Owned { .. } | PartitionPhase::Starting { .. }, _) => {
             OwnershipStatus::Starting
@@ -439,6 +436,7 @@ fn move_reports(state: &MachineState) -> Vec<MoveReport> {
             partition,
             to: handoff.to.as_ref().map(|id| id.node.clone()),
             step: match handoff.step {
+                HandoffStep::Refilling { .. } => "refilling",
                 HandoffStep::Parking { .. } => "parking",
                 HandoffStep::Releasing { .. } => "releasing",
                 HandoffStep::Transferring => "transferring",

@@ -1,19 +1,17 @@
 //! Adjusts a plan so that nodes that are *unable to serve*, such as a sidecar whose worker is down, own no partition
-//! that another node could own. Likewise, a node that is *too small* gains no partition, because it has had to evict
-//! and may lack entries for which a larger node has room.
+//! that another node could own.
 //!
 //! Ownership passes to another replica where possible. No data moves then, and the node keeps its replicas. As in a
 //! drain, this overrides pins, cordons and a pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::coord::{Claim, PlanMember, RingConfig, RingMemory};
+use crate::coord::{Claim, PlanMember, RingConfig};
 use crate::types::{NodeName, PartitionId};
 
-/// Chooses other owners than the nodes that are `unable` or too small.
+/// Chooses other owners than the nodes that are `unable`.
 pub(crate) struct OwnerSubstitution<'a> {
     pub(crate) unable: &'a BTreeSet<NodeName>,
-    pub(crate) memory: &'a RingMemory<'a>,
     pub(crate) frozen: &'a BTreeSet<NodeName>,
     pub(crate) members: &'a [PlanMember],
     pub(crate) config: &'a RingConfig,
@@ -23,9 +21,6 @@ pub(crate) struct OwnerSubstitution<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_unable: bool,
-    is_too_small: bool,
-    /// If the planned owner is merely too small, the partition can stay where it is.
-    moves_needlessly: bool,
     gains_despite_cordon: bool,
     is_outside_row: bool,
     needs_handoff: bool,
@@ -37,7 +32,7 @@ struct Rank {
 impl OwnerSubstitution<'_> {
     /// Replaces the planned owner in each row that has an unsuitable one. `claim` returns a partition's claim.
     pub(crate) fn apply<'a>(&self, rows: &mut [Vec<NodeName>], claim: impl Fn(PartitionId) -> Option<&'a Claim>) {
-        if self.unable.is_empty() && !self.memory.has_any_evicted() {
+        if self.unable.is_empty() {
             return;
         }
 
@@ -47,8 +42,7 @@ impl OwnerSubstitution<'_> {
         }
 
         for (partition, row) in (0..).map(PartitionId::new).zip(rows) {
-            let is_unsuitable = |node| self.unable.contains(node) || self.is_too_small(node, claim(partition));
-            if !row.first().is_some_and(is_unsuitable) {
+            if !row.first().is_some_and(|planned| self.unable.contains(planned)) {
                 continue;
             }
 
@@ -57,11 +51,6 @@ impl OwnerSubstitution<'_> {
                 self.put_first(row, owner);
             }
         }
-    }
-
-    fn is_too_small(&self, node: &NodeName, claim: Option<&Claim>) -> bool {
-        // The last owner counts even if it has released the partition, as at a restart of the ring.
-        claim.is_some_and(|claim| self.memory.is_too_small(node, &claim.owner.node))
     }
 
     /// The best member that can serve. If there is none, the current owner, because a move would not help.
@@ -78,15 +67,12 @@ impl OwnerSubstitution<'_> {
             !member.draining && !member.excluded.contains(&partition) && (holds(member) || may_gain(&member.id.node))
         };
 
-        let is_planned_able = row.first().is_some_and(|planned| !self.unable.contains(planned));
         let rank = |member: &&PlanMember| {
             let node = &member.id.node;
             let count = owned.get(node).copied().unwrap_or(0) + 1;
 
             Rank {
                 is_unable: self.unable.contains(node),
-                is_too_small: self.is_too_small(node, claim),
-                moves_needlessly: is_planned_able && !holds(member),
                 gains_despite_cordon: self.config.cordoned.contains(node) && !holds(member),
                 is_outside_row: !row.contains(node),
                 needs_handoff: !holds(member),

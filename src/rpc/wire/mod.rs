@@ -13,7 +13,7 @@
 //! - `link_probe`: the request with which a sender reads a node's clock and learns what has arrived.
 //! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
 //! - `reply_subject`: the reply subjects that get no response.
-//! - `drain`, `status`: operators' requests, in JSON.
+//! - `drain`, `status`, `memory_report`: operators' requests, in JSON.
 
 pub(super) mod batch;
 mod bus;
@@ -21,6 +21,7 @@ mod call;
 pub mod drain;
 pub mod envelope;
 pub(super) mod link_probe;
+pub(super) mod memory_report;
 pub(super) mod outgoing_head;
 mod rejection;
 mod replica_read;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::load::{ENTRY_BYTES, Ledger};
+use super::load::{ENTRY_BYTES, Ledger, REQUEST_ID_BYTES};
 use super::world::{Census, World};
 
 pub(super) const NO_LOSS_WITH_ROOM: &str = "a planned move loses no entry if the new owner has room";
@@ -13,8 +13,8 @@ pub(super) const RESTART_KEEPS_ALL: &str = "a restart of the ring from its files
 pub(super) const COMPLETE_TAKES_OVER: &str = "a crash loses no entry that a complete replica has";
 pub(super) const NO_REPAIRS: &str = "eviction causes no repairs";
 
-/// The part of its memory that a node certainly has for entries.
-const ROOM_PERCENT: u64 = 80;
+/// Replication logs may take this fraction (1/n) of a node's memory.
+const LOG_DIVISOR: u64 = 8;
 
 pub(super) type Verdict = Result<(), String>;
 
@@ -45,12 +45,17 @@ pub(super) fn none_lost(lost: &Census, before: &Census, invariant: &str) -> Verd
     })
 }
 
-fn fits(entries: u64, memory_bytes: u64) -> bool {
-    entries * ENTRY_BYTES <= memory_bytes * ROOM_PERCENT / 100
+/// The entries for which one of `nodes` certainly has room.
+fn room(world: &World, ledger: &Ledger, nodes: usize, memory_bytes: u64) -> u64 {
+    // During moves, a node holds up to one more replica of each of its partitions.
+    let holders = (usize::from(world.scenario.replicas) + 1).min(nodes);
+    let request_ids = ledger.writes.get() * holders as u64 / nodes as u64;
+
+    (memory_bytes - memory_bytes / LOG_DIVISOR).saturating_sub(request_ids * REQUEST_ID_BYTES) / ENTRY_BYTES
 }
 
 /// The part of `census` whose present owners have room for all that they own of it.
-pub(super) async fn with_room_at_owner(world: &World, census: &Census) -> Census {
+pub(super) async fn with_room_at_owner(world: &World, ledger: &Ledger, census: &Census) -> Census {
     let owners = world.owners().await;
     let mut owned = BTreeMap::<&str, u64>::new();
     for (partition, keys) in census {
@@ -59,18 +64,19 @@ pub(super) async fn with_room_at_owner(world: &World, census: &Census) -> Census
 
     let nodes = world.nodes.borrow();
     let mut census = census.clone();
-    census.retain(|partition, _| fits(owned[owners[partition].as_str()], nodes[&owners[partition]].memory_bytes));
+    let has_room = |owner: &str| owned[owner] <= room(world, ledger, nodes.len(), nodes[owner].memory_bytes);
+    census.retain(|partition, _| has_room(&owners[partition]));
 
     census
 }
 
 /// Whether any node with this memory has room for an equal share among `nodes`, whichever partitions it gets.
-pub(super) fn any_share_fits(world: &World, census: &Census, nodes: usize, memory_bytes: u64) -> bool {
+pub(super) fn any_share_fits(world: &World, ledger: &Ledger, census: &Census, nodes: usize, memory_bytes: u64) -> bool {
     let mut sizes = Vec::from_iter(census.values().map(|keys| keys.len() as u64));
     sizes.sort_unstable();
 
     let share = usize::from(world.scenario.partitions).div_ceil(nodes);
-    fits(sizes.iter().rev().take(share).sum(), memory_bytes)
+    sizes.iter().rev().take(share).sum::<u64>() <= room(world, ledger, nodes, memory_bytes)
 }
 
 /// `slack` is the number of partitions that a node may own beyond an equal share.
@@ -85,7 +91,13 @@ pub(super) async fn is_balanced(world: &World, slack: usize) -> Verdict {
 }
 
 /// `memory_bytes` is the lowest memory of a node before or after the restart.
-pub(super) fn most_remains(world: &World, before: &Census, after: &Census, memory_bytes: u64) -> Verdict {
+pub(super) fn most_remains(
+    world: &World,
+    before: &Census,
+    after: &Census,
+    ledger: &Ledger,
+    memory_bytes: u64,
+) -> Verdict {
     let nodes = world.names().len() as u64;
     let with_replicas = nodes * memory_bytes / u64::from(world.scenario.replicas).min(nodes);
     let while_one_is_down = (nodes - 1) * memory_bytes;
@@ -93,6 +105,10 @@ pub(super) fn most_remains(world: &World, before: &Census, after: &Census, memor
     // The rest of the memory holds request IDs and replication logs.
     let fitting = entries(before).min(with_replicas.min(while_one_is_down) * 9 / 10 / ENTRY_BYTES);
     let remaining = entries(after);
+
+    // Deletes may come after the evictions, and nothing fills their room.
+    let undeleted = entries(&lost(before, &Census::new(), ledger));
+    let fitting = fitting * undeleted / entries(before).max(1);
 
     ensure(remaining * 100 >= fitting * 80, MOST_REMAINS, || format!("{remaining} remain where {fitting} fit"))
 }

@@ -10,9 +10,11 @@ use super::scenario::{Fill, Scenario, Traffic};
 use super::world::World;
 use crate::values;
 
-const VALUE_BYTES: usize = 1000;
+const VALUE_BYTES: usize = 4000;
 /// What an entry counts against a node's memory: its key, its value and the overhead.
 pub(super) const ENTRY_BYTES: u64 = 9 + VALUE_BYTES as u64 + 115;
+/// What the record of a write's request ID counts, for a minute, on every node that holds its partition.
+pub(super) const REQUEST_ID_BYTES: u64 = 144;
 const OVERFILL_PERCENT: u64 = 130;
 /// Requests come in bursts, so that several overlap with one message of a copy.
 const BURST_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,6 +36,7 @@ pub(super) struct Ledger {
     /// The keys for which a delete was ever sent.
     pub(super) deleted: RefCell<BTreeSet<usize>>,
     last_value: Cell<u64>,
+    pub(super) writes: Cell<u64>,
 }
 
 /// The number of keys that the scenario's fill writes.
@@ -47,7 +50,7 @@ pub(super) fn key_count(scenario: &Scenario) -> usize {
 impl Ledger {
     pub(super) fn new(keys: usize) -> Self {
         let keys = RefCell::new((0..keys).map(|_| KeyHistory::default()).collect());
-        Self { keys, deleted: RefCell::default(), last_value: Cell::new(values::FIRST_TRACEABLE) }
+        Self { keys, deleted: RefCell::default(), last_value: Cell::new(values::FIRST_TRACEABLE), writes: Cell::new(0) }
     }
 
     pub(super) fn allows(&self, number: usize, value: &[u8]) -> bool {
@@ -89,9 +92,11 @@ impl Ledger {
 
     async fn send_any(&self, world: &World) -> Result<(), String> {
         let number = world.rng.number() as usize % world.keys.len();
+        let deletable = number - number % DELETED_EVERY;
 
         match world.rng.number() % 3 {
-            0 => self.delete(world, number - number % DELETED_EVERY).await,
+            // Deleting a key that no node holds would only add a request ID, for which a full node evicts.
+            0 if world.is_held(deletable) => self.delete(world, deletable).await,
             1 if world.scenario.traffic == Traffic::Writes => self.set(world, number).await,
             _ => return self.get(world, number).await,
         }
@@ -113,6 +118,7 @@ impl Ledger {
         let Some(client) = world.client(number) else { return };
         let value = self.last_value.get() + 1;
         self.last_value.set(value);
+        self.writes.update(|writes| writes + 1);
 
         let body = format!("{value:0<VALUE_BYTES$}");
         let client = client.with_consistency(Consistency::Quorum);
@@ -128,6 +134,7 @@ impl Ledger {
     async fn delete(&self, world: &World, number: usize) {
         let Some(client) = world.client(number) else { return };
         self.deleted.borrow_mut().insert(number);
+        self.writes.update(|writes| writes + 1);
 
         if client.with_consistency(Consistency::Quorum).delete(world.keys[number].0.clone()).await.is_ok() {
             self.keys.borrow_mut()[number].acknowledged = None;

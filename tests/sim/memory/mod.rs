@@ -30,7 +30,9 @@ const WAITS_FOR_REPAIR_EVERY: u64 = 4;
 
 fn run(scenario: Scenario) -> Verdict {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(run_in_runtime(scenario))
+    let (verdict, broken) = crate::panics::watch(|| runtime.block_on(run_in_runtime(scenario)));
+
+    broken.map_or(verdict, Err)
 }
 
 async fn run_in_runtime(scenario: Scenario) -> Verdict {
@@ -110,13 +112,13 @@ fn a_stop_in_a_ring_that_is_three_quarters_full_loses_no_entry() {
 
 #[test]
 fn full_nodes_stay_balanced_when_a_rolling_restart_lowers_their_memory() {
-    let step = Step::RollingRestart { memory_bytes: 800 * KILOBYTE };
+    let step = Step::RollingRestart { memory_bytes: 3200 * KILOBYTE };
     assert_eq!(run(Scenario::calm(5, 2, Fill::Full, &[step])), Ok(()));
 }
 
 #[test]
 fn a_node_that_joins_a_full_cache_causes_no_repairs() {
-    let step = Step::Join { memory_bytes: 1000 * KILOBYTE };
+    let step = Step::Join { memory_bytes: 4000 * KILOBYTE };
     assert_eq!(run(Scenario::calm(3, 3, Fill::Full, &[step])), Ok(()));
 }
 
@@ -124,7 +126,7 @@ fn a_node_that_joins_a_full_cache_causes_no_repairs() {
 fn a_rolling_restart_may_raise_or_lower_the_memory_of_any_ring() {
     for replicas in 1..=3 {
         for fill in [Fill::Percent(60), Fill::FullOnce, Fill::Full] {
-            for kilobytes in [800, 1250] {
+            for kilobytes in [3200, 5000] {
                 let step = Step::RollingRestart { memory_bytes: kilobytes * KILOBYTE };
                 let scenario = Scenario { seed: 1, partitions: 16, ..Scenario::calm(4, replicas, fill, &[step]) };
 

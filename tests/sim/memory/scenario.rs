@@ -10,9 +10,9 @@ use crate::generator::{one_of, percent};
 
 pub(super) const KILOBYTE: u64 = 1000;
 /// The memory of the first nodes. A partition takes between a tenth and a third of it.
-pub(super) const FIRST_MEMORY_BYTES: u64 = 400 * KILOBYTE;
+pub(super) const FIRST_MEMORY_BYTES: u64 = 1600 * KILOBYTE;
 const MEMORY_BYTES: [u64; 6] =
-    [150 * KILOBYTE, 320 * KILOBYTE, FIRST_MEMORY_BYTES, FIRST_MEMORY_BYTES, 500 * KILOBYTE, 4000 * KILOBYTE];
+    [600 * KILOBYTE, 1280 * KILOBYTE, FIRST_MEMORY_BYTES, FIRST_MEMORY_BYTES, 2000 * KILOBYTE, 16_000 * KILOBYTE];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Storage {
@@ -112,7 +112,7 @@ impl Scenario {
             seed: 0,
             partitions: 64,
             nodes,
-            memory_bytes: 1000 * KILOBYTE,
+            memory_bytes: 4000 * KILOBYTE,
             replicas,
             consistency: Consistency::Quorum,
             storage: Storage::None,

@@ -14,6 +14,8 @@ use super::world::{Census, World};
 
 /// A new replica is on disk, and a node has announced that it is complete, within this time.
 const RECORDED_WITHIN: Duration = Duration::from_secs(5);
+/// An owner asks a node that had no room again within this time.
+const DECLINED_RETRY_TIME: Duration = Duration::from_secs(6);
 const NODES_MIN: usize = 2;
 
 pub(super) struct Operator<'a> {
@@ -73,7 +75,7 @@ impl<'a> Operator<'a> {
         self.world.join(memory_bytes).await;
         self.world.settle().await?;
 
-        self.keeps(&invariants::with_room_at_owner(self.world, before).await, NO_LOSS_WITH_ROOM).await
+        self.keeps(&invariants::with_room_at_owner(self.world, self.ledger, before).await, NO_LOSS_WITH_ROOM).await
     }
 
     async fn stop(&self, name: &str, before: &Census) -> Verdict {
@@ -85,7 +87,7 @@ impl<'a> Operator<'a> {
             self.keeps(before, SAFE_MEANS_SAFE).await?;
         }
 
-        self.keeps(&invariants::with_room_at_owner(self.world, before).await, NO_LOSS_WITH_ROOM).await
+        self.keeps(&invariants::with_room_at_owner(self.world, self.ledger, before).await, NO_LOSS_WITH_ROOM).await
     }
 
     async fn restart_each(&self, memory_bytes: u64, before: &Census) -> Verdict {
@@ -100,19 +102,19 @@ impl<'a> Operator<'a> {
         }
 
         world.settle().await?;
+        world.ring.advance(DECLINED_RETRY_TIME).await;
+        world.settle().await?;
         let after = world.census().await;
 
         // A partition stays where it is if its planned owner has no room for it.
-        let has_room = invariants::any_share_fits(world, &after, names.len(), memory_bytes);
+        let has_room = invariants::any_share_fits(world, self.ledger, &after, names.len(), memory_bytes);
         invariants::is_balanced(world, if has_room { 0 } else { 2 }).await?;
 
-        if invariants::any_share_fits(world, before, names.len() - 1, lowest_bytes) {
+        if invariants::any_share_fits(world, self.ledger, before, names.len() - 1, lowest_bytes) {
             self.keeps(before, NO_LOSS_WITH_ROOM).await?;
         }
 
-        let mut undeleted = before.clone();
-        undeleted.values_mut().for_each(|keys| keys.retain(|key| !self.ledger.deleted.borrow().contains(key)));
-        invariants::most_remains(world, &undeleted, &after, lowest_bytes)
+        invariants::most_remains(world, before, &after, self.ledger, lowest_bytes)
     }
 
     async fn restart_ring(&self, before: &Census) -> Verdict {

@@ -215,6 +215,10 @@ impl World {
         Some(value)
     }
 
+    pub(super) fn is_held(&self, number: usize) -> bool {
+        self.names().iter().any(|name| self.value_on(name, number).is_some())
+    }
+
     pub(super) async fn owners(&self) -> BTreeMap<PartitionId, String> {
         let owners = self.ring.owners().await;
         owners.into_iter().map(|(partition, (node, _))| (partition, node.to_string())).collect()

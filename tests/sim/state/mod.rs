@@ -48,7 +48,7 @@ struct Outcome {
 fn run_seed(seed: u64) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
 
-    runtime.block_on(async {
+    let seed_run = async {
         let world = World::new(seed).await;
         let verdict = tokio::select! {
             biased;
@@ -57,7 +57,10 @@ fn run_seed(seed: u64) -> Outcome {
         };
 
         Outcome { verdict, history: world.recorder.history().clone() }
-    })
+    };
+
+    let (outcome, broken) = crate::panics::watch(|| runtime.block_on(seed_run));
+    Outcome { verdict: broken.map_or(outcome.verdict, Err), history: outcome.history }
 }
 
 async fn run(world: &World) -> Verdict {

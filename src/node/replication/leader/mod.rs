@@ -687,7 +687,7 @@ impl LeaderHandle {
     }
 
     /// Waits until all members have every write so far. Fails if ownership ends first.
-    async fn wait_until_replicated(&self) -> Result<Version, NotCommitted> {
+    pub(super) async fn wait_until_replicated(&self) -> Result<Version, NotCommitted> {
         let tail = self.tail().ok_or(NotCommitted)?;
         self.wait_committed(tail).await.map(|_| tail)
     }

@@ -171,10 +171,9 @@ fn plan_rows(
         .map_err(|error| error.to_string())?;
 
     let frozen = members.iter().filter(|member| frozen(member)).map(|member| member.id.node.clone()).collect();
-    let memory = state.view.memory_among(members);
     let unable = &state.coordination.unable_to_serve;
 
-    let substitution = OwnerSubstitution { unable, memory: &memory, frozen: &frozen, members, config };
+    let substitution = OwnerSubstitution { unable, frozen: &frozen, members, config };
     substitution.apply(&mut planned.rows, claim);
 
     Ok(planned)
@@ -228,12 +227,10 @@ fn plan_failed(state: &mut MachineState, reason: String) {
 }
 
 /// Whether a claim written after the plan contradicts the plan's intent to leave partitions in place. This happens
-/// when a handoff was in flight as an operator paused the ring or cordoned its target, or as its source began to evict.
+/// when a handoff was in flight as an operator paused the ring or cordoned its target.
 fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision) -> bool {
-    let memory = view.memory_among(&plan.members);
-
     // Fast path: this is the usual case, and it runs on every claim change.
-    if !plan.config.paused && plan.config.cordoned.is_empty() && !memory.has_any_evicted() {
+    if !plan.config.paused && plan.config.cordoned.is_empty() {
         return false;
     }
 
@@ -245,10 +242,6 @@ fn is_outdated_by_claim(view: &View, plan: &PlanRecord, plan_revision: Revision)
         let Some(holder) = seen.record.holder() else { return false };
 
         let planned = plan.rows.get(partition.index()).and_then(|row| row.first());
-        if planned.is_some_and(|planned| memory.is_too_small(planned, &holder.node)) {
-            return is_staying(holder);
-        }
-
         let is_pinned = planned.is_some() && plan.config.pins.get(partition) == planned;
         if is_pinned || planned == Some(&holder.node) {
             return false;

@@ -1,16 +1,19 @@
 //! Both sides of a handoff. The owner parks requests, waits for running ones, calls `on_release`, transfers the state
-//! and sends an offer. The target then claims the partition.
+//! and sends an offer. The target then claims the partition. If it may have evicted entries, a `refill` comes first.
 //!
 //! The owner never reopens an epoch that it has offered. It abandons such a handoff only by claiming the next epoch at
 //! the same revision as the target, so that only one of them wins. The claim in the store decides. Start at
 //! [`begin_if_planned`].
 
+use std::time::Duration;
+
 use super::claim::{self, ClaimRequest};
-use super::{exclusion, probation, release, replica_set, room};
+use super::successor::{self, Successor};
+use super::{exclusion, probation, refill, release, replica_set};
 use crate::coord::{ClaimState, MemberState, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::failure::{FailureKind, StepFailure};
-use crate::ring::io::{Action, Offer, OpId};
+use crate::ring::io::{Action, Offer, OpId, RefillOutcome};
 use crate::ring::machine::pacing;
 use crate::ring::machine::state::{Handoff, HandoffStep, MachineState, PartitionPhase, Slots};
 use crate::service::Release;
@@ -40,12 +43,16 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
         _ => return,
     };
 
+    let successor = successor::choose(state, partition);
+    let is_forced = successor == Successor::Forced;
+    let to = match successor {
+        Successor::Planned | Successor::Forced => to,
+        Successor::Substitute(substitute) => Some(substitute),
+        Successor::NoneUntil(retry_at) => return reconsider_at(state, partition, retry_at),
+    };
+
     // With replication, the target must first join the in-sync set.
     if state.is_replicating() && to.as_ref().is_some_and(|target| !replica_set::is_member(state, partition, target)) {
-        return;
-    }
-
-    if state.is_replicating() && to.as_ref().is_some_and(|target| room::awaits_room(state, partition, target)) {
         return;
     }
 
@@ -64,17 +71,57 @@ pub(super) fn begin_if_planned(state: &mut MachineState, partition: PartitionId,
 
     if let Some(target) = &to {
         probation::take_turn(state, partition, target);
-        state.emit(Event::MoveStarted { partition, to: target.node.clone() });
     }
 
     let started = state.now;
     let deadline = state.now + state.timing.move_timeout;
     let step = HandoffStep::Parking { idle: false };
     let in_sync = state.is_replicating() && to.is_some();
-
-    state.actions.push(Action::Park { partition, epoch });
     let handoff = Handoff { to, epoch, revision, step, started, deadline, bytes: 0, in_sync };
-    state.set_phase(partition, PartitionPhase::Moving(handoff));
+
+    match handoff.to.clone().filter(|target| refill::is_needed(state, target)) {
+        Some(target) => {
+            let step = refill::begin(state, partition, epoch, target, is_forced);
+            state.set_phase(partition, PartitionPhase::Moving(Handoff { step, ..handoff }));
+        }
+        None => begin_parking(state, partition, handoff),
+    }
+}
+
+/// Wakes the partition, without delaying a handoff that becomes possible sooner.
+fn reconsider_at(state: &mut MachineState, partition: PartitionId, at: Time) {
+    // Writing to the slot would have the partition reconciled in every step.
+    if state.slot(partition).next_turn_at != Some(at) {
+        state.slots[partition.index()].next_turn_at = Some(at);
+    }
+}
+
+/// Starts the part of a handoff during which the partition's requests wait.
+fn begin_parking(state: &mut MachineState, partition: PartitionId, handoff: Handoff) {
+    if let Some(target) = &handoff.to {
+        state.emit(Event::MoveStarted { partition, to: target.node.clone() });
+    }
+
+    let started = state.now;
+    let deadline = state.now + state.timing.move_timeout;
+    let step = HandoffStep::Parking { idle: false };
+
+    state.actions.push(Action::Park { partition, epoch: handoff.epoch });
+    state.set_phase(partition, PartitionPhase::Moving(Handoff { step, started, deadline, ..handoff }));
+}
+
+/// Continues or ends the handoff if its refill has ended.
+fn advance_refill(state: &mut MachineState, partition: PartitionId, handoff: Handoff) {
+    let HandoffStep::Refilling { outcome: Some(outcome), .. } = handoff.step.clone() else { return };
+
+    match outcome {
+        RefillOutcome::Done => begin_parking(state, partition, handoff),
+        RefillOutcome::Failed(reason) => abandon(state, partition, reason),
+        RefillOutcome::NoRoom => {
+            state.set_phase(partition, PartitionPhase::Serving { epoch: handoff.epoch, revision: handoff.revision });
+            handoff.to.into_iter().for_each(|target| refill::record_decline(state, target));
+        }
+    }
 }
 
 fn shorten_backoff_for_drain(state: &mut MachineState, partition: PartitionId) {
@@ -304,6 +351,8 @@ pub(super) fn advance(state: &mut MachineState, partition: PartitionId) {
         abandon(state, partition, "the target left the ring".to_owned());
     } else if state.now >= handoff.deadline && !handoff.waits_for_service() && guard::holds(Guard::MoveDeadline) {
         abandon(state, partition, format!("the move made no progress for {:?}", state.timing.move_timeout));
+    } else if matches!(handoff.step, HandoffStep::Refilling { .. }) {
+        advance_refill(state, partition, handoff.clone());
     } else if matches!(handoff.step, HandoffStep::Parking { idle } if idle || !guard::holds(Guard::FinishRunning)) {
         begin_release(state, partition, handoff.epoch);
     }
@@ -322,12 +371,15 @@ fn abandon(state: &mut MachineState, partition: PartitionId, reason: String) {
     slot.move_failures += 1;
     slot.move_retry_at = state.now + state.timing.backoff_after(slot.move_failures);
 
+    let is_refilling = matches!(handoff.step, HandoffStep::Refilling { .. });
     if let Some(to) = &handoff.to {
-        let pause = state.now.since(handoff.started);
+        let pause = if is_refilling { Duration::ZERO } else { state.now.since(handoff.started) };
         state.emit(Event::MoveAbandoned { partition, to: to.node.clone(), reason, pause });
     }
 
-    if matches!(handoff.step, HandoffStep::Parking { .. }) || !guard::holds(Guard::AbandonByClaim) {
+    if is_refilling {
+        state.set_phase(partition, PartitionPhase::Serving { epoch: handoff.epoch, revision: handoff.revision });
+    } else if matches!(handoff.step, HandoffStep::Parking { .. }) || !guard::holds(Guard::AbandonByClaim) {
         state.set_phase(partition, PartitionPhase::Serving { epoch: handoff.epoch, revision: handoff.revision });
         state.actions.push(Action::Serve { partition, epoch: handoff.epoch });
     } else {

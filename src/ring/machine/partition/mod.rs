@@ -8,10 +8,12 @@
 //! Each file uses only earlier ones:
 //!
 //! - `removal`: which failed members leave the in-sync set.
+//! - `successor`: where a partition goes if its planned owner has no room for it.
 //! - `replica_set`: the in-sync set and learners.
 //! - `keeper`: the node that holds an unreplicated partition's state until a new owner has started.
 //! - `probation`: limiting handoffs to a node whose hooks keep failing.
-//! - `room`: delaying handoffs to a node with less memory.
+//! - `refill`: sending the target of a handoff the entries that it has evicted.
+//! - `completeness`: which survivors lack no entries.
 //! - `exclusion`: the backoff from a partition that failed to start.
 //! - `release`: releasing or losing a partition.
 //! - `recovery`: collecting the survivors' state after a takeover.
@@ -23,6 +25,7 @@
 //! - `hooks`: the service's `on_own` calls, and the results and time limits of all hooks.
 
 mod claim;
+mod completeness;
 mod exclusion;
 pub(super) mod followers;
 pub(super) mod handoff;
@@ -30,11 +33,12 @@ pub(super) mod hooks;
 mod keeper;
 pub(super) mod probation;
 pub(super) mod recovery;
+pub(super) mod refill;
 pub(super) mod release;
 mod removal;
 pub(super) mod replica_set;
-pub(super) mod room;
 mod start;
+pub(super) mod successor;
 pub(super) mod takeover;
 
 use super::pacing;
@@ -86,6 +90,8 @@ pub(super) fn reconcile(state: &mut MachineState, partition: PartitionId) {
         PartitionPhase::Releasing { .. } => release::advance(state, partition),
         PartitionPhase::LostWhileStarting { .. } | PartitionPhase::Losing { .. } => {}
     }
+
+    completeness::track_vacancy(state, partition);
 }
 
 /// Moves a partition that this node serves, and its in-sync set, towards the plan.

@@ -186,7 +186,7 @@ fn lose_during_handoff(
     handoff: Handoff,
 ) -> Option<(PartitionId, Epoch)> {
     match handoff.step {
-        HandoffStep::Parking { .. } => Some((partition, handoff.epoch)),
+        HandoffStep::Refilling { .. } | HandoffStep::Parking { .. } => Some((partition, handoff.epoch)),
         // `on_release(Handoff)` is running, so the service already knows. Wait for it.
         HandoffStep::Releasing { hook } => {
             state.set_phase(partition, PartitionPhase::Losing { hook });

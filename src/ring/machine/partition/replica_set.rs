@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 
 use super::removal;
+use super::successor::{self, Successor};
 use crate::coord::{CasError, Claim, Key, MemberState, Record, Revision, RingConfig};
 use crate::ring::event::{Event, RemovalReason};
 use crate::ring::io::{Action, CopySet};
@@ -39,8 +40,8 @@ pub(super) fn owner_first(state: &MachineState, ids: impl IntoIterator<Item = No
     state.id().into_iter().chain(others).collect()
 }
 
-/// The live nodes to which the plan assigns a replica, possibly including this one. `None` if the plan assigns
-/// none, as when all members appear suspended.
+/// The live nodes to which the plan assigns a replica, possibly including this one, and any substitute for the
+/// planned owner. `None` if the plan assigns none, as when all members appear suspended.
 fn planned_replicas(state: &MachineState, partition: PartitionId) -> Option<BTreeSet<&NodeId>> {
     if !state.is_replicating() {
         return Some(BTreeSet::new());
@@ -48,7 +49,12 @@ fn planned_replicas(state: &MachineState, partition: PartitionId) -> Option<BTre
 
     let row = state.view.plan.as_ref()?.record.rows.get(partition.index()).filter(|row| !row.is_empty())?;
     let members = row.iter().filter_map(|name| state.view.plan_member(name));
-    Some(members.filter(|id| state.view.is_live_target(id)).collect())
+    let substitute = match successor::choose(state, partition) {
+        Successor::Substitute(id) => state.view.plan_member(&id.node),
+        _ => None,
+    };
+
+    Some(members.chain(substitute).filter(|id| state.view.is_live_target(id)).collect())
 }
 
 /// Adopts a newer revision of this node's own claim, if there is one. Returns the claim's revision.

@@ -14,8 +14,8 @@
 //! 4. If there is no in-sync set, the planned owner starts empty. With active replication and `on-loss wait`, it does
 //!    so only if the partition was never claimed ([`decide_without_set`]).
 //! 5. If there are survivors, one of them takes over, even if it is not the planned owner ([`decide_with_set`]). Its
-//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks. A survivor that is
-//!    too small comes last. After a restart, it waits for a larger one as in rule 6 ([`room::awaits_larger_member`]).
+//!    claim is `Recovering` until it has fenced the old owner and fetched the writes that it lacks. A survivor with an
+//!    incomplete replica comes last. After a restart, it waits for a complete one as in rule 6 ([`completeness`]).
 //! 6. If the whole set is gone, the data is lost. With `on-loss wait`, no node claims. With `on-loss accept`, the
 //!    planned owner starts empty once the old set can no longer be serving ([`decide_after_loss`]).
 //! 7. The chosen node needs enough lease time, and must be neither excluded nor backing off ([`claim_if_able`]).
@@ -30,7 +30,7 @@
 use std::time::Duration;
 
 use super::claim::{self, ClaimRequest};
-use super::{exclusion, keeper, release, replica_set, room};
+use super::{completeness, exclusion, keeper, release, replica_set};
 use crate::coord::{Claim, ClaimState, Member, MemberState, OnLoss, PlanMember, Revision};
 use crate::ring::event::{Event, Origin};
 use crate::ring::machine::generation::{fencing, restore};
@@ -275,8 +275,10 @@ fn decide_with_set(
         return decide_after_loss(state, role, claim, revision, set_ended);
     }
 
-    let candidates = room::large_enough(&state.view, claim, &survivors);
-    if takeover_candidate(&state.view, partition, &candidates) != Some(me) {
+    let Some(first) = takeover_candidate(&state.view, partition, &survivors) else { return Decision::LeaveToOthers };
+    let preferred = completeness::preferred(&state.view, claim, &survivors, first);
+
+    if takeover_candidate(&state.view, partition, &preferred).unwrap_or(first) != me {
         return Decision::LeaveToOthers;
     }
 
@@ -368,7 +370,7 @@ fn return_deadline(state: &MachineState, partition: PartitionId, role: Role) -> 
     }
 
     let survivors = surviving_members(state, partition, claim);
-    if !role.is_responsible() && !room::awaits_larger_member(&state.view, claim, &survivors) {
+    if !role.is_responsible() && !completeness::awaits_complete_member(&state.view, claim, &survivors) {
         return None;
     }
 
@@ -541,7 +543,7 @@ fn surviving_members(state: &MachineState, partition: PartitionId, claim: &Claim
     }
 
     let returned = returned_members(state, claim);
-    if waits_for_operators(state) && room::awaits_larger_member(&state.view, claim, &returned) {
+    if waits_for_operators(state) && completeness::awaits_complete_member(&state.view, claim, &returned) {
         return Vec::new();
     }
 
@@ -573,7 +575,7 @@ fn is_sole_member_without_replica(state: &MachineState, partition: PartitionId, 
 fn would_drop_absent_members(state: &MachineState, partition: PartitionId, claim: &Claim) -> bool {
     let returned = returned_members(state, claim);
     if !is_listed_without_replica(state, partition, claim) {
-        return room::awaits_larger_member(&state.view, claim, &returned);
+        return completeness::awaits_complete_member(&state.view, claim, &returned);
     }
 
     // A member that has not restarted still has its replica.

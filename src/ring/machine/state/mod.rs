@@ -6,6 +6,7 @@
 mod coordination;
 mod pacing;
 mod partition;
+mod refills;
 mod replica_set;
 mod restore;
 mod slots;
@@ -26,6 +27,7 @@ use crate::types::{Incarnation, NodeId, NodeName, PartitionId, Time};
 pub(super) use coordination::{Absence, Coordination, CrashHistory, PlanInputs, PlanWrite};
 pub(super) use pacing::{Admission, Pacing};
 pub(super) use partition::{Claiming, Handoff, HandoffStep, PartitionPhase, PartitionSlot, RunningHook};
+pub(super) use refills::Refills;
 pub(super) use replica_set::{ClaimChange, FollowerSilence, Learner, ReplicaSetState};
 pub(super) use restore::RestoreState;
 pub(super) use slots::Slots;
@@ -68,6 +70,7 @@ pub(super) struct MachineState {
     pub(super) crash_histories: BTreeMap<NodeName, CrashHistory>,
     pub(super) slots: Slots,
     pub(super) pacing: Pacing,
+    pub(super) refills: Refills,
     /// The node-wide state at the last reconciliation, to detect changes.
     pub(super) last_reconcile_context: Option<(ReconcileContext, LeasePermissions)>,
     /// When this incarnation started.
@@ -113,6 +116,7 @@ impl MachineState {
             crash_histories: BTreeMap::new(),
             slots,
             pacing: Pacing::default(),
+            refills: Refills::default(),
             last_reconcile_context: None,
             started_at: now,
             restoring: RestoreState::default(),

@@ -3,7 +3,7 @@
 use super::replica_set::{ClaimChange, ReplicaSetState};
 use crate::coord::{Claim, Revision};
 use crate::ring::event::Origin;
-use crate::ring::io::OpId;
+use crate::ring::io::{OpId, RefillOutcome};
 use crate::ring::settings::Timing;
 use crate::types::guard::{self, Guard};
 use crate::types::{Epoch, NodeId, Time};
@@ -86,11 +86,11 @@ pub(crate) struct Handoff {
 }
 
 impl Handoff {
-    /// Whether the current step runs `on_release` or `snapshot`. It may then take as long as the hook does. The driver
-    /// fails a transfer that stops making progress.
+    /// Whether the current step runs a refill, `on_release` or `snapshot`. It may then take as long as that does. The
+    /// driver fails a refill or a transfer that stops making progress.
     pub(crate) fn waits_for_service(&self) -> bool {
         match self.step {
-            HandoffStep::Releasing { .. } => true,
+            HandoffStep::Refilling { .. } | HandoffStep::Releasing { .. } => true,
             HandoffStep::Transferring => self.to.is_some() && !self.in_sync,
             HandoffStep::Parking { .. } | HandoffStep::Offering => false,
         }
@@ -100,6 +100,8 @@ impl Handoff {
 /// The current step of a handoff.
 #[derive(Debug, Clone, Hash)]
 pub(crate) enum HandoffStep {
+    /// The target is sent the entries that it has evicted, while requests are still served.
+    Refilling { op: OpId, outcome: Option<RefillOutcome> },
     /// New requests are parked while running ones finish. `idle` is set once none is running.
     Parking { idle: bool },
     /// `on_release(Handoff)` is running.
@@ -117,7 +119,7 @@ pub(crate) struct PartitionSlot {
     /// Earliest start of the next handoff.
     pub(crate) move_retry_at: Time,
     pub(crate) move_failures: u32,
-    /// When to check again whether a handoff may start, if its target is on probation.
+    /// When to check again whether a handoff may start, if its target is on probation or has no room.
     pub(crate) next_turn_at: Option<Time>,
     /// A claim at this revision was rejected. Retry only at a later revision or after this time.
     pub(crate) rejected_at: Option<(Revision, Time)>,

@@ -60,7 +60,7 @@ fn offer_to(harness: &mut Harness, set: &[NodeId]) -> Vec<String> {
 }
 
 /// `n1` serves at epoch 4, with `n2` in sync and `n3` as a learner, as planned.
-fn serving() -> Harness {
+pub(super) fn serving() -> Harness {
     let set = [id("n2", 1), id("n1", 1)];
     let mut harness = ring(claim(3, &set, HELD), plan_with_row(1, "n1,n2,n3"));
     let accepted = offer_to(&mut harness, &set);

@@ -129,6 +129,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         timing: _,
         now: _,
         view,
+        // The explored rings have no memory limit.
+        refills: _,
         ring_seen,
         leases_seen,
         stage,

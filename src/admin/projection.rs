@@ -1,0 +1,114 @@
+//! Projects the bytes that each node would hold under a plan, to tell whether a change loses entries.
+//!
+//! A partition's size is that on its owner. A node that sends no report has unknown figures, and is assumed to have
+//! room.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::bucket_view::BucketView;
+use super::error::AdminError;
+use super::preview::rows_after_stop;
+use crate::rpc::MemoryReport;
+use crate::types::{NodeName, PartitionId, describe_bytes};
+
+pub(super) type MemoryReports = BTreeMap<NodeName, MemoryReport>;
+
+/// A node's entries now, and under a plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct NodeProjection {
+    pub(crate) node: NodeName,
+    pub(crate) bytes_before: u64,
+    /// With complete replicas. The node evicts what exceeds its capacity.
+    pub(crate) bytes_after: u64,
+    pub(crate) owned_bytes_after: u64,
+    /// `None` for a node that is not running.
+    pub(crate) capacity_bytes: Option<u64>,
+}
+
+/// Projects each node that has an assignment in `rows`. Empty if no node reports its memory.
+pub(super) fn project(reports: &MemoryReports, rows: &[Vec<NodeName>]) -> Vec<NodeProjection> {
+    let sizes: BTreeMap<PartitionId, u64> = reports.values().flat_map(|report| report.usage.owned.clone()).collect();
+    let mut nodes = BTreeMap::<&NodeName, NodeProjection>::new();
+
+    for (partition, row) in (0..).map(PartitionId::new).zip(rows) {
+        let bytes = sizes.get(&partition).copied().unwrap_or(0);
+
+        for (rank, node) in row.iter().enumerate() {
+            let projection = nodes.entry(node).or_insert_with(|| without_entries(node, reports));
+            projection.bytes_after += bytes;
+            projection.owned_bytes_after += if rank == 0 { bytes } else { 0 };
+        }
+    }
+
+    if reports.is_empty() { Vec::new() } else { nodes.into_values().collect() }
+}
+
+fn without_entries(node: &NodeName, reports: &MemoryReports) -> NodeProjection {
+    let usage = reports.get(node).map(|report| &report.usage);
+
+    NodeProjection {
+        node: node.clone(),
+        bytes_before: usage.map_or(0, |usage| usage.held_bytes),
+        bytes_after: 0,
+        owned_bytes_after: 0,
+        capacity_bytes: usage.map(|usage| usage.capacity_bytes),
+    }
+}
+
+/// Whether the stored plan assigns the node more than it has room to own.
+pub(super) fn declines_partitions(reports: &MemoryReports, node: &NodeName) -> bool {
+    reports.get(node).is_some_and(|report| report.usage.declined_bytes.is_some())
+}
+
+/// Explains why the other nodes lack the memory for `node`'s entries, if they do.
+pub(super) fn objection_to_stop(
+    view: &BucketView,
+    reports: &MemoryReports,
+    node: &NodeName,
+    is_for_good: bool,
+) -> Result<Option<String>, AdminError> {
+    if reports.is_empty() {
+        return Ok(None);
+    }
+
+    let is_expected_back = !is_for_good && reports.get(node).is_some_and(|report| report.is_expected_back);
+    let projections = project(reports, &rows_after_stop(view, node, is_expected_back)?);
+
+    let cannot_own = projections.iter().find_map(|projection| describe_owned_excess(reports, projection));
+    let excess = cannot_own.or_else(|| projections.iter().find_map(|projection| describe_excess(reports, projection)));
+
+    Ok(excess.map(|excess| format!("without '{node}', {excess}; add a node or raise --memory first")))
+}
+
+fn describe_owned_excess(reports: &MemoryReports, projection: &NodeProjection) -> Option<String> {
+    let usage = &reports.get(&projection.node)?.usage;
+    let owned_before: u64 = usage.owned.iter().map(|(_, bytes)| bytes).sum();
+
+    (projection.owned_bytes_after > usage.owned_capacity_bytes.max(owned_before)).then(|| {
+        let needed = describe_bytes(projection.owned_bytes_after);
+        let room = describe_bytes(usage.owned_capacity_bytes);
+
+        format!(
+            "node '{}' would own {needed} of entries but has room for {room}, so entries may be lost",
+            projection.node
+        )
+    })
+}
+
+/// The replicas of a cache that evicts anyway never fit after a stop, and that must not prevent its restarts.
+fn describe_excess(reports: &MemoryReports, projection: &NodeProjection) -> Option<String> {
+    let capacity_bytes = projection.capacity_bytes?;
+    let has_evicted = reports.values().any(|report| report.usage.has_evicted);
+
+    (!has_evicted && projection.bytes_after > capacity_bytes).then(|| {
+        let needed = describe_bytes(projection.bytes_after);
+        let room = describe_bytes(capacity_bytes);
+
+        format!(
+            "node '{}' would hold {needed} with its replicas but has room for {room}, so it would evict",
+            projection.node
+        )
+    })
+}

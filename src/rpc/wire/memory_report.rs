@@ -1,0 +1,17 @@
+//! A node's response to an operator's command that projects memory.
+//!
+//! The request is a status request with the payload [`MEMORY_QUERY`]. A release before 0.5, and a service without a
+//! memory limit, respond with their status, which does not decode as a report.
+
+use serde::{Deserialize, Serialize};
+
+use crate::service::MemoryUsage;
+
+pub(crate) const MEMORY_QUERY: &[u8] = b"memory";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemoryReport {
+    pub(crate) usage: MemoryUsage,
+    /// Whether its replica assignments stay reserved while it restarts.
+    pub(crate) is_expected_back: bool,
+}

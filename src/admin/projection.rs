@@ -22,6 +22,7 @@ pub(crate) struct NodeProjection {
     pub(crate) bytes_before: u64,
     /// With complete replicas. The node evicts what exceeds its capacity.
     pub(crate) bytes_after: u64,
+    /// What it cannot evict without a loss: its own partitions, and the request IDs of its replicas.
     pub(crate) owned_bytes_after: u64,
     /// `None` for a node that is not running.
     pub(crate) capacity_bytes: Option<u64>,
@@ -30,15 +31,17 @@ pub(crate) struct NodeProjection {
 /// Projects each node that has an assignment in `rows`. Empty if no node reports its memory.
 pub(super) fn project(reports: &MemoryReports, rows: &[Vec<NodeName>]) -> Vec<NodeProjection> {
     let sizes: BTreeMap<PartitionId, u64> = reports.values().flat_map(|report| report.usage.owned.clone()).collect();
+    let request_ids = BTreeMap::from_iter(reports.values().flat_map(|report| report.usage.request_id_bytes.clone()));
     let mut nodes = BTreeMap::<&NodeName, NodeProjection>::new();
 
     for (partition, row) in (0..).map(PartitionId::new).zip(rows) {
         let bytes = sizes.get(&partition).copied().unwrap_or(0);
+        let request_id_bytes = request_ids.get(&partition).copied().unwrap_or(0);
 
         for (rank, node) in row.iter().enumerate() {
             let projection = nodes.entry(node).or_insert_with(|| without_entries(node, reports));
             projection.bytes_after += bytes;
-            projection.owned_bytes_after += if rank == 0 { bytes } else { 0 };
+            projection.owned_bytes_after += if rank == 0 { bytes } else { request_id_bytes };
         }
     }
 

@@ -110,6 +110,7 @@ pub(crate) trait PersistenceHooks: Sync {
     /// write-ahead log. Called periodically, on a separate thread.
     fn usage_record(&self) -> Option<Vec<u8>>;
 
-    /// Called before a replay with the last `usage_record`, which may be old or damaged, and afterwards with `None`.
+    /// Called before a replay with the last `usage_record`, which may be old, damaged or empty, and afterwards with
+    /// `None`.
     fn recall_usage(&self, record: Option<&[u8]>);
 }

@@ -50,10 +50,12 @@ pub(crate) struct Shortage {
 pub(crate) struct MemoryUsage {
     /// What the owned and the replicated entries may use together.
     pub(crate) capacity_bytes: u64,
-    /// The node takes a partition only while its owned entries stay within this.
+    /// The node takes a partition only while its owned entries and all request IDs stay within this.
     pub(crate) owned_capacity_bytes: u64,
     pub(crate) held_bytes: u64,
     pub(crate) owned: Vec<(PartitionId, u64)>,
+    /// The part of each size in `owned` that no replica can evict.
+    pub(crate) request_id_bytes: Vec<(PartitionId, u64)>,
     /// Whether an owned partition has ever lost an entry to eviction, on any node.
     pub(crate) has_evicted: bool,
     /// The size of a partition for which the node has recently had no room.

@@ -226,7 +226,7 @@ fn run_seed(seed: u64) -> Result<(), String> {
 #[test]
 fn moves_among_nodes_of_random_sizes_lose_no_entries() {
     // A full sync has evicted entries that the node was about to own, or a small survivor has taken over.
-    const REGRESSIONS: [u64; 6] = [37, 61, 119, 131, 171, 201];
+    const REGRESSIONS: [u64; 7] = [37, 61, 119, 131, 171, 201, 1_000_007];
 
     let count = std::env::var("SMALL_NODE_SEEDS").map_or(12, |count| count.parse().unwrap());
     let seeds = (0..count).chain(FIRST_SLOW_SEED..FIRST_SLOW_SEED + count).chain(REGRESSIONS);
@@ -355,6 +355,7 @@ async fn a_small_owner_hands_off_to_a_large_node_with_room_even_if_that_node_has
 
     fixture.ring.advance(Duration::from_secs(10)).await;
     fixture.store("key", ENTRIES).await;
+    fixture.ring.advance(REQUEST_IDS_EXPIRE_AFTER).await;
 
     add(&fixture.ring, "leaving", MEDIUM).await;
     fixture.join("staying", MEDIUM).await;

@@ -95,10 +95,9 @@ impl CacheStore {
             usage.held_bytes += data.bytes();
             usage.capacity_bytes = self.limit_bytes.min(usage.capacity_bytes + data.dedup.bytes());
 
-            if data.is_replica() {
-                usage.owned_capacity_bytes = usage.owned_capacity_bytes.saturating_sub(data.dedup.bytes());
-            } else {
+            if !data.is_replica() {
                 usage.owned.push((partition.id, data.bytes()));
+                usage.request_id_bytes.push((partition.id, data.dedup.bytes()));
                 usage.has_evicted |= data.may_lack_entries();
             }
         }

@@ -5,6 +5,7 @@
 //! start are then applied in order, skipping any that are older than the stored entry. No tombstones are needed.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -154,8 +155,10 @@ fn apply_item<'a>(
 
     if !data.map.has_room_for(item.weight()) {
         data = match purpose {
-            Purpose::Write => store.make_room(partition, data, item.key, item.weight(), now),
-            Purpose::Copy => store.make_room_for_copy(partition, data, item, now),
+            Purpose::Write if !store.is_replaying.load(Ordering::Relaxed) => {
+                store.make_room(partition, data, item.key, item.weight(), now)
+            }
+            _ => store.make_room_for_copy(partition, data, item, now),
         };
         lookup = data.map.look_up(item.key, now);
     }

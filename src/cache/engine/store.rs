@@ -4,7 +4,7 @@
 //!
 //! Lock order: budget, table, partition. Never lock two partitions at once, or hold a lock across an await.
 
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
@@ -47,6 +47,8 @@ pub(in crate::cache) struct CacheStore {
     budget: Mutex<MemoryBudget>,
     /// Set while the write-ahead log is replayed.
     recalled_usage: Mutex<Option<Arc<UsageRecord>>>,
+    /// Whether the changes that are applied come from this node's write-ahead log.
+    pub(in crate::cache) is_replaying: AtomicBool,
     /// The partition swept last.
     swept_last: Mutex<Option<PartitionId>>,
     pub(in crate::cache) counters: Counters,
@@ -73,6 +75,7 @@ impl CacheStore {
             table: PartitionTable::default(),
             budget: Mutex::new(MemoryBudget::new(limit_bytes)),
             recalled_usage: Mutex::new(None),
+            is_replaying: AtomicBool::new(false),
             swept_last: Mutex::new(None),
             counters: Counters::default(),
             reservation: RingReservation::default(),

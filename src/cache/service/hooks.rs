@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -113,6 +114,7 @@ impl PersistenceHooks for CacheService {
     }
 
     fn recall_usage(&self, record: Option<&[u8]>) {
+        self.store.is_replaying.store(record.is_some(), Ordering::Relaxed);
         self.store.recall_usage(record.and_then(UsageRecord::decode).map(Arc::new));
     }
 }

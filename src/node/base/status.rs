@@ -159,8 +159,9 @@ pub struct MoveStatus {
     pub partition: PartitionId,
     /// The target node.
     pub to: NodeName,
-    /// The current step: `parking` (waiting for running requests, and queueing new ones), `releasing` (the service's
-    /// hook), `transferring` (the state) or `switching` (the claim).
+    /// The current step: `refilling` (sending entries that the target has evicted), `parking` (waiting for running
+    /// requests, and queueing new ones), `releasing` (the service's hook), `transferring` (the state) or `switching`
+    /// (the claim).
     pub step: &'static str,
     /// Time elapsed so far.
     pub elapsed: Duration,

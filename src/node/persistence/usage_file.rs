@@ -57,12 +57,10 @@ fn replace(dir: &DataDir, record: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs `replay` while the service has the saved record. Blocks.
+/// Runs `replay` while the service has the saved record, or an empty one. Blocks.
 pub(super) fn recalling<T>(dir: &DataDir, service: &dyn Service, replay: impl FnOnce() -> T) -> T {
-    match std::fs::read(path(dir)) {
-        Ok(record) => service.recall_usage(Some(&record)),
-        Err(_) => return replay(),
-    }
+    let record = std::fs::read(path(dir)).unwrap_or_default();
+    service.recall_usage(Some(&record));
 
     let replayed = replay();
     service.recall_usage(None);

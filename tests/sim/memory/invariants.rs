@@ -99,11 +99,12 @@ pub(super) fn most_remains(
     memory_bytes: u64,
 ) -> Verdict {
     let nodes = world.names().len() as u64;
-    let with_replicas = nodes * memory_bytes / u64::from(world.scenario.replicas).min(nodes);
-    let while_one_is_down = (nodes - 1) * memory_bytes;
 
     // The rest of the memory holds request IDs and replication logs.
-    let fitting = entries(before).min(with_replicas.min(while_one_is_down) * 9 / 10 / ENTRY_BYTES);
+    let with_replicas = nodes * memory_bytes / u64::from(world.scenario.replicas).min(nodes) * 9 / 10 / ENTRY_BYTES;
+    let while_one_is_down = (nodes - 1) * room(world, ledger, nodes as usize - 1, memory_bytes);
+
+    let fitting = entries(before).min(with_replicas).min(while_one_is_down);
     let remaining = entries(after);
 
     // Deletes may come after the evictions, and nothing fills their room.

@@ -120,7 +120,9 @@ impl Ledger {
         self.last_value.set(value);
         self.writes.update(|writes| writes + 1);
 
-        let body = format!("{value:0<VALUE_BYTES$}");
+        let mut body = value.to_string().into_bytes();
+        body.resize(VALUE_BYTES, b'0');
+
         let client = client.with_consistency(Consistency::Quorum);
         let result = client.set(world.keys[number].0.clone(), body.into(), None).await;
 

@@ -106,6 +106,18 @@ fn rings_under_memory_pressure_keep_their_invariants() {
 }
 
 #[test]
+fn regression_seeds_pass() {
+    let seeds = [
+        (21, "`safe-to-stop` left out the request IDs of new replicas"),
+        (179, "replaying the logs of replicas evicted owned entries"),
+    ];
+
+    for (seed, fault) in seeds {
+        assert_eq!(run(Scenario::of(seed)), Ok(()), "seed {seed}: {fault}");
+    }
+}
+
+#[test]
 fn a_stop_in_a_ring_that_is_three_quarters_full_loses_no_entry() {
     assert_eq!(run(Scenario::calm(4, 3, Fill::Percent(76), &[Step::Stop { who: 0 }])), Ok(()));
 }

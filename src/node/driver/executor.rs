@@ -356,6 +356,8 @@ impl Executor {
         match self.replicas.drop_unwanted(partition, epoch) {
             DropDecision::Keep => {}
             DropDecision::Drop => self.end_grant(partition),
+            // Nobody has ever owned the partition. A new ring would start a task for each of its partitions.
+            DropDecision::AskOwner { .. } if epoch == Epoch::ZERO => {}
             DropDecision::AskOwner { .. } => self.request_leave(partition, epoch),
         }
     }

@@ -424,12 +424,7 @@ impl Ring {
         let machine = self.shared_machine();
         let Some(machine) = machine else { return Vec::new() };
 
-        let is_follower = |partition: &PartitionId| {
-            // The owner comes first.
-            machine.lock().copies_report(*partition).in_sync.iter().skip(1).any(|node| node == self.name())
-        };
-
-        self.inner.shape.partitions.ids().filter(is_follower).collect()
+        machine.lock().followed()
     }
 
     /// The ring's default read preference at *eventual* consistency.

@@ -16,6 +16,8 @@ pub(in crate::node) struct RingFacts {
     /// The members that take the appends of several partitions in one message.
     grouping_peers: Mutex<BTreeSet<NodeId>>,
     members_without_log: Mutex<BTreeSet<NodeId>>,
+    /// The version of the membership from which the fields above were computed.
+    membership_version: AtomicU64,
     /// The members of the plan.
     live_members: Mutex<Vec<NodeId>>,
     /// A majority of the configured replicas.
@@ -37,21 +39,29 @@ impl RingFacts {
         self.check_initial_sync(machine);
         self.refresh_members(machine);
 
-        let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
-        let lacking: BTreeMap<_, _> = Capability::ALL.into_iter().filter_map(lacking_member).collect();
-        self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
-        *self.members_without_log.lock().unwrap_or_else(PoisonError::into_inner) =
-            machine.members_without_log().collect();
+        let membership = machine.membership_version();
+        if self.membership_version.swap(membership, Ordering::Relaxed) != membership {
+            self.refresh_capabilities(machine);
+        }
 
         let (default_ttl, is_sliding) = machine.default_ttl();
 
         // A sliding TTL is marked by a tag.
-        self.is_sliding.store(is_sliding && !lacking.contains_key(&Capability::Tags), Ordering::Relaxed);
+        self.is_sliding.store(is_sliding && self.member_without(Capability::Tags).is_none(), Ordering::Relaxed);
         *self.consistency.lock().unwrap_or_else(PoisonError::into_inner) = machine.consistency();
-        *self.lacking.lock().unwrap_or_else(PoisonError::into_inner) = lacking;
 
         let ttl_ms = default_ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         self.default_ttl_ms.store(ttl_ms, Ordering::Relaxed);
+    }
+
+    fn refresh_capabilities(&self, machine: &Machine) {
+        let lacking_member = |capability| Some((capability, machine.member_without(capability)?));
+        let lacking = Capability::ALL.into_iter().filter_map(lacking_member).collect();
+        *self.lacking.lock().unwrap_or_else(PoisonError::into_inner) = lacking;
+
+        self.set_grouping_peers(machine.members_with(Capability::GroupedAppends).collect());
+        *self.members_without_log.lock().unwrap_or_else(PoisonError::into_inner) =
+            machine.members_without_log().collect();
     }
 
     /// Refreshes only what a takeover needs.

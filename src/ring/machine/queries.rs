@@ -13,7 +13,7 @@ use crate::coord::{ClaimState, LeaseState, Member, MemberState, PlanRecord, Revi
 use crate::ring::lease::OwnLease;
 use crate::ring::metadata_backup::MetadataBackup;
 use crate::ring::report::{CopiesReport, MachineReport, MemberReport, MoveReport, OwnershipStatus, WaitReport};
-use crate::ring::settings::PreviousMembership;
+use crate::ring::settings::{Identity, PreviousMembership};
 use crate::ring::view::{Revisioned, View};
 use crate::types::{Capability, Consistency, Epoch, NodeId, NodeName, PartitionId, ReadFrom, Time};
 
@@ -229,6 +229,14 @@ impl Machine {
         plan.record.members.iter().map(|member| &member.id.node).find(lacks_it).cloned()
     }
 
+    /// Changes whenever the plan or a member's record does.
+    pub(crate) fn membership_version(&self) -> u64 {
+        let view = &self.state.view;
+        let members = view.members.values().map(|seen| seen.revision.0);
+
+        members.chain(view.plan.as_ref().map(|seen| seen.revision.0)).fold(0, u64::wrapping_add)
+    }
+
     /// The members whose records announce `capability`.
     pub(crate) fn members_with(&self, capability: Capability) -> impl Iterator<Item = NodeId> {
         let members = self.state.view.members_with_facts().filter(move |(_, _, facts)| facts.has(capability));
@@ -296,6 +304,15 @@ impl Machine {
     /// The default consistency level.
     pub(crate) fn consistency(&self) -> Consistency {
         self.state.view.config_in_force().consistency
+    }
+
+    /// The partitions whose claims list this node's name after the owner's.
+    pub(crate) fn followed(&self) -> Vec<PartitionId> {
+        let Identity { node, partitions, .. } = &self.state.identity;
+        let claims = self.state.view.claims.iter().filter(|(partition, _)| partitions.contains(**partition));
+        let followed = claims.filter(|(_, seen)| seen.record.replicas.iter().skip(1).any(|id| id.node == *node));
+
+        followed.map(|(partition, _)| *partition).collect()
     }
 
     /// The partition's in-sync set, including its owner.

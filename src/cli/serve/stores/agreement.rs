@@ -96,15 +96,7 @@ pub(in crate::cli::serve) async fn check_agreement(
 
                 let Ok(received) = serde_json::from_slice::<StoreAnnouncement>(&received.payload) else { continue };
 
-                if known.len() >= KNOWN_NODES_MAX {
-                    known.clear();
-                }
-
-                // React only to another node whose fingerprints are new or have changed, so that the replies come to an
-                // end.
-                if received.node != local.node
-                    && known.insert(received.node.clone(), received.stores.clone()).as_ref() != Some(&received.stores)
-                {
+                if is_new_disagreement(&mut known, &local, &received) {
                     warn_if_different(&local.stores, &received);
                     // Reply at once, because the other node may have just started and missed earlier broadcasts.
                     let _ = bus.publish(message.clone()).await;
@@ -114,6 +106,21 @@ pub(in crate::cli::serve) async fn check_agreement(
 
         tokio::time::sleep(RESUBSCRIBE_DELAY).await;
     }
+}
+
+/// Records the announcement. Only a difference gets a reply, and only once: each reply goes to every node, so a hundred
+/// nodes that start together would otherwise receive a million.
+fn is_new_disagreement(
+    known: &mut BTreeMap<NodeName, StoreFingerprints>,
+    local: &StoreAnnouncement,
+    received: &StoreAnnouncement,
+) -> bool {
+    if known.len() >= KNOWN_NODES_MAX {
+        known.clear();
+    }
+
+    let previous = known.insert(received.node.clone(), received.stores.clone());
+    received.node != local.node && received.stores != local.stores && previous.as_ref() != Some(&received.stores)
 }
 
 fn warn_if_different(local: &StoreFingerprints, remote: &StoreAnnouncement) {
@@ -128,6 +135,7 @@ fn warn_if_different(local: &StoreFingerprints, remote: &StoreAnnouncement) {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
@@ -136,6 +144,21 @@ mod tests {
         let table = Lookup::Table { table: "t".into(), key: "k".into(), value: Some("v".into()) };
         assert_eq!(describe(&table), r#"Table { table: "t", key: "k", value: Some("v") }"#);
         assert_eq!(describe(&Lookup::Query("select 1".into())), r#"Query("select 1")"#);
+    }
+
+    #[test]
+    fn only_a_new_difference_gets_a_reply() {
+        let announcement = |node: &str, fingerprint| StoreAnnouncement {
+            node: NodeName::new(node).unwrap(),
+            stores: StoreFingerprints::from([("user:".to_owned(), fingerprint)]),
+        };
+
+        let local = announcement("a", 1);
+        let mut known = BTreeMap::new();
+        let replies =
+            [1, 2, 2, 1, 2].map(|fingerprint| is_new_disagreement(&mut known, &local, &announcement("b", fingerprint)));
+
+        assert_eq!(replies, [false, true, false, false, true]);
     }
 
     #[test]

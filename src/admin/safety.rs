@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
-use tokio::time::Instant;
 
 use super::bucket::{LeaseObservation, RingBucket, into_entries, watch_closed};
 use super::bucket_view::BucketView;
@@ -71,7 +70,7 @@ pub(super) async fn wait_for_convergence(
     let (mut view, mut changes) = bucket.read_and_watch().await?;
     let mut last_reason = String::new();
     let mut reports = MemoryReports::new();
-    let mut next_query_at = Instant::now() + MEMORY_QUERY_INTERVAL;
+    let mut query_timer = Box::pin(tokio::time::sleep(MEMORY_QUERY_INTERVAL));
 
     let converge = async {
         loop {
@@ -84,11 +83,15 @@ pub(super) async fn wait_for_convergence(
 
             last_reason = reason.message;
 
-            if Instant::now() >= next_query_at {
-                reports = collect_memory(bus, bucket, &view).await;
-                next_query_at = Instant::now() + MEMORY_QUERY_INTERVAL;
-            } else if let Ok(item) = tokio::time::timeout_at(next_query_at, changes.next()).await {
-                into_entries(item.ok_or_else(watch_closed)?)?.iter().for_each(|entry| _ = view.apply(entry));
+            tokio::select! {
+                biased;
+                () = &mut query_timer => {
+                    reports = collect_memory(bus, bucket, &view).await;
+                    query_timer.set(tokio::time::sleep(MEMORY_QUERY_INTERVAL));
+                }
+                item = changes.next() => {
+                    into_entries(item.ok_or_else(watch_closed)?)?.iter().for_each(|entry| _ = view.apply(entry));
+                }
             }
         }
     };

@@ -318,7 +318,8 @@ async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
     };
     let restore = |(chunk, version_before): (Bytes, Version)| {
         snapshot::each_entry(&chunk, Time::ZERO, Duration::ZERO, |item| {
-            restore_evicted(store, &store.partition(id).unwrap(), &item, version_before);
+            let partition = store.partition(id).unwrap();
+            restore_evicted(store, &partition, &item, 0, |data| data.is_unchanged_since(item.key, version_before));
             Ok(())
         })
         .unwrap();

@@ -668,7 +668,7 @@ impl LinkFixture {
             let appends = match decode_message(&message.payload, Time::ZERO).unwrap() {
                 ReplicationMessage::Single(partition, request) => vec![(partition, request)],
                 ReplicationMessage::Group(appends) => appends,
-                ReplicationMessage::Durability(_) => panic!("expected appends"),
+                ReplicationMessage::Durability(_) | ReplicationMessage::Refill(_) => panic!("expected appends"),
             };
 
             let last_version = |(partition, request): (PartitionId, _)| match request {

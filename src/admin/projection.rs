@@ -79,15 +79,32 @@ pub(super) fn objection_to_stop(
     let is_expected_back = !is_for_good && reports.get(node).is_some_and(|report| report.is_expected_back);
     let projections = project(reports, &rows_after_stop(view, node, is_expected_back)?);
 
+    let has_substitute = projections.iter().any(|projection| can_take_all(reports, projection, node));
     let cannot_own = projections.iter().find_map(|projection| describe_owned_excess(reports, projection));
+    let cannot_own = cannot_own.filter(|_| !has_substitute);
+
     let excess = cannot_own.or_else(|| projections.iter().find_map(|projection| describe_excess(reports, projection)));
 
     Ok(excess.map(|excess| format!("without '{node}', {excess}; add a node or raise --memory first")))
 }
 
+fn owned_bytes(reports: &MemoryReports, node: &NodeName) -> u64 {
+    reports.get(node).map_or(0, |report| report.usage.owned.iter().map(|(_, bytes)| bytes).sum())
+}
+
+/// Whether the node has room for every partition of `stopping` that its planned owner may decline.
+fn can_take_all(reports: &MemoryReports, projection: &NodeProjection, stopping: &NodeName) -> bool {
+    let Some(report) = reports.get(&projection.node).filter(|_| projection.node != *stopping) else { return false };
+    let owned_before = owned_bytes(reports, &projection.node);
+    let most_bytes = projection.owned_bytes_after.max(owned_before) + owned_bytes(reports, stopping);
+
+    // A node that gains nothing may be cordoned.
+    projection.owned_bytes_after > owned_before && most_bytes <= report.usage.owned_capacity_bytes
+}
+
 fn describe_owned_excess(reports: &MemoryReports, projection: &NodeProjection) -> Option<String> {
     let usage = &reports.get(&projection.node)?.usage;
-    let owned_before: u64 = usage.owned.iter().map(|(_, bytes)| bytes).sum();
+    let owned_before = owned_bytes(reports, &projection.node);
 
     (projection.owned_bytes_after > usage.owned_capacity_bytes.max(owned_before)).then(|| {
         let needed = describe_bytes(projection.owned_bytes_after);
@@ -104,8 +121,9 @@ fn describe_owned_excess(reports: &MemoryReports, projection: &NodeProjection) -
 fn describe_excess(reports: &MemoryReports, projection: &NodeProjection) -> Option<String> {
     let capacity_bytes = projection.capacity_bytes?;
     let has_evicted = reports.values().any(|report| report.usage.has_evicted);
+    let is_evicting = reports.get(&projection.node)?.usage.has_incomplete_replica;
 
-    (!has_evicted && projection.bytes_after > capacity_bytes).then(|| {
+    (!has_evicted && !is_evicting && projection.bytes_after > capacity_bytes).then(|| {
         let needed = describe_bytes(projection.bytes_after);
         let room = describe_bytes(capacity_bytes);
 

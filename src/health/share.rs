@@ -20,6 +20,8 @@ pub(crate) struct NodeShareEstimate {
     pub(crate) other_weights: u64,
     pub(crate) capacity_bytes: u64,
     pub(crate) owned_capacity_bytes: u64,
+    /// Whether another node has more memory for its weight.
+    pub(crate) has_larger_peer: bool,
     /// Whether it has had no room to own a partition.
     pub(crate) has_declined: bool,
 }
@@ -42,6 +44,10 @@ impl NodeShareEstimate {
     }
 
     fn advise_weight(&self) -> String {
+        if !self.has_larger_peer {
+            return "no weight helps, because no node has memory to spare: add a node or raise --memory".to_owned();
+        }
+
         // With no more members than replicas, a weight changes only what the node owns.
         let holds_everything = self.members <= self.replicas;
         if holds_everything && !self.has_declined {
@@ -85,6 +91,7 @@ mod tests {
             other_weights: 3,
             capacity_bytes: 16 * MIB,
             owned_capacity_bytes: 14 * MIB,
+            has_larger_peer: true,
             has_declined: false,
         }
     }
@@ -97,6 +104,12 @@ mod tests {
 
         let text = NodeShareEstimate { weight: 10, other_weights: 30, ..small_node() }.describe_excess().unwrap();
         assert!(text.ends_with("it would fit with --weight 3"), "{text}");
+    }
+
+    #[test]
+    fn equal_nodes_do_not_advise_each_other_to_take_more() {
+        let text = NodeShareEstimate { has_larger_peer: false, ..small_node() }.describe_excess().unwrap();
+        assert!(text.ends_with("add a node or raise --memory"), "{text}");
     }
 
     #[test]

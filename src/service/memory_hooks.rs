@@ -58,6 +58,7 @@ pub(crate) struct MemoryUsage {
     pub(crate) request_id_bytes: Vec<(PartitionId, u64)>,
     /// Whether an owned partition has ever lost an entry to eviction, on any node.
     pub(crate) has_evicted: bool,
+    pub(crate) has_incomplete_replica: bool,
     /// The size of a partition for which the node has recently had no room.
     pub(crate) declined_bytes: Option<u64>,
 }

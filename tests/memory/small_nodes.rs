@@ -408,8 +408,14 @@ async fn nodes_that_decline_partitions_do_not_block_a_rolling_restart() {
         assert!(fixture.owned("tiny-1") < 4 && fixture.owned("tiny-2") < 4);
 
         fixture.admin.wait_for_convergence(Duration::from_secs(10)).await.unwrap();
-        let safety = fixture.admin.safe_to_stop(&NodeName::new("tiny-1").unwrap()).await.unwrap();
-        assert!(safety.reasons.iter().all(|reason| reason.code != "moving"), "{safety:?}");
+
+        for node in ["tiny-1", "a"] {
+            let safety = fixture.admin.safe_to_stop(&NodeName::new(node).unwrap()).await.unwrap();
+            assert!(safety.safe, "{safety:?}");
+        }
+
+        fixture.ring.leave("a").await.unwrap();
+        assert_eq!(fixture.missing().await, 0);
     }
 }
 

@@ -135,9 +135,15 @@ impl<'a> CommandContext<'a> {
     /// A request with an ID is recorded even so: another attempt may be in flight, and must not take effect after the
     /// caller has this response. Returns the record's version, which the response depends on.
     pub(super) fn finish_no_op(&self, data: &mut PartitionData, now: Time, entry: Option<Version>) -> Option<Version> {
-        self.dedup_key?;
+        // A replica may still hold an entry that the owner has evicted, and must not bring it back after this response.
+        let may_be_evicted = entry.is_none() && data.may_lack_entries();
+        if self.dedup_key.is_none() && !may_be_evicted {
+            return None;
+        }
+
+        let effect = if may_be_evicted { Effect::Delete { key: self.key } } else { Effect::NOTHING };
         let version = data.next_version(self.grant.epoch());
-        self.finish(data, version, now, DedupOutcome::Nothing { entry }, &Effect::NOTHING);
+        self.finish(data, version, now, DedupOutcome::Nothing { entry }, &effect);
 
         Some(version)
     }

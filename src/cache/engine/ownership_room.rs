@@ -95,7 +95,9 @@ impl CacheStore {
             usage.held_bytes += data.bytes();
             usage.capacity_bytes = self.limit_bytes.min(usage.capacity_bytes + data.dedup.bytes());
 
-            if !data.is_replica() {
+            if data.is_replica() {
+                usage.has_incomplete_replica |= !data.is_complete();
+            } else {
                 usage.owned.push((partition.id, data.bytes()));
                 usage.request_id_bytes.push((partition.id, data.dedup.bytes()));
                 usage.has_evicted |= data.may_lack_entries();

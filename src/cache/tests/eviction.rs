@@ -251,12 +251,39 @@ async fn read_entries_from_a_handoff_or_a_full_sync_displace_newer_unread_entrie
         if is_handoff {
             receiver.cache.restore(&grant(0, 2), chunks.clone(), Duration::ZERO).await.unwrap();
         } else {
+            // A full sync displaces only other replicas.
+            receiver.cache.follow(PartitionId::new(1));
+
             for chunk in &chunks {
                 receiver.cache.copy_chunk(PartitionId::new(0), chunk.clone(), Duration::ZERO).unwrap();
             }
         }
 
         assert_eq!(stored(&receiver, 0..700, &[grant(0, 2)]).len(), 700);
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_finds_no_entry_removes_it_from_a_replica_that_has_not_evicted_it() {
+    for command in
+        [Command::Take { condition: Condition::NONE }, Command::Touch { ttl_ms: 1, condition: Condition::NONE }]
+    {
+        let log = FakeChangeLog::new(1, 3);
+        let owner = node();
+        let replica = node();
+        let epoch_1 = grant(0, 1).with_log(log.clone());
+        let id = epoch_1.partition;
+
+        owner.own(&epoch_1).await;
+        let version = owner.set(&epoch_1, b"k", b"1", None).await;
+        owner.cache.store.partition(id).unwrap().write().map.evict_key(b"k", Time::ZERO);
+
+        replica.cache.copy_changes(id, &log.take()).unwrap();
+        assert_eq!(replica.cache.store.local_version(id, b"k"), Some(version));
+
+        owner.native(&epoch_1, b"k", &command).await.unwrap();
+        replica.cache.copy_changes(id, &log.take()).unwrap();
+        assert_eq!(replica.cache.store.local_version(id, b"k"), None, "{command:?}");
     }
 }
 

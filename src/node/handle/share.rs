@@ -25,7 +25,7 @@ pub(super) fn describe_excess(ring: &Ring, now: Time) -> Option<String> {
     let machine = machine.lock();
 
     let partition_bytes = estimate_partition_bytes(&usage, &peers, &machine);
-    estimate(machine.plan()?, ring.name(), &usage, partition_bytes)?.describe_excess()
+    estimate(machine.plan()?, ring.name(), &usage, &peers, partition_bytes)?.describe_excess()
 }
 
 /// This node's own partitions may have lost entries too, so the larger nodes are asked as well. `peers` has the bytes
@@ -40,9 +40,21 @@ fn estimate_partition_bytes(usage: &MemoryUsage, peers: &[(NodeName, u64, u64)],
     means.fold(own_mean, u64::max)
 }
 
-fn estimate(plan: &PlanRecord, me: &NodeName, usage: &MemoryUsage, partition_bytes: u64) -> Option<NodeShareEstimate> {
+fn estimate(
+    plan: &PlanRecord,
+    me: &NodeName,
+    usage: &MemoryUsage,
+    peers: &[(NodeName, u64, u64)],
+    partition_bytes: u64,
+) -> Option<NodeShareEstimate> {
     let staying = || plan.members.iter().filter(|member| !member.draining);
-    let weight = u64::from(staying().find(|member| member.id.node == *me)?.weight);
+    let weight_of = |node: &NodeName| Some(u64::from(staying().find(|member| member.id.node == *node)?.weight));
+    let weight = weight_of(me)?;
+
+    let has_larger_peer = peers.iter().any(|(node, _, capacity)| {
+        weight_of(node)
+            .is_some_and(|other| capacity * weight * 100 > usage.capacity_bytes * other * LARGER_PEER_PERCENT)
+    });
 
     Some(NodeShareEstimate {
         partition_bytes,
@@ -54,6 +66,7 @@ fn estimate(plan: &PlanRecord, me: &NodeName, usage: &MemoryUsage, partition_byt
         other_weights: staying().map(|member| u64::from(member.weight)).sum::<u64>() - weight,
         capacity_bytes: usage.capacity_bytes,
         owned_capacity_bytes: usage.owned_capacity_bytes,
+        has_larger_peer,
         has_declined: usage.declined_bytes.is_some(),
     })
 }

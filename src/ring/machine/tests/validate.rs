@@ -60,6 +60,7 @@ fn a_step_catches_a_running_node_without_a_lease() {
 fn a_step_catches_a_phase_that_bypassed_the_index() {
     let mut harness = moving();
     harness.machine.state.slots[0].phase = PartitionPhase::NotOwned;
+    harness.machine.state.slots.touch_all();
     harness.feed(Input::Wake);
 }
 

@@ -27,9 +27,24 @@ async fn config(cluster: &Cluster) -> Value {
 #[tokio::test]
 async fn operator_settings_persist_until_undone() {
     let cluster = start_cluster().await;
+    a_preview_shows_the_memory_that_each_node_would_need(&cluster).await;
     a_pause_is_told_and_undone(&cluster).await;
     a_partition_is_moved_stays_and_is_let_go(&cluster).await;
     a_cordoned_node_gets_nothing_from_a_node_that_leaves(&cluster).await;
+}
+
+async fn a_preview_shows_the_memory_that_each_node_would_need(cluster: &Cluster) {
+    let value = format!("\"{}\"", "x".repeat(10_000));
+    assert_eq!(run_cli(cluster, &["set", "large", &value]).await.code, Some(0));
+
+    let preview = cli_json(cluster, &["plan", "--without", "a-2"]).await;
+    let nodes = preview["memory"].as_array().unwrap();
+    let owned: u64 = nodes.iter().map(|node| node["owned_bytes_after"].as_u64().unwrap()).sum();
+
+    assert_eq!(Vec::from_iter(nodes.iter().map(|node| &node["node"])), ["a-1", "b-1"]);
+    assert!((10_000..12_000).contains(&owned), "{preview}");
+
+    run_cli(cluster, &["plan", "--without", "a-2"]).await.assert_says(&["would hold", "yes"]);
 }
 
 async fn a_pause_is_told_and_undone(cluster: &Cluster) {

@@ -79,7 +79,10 @@ pub(super) fn objection_to_stop(
     let is_expected_back = !is_for_good && reports.get(node).is_some_and(|report| report.is_expected_back);
     let projections = project(reports, &rows_after_stop(view, node, is_expected_back)?);
 
-    let has_substitute = projections.iter().any(|projection| can_take_all(reports, projection, node));
+    let cordoned = view.effective_config().cordoned;
+    let mut substitutes = projections.iter().filter(|projection| !cordoned.contains(&projection.node));
+    let has_substitute = substitutes.any(|projection| can_take_all(reports, projection, node));
+
     let cannot_own = projections.iter().find_map(|projection| describe_owned_excess(reports, projection));
     let cannot_own = cannot_own.filter(|_| !has_substitute);
 
@@ -98,8 +101,7 @@ fn can_take_all(reports: &MemoryReports, projection: &NodeProjection, stopping: 
     let owned_before = owned_bytes(reports, &projection.node);
     let most_bytes = projection.owned_bytes_after.max(owned_before) + owned_bytes(reports, stopping);
 
-    // A node that gains nothing may be cordoned.
-    projection.owned_bytes_after > owned_before && most_bytes <= report.usage.owned_capacity_bytes
+    most_bytes <= report.usage.owned_capacity_bytes
 }
 
 fn describe_owned_excess(reports: &MemoryReports, projection: &NodeProjection) -> Option<String> {

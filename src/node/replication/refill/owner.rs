@@ -50,12 +50,15 @@ async fn try_refill(
             RefillStep::NoRoom => return Ok(RefillOutcome::NoRoom),
         };
 
+        // Every handoff has the first message, which copies nothing.
         let bytes = body.len();
+        let copied_bytes = if response.is_some() { bytes as u64 } else { 0 };
+
         let sent = tokio::time::timeout(STALLED_AFTER, send(replicas, request, tail, body)).await;
         response = Some(sent.map_err(|_| "the target does not respond")??);
 
         // Waiting before the message would let more writes overtake it.
-        replicas.context.full_sync_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        replicas.context.full_sync_bytes.fetch_add(copied_bytes, Ordering::Relaxed);
         replicas.context.rate_limiter.take(bytes).await;
     }
 

@@ -22,7 +22,9 @@ use serde::de::DeserializeOwned;
 
 #[doc(hidden)]
 pub use builtin::BuiltinHooks;
-pub(crate) use builtin::{FastPath, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks};
+#[cfg(feature = "cli")]
+pub(crate) use builtin::PlainHeaders;
+pub(crate) use builtin::{FastPath, MembershipHooks, PersistenceHooks, ReplicaReadHooks};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};

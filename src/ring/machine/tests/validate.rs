@@ -57,11 +57,8 @@ fn a_step_catches_a_running_node_without_a_lease() {
 
 #[test]
 #[should_panic(expected = "the phase is indexed")]
-fn a_step_catches_a_phase_that_bypassed_the_index() {
-    let mut harness = moving();
-    harness.machine.state.slots[0].phase = PartitionPhase::NotOwned;
-    harness.machine.state.slots.touch_all();
-    harness.feed(Input::Wake);
+fn a_phase_that_bypassed_the_index_is_caught() {
+    validate_after(moving(), |state| state.slots[0].phase = PartitionPhase::NotOwned);
 }
 
 #[test]

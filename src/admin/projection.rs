@@ -22,7 +22,7 @@ pub(crate) struct NodeProjection {
     pub(crate) bytes_before: u64,
     /// With complete replicas. The node evicts what exceeds its capacity.
     pub(crate) bytes_after: u64,
-    /// What it cannot evict without a loss: its own partitions, and the request IDs of its replicas.
+    /// The size of its own partitions, plus the request IDs of its replicas.
     pub(crate) owned_bytes_after: u64,
     /// `None` for a node that is not running.
     pub(crate) capacity_bytes: Option<u64>,

@@ -53,7 +53,7 @@ pub(crate) trait FastPath: Sync {
     fn payload_for_older_owner(&self, payload: &[u8], error: &ServiceError) -> Option<Bytes>;
 }
 
-/// What a service tells the ring about itself, and learns about the other members.
+/// Announces facts about this service, and receives those of the other members.
 pub(crate) trait MembershipHooks: Sync {
     /// Facts about this service that the node announces in its member record, each of letters, digits and hyphens.
     fn labels(&self) -> Vec<String>;

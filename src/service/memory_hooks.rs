@@ -48,7 +48,7 @@ pub(crate) struct Shortage {
 /// The size of a node's entries and request IDs, and its room for them. Nodes send this to commands as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemoryUsage {
-    /// What the owned and the replicated entries may use together.
+    /// The limit on owned and replicated entries together.
     pub(crate) capacity_bytes: u64,
     /// The node takes a partition only while its owned entries and all request IDs stay within this.
     pub(crate) owned_capacity_bytes: u64,

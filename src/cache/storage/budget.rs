@@ -51,7 +51,7 @@ pub(in crate::cache) enum Eviction {
     Trim(PartitionId),
 }
 
-/// What memory is needed for, which decides the entries that may be evicted.
+/// The reason that memory is needed. It decides which entries may be evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cache) enum Purpose {
     /// A new value, at the owner or a replica. Any entry may be evicted.

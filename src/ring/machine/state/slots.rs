@@ -242,7 +242,7 @@ impl Slots {
     }
 }
 
-/// What the indexes say, for `validate` to compare with the slots.
+/// Queries of the indexes, whose results `validate` compares with the slots.
 #[cfg(feature = "guard-switches")]
 impl Slots {
     pub(crate) fn is_indexed_as_active(&self, partition: PartitionId) -> bool {

@@ -140,7 +140,13 @@ async fn a_restarted_node_resumes_from_its_persisted_data() {
 
     let sent = report("restarted with what it kept", (before, count_sent(&cluster).await));
     assert!((MEGABYTE..=2 * MEGABYTE).contains(&sent), "{sent}");
-    assert_eq!(kept(folder.path()), 3, "two locks, and the directory of the loaded files");
+
+    // Once in sync, the node records that the loaded files were used, by way of a temporary file.
+    eventually(LIMIT, "two locks, and the directory of the loaded files", || async {
+        let names = Vec::from_iter(std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().file_name()));
+        if names.len() == 3 { Ok(()) } else { Err(names) }
+    })
+    .await;
 
     assert_second_has_all(&mut cluster).await;
 }

@@ -14,10 +14,14 @@ const TYPO_SIMILARITY_MIN: f64 = 0.75;
 
 /// Makes the program ignore empty variables.
 pub(super) fn without_empty(program: Command) -> Command {
-    let ignore_if_empty =
-        |flag: Arg| if variable(&flag).is_some_and(is_unset) { flag.env(Resettable::Reset) } else { flag };
+    let has_empty_variable = |flag: &Arg| variable(flag).is_some_and(is_unset);
+    let ignore_if_empty = |flag: Arg| if has_empty_variable(&flag) { flag.env(Resettable::Reset) } else { flag };
 
-    program.mut_args(ignore_if_empty).mut_subcommands(without_empty)
+    // Rewriting the flags of all commands would slow down every start.
+    let is_affected = program.get_arguments().any(has_empty_variable);
+    let program = if is_affected { program.mut_args(ignore_if_empty) } else { program };
+
+    program.mut_subcommands(without_empty)
 }
 
 fn variable(argument: &Arg) -> Option<&str> {

@@ -94,10 +94,14 @@ pub(crate) fn machine_memory_bytes() -> Option<u64> {
 /// The resident set size of this process. Unlike the limits, it comes from counters that the kernel reads without
 /// waiting, so a runtime thread may call this.
 pub(crate) fn resident_bytes() -> Option<u64> {
-    field_bytes(&std::fs::read_to_string("/proc/self/status").ok()?, "VmRSS:")
+    // It is read ten times a second, and this file is much cheaper to produce than `status`.
+    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
+    let pages: u64 = statm.split_whitespace().nth(1)?.parse().ok()?;
+
+    Some(pages * rustix::param::page_size() as u64)
 }
 
-/// Parses a line such as `VmRSS:  100 kB`.
+/// Parses a line such as `MemTotal:  100 kB`.
 fn field_bytes(text: &str, field: &str) -> Option<u64> {
     let kibibytes: u64 =
         text.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().next()?.parse().ok()?;

@@ -40,6 +40,12 @@ impl Time {
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.nanos.saturating_sub(earlier.nanos))
     }
+
+    /// The time until the next multiple of `period`: more than zero, and at most `period`.
+    fn until_tick(self, period: Duration) -> Duration {
+        let period_nanos = u64::try_from(period.as_nanos()).unwrap_or(u64::MAX).max(1);
+        Duration::from_nanos(period_nanos - self.as_nanos() % period_nanos)
+    }
 }
 
 fn to_nanos(duration: Duration) -> u64 {
@@ -87,9 +93,11 @@ pub trait Clock: Send + Sync + 'static {
     /// The longest time to sleep before reading this clock again. The runtime's timers stop while the machine is
     /// suspended, but this clock may keep running.
     fn longest_sleep(&self) -> Duration {
-        Duration::from_millis(100)
+        LONGEST_SLEEP
     }
 }
+
+const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 
 /// The system's monotonic clock including suspended time (`CLOCK_BOOTTIME`), so that a node that slept past its lease
 /// notices. Falls back to the plain monotonic clock on other systems.
@@ -124,6 +132,19 @@ impl Clock for BootClock {
         let since_boot = seconds.saturating_mul(1_000_000_000).saturating_add(nanos);
 
         Time::from_nanos(BEFORE_BOOT_NANOS.saturating_add(since_boot))
+    }
+
+    /// Ends at a multiple of the longest sleep, so that all tasks that wait for it share one wake-up of the process.
+    fn longest_sleep(&self) -> Duration {
+        self.now().until_tick(LONGEST_SLEEP)
+    }
+}
+
+impl BootClock {
+    /// Sleeps until the next multiple of `period`. Waking the process costs more than most periodic checks do, so they
+    /// should wake at the same moments.
+    pub(crate) async fn tick(self, period: Duration) {
+        tokio::time::sleep(self.now().until_tick(period)).await;
     }
 }
 
@@ -166,6 +187,15 @@ mod tests {
         let first = BootClock.now();
         let second = BootClock.now();
         assert!(second >= first && first > Time::ZERO);
+    }
+
+    #[test]
+    fn sleeps_that_begin_at_different_times_end_at_the_same_tick() {
+        let at = |millis: u64| Time::from_nanos(millis * 1_000_000);
+
+        for millis in [300, 301, 399] {
+            assert_eq!(at(millis) + at(millis).until_tick(Duration::from_millis(100)), at(400));
+        }
     }
 
     #[test]

@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::time::MissedTickBehavior;
-
 use crate::cache::engine::store::CacheStore;
 
-/// Interval between sweeps.
+/// The longest interval between sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum entries examined in one slice of work, after which the sweeper yields to other tasks.
 const ENTRIES_PER_SLICE: usize = 1024;
@@ -14,12 +12,7 @@ const MAX_SLICES_PER_TICK: usize = 64;
 
 /// Sweeps the store at every tick. Never returns.
 pub(super) async fn run(store: &CacheStore) {
-    let mut ticks = tokio::time::interval(SWEEP_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-
     loop {
-        ticks.tick().await;
-
         for _ in 0..MAX_SLICES_PER_TICK {
             if store.sweep(store.now(), ENTRIES_PER_SLICE).examined < ENTRIES_PER_SLICE {
                 break;
@@ -27,5 +20,7 @@ pub(super) async fn run(store: &CacheStore) {
 
             tokio::task::yield_now().await;
         }
+
+        tokio::time::sleep(SWEEP_INTERVAL.min(store.clock().longest_sleep())).await;
     }
 }

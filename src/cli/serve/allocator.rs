@@ -10,6 +10,7 @@ use std::time::Duration;
 use tikv_jemalloc_ctl::{Access, AsName, Result, arenas};
 
 use crate::host::container::{disable_huge_pages, resident_bytes};
+use crate::types::BootClock;
 
 /// The jemalloc options for freed pages. The process retains a *dirty* page, by default for ten seconds. The system may
 /// reclaim a *muzzy* page when it needs the memory.
@@ -63,7 +64,7 @@ pub(super) async fn tune_page_retention(memory_bytes: u64, entries_bytes: impl F
             let _ = set_decays(if should_retain { RETAIN_MS } else { 0 });
         }
 
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        BootClock.tick(CHECK_INTERVAL).await;
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Connection, ConnectionInner};
-use crate::types::{run_catching_panic, spawn_boxed};
+use crate::types::{BootClock, run_catching_panic, spawn_boxed};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of servers tried before the wait between attempts grows by one step. A JetStream leader election can outlast
@@ -55,7 +55,7 @@ pub(in crate::connect) fn spawn_failover_monitor(heartbeat: &Connection, data: &
         while let Some((heartbeat, data)) = upgrade_both(&heartbeat, &data) {
             run_catching_panic("server selection", monitor.check(&heartbeat, &data)).await;
             drop((heartbeat, data));
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            BootClock.tick(CHECK_INTERVAL).await;
         }
     });
 }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::types::spawn_boxed;
+use crate::types::{BootClock, spawn_boxed};
 
 pub(super) use events::ConnectionEvents;
 pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
@@ -63,13 +63,12 @@ pub(super) fn is_connected(client: &Client) -> bool {
 async fn run(client: Client, events: Arc<ConnectionEvents>, tx: watch::Sender<bool>) {
     let statistics = client.statistics();
     let mut connects = statistics.connects.load(Ordering::Relaxed);
-    let mut poll = tokio::time::interval(POLL_INTERVAL);
     let mut log = OutageLog { events: Arc::clone(&events), outage: None };
 
     loop {
         tokio::select! {
             () = events.changed() => {}
-            _ = poll.tick() => {}
+            () = BootClock.tick(POLL_INTERVAL) => {}
         }
 
         let connected = is_connected(&client);

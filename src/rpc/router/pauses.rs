@@ -41,7 +41,12 @@ impl Pauses {
         let mut recent_totals = [0; BACKLOG_TICKS];
 
         for index in (0..BACKLOG_TICKS).cycle() {
-            tokio::time::sleep(TICK_INTERVAL).await;
+            // A late tick must not shorten the time for reading a backlog.
+            if self.total_nanos.load(Ordering::SeqCst) > self.settled_nanos.load(Ordering::SeqCst) {
+                tokio::time::sleep(TICK_INTERVAL).await;
+            } else {
+                BootClock.tick(TICK_INTERVAL).await;
+            }
 
             // In this order, a concurrent reader may count a pause twice, but cannot miss it.
             let now_nanos = BootClock.now().as_nanos();

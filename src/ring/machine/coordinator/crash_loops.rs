@@ -36,6 +36,36 @@ fn has_expired(history: &CrashHistory, timing: &Timing, now: Time) -> bool {
 /// Updates each node's history from its member record and the plan. A node that drains or is forgotten loses its
 /// history.
 pub(super) fn track(state: &mut MachineState) {
+    if state.lease.is_none() {
+        return;
+    }
+
+    if !has_history_of_each_member(state) {
+        record_incarnations(state);
+    }
+
+    let MachineState { crash_histories: histories, view, timing, now, .. } = state;
+
+    for (node, history) in histories.iter_mut().filter(|(_, history)| !history.is_stable) {
+        if view.plan_member(node).is_some_and(|id| id.incarnation == history.incarnation)
+            && now.since(*history.planned_at.get_or_insert(*now)) >= stable_after(timing)
+        {
+            history.is_stable = true;
+            history.failures = 0;
+        }
+    }
+}
+
+/// Runs in most steps. Both maps are ordered by name, so it needs no lookups.
+fn has_history_of_each_member(state: &MachineState) -> bool {
+    let active = state.view.members.iter().filter(|(_, seen)| seen.record.state == MemberState::Active);
+    let announced = active.map(|(node, seen)| (node, seen.record.incarnation));
+    let recorded = state.crash_histories.iter().map(|(node, history)| (node, history.incarnation));
+
+    announced.eq(recorded)
+}
+
+fn record_incarnations(state: &mut MachineState) {
     let MachineState { crash_histories: histories, view, timing, lease: Some(lease), now, .. } = state else { return };
 
     let now = *now;
@@ -52,14 +82,6 @@ pub(super) fn track(state: &mut MachineState) {
             let is_stable = since < lease.since;
             let history = CrashHistory { incarnation, announced_at: now, planned_at: None, is_stable, failures };
             histories.insert(node.clone(), history);
-        }
-
-        if let Some(history) = histories.get_mut(node).filter(|history| !history.is_stable)
-            && view.plan_member(node).is_some_and(|id| id.incarnation == incarnation)
-            && now.since(*history.planned_at.get_or_insert(now)) >= stable_after(timing)
-        {
-            history.is_stable = true;
-            history.failures = 0;
         }
     }
 }

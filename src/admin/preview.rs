@@ -98,7 +98,7 @@ pub(super) fn rows_after_stop(
     let mut reservations = view.plan.as_ref().map(|plan| plan.kept.clone()).unwrap_or_default();
     let member = view.live_members().into_iter().find(|member| member.id.node == *node);
 
-    if let Some(PlanMember { id, zone, .. }) = member.filter(|_| is_expected_back) {
+    if is_expected_back && let Some(PlanMember { id, zone, .. }) = member {
         let rows = view.plan.iter().flat_map(|plan| view.partitions().ids().zip(&plan.rows));
         let partitions = rows.filter(|(_, row)| row.contains(node)).map(|(partition, _)| partition).collect();
 

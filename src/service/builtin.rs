@@ -15,7 +15,7 @@ use crate::types::{NodeName, PartitionId, Version};
 #[doc(hidden)]
 #[derive(Default, Clone, Copy)]
 pub struct BuiltinHooks<'a> {
-    pub(crate) fast_path: Option<&'a dyn FastPath>,
+    pub(crate) fast_path: Option<&'a dyn FastPathHooks>,
     pub(crate) membership: Option<&'a dyn MembershipHooks>,
     pub(crate) plain_headers: Option<&'a dyn PlainHeaders>,
     pub(crate) replica_reads: Option<&'a dyn ReplicaReadHooks>,
@@ -31,7 +31,7 @@ impl fmt::Debug for BuiltinHooks<'_> {
 
 /// Shortcuts on the path of a request. A service that has them runs only this crate's code: its requests neither take
 /// long nor call the ring, and each release has a fixed set of operations.
-pub(crate) trait FastPath: Sync {
+pub(crate) trait FastPathHooks: Sync {
     /// Executes a request synchronously, in place of `prepare` and `perform`, and appends the response to `response`.
     /// Returns `None` if it has changed nothing and the request needs those methods.
     ///

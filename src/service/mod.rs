@@ -24,7 +24,7 @@ use serde::de::DeserializeOwned;
 pub use builtin::BuiltinHooks;
 #[cfg(feature = "cli")]
 pub(crate) use builtin::PlainHeaders;
-pub(crate) use builtin::{FastPath, MembershipHooks, PersistenceHooks, ReplicaReadHooks};
+pub(crate) use builtin::{FastPathHooks, MembershipHooks, PersistenceHooks, ReplicaReadHooks};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};

@@ -19,12 +19,12 @@ use crate::cache::storage::prefetch::prefetch;
 use crate::cache::storage::stats::add;
 use crate::cache::storage::usage::UsageRecord;
 use crate::service::{
-    AppliedRefill, BoxError, ExecutedNow, FastPath, Grant, MembershipHooks, MemoryHooks, MemoryUsage, PersistenceHooks,
-    Refill, RefillPosition, ReplicaReadHooks, Request, ServiceError, Shortage, UpcomingKey,
+    AppliedRefill, BoxError, ExecutedNow, FastPathHooks, Grant, MembershipHooks, MemoryHooks, MemoryUsage,
+    PersistenceHooks, Refill, RefillPosition, ReplicaReadHooks, Request, ServiceError, Shortage, UpcomingKey,
 };
 use crate::types::{Consistency, NodeName, PartitionId, Version};
 
-impl FastPath for CacheService {
+impl FastPathHooks for CacheService {
     fn execute_now(&self, grant: &Grant, request: &Request, response: &mut Vec<u8>) -> Option<ExecutedNow> {
         self.try_execute(grant, request, response).unwrap_or_else(|error| {
             add(&self.store.counters.failures, 1);

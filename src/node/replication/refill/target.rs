@@ -19,15 +19,19 @@ pub(in crate::node) fn handle_refill(replicas: &ReplicaManager, message: &Refill
     let slot = replicas.slot(message.partition).ok_or(NOT_IN_SYNC)?;
     let ReplicaSlot::Follows(follower) = &*slot else { return Err(NOT_IN_SYNC.to_owned()) };
 
-    let is_in_sync = follower.is_consistent() && follower.promised() == message.epoch;
-    let Some(replica_at) = follower.at().filter(|_| is_in_sync) else { return Err(NOT_IN_SYNC.to_owned()) };
+    if !follower.is_consistent() || follower.promised() != message.epoch {
+        return Err(NOT_IN_SYNC.to_owned());
+    }
 
+    let replica_at = follower.at().ok_or(NOT_IN_SYNC)?;
     let position = RefillPosition { owner_at: message.tail, replica_at };
     let age = Duration::from_millis(message.age_ms.into());
     let apply = || hooks.apply_refill(message.partition, position, &message.body, age);
     let applied = catch_panic_sync(apply)?.map_err(|error| error.to_string())?;
 
-    if let Some(wal) = replicas.wal.as_ref().filter(|_| applied.needs_checkpoint) {
+    if applied.needs_checkpoint
+        && let Some(wal) = &replicas.wal
+    {
         wal.request_checkpoint(message.partition);
     }
 

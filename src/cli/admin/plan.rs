@@ -80,7 +80,9 @@ fn write_memory(nodes: &[NodeProjection], output: &mut Output) -> CommandResult 
         return Ok(());
     }
 
-    let mut table = Table::titled(&["node", "holds", "would hold", "would own", "capacity", "fits"]);
+    let describe_capacity = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), describe_bytes);
+    let mut table = Table::titled(&["node", "holds", "would hold", "can hold", "would own", "can own", "fits"]);
+
     for node in nodes {
         let fits = node.capacity_bytes.map_or("-", |capacity| if node.bytes_after <= capacity { "yes" } else { "no" });
 
@@ -88,8 +90,9 @@ fn write_memory(nodes: &[NodeProjection], output: &mut Output) -> CommandResult 
             node.node.as_str().into(),
             describe_bytes(node.bytes_before).into(),
             describe_bytes(node.bytes_after).into(),
+            describe_capacity(node.capacity_bytes).into(),
             describe_bytes(node.owned_bytes_after).into(),
-            node.capacity_bytes.map_or_else(|| "-".to_owned(), describe_bytes).into(),
+            describe_capacity(node.owned_capacity_bytes).into(),
             fits.into(),
         ]);
     }

@@ -3,10 +3,10 @@
 //! The limit also covers deduplication records, and *ring data*: what the layers below the cache retain, such as
 //! replication logs.
 //!
-//! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit. Ring
-//! data beyond that may use only memory that no entry needs, and must shrink when entries need it. If it cannot shrink,
-//! entries are evicted for it too. `storage::budget` decides what is evicted. Start at
-//! `CacheStore::lock_with_room`.
+//! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit,
+//! though owned entries yield to that share only while writes need room. Ring data beyond that may use only memory that
+//! no entry needs, and must shrink when entries need it. If it cannot shrink, entries are evicted for it too.
+//! `storage::budget` decides what is evicted. Start at `CacheStore::lock_with_room`.
 //!
 //! An entry's *weight* is the number of bytes that it counts against the limit.
 
@@ -109,6 +109,8 @@ impl CacheStore {
         weight: u64,
         now: Time,
     ) -> Locked<'a> {
+        self.reservation.record_write();
+
         let swept = data.map.sweep(now, SWEPT_BEFORE_EVICTION);
         add(&self.counters.expired, swept.removed as u64);
 
@@ -175,7 +177,7 @@ impl CacheStore {
             drop(data);
 
             let Some(eviction) = budget.next_eviction(purpose, Some(requester), now) else { break };
-            self.evict(budget, eviction, Some((partition.id, growth)), now);
+            self.evict(budget, purpose, eviction, Some((partition.id, growth)), now);
         }
 
         partition.write()
@@ -183,7 +185,14 @@ impl CacheStore {
 
     /// Performs one step of eviction. `request` is the partition that needs the room, if any. No partition may be
     /// locked.
-    fn evict(&self, budget: &mut MemoryBudget, eviction: Eviction, request: Option<(PartitionId, Growth)>, now: Time) {
+    fn evict(
+        &self,
+        budget: &mut MemoryBudget,
+        purpose: Purpose,
+        eviction: Eviction,
+        request: Option<(PartitionId, Growth)>,
+        now: Time,
+    ) {
         let (Eviction::Unused(id, _) | Eviction::Aging(id) | Eviction::Trim(id)) = eviction;
         // A partition that has left the table is being freed.
         let Some(victim) = self.partition(id) else { return budget.remove(id) };
@@ -201,7 +210,8 @@ impl CacheStore {
                     budget.record_oldest_unused(id, written);
                 }
 
-                data.eviction_bounds = Some(bounds);
+                // Later writes reuse the bounds, so they must come from a comparison with all partitions.
+                data.eviction_bounds = (purpose == Purpose::Write).then_some(bounds);
                 removals
             }
         };
@@ -280,12 +290,19 @@ impl CacheStore {
         let retained_bytes =
             self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.limit_bytes / RING_SHARE_DIVISOR);
         let required_bytes = self.reservation.required_bytes.load(Ordering::Relaxed).saturating_sub(RING_MARGIN_BYTES);
-        let reserved_bytes = dedup_bytes + self.pending_bytes() + retained_bytes.max(required_bytes);
+        let needed_bytes = dedup_bytes + self.pending_bytes() + required_bytes;
+        let wanted_bytes = needed_bytes + retained_bytes.saturating_sub(required_bytes);
 
+        // Without writes, ring data comes from a file or a move, neither of which may cost owned entries.
+        let has_writes = self.reservation.take_has_writes();
         let budget = &mut *self.budget();
-        while !budget.reserve(reserved_bytes) {
-            let Some(eviction) = budget.next_eviction(Purpose::Copy, None, now) else { break };
-            self.evict(budget, eviction, None, now);
+
+        while !budget.reserve(wanted_bytes) {
+            let is_needed = has_writes || budget.reserved() < needed_bytes;
+            let purpose = if is_needed { Purpose::Copy } else { Purpose::Optional };
+
+            let Some(eviction) = budget.next_eviction(purpose, None, now) else { break };
+            self.evict(budget, purpose, eviction, None, now);
         }
 
         self.reservation.set_unused(budget.free());

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::cache::model::item::WrittenAt;
 use crate::types::guard::{self, Guard};
@@ -56,9 +56,11 @@ pub(in crate::cache) enum Eviction {
 pub(in crate::cache) enum Purpose {
     /// A new value, at the owner or a replica. Any entry may be evicted.
     Write,
-    /// Anything else: an entry of a full sync, a refill, a repair or a file, or the reservation. Replicated entries are
-    /// evicted first. Owned ones are evicted only for the reservation or for other owned entries.
+    /// An entry of a full sync, a refill, a repair or a file, or the reservation. Replicated entries are evicted first.
+    /// Owned ones are evicted only for the reservation or for other owned entries.
     Copy,
+    /// A part of the reservation that the node can do without. Only replicated entries are evicted.
+    Optional,
 }
 
 /// A replica that the node is about to own.
@@ -213,6 +215,10 @@ impl MemoryBudget {
         self.free + self.slack
     }
 
+    pub(in crate::cache) fn reserved(&self) -> u64 {
+        self.reserved
+    }
+
     /// Memory available to all partitions together.
     pub(in crate::cache) fn for_entries(&self) -> u64 {
         self.limit_bytes - self.reserved
@@ -270,9 +276,10 @@ impl MemoryBudget {
         }
 
         let is_for_replica = requester.is_some_and(|requester| !self.is_owned(requester.partition, now));
+        let spares_owned = is_for_replica || purpose == Purpose::Optional;
         let eviction = self.next_among(Victims::Replicas, requester, now);
 
-        if eviction.is_some() || is_for_replica { eviction } else { self.next_among(Victims::All, requester, now) }
+        if eviction.is_some() || spares_owned { eviction } else { self.next_among(Victims::All, requester, now) }
     }
 
     fn next_among(&mut self, victims: Victims, requester: Option<Requester>, now: Time) -> Option<Eviction> {
@@ -386,9 +393,22 @@ pub(in crate::cache) struct RingReservation {
     pub(in crate::cache) required_bytes: AtomicU64,
     /// The unused part of the limit.
     pub(in crate::cache) unused_bytes: AtomicU64,
+    /// Whether a write has needed room since the reservation was last updated.
+    has_writes: AtomicBool,
 }
 
 impl RingReservation {
+    pub(in crate::cache) fn record_write(&self) {
+        // Reading first keeps the cache line shared between the threads that write.
+        if !self.has_writes.load(Ordering::Relaxed) {
+            self.has_writes.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(in crate::cache) fn take_has_writes(&self) -> bool {
+        self.has_writes.swap(false, Ordering::Relaxed)
+    }
+
     pub(in crate::cache) fn set_unused(&self, bytes: u64) {
         self.unused_bytes.store(bytes, Ordering::Relaxed);
     }

@@ -264,6 +264,34 @@ async fn read_entries_from_a_handoff_or_a_full_sync_displace_newer_unread_entrie
 }
 
 #[tokio::test]
+async fn writes_evict_the_oldest_entries_although_a_full_sync_has_evicted_newer_ones() {
+    let owner = node();
+    owner.own(&grant(0, 1)).await;
+    fill(&owner, &grant(0, 1), 700, 1000).await;
+    let chunks: Vec<Bytes> = owner.cache.snapshot(&grant(0, 1), 100_000).await.unwrap().try_collect().await.unwrap();
+
+    let receiver = node_with_memory(BOUND_BYTES);
+    receiver.own(&grant(1, 1)).await;
+    fill(&receiver, &grant(1, 1), 600, 1000).await;
+    receiver.clock.advance(Duration::from_secs(100));
+
+    for chunk in chunks {
+        receiver.cache.copy_chunk(PartitionId::new(0), chunk, Duration::ZERO).unwrap();
+    }
+
+    let epoch_2 = [grant(0, 2)];
+    receiver.own(&epoch_2[0]).await;
+    let synced = stored(&receiver, 0..700, &epoch_2);
+    assert!(synced.len() < 700);
+
+    for number in 700..800 {
+        receiver.set(&epoch_2[0], format!("key:{number}").as_bytes(), &json_string(1000), None).await;
+    }
+
+    assert_eq!(stored(&receiver, 0..700, &epoch_2), synced);
+}
+
+#[tokio::test]
 async fn a_write_that_finds_no_entry_removes_it_from_a_replica_that_has_not_evicted_it() {
     for command in
         [Command::Take { condition: Condition::NONE }, Command::Touch { ttl_ms: 1, condition: Condition::NONE }]

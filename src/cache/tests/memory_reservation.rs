@@ -48,6 +48,24 @@ async fn entries_yield_up_to_an_eighth_of_the_limit_to_the_ring_and_regain_it() 
 }
 
 #[tokio::test]
+async fn owned_entries_yield_to_the_share_of_the_ring_only_once_a_write_needs_room() {
+    let node = node_with_memory(BOUND_BYTES);
+    let grant = grant(0, 1);
+    node.own(&grant).await;
+    fill(&node, &grant).await;
+    node.sweep(10);
+    let entries = node.cache.stats().entries;
+
+    node.cache.share_memory(BOUND_BYTES / 8);
+    node.sweep(10);
+    assert_eq!(node.cache.stats().entries, entries);
+
+    node.set(&grant, b"new", &json_string(20_000), None).await;
+    node.sweep(10);
+    assert_eq!(node.cache.stats().capacity_bytes, BOUND_BYTES * 7 / 8);
+}
+
+#[tokio::test]
 async fn entries_yield_to_replication_logs_that_cannot_shrink() {
     let node = node_with_memory(BOUND_BYTES);
     let grant = grant(0, 1);

@@ -63,11 +63,16 @@ fn counts<const N: usize>(expected: [(&str, usize); N]) -> Counts {
     expected.into_iter().map(|(name, count)| (name.to_owned(), count)).collect()
 }
 
-async fn join(ring: &TestRing, number: usize) -> Ring {
+async fn start(ring: &TestRing, number: usize) -> Ring {
     let node = NodeName::new(format!("node-{number}")).unwrap();
     let config = CacheConfig { memory_bytes: 16 << 20, max_value_bytes: LIMITS.max_value_bytes, node: node.clone() };
     let cache = CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng());
-    let node = ring.add_node(node.as_str(), Arc::new(cache)).await;
+
+    ring.add_node(node.as_str(), Arc::new(cache)).await
+}
+
+async fn join(ring: &TestRing, number: usize) -> Ring {
+    let node = start(ring, number).await;
 
     ring.settled().await;
     node
@@ -224,6 +229,26 @@ async fn a_join_takes_one_plan_and_few_compare_and_sets_of_claims() {
         let of_itself = writes.get(&format!("member.node-{number}"));
         assert_eq!(of_itself, Some(&1), "writes as node {number} joins: {writes:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_ring_starts_no_task_for_the_partitions_of_other_nodes() {
+    const NODES: usize = 10;
+    const MANY_PARTITIONS: u16 = 512;
+
+    let ring = TestRing::builder().partitions(MANY_PARTITIONS).store_delay(Duration::from_millis(20)).build();
+    for number in 0..NODES {
+        start(&ring, number).await;
+    }
+
+    let mut most_tasks = 0;
+    for _ in 0..200 {
+        ring.advance(Duration::from_millis(10)).await;
+        most_tasks = most_tasks.max(tokio::runtime::Handle::current().metrics().num_alive_tasks());
+    }
+
+    ring.settled().await;
+    assert!(most_tasks < NODES * usize::from(MANY_PARTITIONS) / 2, "{most_tasks}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,12 +118,14 @@ fn a_handoff_beyond_the_limit_is_caught() {
 
 #[test]
 #[should_panic(expected = "a running hook is indexed")]
-fn a_forgotten_hook_is_caught() {
+fn a_step_catches_a_forgotten_hook() {
     let mut harness = moving();
     harness.feed(idle(4));
     let op = harness.hooks[0];
 
-    validate_after(harness, |state| _ = state.slots.hook_done(op));
+    harness.machine.state.slots.hook_done(op);
+    harness.machine.state.slots.touch(PARTITION);
+    harness.feed(Input::Wake);
 }
 
 #[test]

@@ -24,46 +24,38 @@ pub(crate) struct NodeProjection {
     pub(crate) bytes_after: u64,
     /// The size of its own partitions, plus the request IDs of its replicas.
     pub(crate) owned_bytes_after: u64,
-    /// The request IDs of the assigned partitions that it does not own now. It stores them even if it declines those.
-    #[serde(skip)]
-    other_request_id_bytes: u64,
     /// `None` for a node that is not running.
     pub(crate) capacity_bytes: Option<u64>,
     /// The part of the capacity that its own partitions may take.
     pub(crate) owned_capacity_bytes: Option<u64>,
 }
 
+impl NodeProjection {
+    /// `None` if the node's capacity is unknown.
+    #[cfg(feature = "cli")]
+    pub(crate) fn fits(&self) -> Option<bool> {
+        Some(self.bytes_after <= self.capacity_bytes? && self.owned_bytes_after <= self.owned_capacity_bytes?)
+    }
+}
+
 /// Projects each node that has an assignment in `rows`. Empty if no node reports its memory.
 pub(super) fn project(reports: &MemoryReports, rows: &[Vec<NodeName>]) -> Vec<NodeProjection> {
     let sizes: BTreeMap<PartitionId, u64> = reports.values().flat_map(|report| report.usage.owned.clone()).collect();
     let request_ids = BTreeMap::from_iter(reports.values().flat_map(|report| report.usage.request_id_bytes.clone()));
-    let owners = owners(reports);
     let mut nodes = BTreeMap::<&NodeName, NodeProjection>::new();
 
     for (partition, row) in (0..).map(PartitionId::new).zip(rows) {
         let bytes = sizes.get(&partition).copied().unwrap_or(0);
         let request_id_bytes = request_ids.get(&partition).copied().unwrap_or(0);
-        let owner = owners.get(&partition).copied();
 
         for (rank, node) in row.iter().enumerate() {
             let projection = nodes.entry(node).or_insert_with(|| without_entries(node, reports));
             projection.bytes_after += bytes;
             projection.owned_bytes_after += if rank == 0 { bytes } else { request_id_bytes };
-            projection.other_request_id_bytes += if owner == Some(node) { 0 } else { request_id_bytes };
         }
     }
 
     if reports.is_empty() { Vec::new() } else { nodes.into_values().collect() }
-}
-
-fn owners(reports: &MemoryReports) -> BTreeMap<PartitionId, &NodeName> {
-    let mut owners = BTreeMap::new();
-
-    for (node, report) in reports {
-        owners.extend(report.usage.owned.iter().map(|(partition, _)| (*partition, node)));
-    }
-
-    owners
 }
 
 fn without_entries(node: &NodeName, reports: &MemoryReports) -> NodeProjection {
@@ -74,7 +66,6 @@ fn without_entries(node: &NodeName, reports: &MemoryReports) -> NodeProjection {
         bytes_before: usage.map_or(0, |usage| usage.held_bytes),
         bytes_after: 0,
         owned_bytes_after: 0,
-        other_request_id_bytes: 0,
         capacity_bytes: usage.map(|usage| usage.capacity_bytes),
         owned_capacity_bytes: usage.map(|usage| usage.owned_capacity_bytes),
     }
@@ -103,11 +94,8 @@ pub(super) fn objection_to_stop(
     let mut substitutes = projections.iter().filter(|projection| !cordoned.contains(&projection.node));
     let has_substitute = substitutes.any(|projection| can_take_all(reports, projection, node));
 
-    let current = view.plan.as_ref().map(|plan| project(reports, &plan.rows)).unwrap_or_default();
-    let cannot_own = projections.iter().find_map(|projection| {
-        let now = current.iter().find(|now| now.node == projection.node);
-        describe_owned_excess(reports, now, projection, has_substitute)
-    });
+    let cannot_own = projections.iter().find_map(|projection| describe_owned_excess(reports, projection));
+    let cannot_own = cannot_own.filter(|_| !has_substitute);
 
     let excess = cannot_own.or_else(|| projections.iter().find_map(|projection| describe_excess(reports, projection)));
 
@@ -120,39 +108,25 @@ fn owned_bytes(reports: &MemoryReports, node: &NodeName) -> u64 {
 
 /// Whether the node has room for every partition of `stopping` that its planned owner may decline.
 fn can_take_all(reports: &MemoryReports, projection: &NodeProjection, stopping: &NodeName) -> bool {
-    if projection.node == *stopping {
-        return false;
-    }
-
-    let Some(report) = reports.get(&projection.node) else { return false };
+    let Some(report) = reports.get(&projection.node).filter(|_| projection.node != *stopping) else { return false };
     let owned_before = owned_bytes(reports, &projection.node);
     let most_bytes = projection.owned_bytes_after.max(owned_before) + owned_bytes(reports, stopping);
 
     most_bytes <= report.usage.owned_capacity_bytes
 }
 
-/// `now` is the node's projection under the current plan. If it `may_decline` partitions, another node takes them.
-fn describe_owned_excess(
-    reports: &MemoryReports,
-    now: Option<&NodeProjection>,
-    projection: &NodeProjection,
-    may_decline: bool,
-) -> Option<String> {
-    let node = &projection.node;
-    let usage = &reports.get(node)?.usage;
-    let owned_before = owned_bytes(reports, node);
-    let held_bytes = owned_before + now.map_or(0, |now| now.other_request_id_bytes);
+fn describe_owned_excess(reports: &MemoryReports, projection: &NodeProjection) -> Option<String> {
+    let usage = &reports.get(&projection.node)?.usage;
+    let owned_before = owned_bytes(reports, &projection.node);
 
-    let needed_bytes = match may_decline {
-        true => projection.owned_bytes_after.min(owned_before + projection.other_request_id_bytes),
-        false => projection.owned_bytes_after,
-    };
-
-    (needed_bytes > usage.owned_capacity_bytes.max(held_bytes)).then(|| {
-        let needed = describe_bytes(needed_bytes);
+    (projection.owned_bytes_after > usage.owned_capacity_bytes.max(owned_before)).then(|| {
+        let needed = describe_bytes(projection.owned_bytes_after);
         let room = describe_bytes(usage.owned_capacity_bytes);
 
-        format!("node '{node}' would own {needed} of entries but has room for {room}, so entries may be lost")
+        format!(
+            "node '{}' would own {needed} of entries but has room for {room}, so entries may be lost",
+            projection.node
+        )
     })
 }
 

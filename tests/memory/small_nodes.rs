@@ -420,6 +420,16 @@ async fn nodes_that_decline_partitions_do_not_block_a_rolling_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_ids_on_a_node_that_declines_partitions_do_not_block_a_stop() {
+    let fixture = Fixture::filled(0, &["a", "b"], 2).await;
+    fixture.join("tiny", SMALL / 2).await;
+    fixture.store("key", ENTRIES).await;
+
+    let safety = fixture.admin.safe_to_stop(&NodeName::new("a").unwrap()).await.unwrap();
+    assert!(safety.safe, "{safety:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_full_owner_keeps_a_declined_partition_only_while_it_evicts_nothing() {
     let fixture = Fixture::filled(0, &["first"], 1).await;
     fixture.join("full", 2 * MEGABYTE).await;

@@ -3,10 +3,10 @@
 //! The limit also covers deduplication records, and *ring data*: what the layers below the cache retain, such as
 //! replication logs.
 //!
-//! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit,
-//! though owned entries yield to that share only while writes need room. Ring data beyond that may use only memory that
-//! no entry needs, and must shrink when entries need it. If it cannot shrink, entries are evicted for it too.
-//! `storage::budget` decides what is evicted. Start at `CacheStore::lock_with_room`.
+//! Entries are evicted to make room for the deduplication records, and for ring data up to an eighth of the limit. Ring
+//! data beyond that may use only memory that no entry needs, and must shrink when entries need it. If it cannot shrink,
+//! entries are evicted for it too. Owned entries yield to that eighth, and to the records of replicas, only while
+//! writes need room. `storage::budget` decides what is evicted. Start at `CacheStore::lock_with_room`.
 //!
 //! An entry's *weight* is the number of bytes that it counts against the limit.
 
@@ -282,18 +282,22 @@ impl CacheStore {
         let partitions = self.partitions();
         let dedup_budget = self.limit_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
         let mut dedup_bytes = 0;
+        let mut owned_dedup_bytes = 0;
+
         for partition in partitions {
-            let dedup = &mut partition.write().dedup;
-            dedup.set_budget(dedup_budget);
-            dedup_bytes += dedup.bytes();
+            let mut data = partition.write();
+            data.dedup.set_budget(dedup_budget);
+            dedup_bytes += data.dedup.bytes();
+            owned_dedup_bytes += if data.is_replica() { 0 } else { data.dedup.bytes() };
         }
+
         let retained_bytes =
             self.reservation.retained_bytes.load(Ordering::Relaxed).min(self.limit_bytes / RING_SHARE_DIVISOR);
         let required_bytes = self.reservation.required_bytes.load(Ordering::Relaxed).saturating_sub(RING_MARGIN_BYTES);
-        let needed_bytes = dedup_bytes + self.pending_bytes() + required_bytes;
-        let wanted_bytes = needed_bytes + retained_bytes.saturating_sub(required_bytes);
+        let needed_bytes = owned_dedup_bytes + self.pending_bytes() + required_bytes;
+        let wanted_bytes = dedup_bytes + self.pending_bytes() + retained_bytes.max(required_bytes);
 
-        // Without writes, ring data comes from a file or a move, neither of which may cost owned entries.
+        // Without writes, the difference comes from a file or a full sync, neither of which may cost owned entries.
         let has_writes = self.reservation.take_has_writes();
         let budget = &mut *self.budget();
 

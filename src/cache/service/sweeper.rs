@@ -13,6 +13,9 @@ const MAX_SLICES_PER_TICK: usize = 64;
 /// Sweeps the store at every tick. Never returns.
 pub(super) async fn run(store: &CacheStore) {
     loop {
+        // Started first, so that a long round is followed by the next at once.
+        let next_tick = tokio::time::sleep(SWEEP_INTERVAL.min(store.clock().longest_sleep()));
+
         for _ in 0..MAX_SLICES_PER_TICK {
             if store.sweep(store.now(), ENTRIES_PER_SLICE).examined < ENTRIES_PER_SLICE {
                 break;
@@ -21,6 +24,6 @@ pub(super) async fn run(store: &CacheStore) {
             tokio::task::yield_now().await;
         }
 
-        tokio::time::sleep(SWEEP_INTERVAL.min(store.clock().longest_sleep())).await;
+        next_tick.await;
     }
 }

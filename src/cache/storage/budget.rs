@@ -59,7 +59,7 @@ pub(in crate::cache) enum Purpose {
     /// An entry of a full sync, a refill, a repair or a file, or the reservation. Replicated entries are evicted first.
     /// Owned ones are evicted only for the reservation or for other owned entries.
     Copy,
-    /// A part of the reservation that the node can do without. Only replicated entries are evicted.
+    /// A part of the reservation that may exceed the limit until writes need room. Only replicated entries are evicted.
     Optional,
 }
 

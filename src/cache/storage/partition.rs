@@ -259,6 +259,11 @@ impl PartitionData {
 
     /// Records that a replica is about to apply this change.
     pub(in crate::cache) fn record_replicated(&mut self, version: Version, effect: &Effect<'_>) {
+        // The writes before the first arrived in a full sync, so tracking that began earlier has missed them.
+        if self.last_version == Version::default() {
+            self.recent_writes.stop_tracking();
+        }
+
         self.record_write(version);
 
         match *effect {

@@ -353,6 +353,26 @@ async fn a_write_that_finds_no_memory_leaves_every_entry_in_place() {
 }
 
 #[tokio::test]
+async fn a_key_that_was_deleted_before_a_full_sync_does_not_count_as_unchanged() {
+    let log = FakeChangeLog::new(1, 3);
+    let owner = node();
+    let epoch_1 = grant(0, 1).with_log(log.clone());
+    owner.own(&epoch_1).await;
+
+    let read_at = owner.set(&epoch_1, b"k", b"1", None).await;
+    owner.delete(&epoch_1, b"k").await;
+    log.take();
+
+    let replica = node();
+    let partition = replica.cache.store.replica(epoch_1.partition);
+    partition.write().begin_fetch(Time::ZERO);
+
+    owner.set(&epoch_1, b"other", b"1", None).await;
+    replica.cache.copy_changes(epoch_1.partition, &log.take()).unwrap();
+    assert!(!partition.read().is_unchanged_since(b"k", read_at));
+}
+
+#[tokio::test]
 async fn a_fetched_entry_neither_undoes_a_later_write_nor_overtakes_the_log() {
     let log = FakeChangeLog::new(1, 3);
     let owner = node();

@@ -84,7 +84,7 @@ fn write_memory(nodes: &[NodeProjection], output: &mut Output) -> CommandResult 
     let mut table = Table::titled(&["node", "holds", "would hold", "can hold", "would own", "can own", "fits"]);
 
     for node in nodes {
-        let fits = node.capacity_bytes.map_or("-", |capacity| if node.bytes_after <= capacity { "yes" } else { "no" });
+        let fits = node.fits().map_or("-", |fits| if fits { "yes" } else { "no" });
 
         table.row(vec![
             node.node.as_str().into(),

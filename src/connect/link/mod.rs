@@ -31,7 +31,7 @@ pub(super) use payload_limit::PayloadLimit;
 pub(crate) use resubscribe::ResubscribeRequests;
 
 /// How often the state is polled, in case an event was dropped.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time into an outage at which it is first logged again. The interval then doubles, up to an hour.
 const OUTAGE_REPORT_FIRST: Duration = Duration::from_secs(10);

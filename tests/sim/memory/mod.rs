@@ -112,7 +112,7 @@ fn regression_seeds_pass() {
         (179, "replaying the logs of replicas evicted owned entries"),
         (20_277, "the replication logs that a replay rebuilt evicted owned entries"),
         (20_461, "so did the logs of partitions that were taken over from the files"),
-        (21_314, "`safe-to-stop` left out the request IDs of partitions that a full node would decline"),
+        (21_314, "the request IDs of a full sync evicted owned entries"),
     ];
 
     for (seed, fault) in seeds {

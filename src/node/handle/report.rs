@@ -105,6 +105,27 @@ impl Ring {
         status
     }
 
+    /// Whether any other member is active or joining. `false` if this is the only node, or all are draining. Each
+    /// release asks this, so it does not build a status.
+    pub(crate) fn others_remain(&self) -> bool {
+        let mut report = self.inner.view.borrow().brief_report();
+        let phase = phase(&report, self.inner.gates.borrow().margin());
+        self.correct_if_outside(&mut report, phase);
+
+        let mut others = report.members.iter().filter(|member| member.node != *self.name());
+        others.any(|member| matches!(member.state, "active" | "joining"))
+    }
+
+    fn correct_if_outside(&self, report: &mut MachineReport, phase: Phase) {
+        let inner = &self.inner;
+        let withdrawal = inner.withdrawal.latest();
+        let is_outside = withdrawal.reason.is_some() || (phase == Phase::Joining && withdrawal.number > 0);
+
+        if is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
+            mark_all_failed(report);
+        }
+    }
+
     /// Describes the initial sync while it is incomplete.
     fn initial_sync_reason(&self) -> Option<String> {
         let view = self.inner.view.borrow().clone();
@@ -131,11 +152,8 @@ impl Ring {
         let connected = inner.parts.bus.is_connected();
         let suspended = (phase == Phase::Suspended).then(|| suspended(&report, self.suspension_margin()));
         let withdrawn = inner.withdrawal.latest().reason.map(|reason| format!("withdrawn: {reason}"));
-        let is_outside = withdrawn.is_some() || (phase == Phase::Joining && inner.withdrawal.latest().number > 0);
 
-        if is_outside && !inner.router.health().has_other_participant(self.name(), inner.parts.clock.now()) {
-            mark_all_failed(&mut report);
-        }
+        self.correct_if_outside(&mut report, phase);
 
         Status {
             ring: inner.parts.ring.clone(),

@@ -322,12 +322,6 @@ impl Ring {
         WeakRing { inner: Arc::<RingInner>::downgrade(&self.inner) }
     }
 
-    /// Whether any other member is active or joining. `false` if this is the only node, or all are draining.
-    pub(crate) fn others_remain(&self) -> bool {
-        let status = self.status();
-        status.members.iter().any(|member| member.node != status.node && matches!(member.state, "active" | "joining"))
-    }
-
     /// Subscribes to future events. A slow subscriber loses the oldest events and receives their count.
     pub fn events(&self) -> broadcast::Receiver<Arc<Event>> {
         self.inner.events.subscribe()

@@ -45,9 +45,8 @@ pub(super) async fn write(parts: &NodeParts, restored: Option<RingConfig>, timeo
 
 /// Waits for the ring's settings, and warns about any that differ from this node's.
 pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Receiver<IncarnationView>) {
-    let Ok(ring_settings) = view.wait_for(|view| view.report().table_seen).await.map(|view| view.report().rules) else {
-        return;
-    };
+    let seen = view.wait_for(|view| view.brief_report().table_seen).await;
+    let Ok(ring_settings) = seen.map(|view| view.brief_report().rules) else { return };
 
     for SettingDifference { setting, ring, node } in differences(&parts.created_with, &ring_settings) {
         tracing::warn!(

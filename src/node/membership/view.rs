@@ -42,6 +42,11 @@ impl IncarnationView {
     pub(in crate::node) fn report(&self) -> MachineReport {
         self.machine.as_ref().map(|machine| machine.lock().report()).unwrap_or_default()
     }
+
+    /// The report without the parts that grow with the number of partitions.
+    pub(in crate::node) fn brief_report(&self) -> MachineReport {
+        self.machine.as_ref().map(|machine| machine.lock().brief_report()).unwrap_or_default()
+    }
 }
 
 /// Returns a lookup of each partition's in-sync replicas, according to this node's state machine.

@@ -99,7 +99,7 @@ pub(super) fn objection_to_stop(
 
     let excess = cannot_own.or_else(|| projections.iter().find_map(|projection| describe_excess(reports, projection)));
 
-    Ok(excess.map(|excess| format!("without '{node}', {excess}; add a node or raise --memory first")))
+    Ok(excess.map(|excess| format!("without '{node}', {excess}; add a node first")))
 }
 
 fn owned_bytes(reports: &MemoryReports, node: &NodeName) -> u64 {

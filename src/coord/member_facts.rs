@@ -77,7 +77,7 @@ impl MemberFacts {
         // A name with a dot fits only `<ring>.<operation>`, which needs no announcement.
         let operations = self.operations.iter().filter(|operation| !operation.contains('.'));
         labels.extend(operations.map(|operation| format!("{OPERATION_PREFIX}{operation}")));
-        labels.extend(self.memory.labels().map(str::to_owned));
+        labels.extend(self.memory.labels());
 
         format!("{}+{}", self.release, labels.join("."))
     }
@@ -133,11 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_labels_are_those_of_release_0_4_without_the_limit() {
-        let memory = MemberMemory { has_incomplete_replica: true, is_full: true };
-        assert_eq!(MemberFacts::decode("0.4.0+tags.memory-1024.evicted.full").memory, memory);
-        assert_eq!(MemberFacts::decode("0.4.0+tags.memory-1024.synced-7").memory, MemberMemory::default());
+    fn the_memory_labels_are_those_of_release_0_4() {
+        let version = "0.4.0+tags.memory-1024.evicted.full";
+        let memory = MemberMemory { has_incomplete_replica: true, is_full: true, limit_bytes: Some(1024) };
+        assert_eq!(MemberFacts::decode(version).memory, memory);
+        assert_eq!(MemberFacts::decode(version).encode(), version);
 
+        let memory = MemberMemory { limit_bytes: None, ..memory };
         let facts = MemberFacts { memory, ..MemberFacts::decode("0.5.0+refills") };
         assert_eq!(facts.encode(), "0.5.0+refills.evicted.full");
     }

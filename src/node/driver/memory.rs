@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::coord::MemberMemory;
 use crate::node::base::catch_panic_sync;
+use crate::node::membership::SharedMachine;
 use crate::service::Service;
 use crate::types::Time;
 
@@ -25,17 +26,21 @@ impl MemoryTracker {
     }
 
     /// Returns whether the announcement has changed.
-    pub(super) fn poll(&mut self, now: Time, service: &dyn Service) -> bool {
+    pub(super) fn poll(&mut self, now: Time, service: &dyn Service, machine: &SharedMachine) -> bool {
         if now < self.next_poll_at || !service.replicates() {
             return false;
         }
 
         self.next_poll_at = now + POLL_INTERVAL;
-        let observed = catch_panic_sync(|| observe(service)).unwrap_or_default();
+        let mut observed = catch_panic_sync(|| observe(service)).unwrap_or_default();
+        observed.limit_bytes = observed.limit_bytes.and_then(|bytes| machine.lock().limit_to_announce(bytes));
+
         let has_worsened = observed.has_incomplete_replica && !self.announced.has_incomplete_replica
             || observed.is_full && !self.announced.is_full;
 
-        if observed != self.announced && !has_worsened && now.since(self.confirmed_at) < RECOVERY_DELAY {
+        let is_urgent = has_worsened || observed.limit_bytes != self.announced.limit_bytes;
+
+        if observed != self.announced && !is_urgent && now.since(self.confirmed_at) < RECOVERY_DELAY {
             return false;
         }
 
@@ -47,8 +52,10 @@ impl MemoryTracker {
 fn observe(service: &dyn Service) -> MemberMemory {
     let Some(memory) = service.memory() else { return MemberMemory::default() };
 
-    match service.builtin_hooks().memory.map(|hooks| hooks.shortage()) {
-        Some(shortage) => MemberMemory { has_incomplete_replica: shortage.in_replicas, is_full: shortage.in_owned },
-        None => MemberMemory { has_incomplete_replica: memory.evicted > 0, is_full: false },
-    }
+    let (has_incomplete_replica, is_full) = match service.builtin_hooks().memory.map(|hooks| hooks.shortage()) {
+        Some(shortage) => (shortage.in_replicas, shortage.in_owned),
+        None => (memory.evicted > 0, false),
+    };
+
+    MemberMemory { has_incomplete_replica, is_full, limit_bytes: Some(memory.bound_bytes) }
 }

@@ -366,7 +366,7 @@ impl SessionLoop {
     fn follow_memory(&mut self) {
         let parts = &self.session.parts;
 
-        if self.memory.poll(parts.clock.now(), &*parts.service) {
+        if self.memory.poll(parts.clock.now(), &*parts.service, &self.machine) {
             self.announce_facts();
         }
     }

@@ -270,6 +270,27 @@ impl Machine {
         (!members.is_empty()).then(|| owned.collect())
     }
 
+    /// This node's memory limit, if a member of release 0.4 needs to know it. Such a member cannot be refilled, and
+    /// keeps partitions off a node that has evicted only if their owner announces a higher limit.
+    ///
+    /// A limit below another is not announced, because that release would wait for proof that this node's share fits.
+    pub(crate) fn limit_to_announce(&self, limit_bytes: u64) -> Option<u64> {
+        let may_return = |member: &Member| member.state != MemberState::Left || member.return_ms > 0;
+        let members = self.state.view.members_with_facts().filter(|(_, seen, _)| may_return(&seen.record));
+        let mut is_needed = false;
+
+        for (node, _, facts) in members {
+            let Some(other_bytes) = facts.memory.limit_bytes else { continue };
+            if other_bytes > limit_bytes && *node != self.state.identity.node {
+                return None;
+            }
+
+            is_needed |= !facts.has(Capability::Refills);
+        }
+
+        is_needed.then_some(limit_bytes)
+    }
+
     /// Whether the member announces `label`. `None` if this incarnation of it is not known.
     #[cfg(feature = "cli")]
     pub(crate) fn announces(&self, id: &NodeId, label: &str) -> Option<bool> {

@@ -114,3 +114,18 @@ fn a_survivor_waits_for_an_older_release_only_if_that_release_would_take_over() 
     assert!(takes_over("n1,n3", "complete-first.evicted", "memory-9"));
     assert!(takes_over("n3,n1", "complete-first.evicted", "memory-9.evicted"));
 }
+
+#[test]
+fn the_memory_limit_is_announced_only_beside_release_0_4_and_only_if_none_is_higher() {
+    let announced_beside = |labels: &str| {
+        let mut harness = ring(claim(3, &all(), HELD), plan_with_row(1, "n2,n3,n1"));
+        harness.see(announcing("n3", 2, labels));
+        harness.machine.limit_to_announce(20)
+    };
+
+    assert_eq!(announced_beside("memory-16.evicted"), Some(20));
+    assert_eq!(announced_beside("memory-20"), Some(20));
+    assert_eq!(announced_beside("memory-24"), None);
+    assert_eq!(announced_beside("refills.memory-16"), None);
+    assert_eq!(announced_beside("refills"), None);
+}

@@ -137,8 +137,8 @@ pub(super) fn approve(approved: &mut ApprovedDrains, view: &mut BucketView, id: 
     Ok(())
 }
 
-/// Fails if the other nodes lack the memory for this one's entries. The error is a released type without a field for the
-/// figures, which `Admin::safe_to_stop` has.
+/// Fails if the other nodes lack the memory for this one's entries, or if that is unknown. The error is a released type
+/// without a field for the figures, which `Admin::safe_to_stop` has.
 async fn check_memory(
     bucket: &RingBucket,
     bus: &dyn Bus,
@@ -146,8 +146,12 @@ async fn check_memory(
     id: &NodeId,
     options: &DrainOptions,
 ) -> Result<(), AdminError> {
-    let reports = collect_memory(bus, bucket, view).await;
-    if objection_to_stop(view, &reports, &id.node, options.for_good)?.is_none() {
+    let memory = collect_memory(bus, bucket, view).await;
+    if let Some(node) = memory.missing_node() {
+        return Err(AdminError::NoAnswer { node: node.clone(), reason: "it did not report its memory".to_owned() });
+    }
+
+    if objection_to_stop(view, &memory.reports, &id.node, options.for_good)?.is_none() {
         return Ok(());
     }
 

@@ -336,7 +336,7 @@ impl Admin {
         view: &super::bucket_view::BucketView,
         members: &[crate::coord::PlanMember],
     ) -> Result<Vec<super::NodeProjection>, AdminError> {
-        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, view).await;
+        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, view).await.reports;
         Ok(super::projection::project(&reports, &preview::planned_rows(view, members)?))
     }
 
@@ -348,7 +348,7 @@ impl Admin {
         is_for_good: bool,
     ) -> Result<Option<String>, AdminError> {
         let view = self.bucket.read().await?;
-        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await;
+        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, &view).await.reports;
 
         super::projection::objection_to_stop(&view, &reports, node, is_for_good)
     }

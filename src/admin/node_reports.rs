@@ -3,7 +3,7 @@
 //!
 //! A node that does not respond in time (frozen, isolated or running an older version) is only listed as silent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,10 +16,10 @@ use super::error::AdminError;
 use super::overview::overview;
 use super::projection::MemoryReports;
 use super::types::{NodeOverview, Overview};
-use crate::coord::MemberState;
+use crate::coord::{MemberState, PlanMember};
 use crate::rpc::status::{CatchUpProgress, LISTED_MAX, SHUTTING_DOWN, StatusAnswer, Suspended, WaitingPartition};
 use crate::rpc::subject::{self, Intent};
-use crate::rpc::{Bus, MEMORY_QUERY};
+use crate::rpc::{Bus, MEMORY_QUERY, Message, RequestError};
 use crate::types::{NodeId, NodeName, PartitionId, RingName, SharedSort};
 
 /// Short, because nodes serve the status from memory.
@@ -103,20 +103,50 @@ pub(super) async fn mark_shutting_down(bus: &dyn Bus, bucket: &RingBucket, view:
     }
 }
 
-/// Asks the live nodes for their memory. Those that do not respond, or have no memory limit, are left out.
-pub(super) async fn collect_memory(bus: &dyn Bus, bucket: &RingBucket, view: &BucketView) -> MemoryReports {
-    let query = |id: NodeId| async move {
-        let subject = Intent::Status.at(&subject::node(&bucket.ring, &id));
-        let timeout = STATUS_TIMEOUT.min(bucket.timeout);
-        let response = bus.request(&subject, Vec::new(), Bytes::from_static(MEMORY_QUERY), timeout).await.ok()?;
+/// The responses to a query of the live nodes' memory.
+#[derive(Default)]
+pub(super) struct CollectedMemory {
+    /// From the nodes that have a memory limit.
+    pub(super) reports: MemoryReports,
+    timed_out: BTreeSet<NodeName>,
+}
 
-        Some((id.node, serde_json::from_slice(&response.payload).ok()?))
-    };
+impl CollectedMemory {
+    /// A node without whose figures the others' do not show that entries fit.
+    pub(super) fn missing_node(&self) -> Option<&NodeName> {
+        if self.reports.is_empty() { None } else { self.timed_out.first() }
+    }
+}
 
-    let queries = Vec::from_iter(view.live_members().into_iter().map(|member| query(member.id)));
-    let reports: Vec<_> = futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
+pub(super) async fn collect_memory(bus: &dyn Bus, bucket: &RingBucket, view: &BucketView) -> CollectedMemory {
+    let query = |member: PlanMember| async move { (query_memory(bus, bucket, &member.id).await, member) };
+    let queries = Vec::from_iter(view.live_members().into_iter().map(query));
+    let mut responses = futures::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+    let mut collected = CollectedMemory::default();
 
-    reports.into_iter().flatten().collect()
+    while let Some((response, PlanMember { id, draining, .. })) = responses.next().await {
+        match response {
+            Ok(message) => {
+                collected.reports.extend(serde_json::from_slice(&message.payload).ok().map(|report| (id.node, report)));
+            }
+            Err(RequestError::Timeout(..)) if !draining => _ = collected.timed_out.insert(id.node),
+            Err(_) => {}
+        }
+    }
+
+    collected
+}
+
+/// Asks twice, so that one lost message does not fail a command.
+async fn query_memory(bus: &dyn Bus, bucket: &RingBucket, id: &NodeId) -> Result<Message, RequestError> {
+    let subject = Intent::Status.at(&subject::node(&bucket.ring, id));
+    let timeout = STATUS_TIMEOUT.min(bucket.timeout);
+    let request = || bus.request(&subject, Vec::new(), Bytes::from_static(MEMORY_QUERY), timeout);
+
+    match request().await {
+        Err(RequestError::Timeout(..)) => request().await,
+        response => response,
+    }
 }
 
 async fn query_live(

@@ -34,10 +34,10 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
     }
 
     mark_shutting_down(bus, bucket, &mut view, node).await;
-    let reports = collect_memory(bus, bucket, &view).await;
+    let memory = collect_memory(bus, bucket, &view).await;
     let mut snapshot = overview(&bucket.ring, &view, &observation);
 
-    discount_declined(&mut snapshot, &reports);
+    discount_declined(&mut snapshot, &memory.reports);
 
     let mut reasons = convergence_blockers(&snapshot, Some(node));
 
@@ -53,9 +53,16 @@ pub(super) async fn safe_to_stop(bucket: &RingBucket, bus: &dyn Bus, node: &Node
         reasons.extend(sole_replica_reason(&view, &id));
 
         let is_for_good = false;
-        let objection = objection_to_stop(&view, &reports, node, is_for_good)?;
+        let objection = objection_to_stop(&view, &memory.reports, node, is_for_good)?;
         reasons.extend(objection.map(|message| Reason { code: "not_enough_memory", message }));
         reasons.extend(consistency_reason(&view, node)?);
+
+        if reasons.is_empty()
+            && let Some(silent) = memory.missing_node()
+        {
+            let message = format!("node '{silent}' did not report its memory, so the entries may not fit");
+            reasons.push(Reason { code: "suspect", message });
+        }
     }
 
     Ok(Safety { node: node.clone(), safe: reasons.is_empty(), reasons })
@@ -86,7 +93,7 @@ pub(super) async fn wait_for_convergence(
             tokio::select! {
                 biased;
                 () = &mut query_timer => {
-                    reports = collect_memory(bus, bucket, &view).await;
+                    reports = collect_memory(bus, bucket, &view).await.reports;
                     query_timer.set(tokio::time::sleep(MEMORY_QUERY_INTERVAL));
                 }
                 item = changes.next() => {

@@ -379,6 +379,16 @@ async fn a_full_sync_evicts_nothing_that_a_smaller_node_owns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_drain_does_not_start_while_a_node_does_not_report_its_memory() {
+    let fixture = Fixture::filled(0, &["a", "b", "c"], 2).await;
+    fixture.ring.pause("c");
+
+    let error = fixture.admin.drain(&NodeName::new("a").unwrap(), DrainOptions::default()).await.err().unwrap();
+    assert_eq!(error.code(), "no_answer");
+    assert!(error.to_string().contains("node 'c'"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_last_large_node_is_not_safe_to_stop_but_drains_without_delay() {
     let fixture = Fixture::filled(0, &["a"], 2).await;
     fixture.join("small", SMALL).await;

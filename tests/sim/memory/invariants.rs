@@ -54,11 +54,13 @@ fn room(world: &World, ledger: &Ledger, nodes: usize, memory_bytes: u64) -> u64 
     (memory_bytes - memory_bytes / LOG_DIVISOR).saturating_sub(request_ids * REQUEST_ID_BYTES) / ENTRY_BYTES
 }
 
-/// The part of `census` whose present owners have room for all that they own of it.
+/// The part of `census` whose present owners have room for all that they own of it. They also own the entries that only
+/// an earlier owner had evicted.
 pub(super) async fn with_room_at_owner(world: &World, ledger: &Ledger, census: &Census) -> Census {
     let owners = world.owners().await;
+    let reappeared = lost(&world.census_at(&owners), census, ledger);
     let mut owned = BTreeMap::<&str, u64>::new();
-    for (partition, keys) in census {
+    for (partition, keys) in census.iter().chain(&reappeared) {
         *owned.entry(&owners[partition]).or_default() += keys.len() as u64;
     }
 

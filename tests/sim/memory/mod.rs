@@ -113,6 +113,8 @@ fn regression_seeds_pass() {
         (20_277, "the replication logs that a replay rebuilt evicted owned entries"),
         (20_461, "so did the logs of partitions that were taken over from the files"),
         (21_314, "the request IDs of a full sync evicted owned entries"),
+        (40_269, "the check of a new owner's room left out the entries that its replica had and the owner lacked"),
+        (41_943, "`safe-to-stop` took a node whose report was lost for an empty one"),
     ];
 
     for (seed, fault) in seeds {

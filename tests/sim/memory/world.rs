@@ -225,7 +225,10 @@ impl World {
     }
 
     pub(super) async fn census(&self) -> Census {
-        let owners = self.owners().await;
+        self.census_at(&self.owners().await)
+    }
+
+    pub(super) fn census_at(&self, owners: &BTreeMap<PartitionId, String>) -> Census {
         let mut census = Census::new();
 
         for (number, (_, partition)) in self.keys.iter().enumerate() {

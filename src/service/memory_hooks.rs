@@ -20,6 +20,9 @@ pub(crate) trait MemoryHooks: Sync {
     /// Treats the partition's entries like owned ones for this long, because this node is likely to take it over.
     fn expect_ownership(&self, partition: PartitionId, within: Duration);
 
+    /// Undoes `expect_ownership`, because another node has taken the partition. A refill keeps its reservation.
+    fn cancel_expectation(&self, partition: PartitionId);
+
     /// Treats the replicas of these partitions like owned ones, because they have no owner. Replaces the previous set.
     fn set_vacant(&self, partitions: &BTreeSet<PartitionId>);
 

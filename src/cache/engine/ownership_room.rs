@@ -50,6 +50,15 @@ impl CacheStore {
         budget.expect(id, bytes.max(budget.expected_bytes(id)), self.now() + within);
     }
 
+    /// Stops expecting a partition, unless room is reserved for it.
+    pub(in crate::cache) fn cancel_expectation(&self, id: PartitionId) {
+        let budget = &mut *self.budget();
+
+        if budget.expected_bytes(id) == 0 {
+            budget.cancel_expectation(id);
+        }
+    }
+
     /// Replaces the set of replicas whose partitions have no owner.
     pub(in crate::cache) fn set_vacant(&self, partitions: &BTreeSet<PartitionId>) {
         self.budget().set_vacant(partitions);

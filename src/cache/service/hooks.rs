@@ -132,6 +132,10 @@ impl MemoryHooks for CacheService {
         self.store.expect_ownership(partition, 0, within);
     }
 
+    fn cancel_expectation(&self, partition: PartitionId) {
+        self.store.cancel_expectation(partition);
+    }
+
     fn set_vacant(&self, partitions: &BTreeSet<PartitionId>) {
         self.store.set_vacant(partitions);
     }

@@ -167,6 +167,10 @@ impl MemoryBudget {
         self.expected.insert(partition, Expectation { bytes, until });
     }
 
+    pub(in crate::cache) fn cancel_expectation(&mut self, partition: PartitionId) {
+        self.expected.remove(&partition);
+    }
+
     pub(in crate::cache) fn expected_bytes(&self, partition: PartitionId) -> u64 {
         self.expected.get(&partition).map_or(0, |expectation| expectation.bytes)
     }

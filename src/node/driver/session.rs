@@ -356,6 +356,19 @@ impl SessionLoop {
         }
     }
 
+    /// A node that restarts from its files expects its partitions back. A replica of one that another node has taken
+    /// meanwhile must not displace owned entries.
+    fn cancel_expectation(&self, action: &Action) {
+        let parts = &self.session.parts;
+
+        if let Action::Route { partition, owner: Some((owner, _)) } = action
+            && owner.node != parts.node
+            && let Some(hooks) = parts.service.builtin_hooks().memory
+        {
+            hooks.cancel_expectation(*partition);
+        }
+    }
+
     fn start_refills(&self) {
         let Some(executor) = &self.executor else { return };
         let requests = self.machine.lock().take_refills();
@@ -430,6 +443,8 @@ impl SessionLoop {
     /// Executes the actions in order, and returns the outcome if one of them ends the incarnation.
     fn execute(&mut self, actions: Vec<Action>) -> Option<IncarnationOutcome> {
         for action in actions {
+            self.cancel_expectation(&action);
+
             match action {
                 Action::Finish(outcome) => return Some(outcome),
                 Action::Emit(event) => self.session.events.emit(event),

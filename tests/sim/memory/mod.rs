@@ -115,6 +115,7 @@ fn regression_seeds_pass() {
         (21_314, "the request IDs of a full sync evicted owned entries"),
         (40_269, "the check of a new owner's room left out the entries that its replica had and the owner lacked"),
         (41_943, "`safe-to-stop` took a node whose report was lost for an empty one"),
+        (50_799, "a restarted node protected its replica of a partition that another node had taken"),
     ];
 
     for (seed, fault) in seeds {

@@ -148,7 +148,8 @@ async fn check_memory(
 ) -> Result<(), AdminError> {
     let memory = collect_memory(bus, bucket, view).await;
     if let Some(node) = memory.missing_node() {
-        return Err(AdminError::NoAnswer { node: node.clone(), reason: "it did not report its memory".to_owned() });
+        let reason = "it did not report its memory; --force skips that check".to_owned();
+        return Err(AdminError::NoAnswer { node: node.clone(), reason });
     }
 
     if objection_to_stop(view, &memory.reports, &id.node, options.for_good)?.is_none() {

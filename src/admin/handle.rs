@@ -336,8 +336,13 @@ impl Admin {
         view: &super::bucket_view::BucketView,
         members: &[crate::coord::PlanMember],
     ) -> Result<Vec<super::NodeProjection>, AdminError> {
-        let reports = node_reports::collect_memory(&*self.bus, &self.bucket, view).await.reports;
-        Ok(super::projection::project(&reports, &preview::planned_rows(view, members)?))
+        let memory = node_reports::collect_memory(&*self.bus, &self.bucket, view).await;
+        if let Some(node) = memory.missing_node() {
+            tracing::warn!(%node, "memory is not projected, because a node did not report its entries");
+            return Ok(Vec::new());
+        }
+
+        Ok(super::projection::project(&memory.reports, &preview::planned_rows(view, members)?))
     }
 
     /// Explains why the other nodes lack the memory for `node`'s entries, if they do.

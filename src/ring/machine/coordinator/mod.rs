@@ -51,6 +51,12 @@ fn check_membership(state: &mut MachineState) {
     reservations::track_absences(state);
     crash_loops::track(state);
 
+    // In an outage of the store every member seems silent. If each node then opened a watch on all leases, their load
+    // would prolong the outage.
+    if !failure_detector::may_detect_failures(state) {
+        return;
+    }
+
     let older = failure_detector::older_members_to_watch(state);
     let watches_all = older.is_none();
     let coordinating = watches_all && failure_detector::is_oldest(state);
@@ -62,7 +68,7 @@ fn check_membership(state: &mut MachineState) {
         state.emit(Event::Coordinating(coordinating));
     }
 
-    if !watches_all || !failure_detector::may_detect_failures(state) {
+    if !watches_all {
         return;
     }
 

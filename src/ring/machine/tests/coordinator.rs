@@ -139,6 +139,17 @@ fn the_next_oldest_evicts_a_silent_coordinator_after_a_full_lease_and_takes_over
 }
 
 #[test]
+fn a_node_whose_heartbeats_fail_neither_coordinates_nor_watches_more_leases() {
+    let mut harness = joined_after(&["n2", "n3", "n4"]);
+    let outage_began = harness.now_ms;
+
+    let actions: Vec<String> = (1..=4).flat_map(|leases| harness.wake_at(outage_began + leases * LEASE_MS)).collect();
+
+    assert!(!actions.iter().any(|action| action.starts_with("watch")), "{actions:?}");
+    assert!(!harness.events.contains(&Event::Coordinating(true)));
+}
+
+#[test]
 fn a_renewal_restarts_the_expiry_timer() {
     let mut harness = joined_after(&["n2"]);
     harness.heartbeat_until(LEASE_MS - HEARTBEAT_MS);

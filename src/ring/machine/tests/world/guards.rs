@@ -37,13 +37,13 @@ fn lowest_failing_seed(run_seed: SeedRunner, guards: &[Guard], seeds: u64) -> Op
 /// protecting properties not checked here, are covered by `tests/sim/guards.rs`.
 const FAILING_SEEDS: &[(Guard, u64)] = &[
     (Guard::SelfFence, 14),
-    (Guard::ClaimRevision, 1),
+    (Guard::ClaimRevision, 4),
     (Guard::LeaseRevision, 6),
     (Guard::FullLeaseSilence, 9),
     (Guard::ObserverGap, 16),
-    (Guard::TakeoverByPlan, 16),
+    (Guard::TakeoverByPlan, 63),
     (Guard::GoneByIncarnation, 119),
-    (Guard::AbandonByClaim, 1),
+    (Guard::AbandonByClaim, 3),
     (Guard::OwnIncarnation, 101),
     (Guard::NameObserved, 1),
     (Guard::LiveNameRefused, 1),
@@ -53,11 +53,11 @@ const FAILING_SEEDS: &[(Guard, u64)] = &[
 
 /// Like `FAILING_SEEDS`, with replication.
 const FAILING_SEEDS_WITH_REPLICAS: &[(Guard, u64)] = &[
-    (Guard::TakeoverByMember, 25),
+    (Guard::TakeoverByMember, 1),
     (Guard::MemberByIncarnation, 122),
     (Guard::PendingBeforeChange, 1),
     (Guard::JoinedBeforeChange, 1),
-    (Guard::UnsettledSet, 12),
+    (Guard::UnsettledSet, 20),
     (Guard::CaughtUpFirst, 27),
     (Guard::SuspendLimit, 220),
     (Guard::WaitBeforeEmptyStart, 220),

@@ -20,7 +20,7 @@ use crate::common::nats_server::NatsServer;
 
 /// Timeout for the ring to become whole.
 const SETTLE_LIMIT: Duration = Duration::from_secs(300);
-/// Time for background work to finish once the ring is whole. The last step is one more full listing by each node.
+/// Time for background work to finish once the ring is whole.
 const CALM: Duration = Duration::from_secs(45);
 
 struct Size {

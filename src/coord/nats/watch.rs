@@ -143,7 +143,7 @@ impl KvWatch {
 
         let mut feed: Option<KvFeed> = None;
         let mut opening: Option<PendingOpen> = Some(futures::future::ready(Ok(first)).boxed());
-        let mut relist_at = self.next_relist();
+        let mut listing = LastListing::now();
 
         loop {
             if let Some(feed) = feed.as_mut()
@@ -151,6 +151,9 @@ impl KvWatch {
             {
                 feed.tolerate_silence(self.backoff.silence_max() * LARGE_RING_SLOWDOWN);
             }
+
+            // The state can grow a hundredfold while a ring starts, when relists by all nodes would overload the server.
+            let relist_at = listing.next_at(self.tuning.relist_every * self.slowdown(), self.seen.len());
 
             tokio::select! {
                 () = self.items.closed() => return,
@@ -171,7 +174,7 @@ impl KvWatch {
                         Ok(OpenOutcome::Adopted(new)) => feed = Some(*new),
                         Ok(OpenOutcome::RetryAfter(pause)) => opening = Some(self.open(pause)),
                     }
-                    relist_at = self.next_relist();
+                    listing = LastListing::now();
                 }
                 changed = connected.changed() => {
                     if changed.is_err() { return }
@@ -202,17 +205,6 @@ impl KvWatch {
     /// The factor by which relists slow down.
     fn slowdown(&self) -> u32 {
         if self.source.is_large_ring.load(Ordering::Relaxed) { LARGE_RING_SLOWDOWN } else { 1 }
-    }
-
-    fn next_relist(&self) -> Instant {
-        // Limit the total listing load of all nodes. Missed messages are detected by other means, and the relist is
-        // only a safety net.
-        let intervals = self.seen.len().div_ceil(KEYS_PER_RELIST_INTERVAL).max(1) * self.slowdown() as usize;
-
-        // Jitter keeps the nodes of a ring from relisting in step.
-        let jitter = rand::random_range(1.0..=1.25);
-        Instant::now()
-            + self.tuning.relist_every.mul_f64(jitter * f64::from(u32::try_from(intervals).unwrap_or(u32::MAX)))
     }
 
     /// Handles a feed event. Returns a reason if the feed must be replaced.
@@ -388,6 +380,27 @@ impl KvWatch {
 
     async fn send(&self, item: WatchItem) -> Result<(), WatchEnded> {
         self.items.send(item).await.map_err(|_| WatchEnded)
+    }
+}
+
+/// When a watch last read the whole state.
+struct LastListing {
+    at: Instant,
+    /// Keeps the nodes of a ring from relisting in step.
+    jitter: f64,
+}
+
+impl LastListing {
+    fn now() -> Self {
+        Self { at: Instant::now(), jitter: rand::random_range(1.0..=1.25) }
+    }
+
+    /// Limits the total listing load of all nodes. Missed messages are detected by other means, and the relist is only
+    /// a safety net.
+    fn next_at(&self, relist_every: Duration, keys: usize) -> Instant {
+        let intervals = u32::try_from(keys.div_ceil(KEYS_PER_RELIST_INTERVAL).max(1)).unwrap_or(u32::MAX);
+
+        self.at + relist_every.mul_f64(self.jitter * f64::from(intervals))
     }
 }
 

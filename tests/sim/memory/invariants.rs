@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use nats_ring::PartitionId;
+
 use super::load::{ENTRY_BYTES, Ledger, REQUEST_ID_BYTES};
 use super::world::{Census, World};
 
@@ -54,14 +56,26 @@ fn room(world: &World, ledger: &Ledger, nodes: usize, memory_bytes: u64) -> u64 
     (memory_bytes - memory_bytes / LOG_DIVISOR).saturating_sub(request_ids * REQUEST_ID_BYTES) / ENTRY_BYTES
 }
 
-/// The part of `census` whose present owners have room for all that they own of it. They also own the entries that only
-/// an earlier owner had evicted.
-pub(super) async fn with_room_at_owner(world: &World, ledger: &Ledger, census: &Census) -> Census {
+/// The part of `census` whose present owners had room for all that they owned of it. They also own the entries that only
+/// an earlier owner had evicted. A node that received a partition may still have had those that it gave away later.
+pub(super) async fn with_room_at_owner(
+    world: &World,
+    ledger: &Ledger,
+    census: &Census,
+    former_owners: &BTreeMap<PartitionId, String>,
+) -> Census {
     let owners = world.owners().await;
+    let has_moved = |partition: &PartitionId| former_owners.get(partition) != owners.get(partition);
+    let has_received = |node: &String| owners.iter().any(|(partition, owner)| owner == node && has_moved(partition));
+
     let reappeared = lost(&world.census_at(&owners), census, ledger);
     let mut owned = BTreeMap::<&str, u64>::new();
     for (partition, keys) in census.iter().chain(&reappeared) {
-        *owned.entry(&owners[partition]).or_default() += keys.len() as u64;
+        let former = former_owners.get(partition).filter(|former| has_moved(partition) && has_received(former));
+
+        for owner in former.into_iter().chain([&owners[partition]]) {
+            *owned.entry(owner).or_default() += keys.len() as u64;
+        }
     }
 
     let nodes = world.nodes.borrow();

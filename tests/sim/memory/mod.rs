@@ -116,6 +116,7 @@ fn regression_seeds_pass() {
         (40_269, "the check of a new owner's room left out the entries that its replica had and the owner lacked"),
         (41_943, "`safe-to-stop` took a node whose report was lost for an empty one"),
         (50_799, "a restarted node protected its replica of a partition that another node had taken"),
+        (62_213, "the check of a new owner's room left out a partition that it gave away only afterwards"),
     ];
 
     for (seed, fault) in seeds {

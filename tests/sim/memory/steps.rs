@@ -1,11 +1,12 @@
 //! Performs the steps of a scenario, and checks what each of them promises.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use nats_ring::NodeName;
 use nats_ring::coord::OnLoss;
+use nats_ring::{NodeName, PartitionId};
 
 use super::invariants::{self, COMPLETE_TAKES_OVER, NO_LOSS_WITH_ROOM, RESTART_KEEPS_ALL, SAFE_MEANS_SAFE, Verdict};
 use super::load::Ledger;
@@ -38,12 +39,13 @@ impl<'a> Operator<'a> {
 
     pub(super) async fn perform(&self, step: Step) -> Verdict {
         let world = self.world;
-        let before = world.census().await;
+        let owners = world.owners().await;
+        let before = world.census_at(&owners);
         let can_spare_node = world.names().len() > NODES_MIN;
 
         match step {
-            Step::Join { memory_bytes } => self.join(memory_bytes, &before).await?,
-            Step::Stop { who } if can_spare_node => self.stop(&world.pick(who), &before).await?,
+            Step::Join { memory_bytes } => self.join(memory_bytes, &before, &owners).await?,
+            Step::Stop { who } if can_spare_node => self.stop(&world.pick(who), &before, &owners).await?,
             Step::Crash { who } if can_spare_node => self.crash(&world.pick(who), &before).await?,
             Step::Stop { .. } | Step::Crash { .. } => {}
             Step::RollingRestart { memory_bytes } => self.restart_each(memory_bytes, &before).await?,
@@ -71,14 +73,15 @@ impl<'a> Operator<'a> {
         invariants::none_lost(&self.lost_since(entries).await, entries, invariant)
     }
 
-    async fn join(&self, memory_bytes: u64, before: &Census) -> Verdict {
+    async fn join(&self, memory_bytes: u64, before: &Census, owners: &BTreeMap<PartitionId, String>) -> Verdict {
         self.world.join(memory_bytes).await;
         self.world.settle().await?;
 
-        self.keeps(&invariants::with_room_at_owner(self.world, self.ledger, before).await, NO_LOSS_WITH_ROOM).await
+        let with_room = invariants::with_room_at_owner(self.world, self.ledger, before, owners).await;
+        self.keeps(&with_room, NO_LOSS_WITH_ROOM).await
     }
 
-    async fn stop(&self, name: &str, before: &Census) -> Verdict {
+    async fn stop(&self, name: &str, before: &Census, owners: &BTreeMap<PartitionId, String>) -> Verdict {
         let safety = self.world.admin.safe_to_stop(&NodeName::new(name).unwrap()).await;
         self.world.stop(name).await?;
         self.world.settle().await?;
@@ -87,7 +90,8 @@ impl<'a> Operator<'a> {
             self.keeps(before, SAFE_MEANS_SAFE).await?;
         }
 
-        self.keeps(&invariants::with_room_at_owner(self.world, self.ledger, before).await, NO_LOSS_WITH_ROOM).await
+        let with_room = invariants::with_room_at_owner(self.world, self.ledger, before, owners).await;
+        self.keeps(&with_room, NO_LOSS_WITH_ROOM).await
     }
 
     async fn restart_each(&self, memory_bytes: u64, before: &Census) -> Verdict {

@@ -60,13 +60,15 @@ def commit(seats: dict[str, Seat], events: list[dict[str, object]], reply: objec
     """A key has one timer, so it is set for the hold that expires first."""
     deadlines = [seat.held_until for seat in seats.values() if seat.held_until is not None]
     timer = min(deadlines) - time.time() if deadlines else None
+    updates = {"state": seats or None, "timer": timer}
+    clear = [name for name, value in updates.items() if value is None]
 
-    return {"state": seats or None, "timer": timer, "publish": events, "reply": reply}
+    return {**updates, "clear": clear, "publish": events, "reply": reply}
 
 
 @app.get("/health")
 def health() -> dict[str, object]:
-    return {"operations": ["hold", "buy"], "reads": ["seats"]}
+    return {"operations": ["hold", "buy"], "reads": ["seats"], "nulls": "ignore"}
 
 
 @app.post("/call/hold")

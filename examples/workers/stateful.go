@@ -1,4 +1,4 @@
-// Counters that survive crashes. `add` with {"key","by"} returns {"count"}.
+// Counters that survive crashes. `add` with {"key","by"} returns {"count"}, and `reset` deletes one.
 //
 //	nats-ring dev --state -- go run stateful.go
 package main
@@ -13,9 +13,16 @@ import (
 
 type object = map[string]any
 
+// A field that is not set is sent as null, and changes nothing.
+type result struct {
+	State *int64   `json:"state"`
+	Reply any      `json:"reply"`
+	Clear []string `json:"clear"`
+}
+
 func main() {
 	http.HandleFunc("/health", func(w http.ResponseWriter, _ *http.Request) {
-		json.NewEncoder(w).Encode(object{"operations": []string{"add"}})
+		json.NewEncoder(w).Encode(object{"operations": []string{"add", "reset"}, "nulls": "ignore"})
 	})
 
 	http.HandleFunc("/call/add", func(w http.ResponseWriter, r *http.Request) {
@@ -30,7 +37,11 @@ func main() {
 		}
 
 		count := turn.State + turn.Body.By
-		json.NewEncoder(w).Encode(object{"state": count, "reply": object{"count": count}})
+		json.NewEncoder(w).Encode(result{State: &count, Reply: object{"count": count}})
+	})
+
+	http.HandleFunc("/call/reset", func(w http.ResponseWriter, _ *http.Request) {
+		json.NewEncoder(w).Encode(result{Clear: []string{"state"}})
 	})
 
 	log.Fatal(http.ListenAndServe("127.0.0.1:"+cmp.Or(os.Getenv("PORT"), "9000"), nil))

@@ -1,4 +1,4 @@
-// Counters that survive crashes, with Node.js only. `add` with {"key","by"} returns {"count"}.
+// Counters that survive crashes, with Node.js only. `add` with {"key","by"} returns {"count"}, and `reset` deletes one.
 //
 // nats-ring dev --state -- node stateful.js
 const { createServer } = require("node:http");
@@ -6,7 +6,8 @@ const { text } = require("node:stream/consumers");
 
 /** @type {(path: string, turn: {state: number | null, body?: {by?: unknown}}) => [number, unknown]} */
 function handle(path, { state, body }) {
-  if (path === "/health") return [200, { operations: ["add"] }];
+  if (path === "/health") return [200, { operations: ["add", "reset"], nulls: "ignore" }];
+  if (path === "/call/reset") return [200, { clear: ["state"] }];
   if (!Number.isSafeInteger(body?.by)) return [400, "by must be an integer"];
 
   const count = (state ?? 0) + Number(body?.by);

@@ -1,4 +1,5 @@
-"""Counters that survive crashes, with the standard library only. `add` with {"key","by"} returns {"count"}.
+"""Counters that survive crashes, with the standard library only. `add` with {"key","by"} returns {"count"}, and
+`reset` deletes the counter.
 
 With --consume, a message with {"by"} is added to its key in the same way.
 
@@ -15,11 +16,15 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
-        self.respond(200, {"operations": ["add"]})
+        self.respond(200, {"operations": ["add", "reset"], "nulls": "ignore"})
 
     def do_POST(self) -> None:
         turn = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         body = turn.get("body")
+
+        if self.path == "/call/reset":
+            self.respond(200, {"clear": ["state"]})
+            return
 
         if not isinstance(body, dict) or type(body.get("by")) is not int:
             self.respond(400, "by must be an integer")

@@ -1,11 +1,11 @@
-// Counters that survive crashes, with Express. `add` with {"key","by"} returns {"count"}.
+// Counters that survive crashes, with Express. `add` with {"key","by"} returns {"count"}, and `reset` deletes one.
 //
 // nats-ring dev --state -- node stateful_express.cjs
 const express = require("express");
 
 const app = express().use(express.json());
 
-app.get("/health", (_, response) => response.json({ operations: ["add"] }));
+app.get("/health", (_, response) => response.json({ operations: ["add", "reset"], nulls: "ignore" }));
 
 app.post("/call/add", (request, response) => {
   /** @type {{state: number | null, body?: {by?: unknown}}} */
@@ -15,5 +15,7 @@ app.post("/call/add", (request, response) => {
   const count = (state ?? 0) + Number(body?.by);
   return response.json({ state: count, reply: { count } });
 });
+
+app.post("/call/reset", (_, response) => response.json({ clear: ["state"] }));
 
 app.listen(Number(process.env.PORT ?? 9000), "127.0.0.1");

@@ -45,6 +45,7 @@ cp examples/workers/stateful_express.cjs "$clients/express"
 files '*.go' | xargs gofmt -l | diff /dev/null -
 go vet examples/workers/counter.go
 go vet examples/workers/stateful.go
+go vet tests/processes/workers/apps/typed_app.go
 go -C "$clients/go" vet "$PWD/examples/clients/client.go"
 go -C benches/table/pcgroups vet
 go -C benches/table/plain vet

@@ -96,7 +96,7 @@ fn checked_rows(
         serve::reject_sidecar_settings(&settings)?;
     }
 
-    let (config, extended) = serve::node_config(&settings)?;
+    let (config, extended) = serve::node_config(&settings, serve::ContainerUse::Node)?;
     warnings.extend(check_files(&config, &extended)?);
 
     let with_context = with_context(settings.basic()?)?;
@@ -197,7 +197,7 @@ fn default_row(setting: &Setting, settings: &ResolvedSettings) -> Result<Setting
     let name = setting.name.to_owned();
 
     if name == "memory"
-        && let Some(memory) = serve::container_memory(settings)?
+        && let Some(memory) = serve::container_memory(settings, serve::ContainerUse::Node)?
     {
         return Ok(SettingRow { name, value: Some(memory), source: SettingSource { kind: "container", origin: None } });
     }

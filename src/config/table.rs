@@ -235,6 +235,10 @@ pub(crate) const SETTINGS: &[Setting] = &[
         .help("NAMES", "Give callers these headers of the worker's responses")
         .kind(List)
         .described_default("none"),
+    Setting::new("forward-headers", Worker, Sidecar)
+        .help("NAMES", "Give the worker these headers of the callers' requests")
+        .kind(List)
+        .described_default("none"),
     Setting::new("content-types", Worker, Sidecar)
         .help("BOOL", "Keep the content types of bodies; if false, the worker gets application/octet-stream")
         .kind(Boolean)

@@ -17,6 +17,7 @@ use crate::types::{NodeName, PartitionId, Version};
 pub struct BuiltinHooks<'a> {
     pub(crate) fast_path: Option<&'a dyn FastPathHooks>,
     pub(crate) membership: Option<&'a dyn MembershipHooks>,
+    pub(crate) key_queue: Option<&'a dyn KeyQueueHooks>,
     pub(crate) plain_headers: Option<&'a dyn PlainHeaders>,
     pub(crate) replica_reads: Option<&'a dyn ReplicaReadHooks>,
     pub(crate) persistence: Option<&'a dyn PersistenceHooks>,
@@ -71,6 +72,18 @@ pub(crate) trait MembershipHooks: Sync {
     fn is_flushing(&self) -> bool {
         false
     }
+}
+
+/// Decides about requests whose key is busy. The methods are called under a lock, and must not block.
+pub(crate) trait KeyQueueHooks: Sync {
+    /// Whether the operation may run beside the key's other requests.
+    fn skips_queue(&self, operation: &str) -> bool;
+
+    /// Whether the request is a first attempt, and certainly has not been executed under its request ID.
+    fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool;
+
+    /// Whether the request should be cancelled if it outlasts its caller. Its execution must then have had no effect.
+    fn is_cancellable(&self, request: &Request) -> bool;
 }
 
 /// Carries the headers of a plain client's request to the service, and those of the response back.

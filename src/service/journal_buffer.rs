@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::{Value, json};
 
-use crate::types::{ErrorCode, PartitionId};
+use crate::types::{ErrorCode, PartitionId, split_operation};
 
 /// Maximum entries per type between two collections. A bound is needed because clients can trigger entries.
 const ENTRIES_PER_TYPE_MAX: usize = 256;
@@ -85,6 +85,9 @@ impl JournalBuffer {
     ) {
         if EXPECTED_CODES.iter().all(|expected| expected.as_str() != code) {
             self.count("request.refused", code, || {
+                // The parameter can hold a caller's credentials.
+                let (operation, _parameter) = split_operation(operation);
+
                 // Truncate both, because the client controls their length.
                 let operation = format!("{operation:.64}");
                 let reason = format!("{:.300}", reason.to_string());

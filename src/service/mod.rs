@@ -6,6 +6,7 @@ mod change_log;
 mod compat;
 mod error;
 mod grant;
+mod headers;
 mod journal_buffer;
 mod memory_hooks;
 
@@ -22,12 +23,13 @@ use serde::de::DeserializeOwned;
 
 #[doc(hidden)]
 pub use builtin::BuiltinHooks;
-#[cfg(feature = "cli")]
-pub(crate) use builtin::PlainHeaders;
-pub(crate) use builtin::{FastPathHooks, MembershipHooks, PersistenceHooks, ReplicaReadHooks};
+pub(crate) use builtin::{
+    FastPathHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks,
+};
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
+pub(crate) use headers::{CallerHeaders, ResponseHead};
 pub use journal_buffer::JournalBuffer;
 pub(crate) use memory_hooks::{AppliedRefill, MemoryHooks, MemoryUsage, Refill, RefillPosition, RefillStep, Shortage};
 

@@ -1,13 +1,15 @@
 //! The content type and encoding of a body, and how they travel between sidecars.
 //!
 //! The ring's messages have no headers. A call therefore carries its label as a parameter of the operation, which a
-//! sidecar of release 0.3 rejects without executing it. A snapshot carries its label in a first chunk.
+//! sidecar of release 0.3 rejects without executing it. The caller's headers follow the label there. A snapshot carries
+//! its label in a first chunk.
 
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::http::request::Builder;
 use serde::de::IgnoredAny;
 
+use crate::service::{CallerHeaders, ServiceError};
 use crate::types::{OPERATION_PARAMETER_SEPARATOR, split_operation};
 
 const JSON_TYPE: &str = "application/json";
@@ -90,8 +92,10 @@ impl BodyLabel {
         Self::new(values.next(), values.next())
     }
 
-    pub(super) fn attach_to(&self, operation: &str) -> String {
-        format!("{operation}{OPERATION_PARAMETER_SEPARATOR}{}", self.encode())
+    pub(super) fn attach_to(&self, operation: &str, headers: &CallerHeaders) -> String {
+        let labelled = format!("{operation}{OPERATION_PARAMETER_SEPARATOR}{}", self.encode());
+
+        if headers.is_empty() { labelled } else { format!("{labelled}\t{}", headers.encode()) }
     }
 
     /// Reverses `attach_to`. There is no label if the caller is a Rust client, or a sidecar of release 0.3.
@@ -110,6 +114,13 @@ impl BodyLabel {
 
         std::str::from_utf8(encoded).ok().map(Self::decode)
     }
+}
+
+/// The headers that `BodyLabel::attach_to` has attached to the operation.
+pub(super) fn attached_headers(operation: &str) -> Result<CallerHeaders, ServiceError> {
+    let encoded = operation.splitn(3, '\t').nth(2);
+
+    encoded.map_or_else(|| Ok(CallerHeaders::default()), CallerHeaders::decode)
 }
 
 /// Returns the text if it is safe in an HTTP or NATS header.
@@ -161,7 +172,11 @@ mod tests {
     #[test]
     fn a_label_survives_an_operation_and_a_chunk() {
         for label in [BodyLabel::default(), BodyLabel::new(Some("text/csv;\tcharset=utf-8"), Some("gzip"))] {
-            assert_eq!(BodyLabel::detach_from(&label.attach_to("add")), ("add", Some(label.clone())));
+            let headers = CallerHeaders([("x-user".to_owned(), "a\tb".to_owned())].into());
+            let operation = label.attach_to("add", &headers);
+
+            assert_eq!(BodyLabel::detach_from(&operation), ("add", Some(label.clone())));
+            assert_eq!(attached_headers(&operation), Ok(headers));
             assert_eq!(BodyLabel::from_chunk(&label.to_chunk()), Some(label));
         }
 

@@ -6,13 +6,14 @@ use super::body_label::BodyLabel;
 use super::response::CallResponse;
 use super::service::{LABELLED_BODIES, WorkerService};
 use crate::node::Ring;
-use crate::service::ServiceError;
+use crate::service::{CallerHeaders, ServiceError};
 use crate::types::ErrorCode;
 
 pub(crate) struct HttpCall<'a> {
     pub(crate) key: &'a [u8],
     pub(crate) operation: &'a str,
     pub(crate) label: BodyLabel,
+    pub(crate) headers: CallerHeaders,
     pub(crate) body: Bytes,
 }
 
@@ -20,7 +21,7 @@ impl HttpCall<'_> {
     pub(crate) async fn send(self, ring: &Ring, service: &WorkerService) -> Result<CallResponse, ServiceError> {
         let call = |operation| ring.call(self.key, operation, self.body.clone()).timeout(service.limits.http_timeout);
         let owner_reads_labels = || ring.owner_announces(self.key, LABELLED_BODIES);
-        let labelled_operation = self.label.attach_to(self.operation);
+        let labelled_operation = self.label.attach_to(self.operation, &self.headers);
 
         if owner_reads_labels().unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES)) {
             match call(&labelled_operation).await {

@@ -6,7 +6,8 @@
 //! `body_label`, and gets a `response`. `supervisor` withdraws the node while the worker is down, and restarts it
 //! through `process` and `launcher` if the sidecar started it.
 //!
-//! `stateful` is the alternative for a worker whose state the ring keeps.
+//! `stateful` is the alternative for a worker whose state the ring keeps. Both kinds use `suspects` to find the work
+//! that crashes a worker.
 
 mod body_label;
 mod caller;
@@ -21,6 +22,7 @@ mod service;
 mod settings;
 mod stateful;
 mod supervisor;
+mod suspects;
 mod worker;
 
 pub(crate) use body_label::BodyLabel;

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::error::Error;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::client::conn::http1;
-use hyper::{Request, Response, Uri};
+use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -165,6 +166,7 @@ pub(super) struct ConnectionPool {
     /// The requests that `exchange_work` has given up, and that the worker may still be working on. Each task returns
     /// whether its request got a response.
     abandoned: Mutex<JoinSet<bool>>,
+    connections_opened: AtomicU64,
 }
 
 type Exchange = BoxFuture<'static, (WorkerConnection, Result<Response<Bytes>, ExchangeError>)>;
@@ -189,7 +191,12 @@ impl Drop for AbandonOnDrop<'_> {
 
 impl ConnectionPool {
     pub(super) fn new(url: Uri) -> Self {
-        Self { url, idle: Mutex::default(), abandoned: Mutex::default() }
+        Self { url, idle: Mutex::default(), abandoned: Mutex::default(), connections_opened: AtomicU64::new(0) }
+    }
+
+    /// While this count stays the same, no new process of the worker has been reached.
+    pub(super) fn connections_opened(&self) -> u64 {
+        self.connections_opened.load(Ordering::Relaxed)
     }
 
     fn idle(&self) -> MutexGuard<'_, VecDeque<WorkerConnection>> {
@@ -216,7 +223,7 @@ impl ConnectionPool {
         let mut connection = self.connection().await?;
         let response = connection.exchange(request, max_bytes).await?;
 
-        self.release(connection);
+        self.release(connection, response.status());
         Ok(response)
     }
 
@@ -237,8 +244,8 @@ impl ConnectionPool {
         let (connection, response) = guard.exchange.insert(exchange.boxed()).await;
         guard.exchange = None;
 
-        if response.is_ok() {
-            self.release(connection);
+        if let Ok(response) = &response {
+            self.release(connection, response.status());
         }
 
         response
@@ -249,14 +256,18 @@ impl ConnectionPool {
             return Ok(connection);
         }
 
-        Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
+        let connection = Box::pin(WorkerConnection::open(self.url.clone())).await.map_err(|error| ExchangeError {
             reason: format!("cannot connect to the worker: {}", root_cause(&*error)),
             kind: ExchangeErrorKind::NotSent,
-        })
+        })?;
+
+        self.connections_opened.fetch_add(1, Ordering::Relaxed);
+        Ok(connection)
     }
 
-    fn release(&self, mut connection: WorkerConnection) {
-        if !connection.driver.has_ended() {
+    /// After an exception, uvicorn closes the connection just after its 500, without saying so.
+    fn release(&self, mut connection: WorkerConnection, status: StatusCode) {
+        if !connection.driver.has_ended() && !status.is_server_error() {
             connection.idle_since = BootClock.now();
             self.idle().push_back(connection);
         }
@@ -338,6 +349,15 @@ mod tests {
 
             tokio::join!(calls, respond(&listener, responses).map(drop));
         }
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_not_reused_after_a_server_error() {
+        let (pool, listener) = listen().await;
+        let failure = OK.replace("200 OK", "500 Internal Server Error");
+        let (_, _still_open) = tokio::join!(get(&pool), async { respond(&listener, &[&failure]).await });
+
+        assert_eq!(tokio::join!(get(&pool), respond(&listener, &[OK])).0.unwrap(), "ok");
     }
 
     #[tokio::test]

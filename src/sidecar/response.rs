@@ -3,24 +3,14 @@
 use bytes::Bytes;
 use hyper::header::LOCATION;
 use hyper::{Response, StatusCode};
-use serde::{Deserialize, Serialize};
 
 use super::body_label::BodyLabel;
 use super::contract::{instance_id, response_error};
 use super::settings::Passthrough;
 use super::worker::outcome_unknown;
-use crate::rpc::{Headers, envelope};
-use crate::service::ServiceError;
+use crate::rpc::envelope;
+use crate::service::{ResponseHead, ServiceError};
 use crate::types::ErrorCode;
-
-/// Tells a status that is the worker's from one that is the ring's.
-const STATUS_HEADER: &str = "Ring-Status";
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ResponseHead {
-    pub(crate) status: u16,
-    pub(crate) headers: Headers,
-}
 
 #[derive(Debug)]
 pub(crate) struct CallResponse {
@@ -41,16 +31,7 @@ impl CallResponse {
         let (parts, body) = response.into_parts();
         let mut passed = Self::new(&passthrough.response_label(&parts.headers), body);
 
-        if passthrough.status {
-            passed.head.status = parts.status.as_u16();
-            passed.head.headers.push((STATUS_HEADER.to_owned(), parts.status.as_str().to_owned()));
-        }
-
-        for name in &passthrough.headers {
-            let values = parts.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-            passed.head.headers.extend(values.map(|value| (name.clone(), value.to_owned())));
-        }
-
+        passthrough.add_to(&mut passed.head, parts.status, &parts.headers);
         Ok(passed)
     }
 
@@ -64,18 +45,6 @@ impl CallResponse {
             .map_err(|error| outcome_unknown(&format!("cannot read the owner's response: {error}")))?;
 
         Ok(Self { head, body })
-    }
-}
-
-impl ResponseHead {
-    /// The headers for a plain NATS client, whose library recognises a failure by those of the service API.
-    pub(super) fn into_nats_headers(mut self) -> Headers {
-        if !(200..300).contains(&self.status) {
-            self.headers.push(("Nats-Service-Error".to_owned(), format!("the worker responded with {}", self.status)));
-            self.headers.push(("Nats-Service-Error-Code".to_owned(), self.status.to_string()));
-        }
-
-        self.headers
     }
 }
 

@@ -15,16 +15,18 @@ use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::{RwLock, Semaphore};
 
-use super::body_label::BodyLabel;
+use super::body_label::{BodyLabel, attached_headers};
 use super::contract::{KEY_HEADER, WorkerHook, escape, grant_json, instance_id, with_grant};
 use super::rejections::{REJECTION_ADVICE, Rejections};
 use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
+use super::suspects::{CrashSuspects, Work};
 use super::worker::{PROBE_INTERVAL, ProbeError, ResponseLimits, Worker, not_executed, outcome_unknown};
 use crate::node::{Ring, WeakRing};
 use crate::rpc::Headers;
 use crate::service::{
-    BoxError, BuiltinHooks, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request, Service, ServiceError,
+    BoxError, BuiltinHooks, CallerHeaders, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request,
+    Service, ServiceError,
 };
 use crate::types::{BootClock, Clock, ErrorCode, PartitionId, lazy_timeout};
 
@@ -65,7 +67,8 @@ pub(crate) struct WorkerService {
     pub(super) worker: Worker,
     hook_timeout: Duration,
     pub(crate) limits: CallLimits,
-    passthrough: Passthrough,
+    pub(crate) passthrough: Passthrough,
+    pub(super) suspects: CrashSuspects,
     response_max_bytes: usize,
     request_permits: Semaphore,
     discard_permits: Semaphore,
@@ -88,6 +91,7 @@ impl WorkerService {
             hook_timeout,
             limits,
             passthrough,
+            suspects: CrashSuspects::default(),
             response_max_bytes,
             request_permits: Semaphore::new(limits.max_calls),
             discard_permits: Semaphore::new(CONCURRENT_DISCARDS),
@@ -412,6 +416,9 @@ impl Service for WorkerService {
             return Err(ServiceError::bad_request(format!("a key must have 1 to {KEY_MAX_BYTES} bytes")));
         }
 
+        let work = Work::call(&request.key, operation, &request.payload);
+        let mut trial = self.suspects.admit(work, request.remaining / 4).await?;
+
         // Half of the caller's time is left for the worker.
         let _permit =
             lazy_timeout(request.remaining / 2, pin!(self.request_permits.acquire())).await.ok_or_else(|| {
@@ -428,8 +435,15 @@ impl Service for WorkerService {
         let call = self.post_for(grant, &["/call/", operation].concat(), label.unwrap_or_default(), &request.payload);
         let call = call.header(KEY_HEADER, escape(&request.key));
         let call = request.once.iter().fold(call, |call, once| call.header("ring-request-id", once.id.to_string()));
-        let response = self.send_work(grant, call, request.payload, self.limits.timeout).await?;
 
+        let headers = attached_headers(&request.operation)?.only(&self.passthrough.caller_headers);
+        let call = headers.0.into_iter().fold(call, |call, (name, value)| call.header(name, value));
+
+        trial.send_to(self.worker.instance());
+        let response = self.send_work(grant, call, request.payload, self.limits.timeout).await;
+        trial.end(response.as_ref().err());
+
+        let response = response?;
         if takes_headers {
             CallResponse::from_worker(response, &self.passthrough)?.encode()
         } else {
@@ -451,7 +465,8 @@ impl MembershipHooks for WorkerService {
 impl PlainHeaders for WorkerService {
     fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
         let label = BodyLabel::of_nats(headers);
-        if label.is_implied_by(&request.payload) {
+        let headers = CallerHeaders::of_nats(&self.passthrough.caller_headers, headers);
+        if label.is_implied_by(&request.payload) && headers.is_empty() {
             return None;
         }
 
@@ -460,7 +475,7 @@ impl PlainHeaders for WorkerService {
 
         is_understood
             .unwrap_or_else(|| ring.all_members_announce(LABELLED_BODIES))
-            .then(|| label.attach_to(&request.operation))
+            .then(|| label.attach_to(&request.operation, &headers))
     }
 
     fn take_plain_headers(&self, response: &mut Bytes) -> Headers {

@@ -3,9 +3,13 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, StatusCode};
 
 use super::body_label::BodyLabel;
+use crate::service::{CallerHeaders, ResponseHead};
+
+/// Tells a status that is the worker's from one that is the ring's.
+const STATUS_HEADER: &str = "Ring-Status";
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallLimits {
@@ -18,18 +22,44 @@ pub(crate) struct CallLimits {
     pub(crate) http_timeout: Duration,
 }
 
-/// The parts of the worker's responses that reach callers unchanged.
+/// The parts of calls and responses that pass between callers and the worker unchanged.
 #[derive(Debug, Clone)]
 pub(crate) struct Passthrough {
     /// Whether callers get any status with its body, instead of 200 or one of the ring's errors.
     pub(crate) status: bool,
     /// Spelt as the user gave them, because NATS headers are case-sensitive.
     pub(crate) headers: Vec<String>,
+    /// The names of the callers' headers that reach the worker.
+    pub(crate) caller_headers: Vec<String>,
     /// Whether declared content types count. If not, the worker gets opaque bodies, as in release 0.3.
     pub(crate) content_types: bool,
 }
 
 impl Passthrough {
+    /// Whether callers get more of a response than its body.
+    pub(crate) fn has_response_head(&self) -> bool {
+        self.status || !self.headers.is_empty()
+    }
+
+    pub(crate) fn select_caller_headers(&self, headers: &HeaderMap) -> CallerHeaders {
+        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
+
+        CallerHeaders::select(&self.caller_headers, headers)
+    }
+
+    /// Adds the parts of the worker's response that callers get.
+    pub(super) fn add_to(&self, head: &mut ResponseHead, status: StatusCode, headers: &HeaderMap) {
+        if self.status {
+            head.status = status.as_u16();
+            head.headers.push((STATUS_HEADER.to_owned(), status.as_str().to_owned()));
+        }
+
+        for name in &self.headers {
+            let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+            head.headers.extend(values.map(|value| (name.clone(), value.to_owned())));
+        }
+    }
+
     pub(super) fn request_label(&self, declared: BodyLabel) -> BodyLabel {
         if self.content_types { declared } else { BodyLabel::opaque() }
     }

@@ -12,6 +12,7 @@ use super::publisher::{MessageSink, Publisher};
 use super::service::StateService;
 use super::stats::Counters;
 use super::store::StateStore;
+use super::streams::JetStreamSink;
 use super::subjects::PublishRules;
 use super::timer_task::TimerTask;
 use crate::connect::StreamClient;
@@ -42,6 +43,8 @@ pub(crate) struct StateSettings {
     pub(crate) data_dir: Option<PathBuf>,
     pub(crate) sync: bool,
     pub(crate) timer_concurrency: usize,
+    /// The names of the callers' headers that reach the handler.
+    pub(crate) forward_headers: Vec<String>,
 }
 
 impl Default for StateSettings {
@@ -54,6 +57,7 @@ impl Default for StateSettings {
             data_dir: None,
             sync: false,
             timer_concurrency: DEFAULT_TIMER_CONCURRENCY,
+            forward_headers: Vec::new(),
         }
     }
 }
@@ -215,7 +219,7 @@ impl<H: StateHandler> StatefulConsumer<H> {
 struct AssembledNode {
     node: NodeBuilder,
     service: Arc<StateService>,
-    publisher: StreamClient,
+    publisher: JetStreamSink,
 }
 
 impl StateSettings {
@@ -274,7 +278,9 @@ impl StateSettings {
         };
 
         let service = self.build_service(handler, facts)?;
-        Ok(AssembledNode { node, service, publisher: StreamClient::new(nats.data()) })
+        let publisher = JetStreamSink::new(StreamClient::new(nats.data()), self.publish.clone());
+
+        Ok(AssembledNode { node, service, publisher })
     }
 
     pub(super) fn build_service(
@@ -300,6 +306,7 @@ impl StateSettings {
             executor,
             memory_bytes: self.memory_bytes,
             own_quota_bytes: quota_bytes,
+            forward_headers: self.forward_headers.clone(),
             consumer: OnceLock::new(),
         }))
     }
@@ -350,6 +357,7 @@ impl StateSettings {
             tokio::join!(
                 async { while run_catching_panic("timers", timers.run()).await {} },
                 async { while run_catching_panic("publisher", publisher.run()).await {} },
+                async { while run_catching_panic("stream check", sink.monitor(&executor.store)).await {} },
                 async { while run_catching_panic("reply expiry", expire_replies(&executor.store)).await {} },
             );
         });

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 
-use super::inspection::{self, DELETE_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION, ListRequest};
+use super::inspection::{
+    self, DELETE_OPERATION, GET_OPERATION, KeyPage, KeyState, LIST_OPERATION, ListRequest, SKIP_OPERATION,
+};
 use crate::rpc::{CallError, CallOptions, Caller, Resend, WRITE_TIMEOUT};
 use crate::service::ServiceError;
 
@@ -50,7 +52,7 @@ impl StateClient {
         Self { timeout, ..self }
     }
 
-    /// Returns what the ring holds for the key, or `None` if it holds nothing. Runs in order with the key's turns.
+    /// Returns what the ring holds for the key, or `None` if it holds nothing. Does not wait for a running turn.
     ///
     /// # Errors
     /// [`CallError`] if the key's owner cannot be reached.
@@ -67,13 +69,22 @@ impl StateClient {
         self.call(key, DELETE_OPERATION, inspection::encode(&false)?, Resend::Once(None)).await
     }
 
-    /// Like [`StateClient::delete`], and also discards the key's unpublished messages. Use it if a stream will never
-    /// accept one of them, because that message holds back the key's later ones.
+    /// Like [`StateClient::delete`], and also discards the key's unpublished messages.
     ///
     /// # Errors
     /// [`CallError`] as for any call.
     pub async fn purge(&self, key: &str) -> Result<bool, CallError> {
         self.call(key, DELETE_OPERATION, inspection::encode(&true)?, Resend::Once(None)).await
+    }
+
+    /// Discards the key's oldest unpublished message if the owner has failed to publish it, and returns whether it did.
+    /// The key's state stays. Use it if no stream will ever accept that message, which holds back the later ones. If an
+    /// attempt has timed out, or is in flight, a stream may have the message all the same.
+    ///
+    /// # Errors
+    /// [`CallError`] as for any call.
+    pub async fn skip_message(&self, key: &str) -> Result<bool, CallError> {
+        self.call(key, SKIP_OPERATION, Bytes::new(), Resend::Once(None)).await
     }
 
     /// Lists up to `limit` keys that start with `prefix` and have a state or a timer, in ascending order. To continue,

@@ -20,9 +20,11 @@ use super::data::partition::{KeyEntry, Timer};
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
 use super::data::rows::{ReplyRow, remaining_ms};
 use super::durability::{self, CommitRule};
+use super::full_reply::{CallerDetails, bare_outcome};
 use super::handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
 use super::inspection::{
-    self, DELETE_OPERATION, GET_OPERATION, IMPORT_OPERATION, ImportRequest, LIST_OPERATION, time_to_timer,
+    self, DELETE_OPERATION, GET_OPERATION, IMPORT_OPERATION, ImportRequest, LIST_OPERATION, SKIP_OPERATION,
+    time_to_timer,
 };
 use super::stats::Counters;
 use super::store::StateStore;
@@ -43,6 +45,13 @@ const KEY_MAX_BYTES: usize = 1024;
 pub(super) struct UncommittedOutcome {
     pub(super) outcome: Result<Bytes, ServiceError>,
     pub(super) version: Version,
+}
+
+/// A call for the handler.
+struct Call {
+    key: Arc<str>,
+    request: Request,
+    caller: CallerDetails,
 }
 
 /// How a call begins.
@@ -71,51 +80,88 @@ impl TurnExecutor {
     ///
     /// # Errors
     /// The request changed and recorded nothing.
-    pub(super) async fn execute(&self, grant: &Grant, request: Request) -> Result<UncommittedOutcome, ServiceError> {
+    pub(super) async fn execute(
+        &self,
+        grant: &Grant,
+        mut request: Request,
+    ) -> Result<UncommittedOutcome, ServiceError> {
         let key = parse_key(&request.key)?;
 
+        // An operator's request does not wait for a timer, because it may be meant to remove one that hangs.
+        match (request.operation.as_str(), request.form) {
+            (GET_OPERATION | LIST_OPERATION, Form::Native) => return self.inspect(grant, &key, &request),
+            (DELETE_OPERATION, Form::Native) => return self.delete(grant, key, &request),
+            (SKIP_OPERATION, Form::Native) => return self.skip_message(grant, key, &request),
+            (IMPORT_OPERATION, Form::Native) => return self.import(grant, key, &request).await,
+            (TIMER_OPERATION, Form::Native) => return self.fire_timer(grant, key, request.remaining).await,
+            _ => {}
+        }
+
         // A key whose queue is always full would starve its timer. `timer_task` retries and reports a failure.
-        // An operator's request does not wait for that, because it may be meant to remove a timer that hangs.
-        let is_internal = [GET_OPERATION, LIST_OPERATION, DELETE_OPERATION, IMPORT_OPERATION, TIMER_OPERATION]
-            .contains(&&*request.operation);
-        if !is_internal && self.store.owned(grant)?.data.timers.take_crowded_out(&key) {
+        if self.store.owned(grant)?.data.timers.take_crowded_out(&key) {
             let _ = Box::pin(self.fire_timer(grant, Arc::clone(&key), request.remaining)).await;
         }
 
-        match (request.operation.as_str(), request.form) {
-            (GET_OPERATION | LIST_OPERATION, Form::Native) => self.inspect(grant, &key, &request),
-            (DELETE_OPERATION, Form::Native) => self.delete(grant, key, &request),
-            (IMPORT_OPERATION, Form::Native) => self.import(grant, key, &request).await,
-            (TIMER_OPERATION, Form::Native) => self.fire_timer(grant, key, request.remaining).await,
-            (MESSAGE_OPERATION, Form::Native) => self.apply_message(grant, key, &request).await,
-            (operation, _) if self.handler.is_read(operation) => self.read(grant, key, request).await,
-            _ => self.call(grant, key, request).await,
+        if request.operation == MESSAGE_OPERATION && request.form == Form::Native {
+            return self.apply_message(grant, key, &request).await;
         }
+
+        let caller = CallerDetails::take_from(&mut request)?;
+        self.decide_call(grant, Call { key, request, caller }).await
     }
 
-    async fn call(&self, grant: &Grant, key: Arc<str>, request: Request) -> Result<UncommittedOutcome, ServiceError> {
-        let identity = CallIdentity::of(&request);
-        let is_ring_retry = request.form == Form::Native && identity.is_some_and(|call| call.dedup.again);
+    /// Runs a call, and gives its outcome the form that its caller takes.
+    async fn decide_call(&self, grant: &Grant, call: Call) -> Result<UncommittedOutcome, ServiceError> {
+        let is_read = self.handler.is_read(&call.request.operation);
+        let is_ring_retry = call.request.form == Form::Native && call.request.once.is_some_and(|dedup| dedup.again);
+        let takes_full_reply = call.caller.takes_full_reply;
+
+        let mut finished = if is_read { self.read(grant, call).await? } else { self.write(grant, call).await? };
+        if !takes_full_reply {
+            finished.outcome = finished.outcome.and_then(bare_outcome);
+        }
+
+        // The router need not wait for its unanswered attempts, because they would get the recorded rejection too.
+        if is_ring_retry
+            && !is_read
+            && let Err(rejection) = &mut finished.outcome
+            && is_rejection(rejection)
+        {
+            Rejection::mark_final(rejection);
+        }
+
+        Ok(finished)
+    }
+
+    async fn write(&self, grant: &Grant, call: Call) -> Result<UncommittedOutcome, ServiceError> {
+        let Call { key, request, caller } = call;
+        let identity = CallIdentity::of(&request).map(|identity| identity.with_headers(&caller.headers));
 
         // A recorded outcome comes before every check, so that an executed call is never reported as not executed.
-        let mut finished = match self.begin_call(grant, &key, identity.as_ref())? {
-            CallStart::Replay(recorded) => recorded,
-            CallStart::Run(entry) => {
-                self.handler.check_operation(&request.operation)?;
-
-                let change_bytes = request.payload.len() + entry.state.as_deref().map_or(0, str::len);
-                durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
-
-                let id = identity.map_or_else(|| RequestId::generate(&self.rng), |call| call.dedup.id);
-                let result = self.handler.run(self.input(&key, id, entry, TurnEvent::Call(request))).await;
-
-                self.finish_call(grant, key, identity, result)?
-            }
+        let entry = match self.begin_call(grant, &key, identity.as_ref())? {
+            CallStart::Replay(recorded) => return Ok(recorded),
+            CallStart::Run(entry) => entry,
         };
 
-        // The router need not wait for its unanswered attempts, because they would get the same rejection.
-        if is_ring_retry && let Err(rejection) = &mut finished.outcome {
-            Rejection::mark_final(rejection);
+        self.handler.check_operation(&request.operation)?;
+
+        let change_bytes = request.payload.len() + entry.state.as_deref().map_or(0, str::len);
+        durability::admit_write(grant, self.commit_rule, change_bytes, request.remaining).await?;
+
+        let given_id = identity.map(|call| call.dedup.id);
+        let callers_id = given_id.filter(|id| !id.is_generated());
+        let attempt = match callers_id {
+            Some(id) => self.store.owned(grant)?.attempts.start(id),
+            None => 1,
+        };
+
+        let id = given_id.unwrap_or_else(|| RequestId::generate(&self.rng));
+        let input = self.input(&key, id, attempt, entry, TurnEvent::Call(request, caller.headers));
+        let result = self.handler.run(input).await;
+        let finished = self.finish_call(grant, key, identity, result)?;
+
+        if let Some(id) = callers_id {
+            self.store.slot(grant.partition).lock().attempts.finish(id);
         }
 
         Ok(finished)
@@ -169,13 +215,15 @@ impl TurnExecutor {
     }
 
     /// Runs an operation that is declared as a read. It records nothing.
-    async fn read(&self, grant: &Grant, key: Arc<str>, request: Request) -> Result<UncommittedOutcome, ServiceError> {
+    async fn read(&self, grant: &Grant, call: Call) -> Result<UncommittedOutcome, ServiceError> {
+        let Call { key, request, caller } = call;
         let (entry, version) = self.current_entry(grant, &key)?;
         let operation = request.operation.clone();
         let state = entry.state.clone();
 
         let id = RequestId::generate(&self.rng);
-        let result = self.handler.run(self.input(&key, id, entry, TurnEvent::Call(request))).await;
+        let input = self.input(&key, id, 1, entry, TurnEvent::Call(request, caller.headers));
+        let result = self.handler.run(input).await;
 
         if let Ok(output) = &result {
             self.check_output(output)?;
@@ -207,11 +255,11 @@ impl TurnExecutor {
 
         durability::admit_write(grant, self.commit_rule, entry.state.as_deref().map_or(0, str::len), remaining).await?;
 
-        self.store.owned(grant)?.data.timers.start_turn(&key);
+        let attempt = self.store.owned(grant)?.data.timers.start_turn(&key);
 
         let name = format!("{}/{}/{}", grant.token.ring, grant.partition, timer.set_by);
         let id = RequestId::from_u128(xxh3_128(name.as_bytes()));
-        let output = self.handler.run(self.input(&key, id, entry, TurnEvent::Timer)).await?;
+        let output = self.handler.run(self.input(&key, id, attempt, entry, TurnEvent::Timer)).await?;
         self.check_output(&output)?;
 
         let mut effects = output.effects;
@@ -245,7 +293,8 @@ impl TurnExecutor {
 
         let identity = [message.timestamp_nanos.to_le_bytes(), message.sequence.to_le_bytes()];
         let id = RequestId::from_u128(xxh3_128(identity.as_flattened()) ^ grant.token.ring.as_u128());
-        let mut output = self.handler.run(self.input(&key, id, entry, TurnEvent::Message(message))).await?;
+        let input = self.input(&key, id, message.attempt, entry, TurnEvent::Message(message));
+        let mut output = self.handler.run(input).await?;
         self.check_output(&output)?;
 
         // A rebuild of lost state repeats the turn at another version, and must publish with the same IDs.
@@ -290,7 +339,32 @@ impl TurnExecutor {
         let has_messages = discards_messages && self.store.owned(grant)?.data.messages_of(&key).next().is_some();
         let reply = inspection::encode(&(!entry.is_empty() || has_messages))?;
         let effects =
-            TurnEffects { state: Update::Clear, timer: Update::Clear, messages: Vec::new(), discards_messages };
+            TurnEffects { state: Update::Clear, timer: Update::Clear, discards_messages, ..TurnEffects::default() };
+
+        self.finish_call(grant, key, identity, Ok(TurnOutput { reply, effects }))
+    }
+
+    /// Only a message that has failed is discarded, because any other may be about to be stored. It is deduplicated
+    /// like a call.
+    fn skip_message(
+        &self,
+        grant: &Grant,
+        key: Arc<str>,
+        request: &Request,
+    ) -> Result<UncommittedOutcome, ServiceError> {
+        let identity = CallIdentity::of(request);
+        if let CallStart::Replay(recorded) = self.begin_call(grant, &key, identity.as_ref())? {
+            return Ok(recorded);
+        }
+
+        durability::check_replicas(grant, self.commit_rule)?;
+
+        let held = self.store.owned(grant)?;
+        let skipped_message = held.data.messages_of(&key).next().filter(|id| held.failed_messages.contains(id));
+        drop(held);
+
+        let reply = inspection::encode(&skipped_message.is_some())?;
+        let effects = TurnEffects { skipped_message, ..TurnEffects::default() };
 
         self.finish_call(grant, key, identity, Ok(TurnOutput { reply, effects }))
     }
@@ -351,9 +425,9 @@ impl TurnExecutor {
         Ok((held.data.entry(key), held.data.version()))
     }
 
-    fn input(&self, key: &Arc<str>, id: RequestId, entry: KeyEntry, event: TurnEvent) -> TurnInput {
+    fn input(&self, key: &Arc<str>, id: RequestId, attempt: u32, entry: KeyEntry, event: TurnEvent) -> TurnInput {
         let timer = entry.timer.and_then(|_| time_to_timer(&entry, self.store.clock.now()));
-        TurnInput { key: Arc::clone(key), id, state: entry.state, timer, event }
+        TurnInput { key: Arc::clone(key), id, attempt, state: entry.state, timer, event }
     }
 
     fn check_output(&self, output: &TurnOutput) -> Result<(), ServiceError> {

@@ -1,23 +1,27 @@
 //! The code that decides a turn: an application's [`StateHandler`], or any other handler over raw JSON.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::full_reply::FullReply;
 use super::turn::{Turn, TurnEffects};
 use crate::consumer::StreamMessage;
-use crate::service::{Request, ServiceError};
+use crate::service::{CallerHeaders, Request, ServiceError};
 use crate::types::RequestId;
 
 /// Handles the events of keys whose state the ring keeps. See the [module's example](crate::state).
 ///
 /// For one key, the methods are called one at a time, in the order in which the events reach its owner. Different keys
 /// run concurrently. A method that takes longer than [`NodeBuilder::call_timeout`](crate::NodeBuilder::call_timeout) is
-/// cancelled. If it fails, panics or is cancelled, nothing changes.
+/// cancelled. So is a call with a generated request ID that has waited for its key, when its caller's time runs out. If
+/// a method fails, panics or is cancelled, nothing changes.
 #[async_trait]
 pub trait StateHandler: Send + Sync + 'static {
     /// The state of one key. It is stored as JSON, which the previous and the next version of your program must be able
@@ -57,7 +61,7 @@ pub trait StateHandler: Send + Sync + 'static {
 
 /// The cause of a turn.
 pub(crate) enum TurnEvent {
-    Call(Request),
+    Call(Request, CallerHeaders),
     Timer,
     Message(Arc<StreamMessage>),
 }
@@ -66,6 +70,8 @@ pub(crate) struct TurnInput {
     pub(crate) key: Arc<str>,
     /// The same for every attempt.
     pub(crate) id: RequestId,
+    /// Counts this owner's attempts, from 1.
+    pub(crate) attempt: u32,
     /// As JSON.
     pub(crate) state: Option<Arc<str>>,
     /// The time until the key's timer fires.
@@ -77,9 +83,6 @@ pub(crate) struct TurnOutput {
     pub(crate) reply: Bytes,
     pub(crate) effects: TurnEffects,
 }
-
-/// The error code of a timer or message during which the handler's process died, possibly because of that event.
-pub(crate) const HANDLER_CRASHED: &str = "handler_crashed";
 
 /// A handler whose states are JSON text.
 #[async_trait]
@@ -114,22 +117,30 @@ pub(super) struct TypedHandler<H> {
     pub(super) reads: Vec<&'static str>,
 }
 
-#[async_trait]
-impl<H: StateHandler> RawHandler for TypedHandler<H> {
-    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
-        let TurnInput { key, id, state, timer, event } = input;
+impl<H: StateHandler> TypedHandler<H> {
+    async fn run_turn(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
+        let TurnInput { key, id, attempt, state, timer, event } = input;
         let state = state.as_deref().map(serde_json::from_str).transpose().map_err(|error| {
             ServiceError::internal(format!("nothing was changed: cannot decode the state of key '{key:.64}': {error}"))
         })?;
 
-        let mut turn = Turn::new(key, id, state, timer);
+        let mut turn = Turn::new(key, id, attempt, state, timer);
         let reply = match event {
-            TurnEvent::Call(request) => self.handler.call(&mut turn, request).await?,
+            TurnEvent::Call(request, _) => FullReply::escape(self.handler.call(&mut turn, request).await?)?,
             TurnEvent::Message(message) => self.handler.message(&mut turn, &message).await.map(|()| Bytes::new())?,
             TurnEvent::Timer => self.handler.timer(&mut turn).await.map(|()| Bytes::new())?,
         };
 
         Ok(TurnOutput { reply, effects: turn.into_effects()? })
+    }
+}
+
+#[async_trait]
+impl<H: StateHandler> RawHandler for TypedHandler<H> {
+    async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
+        let result = AssertUnwindSafe(self.run_turn(input)).catch_unwind().await;
+
+        result.unwrap_or_else(|_| Err(ServiceError::internal("nothing was changed: the handler panicked")))
     }
 
     fn operations(&self) -> Vec<&'static str> {

@@ -19,6 +19,8 @@ pub(super) const GET_OPERATION: &str = "$get";
 pub(super) const LIST_OPERATION: &str = "$list";
 /// Takes whether to discard unpublished messages too, and returns whether there was anything to delete.
 pub(super) const DELETE_OPERATION: &str = "$delete";
+/// Returns whether the key had a message that could not be published.
+pub(super) const SKIP_OPERATION: &str = "$skip";
 /// Takes an `ImportRequest`, and returns false if the key keeps what it has.
 pub(super) const IMPORT_OPERATION: &str = "$import";
 

@@ -40,9 +40,10 @@
 //! - `backup` serves exports and imports, and `backup_client` requests them.
 //! - `data` has a partition's contents and their format.
 //! - Execution: `store` holds the partitions and commits changes, `executor` runs a turn, and `durability` says when
-//!   its outcome may be shown. `service` connects them to the ring, and `stats` reports on them.
-//! - Background work: `timer_task` fires timers, and `publisher` sends messages to the `subjects` that are allowed.
-//!   `consumption` turns the messages of a stream into turns.
+//!   its outcome may be shown. `service` connects them to the ring, and `stats` reports on them. `full_reply` carries
+//!   a call's headers and status.
+//! - Background work: `timer_task` fires timers, and `publisher` sends messages to the `subjects` that are allowed,
+//!   through `streams`. `consumption` turns the messages of a stream into turns.
 //!
 //! Every turn, also that of a timer or message, is a call through the ring. The ring therefore serialises the turns of
 //! a key, and waits for them before a handoff.
@@ -56,6 +57,7 @@ mod consumption;
 mod data;
 mod durability;
 mod executor;
+mod full_reply;
 mod handler;
 #[cfg(feature = "testing")]
 mod in_memory;
@@ -64,6 +66,7 @@ mod publisher;
 mod service;
 mod stats;
 mod store;
+mod streams;
 mod subjects;
 mod timer_task;
 mod turn;
@@ -83,9 +86,11 @@ pub(crate) use data::imported::SourcePosition;
 pub use data::replies::request_id;
 #[cfg(feature = "cli")]
 pub(crate) use data::rows::OutgoingMessage;
+#[cfg(feature = "cli")]
+pub(crate) use full_reply::{FULL_REPLIES, FullReply, with_headers};
 pub use handler::StateHandler;
 #[cfg(feature = "cli")]
-pub(crate) use handler::{HANDLER_CRASHED, RawHandler, TurnEvent, TurnInput, TurnOutput};
+pub(crate) use handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
 pub use inspection::{KeyPage, KeyState, KeySummary};
 #[cfg(feature = "cli")]
 pub(crate) use service::{STATE_KIND, StateService};

@@ -2,7 +2,8 @@
 //!
 //! A message is sent only after the previous one of its key was stored. If that fails, the key is *blocked*. Blocked
 //! keys are retried beside the others, because an attempt can take seconds to fail. A message can be sent again, also
-//! by the next owner, always with the same `Nats-Msg-Id`.
+//! by the next owner, always with the same `Nats-Msg-Id`. A planned release first waits in `finish_publishing`, so that
+//! it repeats nothing, however late the next owner starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Unbounded};
@@ -13,13 +14,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::join_all;
 use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::CancellationToken;
 
 use super::data::rows::{MessageId, OutgoingMessage, PendingMessage};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::TurnExecutor;
-use super::store::{HeldPartition, StateSlot};
+use super::store::{HeldPartition, StateSlot, StateStore};
 use super::subjects::{MESSAGE_ID_HEADER, message_id};
-use crate::connect::StreamClient;
 use crate::rpc::Rejection;
 use crate::service::Grant;
 use crate::types::Backoff;
@@ -42,14 +43,9 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 pub(super) trait MessageSink: Send + Sync + 'static {
     /// Returns once a stream has stored the message, or fails within a few seconds.
     async fn store(&self, message: OutgoingMessage) -> Result<(), String>;
-}
 
-#[async_trait]
-impl MessageSink for StreamClient {
-    async fn store(&self, message: OutgoingMessage) -> Result<(), String> {
-        let stored = Self::store(self, &message.subject, &message.headers, message.body).await;
-        stored.map_err(|error| error.to_string())
-    }
+    /// Reports unfit streams to `store`, for as long as there is anything to check.
+    async fn monitor(&self, _store: &StateStore) {}
 }
 
 type Batch = Vec<(MessageId, PendingMessage)>;
@@ -65,14 +61,15 @@ struct OutboxProgress {
 struct Outbox<'a> {
     slot: &'a StateSlot,
     grant: Grant,
+    releasing: CancellationToken,
     progress: Mutex<OutboxProgress>,
     has_blocked_keys: Notify,
 }
 
 impl<'a> Outbox<'a> {
-    fn new(slot: &'a StateSlot, grant: Grant) -> Self {
+    fn new(slot: &'a StateSlot, grant: Grant, releasing: CancellationToken) -> Self {
         let progress = OutboxProgress { next: Unbounded, blocked: BTreeSet::new() };
-        Self { slot, grant, progress: Mutex::new(progress), has_blocked_keys: Notify::new() }
+        Self { slot, grant, releasing, progress: Mutex::new(progress), has_blocked_keys: Notify::new() }
     }
 
     fn progress(&self) -> MutexGuard<'_, OutboxProgress> {
@@ -125,6 +122,8 @@ struct KeyOutcome {
     key: Arc<str>,
     stored: Vec<MessageId>,
     failure: Option<String>,
+    /// The message that a stream did not accept.
+    rejected: Option<MessageId>,
 }
 
 pub(super) struct Publisher<'a> {
@@ -147,13 +146,18 @@ impl<'a> Publisher<'a> {
 
     async fn run_partition(&self, slot: &StateSlot) {
         loop {
-            let grant = slot.lock().grant.clone();
-            let Some(grant) = grant.filter(|grant| !grant.is_revoked()) else {
+            let outbox = {
+                let held = slot.lock();
+                let grant = held.grant.clone().filter(|grant| !grant.is_revoked());
+
+                grant.map(|grant| Outbox::new(slot, grant, held.releasing.clone()))
+            };
+
+            let Some(outbox) = outbox else {
                 slot.has_messages.notified().await;
                 continue;
             };
 
-            let outbox = Outbox::new(slot, grant);
             tokio::select! {
                 biased;
                 () = self.publish_new(&outbox) => {}
@@ -184,7 +188,7 @@ impl<'a> Publisher<'a> {
                 continue;
             }
 
-            let failed = self.publish_batch(&outbox.grant, batch, &self.first_attempt_bytes).await;
+            let failed = self.publish_batch(outbox, batch, &self.first_attempt_bytes).await;
             if !failed.is_empty() {
                 outbox.progress().blocked.extend(failed);
                 outbox.has_blocked_keys.notify_one();
@@ -209,7 +213,7 @@ impl<'a> Publisher<'a> {
             let Some(messages) = messages else { return };
 
             for batch in messages.chunks(BATCH_MESSAGES_MAX) {
-                for key in self.publish_batch(&outbox.grant, batch.to_vec(), &self.retry_bytes).await {
+                for key in self.publish_batch(outbox, batch.to_vec(), &self.retry_bytes).await {
                     recovered.remove(&key);
                 }
             }
@@ -217,14 +221,17 @@ impl<'a> Publisher<'a> {
             let is_stalled = outbox.unblock(&recovered);
             if !is_stalled && let Ok(mut held) = self.executor.store.owned(&outbox.grant) {
                 held.publish_failure = None;
+                held.failed_messages.clear();
             }
         }
     }
 
     /// Returns the keys that have failed.
-    async fn publish_batch(&self, grant: &Grant, batch: Batch, budget: &Semaphore) -> Vec<Arc<str>> {
+    async fn publish_batch(&self, outbox: &Outbox<'_>, batch: Batch, budget: &Semaphore) -> Vec<Arc<str>> {
+        let grant = &outbox.grant;
         let Some((last, _)) = batch.last() else { return Vec::new() };
         let committed = wait_until_committed(grant, *last).await;
+        let _publishing = outbox.slot.publishing.read().await;
 
         let mut by_key: BTreeMap<Arc<str>, Vec<(MessageId, OutgoingMessage)>> = BTreeMap::new();
         for (id, message) in batch {
@@ -233,10 +240,12 @@ impl<'a> Publisher<'a> {
 
         let outcomes = match committed {
             Ok(()) => {
-                join_all(by_key.into_iter().map(|(key, messages)| self.publish_key(grant, key, messages, budget))).await
+                join_all(by_key.into_iter().map(|(key, messages)| self.publish_key(outbox, key, messages, budget)))
+                    .await
             }
             Err(reason) => {
-                let not_sent = |key| KeyOutcome { key, stored: Vec::new(), failure: Some(reason.clone()) };
+                let not_sent =
+                    |key| KeyOutcome { key, stored: Vec::new(), failure: Some(reason.clone()), rejected: None };
                 by_key.into_keys().map(not_sent).collect()
             }
         };
@@ -244,15 +253,16 @@ impl<'a> Publisher<'a> {
         self.record(grant, outcomes)
     }
 
-    /// Publishes the messages in order, up to the first failure.
+    /// Publishes the messages in order, up to the first failure, or until the partition is being released.
     async fn publish_key(
         &self,
-        grant: &Grant,
+        outbox: &Outbox<'_>,
         key: Arc<str>,
         messages: Vec<(MessageId, OutgoingMessage)>,
         budget: &Semaphore,
     ) -> KeyOutcome {
-        let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None };
+        let grant = &outbox.grant;
+        let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None, rejected: None };
 
         for (id, mut message) in messages {
             if message.headers.iter().all(|(name, _)| name != MESSAGE_ID_HEADER) {
@@ -260,15 +270,25 @@ impl<'a> Publisher<'a> {
             }
 
             let weight = message.body.len().clamp(IN_FLIGHT_MIN_BYTES, IN_FLIGHT_MAX_BYTES);
-            let _permit = budget.acquire_many(weight as u32).await;
+            let _permit = outbox.releasing.run_until_cancelled(budget.acquire_many(weight as u32)).await;
+
+            if outbox.releasing.is_cancelled() {
+                break;
+            }
 
             if !grant.is_current() {
                 outcome.failure = Some("this node's lease has lapsed".to_owned());
                 break;
             }
 
+            // An operator may have discarded it.
+            if !outbox.slot.lock().data.outbox().contains_key(&id) {
+                continue;
+            }
+
             if let Err(reason) = self.sink.store(message).await {
                 outcome.failure = Some(reason);
+                outcome.rejected = Some(id);
                 break;
             }
 
@@ -283,10 +303,12 @@ impl<'a> Publisher<'a> {
         let TurnExecutor { store, counters, .. } = self.executor;
         let mut stored = Vec::new();
         let mut failed = Vec::new();
+        let mut rejected = Vec::new();
         let mut last_failure = None;
 
         for outcome in outcomes {
             stored.extend(outcome.stored);
+            rejected.extend(outcome.rejected);
 
             if let Some(reason) = outcome.failure {
                 last_failure = Some(format!("a message of key '{:.64}' is not published: {reason:.300}", outcome.key));
@@ -305,10 +327,29 @@ impl<'a> Publisher<'a> {
         if let Some(failure) = last_failure
             && let Ok(mut held) = store.owned(grant)
         {
-            held.publish_failure = Some(failure);
+            let HeldPartition { data, failed_messages, publish_failure, .. } = &mut *held;
+
+            failed_messages.retain(|id| data.outbox().contains_key(id));
+            failed_messages.extend(rejected);
+            *publish_failure = Some(failure);
         }
 
         failed
+    }
+}
+
+/// Stops publishing the partition's messages. Returns once those in flight have an outcome, and the deletions of all
+/// stored messages have committed. The caller limits the wait.
+pub(super) async fn finish_publishing(store: &StateStore, grant: &Grant) {
+    let slot = store.slot(grant.partition);
+    slot.lock().releasing.cancel();
+
+    drop(slot.publishing.write().await);
+
+    let version = slot.lock().data.version();
+    if let Some(committed) = commit_wait(grant, CommitRule::Replicated, version, false) {
+        // The handoff itself deals with replicas that fail.
+        let _ = committed.await;
     }
 }
 

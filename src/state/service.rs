@@ -13,15 +13,18 @@ use futures::future::join_all;
 use super::backup::{self, CENSUS_OPERATION, EXPORT_OPERATION};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::{MESSAGE_OPERATION, TurnExecutor, UncommittedOutcome};
+use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
+use super::inspection::{GET_OPERATION, LIST_OPERATION};
+use super::publisher::finish_publishing;
 use super::stats::StateStats;
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
 use crate::service::{
-    BoxError, BuiltinHooks, Chunks, CopyChunks, Grant, MembershipHooks, Preparation, Release, ReplicatedChange,
-    Request, Service, ServiceError,
+    BoxError, BuiltinHooks, CallerHeaders, Chunks, CopyChunks, Form, Grant, KeyQueueHooks, MembershipHooks,
+    PlainHeaders, Preparation, Release, ReplicatedChange, Request, Service, ServiceError,
 };
 use crate::types::guard::{self, Guard};
-use crate::types::{NodeName, PartitionId, Version};
+use crate::types::{DedupInfo, NodeName, PartitionId, Version};
 
 /// The kind of a stateful ring, which no other service may join.
 pub(crate) const STATE_KIND: &str = "state";
@@ -29,6 +32,8 @@ pub(crate) const STATE_KIND: &str = "state";
 const QUOTA_LABEL: &str = "state-quota-";
 /// How long a handoff waits for the disk on behalf of replies that are still pending.
 const RELEASE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a handoff waits for the messages that are being published. Calls are parked meanwhile.
+const RELEASE_PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The replication logs may take this fraction (1/n) of the node's memory.
 const LOG_MEMORY_DIVISOR: u64 = 8;
 
@@ -37,6 +42,8 @@ pub(crate) struct StateService {
     pub(super) memory_bytes: u64,
     /// This node's setting. The quota in force is the smallest of all members.
     pub(super) own_quota_bytes: u64,
+    /// The names of the callers' headers that reach the handler.
+    pub(crate) forward_headers: Vec<String>,
     /// Set before the node starts, if it consumes a stream.
     pub(super) consumer: OnceLock<Arc<PartitionTasks>>,
 }
@@ -60,6 +67,11 @@ impl Service for StateService {
     }
 
     async fn on_release(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
+        if reason == Release::Handoff && !self.executor.publish_rules.patterns.is_empty() {
+            let finished = grants.iter().map(|grant| finish_publishing(&self.executor.store, grant));
+            let _ = tokio::time::timeout(RELEASE_PUBLISH_TIMEOUT, join_all(finished)).await;
+        }
+
         grants.iter().for_each(|grant| self.executor.store.release(grant.partition));
 
         // Even a handoff need not wait: the running turns have ended, and their marks are in the state.
@@ -114,6 +126,8 @@ impl Service for StateService {
     }
 
     fn only_reads(&self, operation: &str) -> bool {
+        let (operation, _headers) = split_headers(operation);
+
         matches!(operation, CENSUS_OPERATION | EXPORT_OPERATION) || self.executor.is_read(operation)
     }
 
@@ -178,13 +192,52 @@ impl Service for StateService {
     }
 
     fn builtin_hooks(&self) -> BuiltinHooks<'_> {
-        BuiltinHooks { membership: Some(self), ..BuiltinHooks::default() }
+        BuiltinHooks {
+            membership: Some(self),
+            key_queue: Some(self),
+            plain_headers: Some(self),
+            ..BuiltinHooks::default()
+        }
+    }
+}
+
+impl KeyQueueHooks for StateService {
+    /// An operator must be able to inspect a key whose handler hangs.
+    fn skips_queue(&self, operation: &str) -> bool {
+        matches!(operation, GET_OPERATION | LIST_OPERATION)
+    }
+
+    fn is_unexecuted(&self, partition: PartitionId, request: &Request) -> bool {
+        let is_first_attempt = |dedup: &DedupInfo| !dedup.again && request.form == Form::Native;
+        let Some(dedup) = request.once.filter(is_first_attempt) else { return false };
+
+        self.executor.store.slot(partition).lock().data.replies.is_unexecuted(dedup)
+    }
+
+    /// A turn commits in its last step. A caller with its own ID could still fetch a late outcome.
+    fn is_cancellable(&self, request: &Request) -> bool {
+        request.form == Form::Native && request.once.is_some_and(|dedup| dedup.id.is_generated())
+    }
+}
+
+impl PlainHeaders for StateService {
+    fn plain_operation(&self, request: &Request, headers: &[(String, String)]) -> Option<String> {
+        let headers = CallerHeaders::of_nats(&self.forward_headers, headers);
+
+        (!headers.is_empty()).then(|| with_headers(&request.operation, &headers))
+    }
+
+    fn take_plain_headers(&self, response: &mut Bytes) -> Vec<(String, String)> {
+        let Some(FullReply { head, body, .. }) = FullReply::decode(response) else { return Vec::new() };
+
+        *response = body;
+        head.into_nats_headers()
     }
 }
 
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
-        vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes)]
+        vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes), FULL_REPLIES.to_owned()]
     }
 
     /// Any member may come to hold any partition, so the smallest quota applies.

@@ -102,6 +102,7 @@ impl StateStats {
             }
         }
 
+        stats.stall = stats.stall.or_else(|| store.stream_problem());
         stats
     }
 

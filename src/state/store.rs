@@ -1,20 +1,23 @@
 //! The partitions of one node, owned or replicated. An owner's change is checked, applied and appended to the
 //! replication log under its partition's lock. Start at `StateStore::commit`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, RwLock};
+use tokio_util::sync::CancellationToken;
 
+use super::data::attempts::CallAttempts;
 use super::data::change::{FinishedTurn, PlannedChange};
 use super::data::frozen::FrozenPartition;
 use super::data::partition::PartitionState;
 use super::data::rows::{self, MarkRow, MessageId, Row};
 use super::data::snapshot::SnapshotCursor;
+use super::data::timers::TimerQueue;
 use crate::consumer::StreamMessage;
 use crate::service::{BoxError, Grant, ReplicatedChange, ServiceError};
 use crate::types::{Clock, Epoch, ErrorCode, PartitionCount, PartitionId, Time, Version};
@@ -41,8 +44,13 @@ pub(super) struct HeldPartition {
     pub(super) data: PartitionState,
     /// The grant under which changes may be appended.
     pub(super) grant: Option<Grant>,
+    /// Cancelled when the release of that grant begins.
+    pub(super) releasing: CancellationToken,
     /// Why the owner cannot publish some of the messages.
     pub(super) publish_failure: Option<String>,
+    /// The messages that the owner has failed to publish.
+    pub(super) failed_messages: BTreeSet<MessageId>,
+    pub(super) attempts: CallAttempts,
     /// The stream messages that wait for their turns, or are in them.
     pub(super) offered: BTreeMap<MessageTicket, Arc<StreamMessage>>,
     /// The copies that exports are reading, each with the time of its last use.
@@ -55,7 +63,7 @@ impl HeldPartition {
     /// The grant, if timers may fire and messages be published. Until a partition has started, its previous owner can
     /// resume with the state that it handed off.
     pub(super) fn active_grant(&self) -> Option<&Grant> {
-        self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current())
+        self.grant.as_ref().filter(|grant| grant.has_started() && grant.is_current() && !self.releasing.is_cancelled())
     }
 
     /// `None` if the message has taken effect already.
@@ -109,6 +117,8 @@ pub(super) struct StateSlot {
     held: Mutex<HeldPartition>,
     /// Notified when there may be new messages to publish.
     pub(super) has_messages: Notify,
+    /// Shared by the publisher from when it sends a message until it has deleted that message.
+    pub(super) publishing: RwLock<()>,
 }
 
 impl StateSlot {
@@ -117,7 +127,7 @@ impl StateSlot {
     }
 }
 
-/// The earliest time at which any partition may have a timer to fire.
+/// The earliest time at which any partition may have a timer to fire for the first time.
 pub(super) struct TimerAlarm {
     at_nanos: AtomicU64,
     /// Notified when the time is brought forward.
@@ -150,6 +160,8 @@ pub(super) struct StateStore {
     /// A change must fit in one message.
     pub(super) change_max_bytes: usize,
     pub(super) alarm: TimerAlarm,
+    /// Why a stream that turns publish to is unfit for that.
+    stream_problem: Mutex<Option<String>>,
 }
 
 impl StateStore {
@@ -166,6 +178,7 @@ impl StateStore {
             quota_bytes: AtomicU64::new(quota_bytes),
             change_max_bytes,
             alarm: TimerAlarm { at_nanos: AtomicU64::new(u64::MAX), changed: Notify::new() },
+            stream_problem: Mutex::default(),
         }
     }
 
@@ -186,13 +199,25 @@ impl StateStore {
         self.quota_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    pub(super) fn stream_problem(&self) -> Option<String> {
+        self.stream_problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_stream_problem(&self, problem: Option<String>) {
+        *self.stream_problem.lock().unwrap_or_else(PoisonError::into_inner) = problem;
+    }
+
     fn generated_replies_max_bytes(&self) -> u64 {
         self.quota_bytes() / GENERATED_REPLIES_DIVISOR
     }
 
     pub(super) fn own(&self, grant: &Grant) {
         let slot = self.slot(grant.partition);
-        slot.lock().grant = Some(grant.clone());
+        let mut held = slot.lock();
+
+        held.grant = Some(grant.clone());
+        held.releasing = CancellationToken::new();
+        drop(held);
 
         slot.has_messages.notify_one();
         self.alarm.bring_forward(self.clock.now());
@@ -204,6 +229,8 @@ impl StateStore {
 
         held.grant = None;
         held.publish_failure = None;
+        held.failed_messages.clear();
+        held.attempts = CallAttempts::default();
         held.data.timers.reset();
     }
 
@@ -261,7 +288,7 @@ impl StateStore {
         change.check_quota(grant.partition, &held.data, self.quota_bytes())?;
 
         let version = self.append(&mut held, grant, change.rows, body);
-        let next_timer_at = held.data.timers.next_attempt_at();
+        let next_timer_at = held.data.timers.next_attempt_at(TimerQueue::FirstAttempts);
         drop(held);
 
         if let Some(time) = next_timer_at {

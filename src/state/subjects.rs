@@ -17,7 +17,7 @@ pub(super) fn message_id(grant: &Grant, id: MessageId) -> String {
     format!("{}.{}.{id}", grant.token.ring.simple(), grant.partition)
 }
 
-fn matches_pattern(pattern: &str, subject: &str) -> bool {
+pub(super) fn matches_pattern(pattern: &str, subject: &str) -> bool {
     // A wildcard does not grant the server's API or another client's inbox.
     if subject.starts_with(['$', '_']) && pattern.starts_with(['*', '>']) {
         return false;

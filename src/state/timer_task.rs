@@ -8,20 +8,58 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use super::data::timers::AttemptFailure;
+use super::data::timers::TimerQueue;
 use super::executor::{TIMER_OPERATION, TurnExecutor};
-use super::handler::HANDLER_CRASHED;
 use crate::node::WeakRing;
-use crate::types::{PartitionId, Time};
+use crate::types::{PartitionId, Throttle, Time};
 
 /// How soon a due timer is looked at again while its partition or the handler cannot take it.
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 const SLEEP_MAX: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const NEVER: Time = Time::from_nanos(u64::MAX);
 
 /// A timer that is being attempted.
 struct DueTimer {
     partition: PartitionId,
     key: Arc<str>,
+    queue: TimerQueue,
+}
+
+/// The end of an attempt.
+struct AttemptEnd {
+    queue: TimerQueue,
+    retry_at: Option<Time>,
+}
+
+/// Which timers may be attempted next.
+struct TimerSchedule {
+    /// The queues take turns at going first.
+    order: [TimerQueue; 2],
+    /// For each queue. Rotates, so that a partition with a backlog does not hold back the others.
+    first_partitions: [usize; 2],
+    /// No retry is due before this time. The store's alarm is the same for first attempts.
+    retry_at: Time,
+    running: usize,
+    running_retries: usize,
+}
+
+impl TimerSchedule {
+    /// How many more timers of the queue may start. Retries leave a quarter of the `concurrency` to first attempts.
+    fn room(&self, queue: TimerQueue, concurrency: usize) -> usize {
+        let room = concurrency.saturating_sub(self.running);
+
+        match queue {
+            TimerQueue::FirstAttempts => room,
+            TimerQueue::Retries => room.min((concurrency * 3 / 4).max(1).saturating_sub(self.running_retries)),
+        }
+    }
+
+    fn record_end(&mut self, end: &AttemptEnd) {
+        self.running -= 1;
+        self.running_retries -= usize::from(end.queue == TimerQueue::Retries);
+        self.retry_at = self.retry_at.min(end.retry_at.unwrap_or(NEVER));
+    }
 }
 
 pub(super) struct TimerTask<'a> {
@@ -37,31 +75,33 @@ impl TimerTask<'_> {
     /// Never returns.
     pub(super) async fn run(&self) {
         let store = &self.executor.store;
+        let warnings = Throttle::new(WARNING_INTERVAL);
         let mut attempts = FuturesUnordered::new();
-        let mut first_partition = 0;
 
-        // After a restart of this task, the alarm may be unset.
+        // After a restart of this task, any timer may be due.
         store.alarm.bring_forward(store.clock.now());
+        let mut schedule = TimerSchedule {
+            order: [TimerQueue::FirstAttempts, TimerQueue::Retries],
+            first_partitions: [0; 2],
+            retry_at: store.clock.now(),
+            running: 0,
+            running_retries: 0,
+        };
 
         loop {
             let now = store.clock.now();
             let concurrency = self.concurrency.min(self.executor.handler.timer_concurrency());
-            let room = concurrency.saturating_sub(attempts.len());
 
-            if room > 0 && store.alarm.time() <= now {
-                let due = self.take_due(first_partition, room, now);
+            let due = self.take_due(&mut schedule, concurrency, now);
+            attempts.extend(due.into_iter().map(|timer| self.attempt(timer, &warnings)));
 
-                // Rotate, so that a partition with a backlog does not hold back the others.
-                first_partition = due.last().map_or(first_partition, |timer| timer.partition.index() + 1);
-                attempts.extend(due.into_iter().map(|timer| self.attempt(timer)));
-            }
-
-            let has_room = attempts.len() < concurrency;
-            let sleep = store.alarm.time().since(now).min(SLEEP_MAX).min(store.clock.longest_sleep());
+            let has_room = schedule.room(TimerQueue::FirstAttempts, concurrency) > 0;
+            let retry_at = if schedule.room(TimerQueue::Retries, concurrency) > 0 { schedule.retry_at } else { NEVER };
+            let sleep = store.alarm.time().min(retry_at).since(now).min(SLEEP_MAX).min(store.clock.longest_sleep());
 
             tokio::select! {
                 biased;
-                Some(()) = attempts.next() => {}
+                Some(end) = attempts.next() => schedule.record_end(&end),
                 () = store.alarm.changed.notified(), if has_room => {}
                 () = tokio::time::sleep(sleep), if has_room => {}
                 () = tokio::time::sleep(RECHECK_DELAY), if !has_room && concurrency < self.concurrency => {}
@@ -72,19 +112,55 @@ impl TimerTask<'_> {
         }
     }
 
-    /// Takes up to `room` timers that are due, and sets the alarm for the others.
-    fn take_due(&self, first_partition: usize, room: usize, now: Time) -> Vec<DueTimer> {
-        let store = &self.executor.store;
-        store.alarm.reset();
+    /// Takes the timers that are due and have room, and records when the others will be.
+    fn take_due(&self, schedule: &mut TimerSchedule, concurrency: usize, now: Time) -> Vec<DueTimer> {
+        let alarm = &self.executor.store.alarm;
+        let mut all_due = Vec::new();
 
+        for queue in schedule.order {
+            let room = schedule.room(queue, concurrency);
+            let first_partition = &mut schedule.first_partitions[queue as usize];
+
+            let due = match queue {
+                TimerQueue::FirstAttempts if room > 0 && alarm.time() <= now => {
+                    alarm.reset();
+
+                    let (due, next_at) = self.scan(queue, *first_partition, room, now);
+                    alarm.bring_forward(next_at);
+                    due
+                }
+                TimerQueue::Retries if room > 0 && schedule.retry_at <= now => {
+                    let (due, next_at) = self.scan(queue, *first_partition, room, now);
+                    schedule.retry_at = next_at;
+                    schedule.running_retries += due.len();
+                    due
+                }
+                _ => continue,
+            };
+
+            *first_partition = due.last().map_or(*first_partition, |timer| timer.partition.index() + 1);
+            schedule.running += due.len();
+            all_due.extend(due);
+        }
+
+        if !all_due.is_empty() {
+            schedule.order.reverse();
+        }
+
+        all_due
+    }
+
+    /// Takes up to `room` due timers of one queue. Also returns when to look at that queue again.
+    fn scan(&self, queue: TimerQueue, first_partition: usize, room: usize, now: Time) -> (Vec<DueTimer>, Time) {
+        let store = &self.executor.store;
         if self.executor.handler.unable_to_serve().is_some() {
-            store.alarm.bring_forward(now + RECHECK_DELAY);
-            return Vec::new();
+            return (Vec::new(), now + RECHECK_DELAY);
         }
 
         // An attempt reschedules its timer when it ends. This time applies only if the task is restarted meanwhile.
         let postponed_until = now + self.timeout * 2;
         let mut due = Vec::new();
+        let mut next_at = NEVER;
 
         for (partition, slot) in store.slots().skip(first_partition).chain(store.slots().take(first_partition)) {
             let mut held = slot.lock();
@@ -95,43 +171,42 @@ impl TimerTask<'_> {
             let is_active = held.active_grant().is_some();
             while is_active
                 && due.len() < room
-                && let Some(key) = held.data.timers.take_due(now, postponed_until)
+                && let Some(key) = held.data.timers.take_due(queue, now, postponed_until)
             {
-                due.push(DueTimer { partition, key });
+                due.push(DueTimer { partition, key, queue });
             }
 
             if due.len() == room {
-                store.alarm.bring_forward(now);
-                break;
+                return (due, now);
             }
 
-            if let Some(next_at) = held.data.timers.next_attempt_at() {
-                store.alarm.bring_forward(if is_active { next_at } else { next_at.max(now + RECHECK_DELAY) });
+            if let Some(time) = held.data.timers.next_attempt_at(queue) {
+                next_at = next_at.min(if is_active { time } else { time.max(now + RECHECK_DELAY) });
             }
         }
 
-        due
+        (due, next_at)
     }
 
-    async fn attempt(&self, timer: DueTimer) {
-        let Some(ring) = self.ring.upgrade() else { return };
+    async fn attempt(&self, timer: DueTimer, warnings: &Throttle) -> AttemptEnd {
+        let DueTimer { partition, key, queue } = timer;
+        let Some(ring) = self.ring.upgrade() else { return AttemptEnd { queue, retry_at: None } };
 
-        let result = ring.call(timer.key.as_bytes(), TIMER_OPERATION, Bytes::new()).timeout(self.timeout).await;
-        let failure = result
-            .err()
-            .map(|error| AttemptFailure { reason: error.to_string(), has_crashed: error.code() == HANDLER_CRASHED });
-
-        if let Some(failure) = &failure {
-            tracing::debug!(key = &*timer.key, error = failure.reason, "a timer failed; it will be retried");
-            self.executor.counters.timer_failures.fetch_add(1, Ordering::Relaxed);
-        }
+        let result = ring.call(key.as_bytes(), TIMER_OPERATION, Bytes::new()).timeout(self.timeout).await;
+        let failure = result.err().map(|error| error.to_string());
 
         let store = &self.executor.store;
         let now = store.clock.now();
-        let retry_at = store.slot(timer.partition).lock().data.timers.finish_attempt(timer.key, failure, now);
 
-        if let Some(retry_at) = retry_at {
-            store.alarm.bring_forward(retry_at);
+        if let Some(error) = &failure {
+            self.executor.counters.timer_failures.fetch_add(1, Ordering::Relaxed);
+
+            if let Some(suppressed) = warnings.pass(now) {
+                tracing::warn!(key = ?key, error, suppressed, "a timer failed; it will be retried");
+            }
         }
+
+        let retry_at = store.slot(partition).lock().data.timers.finish_attempt(key, failure, now);
+        AttemptEnd { queue, retry_at }
     }
 }

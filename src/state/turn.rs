@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::data::rows::OutgoingMessage;
+use super::data::rows::{MessageId, OutgoingMessage};
 use crate::service::ServiceError;
 use crate::types::RequestId;
 
@@ -30,6 +30,8 @@ pub(crate) struct TurnEffects {
     pub(crate) messages: Vec<OutgoingMessage>,
     /// Drops the key's earlier messages that are still unpublished. Only an operator does this.
     pub(crate) discards_messages: bool,
+    /// Drops one unpublished message. Only an operator does this.
+    pub(crate) skipped_message: Option<MessageId>,
 }
 
 /// The state of one key during a call or a timer.
@@ -40,6 +42,7 @@ pub(crate) struct TurnEffects {
 pub struct Turn<S> {
     key: Arc<str>,
     id: RequestId,
+    attempt: u32,
     state: Option<S>,
     is_state_changed: bool,
     timer: Option<Duration>,
@@ -47,8 +50,8 @@ pub struct Turn<S> {
 }
 
 impl<S> Turn<S> {
-    pub(super) fn new(key: Arc<str>, id: RequestId, state: Option<S>, timer: Option<Duration>) -> Self {
-        Self { key, id, state, is_state_changed: false, timer, effects: TurnEffects::default() }
+    pub(super) fn new(key: Arc<str>, id: RequestId, attempt: u32, state: Option<S>, timer: Option<Duration>) -> Self {
+        Self { key, id, attempt, state, is_state_changed: false, timer, effects: TurnEffects::default() }
     }
 
     /// The key that the call or timer is for.
@@ -60,6 +63,11 @@ impl<S> Turn<S> {
     /// it can serve as the idempotency key of an external effect.
     pub fn id(&self) -> RequestId {
         self.id
+    }
+
+    /// Counts the runs of the handler for this event, from 1. It starts again if the key gets another owner.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
     }
 
     /// The key's state, including this turn's changes. `None` if it has none.

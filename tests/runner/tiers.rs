@@ -24,6 +24,8 @@ const CHECKS: &[&str] = &[
     "processes::workers::prepare::the_oldest_server",
     "processes::workers::stateful::examples::a_seat_",
     "processes::workers::stateful::examples::counts_survive_",
+    "processes::workers::stateful::failing_handlers::",
+    "processes::workers::stateful::wallet::",
     // These need an optimised library or jemalloc.
     "memory::backing_writes::acknowledged_writes_reach_",
     "memory::busy_handoffs::",
@@ -68,6 +70,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::rolling_deploy::",
     "processes::workers::sidecar::",
     "processes::workers::stateful::backup::",
+    "processes::workers::stateful::contract::a_stream_that_could_",
     "processes::workers::stateful::streams::",
     "processes::workers::stateful::supervision::",
     "processes::workers::stream_changes::",

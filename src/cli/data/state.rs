@@ -35,6 +35,9 @@ enum StateCommand {
     Get(KeyArgs),
     /// Delete a key's state and timer
     Delete(DeleteArgs),
+    /// Discard the message of a key that no stream accepts, and keep the key's state. After a timeout, a stream may
+    /// have it already
+    Skip(KeyArgs),
 }
 
 #[derive(Args)]
@@ -71,6 +74,7 @@ pub(in crate::cli) async fn run(args: StateArgs) -> CommandResult {
         StateCommand::List(args) => list(args).await,
         StateCommand::Get(args) => get(args).await,
         StateCommand::Delete(args) => delete(args).await,
+        StateCommand::Skip(args) => skip(args).await,
     }
 }
 
@@ -144,6 +148,19 @@ async fn delete(DeleteArgs { target: KeyArgs { key, client }, purge }: DeleteArg
     match output.json {
         true => output.document(&json!({ "key": key, "deleted": true })),
         false => output.line(&format!("deleted the state of '{}' in ring '{}'", one_line(&key), client.platform)),
+    }
+}
+
+async fn skip(KeyArgs { key, client }: KeyArgs) -> CommandResult {
+    if !connect(&client).await?.skip_message(&key).await.map_err(call_failure)? {
+        let message = format!("key '{}' has no message that failed in ring '{}'", one_line(&key), client.platform);
+        return Err(CliError::new(Code::NotFound, message).into());
+    }
+
+    let mut output = client.output();
+    match output.json {
+        true => output.document(&json!({ "key": key, "skipped": true })),
+        false => output.line(&format!("discarded a message of '{}' in ring '{}'", one_line(&key), client.platform)),
     }
 }
 

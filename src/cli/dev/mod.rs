@@ -28,6 +28,7 @@ mod ring_state;
 mod run;
 mod screen;
 mod status;
+mod stream;
 mod view;
 mod workspace;
 

@@ -22,6 +22,7 @@ use super::protocol::{self, ControlCommand, NodeOperation};
 use super::ring_state::{MergedRingState, PolledStatuses};
 use super::screen::{KeyAction, Screen};
 use super::status::{self, DevStatus};
+use super::stream::ConsumedStream;
 use super::view::ViewState;
 use super::workspace::{DevWorkspace, find_server, print};
 use crate::cli::common::build_notice::BUILD_NOTICE;
@@ -139,7 +140,15 @@ async fn prepare_dev(args: &RunArgs, workspace: &DevWorkspace, mut cleanup: Clea
     };
 
     let nats = options.servers_without_users();
-    let control = ControlServer::open(Connection::open(&options).await?, &ring).await?;
+    let connection = Connection::open(&options).await?;
+
+    if server.is_some()
+        && let Some(stream) = ConsumedStream::of(&flags)
+    {
+        stream.create(&connection).await?;
+    }
+
+    let control = ControlServer::open(connection, &ring).await?;
     let env_to_remove = DevWorkspace::env_to_remove(server.is_some());
 
     let launch = LaunchConfig {

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::memory_limit;
+use super::memory_limit::{self, ContainerUse};
 use super::token_file::TokenFile;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::setting_flags::{SettingArgs, setting_flags};
@@ -42,18 +42,24 @@ pub(in crate::cli) fn reject_sidecar_settings(settings: &ResolvedSettings) -> Re
 }
 
 /// The default of `--memory`, if the container's limit lowers it.
-pub(in crate::cli) fn container_memory(settings: &ResolvedSettings) -> Result<Option<String>, ConfigError> {
+pub(in crate::cli) fn container_memory(
+    settings: &ResolvedSettings,
+    container: ContainerUse,
+) -> Result<Option<String>, ConfigError> {
     let near_cache_bytes = settings.optional("near-cache", parse::near_cache)?;
 
-    Ok(memory_limit::container_default(near_cache_bytes.unwrap_or(0)))
+    Ok(memory_limit::container_default(near_cache_bytes.unwrap_or(0), container))
 }
 
 /// Validates the settings and applies the defaults.
-pub(in crate::cli) fn node_config(settings: &ResolvedSettings) -> Result<(Config, ExtendedConfig), ConfigError> {
+pub(in crate::cli) fn node_config(
+    settings: &ResolvedSettings,
+    container: ContainerUse,
+) -> Result<(Config, ExtendedConfig), ConfigError> {
     settings.check_sources()?;
 
     let mut basic = settings.basic()?;
-    basic.memory = basic.memory.or(container_memory(settings)?);
+    basic.memory = basic.memory.or(container_memory(settings, container)?);
 
     let config = Config::new(basic)?;
     let extended = ExtendedConfig::new(settings, &config)?;

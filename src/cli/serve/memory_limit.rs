@@ -14,6 +14,23 @@ const MIN_OVERHEAD_BYTES: u64 = 64 * MIB;
 /// The part of the minimum overhead that clients may use. The rest is for the program, replication and fragmentation.
 const MIN_ADMISSION_BYTES: u64 = 24 * MIB;
 
+/// The processes that the container's memory limit covers.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::cli) enum ContainerUse {
+    Node,
+    NodeAndWorker,
+}
+
+impl ContainerUse {
+    /// The part of the limit that the node takes by default.
+    fn node_bytes(self, limit_bytes: u64) -> u64 {
+        match self {
+            Self::Node => limit_bytes,
+            Self::NodeAndWorker => limit_bytes / 2,
+        }
+    }
+}
+
 /// Sets the limits on the memory and descriptors that clients can use. Call it before the node listens.
 pub(super) fn configure_admission(memory_bytes: u64) {
     raise_descriptor_limit();
@@ -27,8 +44,8 @@ fn admission_bytes(memory_bytes: u64) -> u64 {
 
 /// Returns a `--memory` value that fits the container alongside a near cache of `near_cache_bytes`, or `None` if the
 /// default fits or there is no limit.
-pub(super) fn container_default(near_cache_bytes: u64) -> Option<String> {
-    default_for_limit(memory_limit()?, near_cache_bytes)
+pub(super) fn container_default(near_cache_bytes: u64, container: ContainerUse) -> Option<String> {
+    default_for_limit(container.node_bytes(memory_limit()?), near_cache_bytes)
 }
 
 fn default_for_limit(limit_bytes: u64, near_cache_bytes: u64) -> Option<String> {
@@ -79,6 +96,14 @@ fn memory_budget_within(limit_bytes: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_leaves_half_of_the_container_to_a_worker_that_it_starts() {
+        let default = |container: ContainerUse| default_for_limit(container.node_bytes(512 * MIB), 0);
+
+        assert_eq!(default(ContainerUse::Node).as_deref(), Some("426MiB"));
+        assert_eq!(default(ContainerUse::NodeAndWorker).as_deref(), Some("192MiB"));
+    }
 
     #[test]
     fn warning_suggests_values_and_the_default_fits_the_limit() {

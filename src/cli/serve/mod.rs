@@ -33,6 +33,7 @@ pub use allocator::configure_allocator;
 pub(super) use allocator::retain_freed_pages;
 pub(super) use args::{ServeArgs, container_memory, node_config, reject_sidecar_settings};
 pub(super) use lifecycle::NodeRole;
+pub(super) use memory_limit::ContainerUse;
 pub(super) use supervisor::SUPERVISED_VARIABLE;
 
 use crate::cli::common::exit::CliError;
@@ -48,7 +49,7 @@ pub(super) fn run(
     let settings = args.resolve()?;
     reject_sidecar_settings(&settings)?;
 
-    run_node(arguments, &settings, variable_warnings, cache_role::CacheRole::start)
+    run_node(arguments, &settings, ContainerUse::Node, variable_warnings, cache_role::CacheRole::start)
 }
 
 /// Runs the node that `start` creates, or the supervisor that runs it as a child with the same `arguments`. Only the
@@ -56,10 +57,11 @@ pub(super) fn run(
 pub(super) fn run_node<R: NodeRole>(
     arguments: &[OsString],
     settings: &ResolvedSettings,
+    container: ContainerUse,
     variable_warnings: impl FnOnce() -> Vec<String>,
     start: impl AsyncFnOnce(&Config, ExtendedConfig, SocketAddr) -> Result<R, CliError>,
 ) -> Result<ExitCode, CliError> {
-    let (config, extended) = node_config(settings)?;
+    let (config, extended) = node_config(settings, container)?;
     logging::start(config.log_format)?;
 
     let runtime_error = |error| CliError::internal("cannot start the async runtime", error);

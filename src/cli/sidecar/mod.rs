@@ -14,7 +14,7 @@ pub(super) use args::{EXAMPLES, SidecarArgs};
 pub(super) use settings::SidecarConfig;
 
 use crate::cli::common::exit::CliError;
-use crate::cli::serve;
+use crate::cli::serve::{self, ContainerUse};
 
 pub(super) fn run(
     arguments: &[OsString],
@@ -25,12 +25,20 @@ pub(super) fn run(
     let mut sidecar = SidecarConfig::new(&settings)?;
 
     if let Some(state) = sidecar.state.take() {
-        return serve::run_node(arguments, &settings, variable_warnings, async |config, extended, address| {
-            stateful_role::StatefulRole::start(sidecar, state, &args.command, config, &extended, address).await
-        });
+        let container = if args.command.is_empty() { ContainerUse::Node } else { ContainerUse::NodeAndWorker };
+
+        return serve::run_node(
+            arguments,
+            &settings,
+            container,
+            variable_warnings,
+            async |config, extended, address| {
+                stateful_role::StatefulRole::start(sidecar, state, &args.command, config, &extended, address).await
+            },
+        );
     }
 
-    serve::run_node(arguments, &settings, variable_warnings, async |config, extended, address| {
+    serve::run_node(arguments, &settings, ContainerUse::Node, variable_warnings, async |config, extended, address| {
         role::SidecarRole::start(sidecar, &args.command, config, &extended, address).await
     })
 }

@@ -140,7 +140,7 @@ async fn reject_cache_ring(nats: &Connections, ring: &RingName) -> Result<(), Cl
 }
 
 fn consumer(options: StreamOptions, worker_timeout: Duration, service: Arc<WorkerService>) -> Consumer {
-    let handler = WorkerHandler::new(Arc::clone(&service), options.message_timeout);
+    let handler = WorkerHandler::new(Arc::clone(&service), &options);
     let timeout_margin = options.message_timeout.saturating_add(worker_timeout);
 
     Consumer::with_options(StreamOptions { timeout_margin, ..options }, handler).service(service)

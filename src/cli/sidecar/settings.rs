@@ -30,8 +30,7 @@ const UNPASSABLE_HEADERS: [&str; 9] = [
 ];
 
 /// Settings that apply only to a worker that keeps its own state.
-const PLAIN_SETTINGS: [&str; 6] =
-    ["calls-per-key", "content-types", "hook-timeout", "message-timeout", "pass-headers", "pass-status"];
+const PLAIN_SETTINGS: [&str; 4] = ["calls-per-key", "content-types", "hook-timeout", "message-timeout"];
 
 pub(in crate::cli) struct SidecarConfig {
     pub(super) worker: WorkerUrl,
@@ -60,6 +59,7 @@ impl SidecarConfig {
             passthrough: Passthrough {
                 status: settings.value("pass-status", parse::boolean)?,
                 headers: settings.optional("pass-headers", header_names)?.unwrap_or_default(),
+                caller_headers: settings.optional("forward-headers", caller_header_names)?.unwrap_or_default(),
                 content_types: settings.value("content-types", parse::boolean)?,
             },
             consume: settings.text("consume")?.map(|stream| stream_options(stream, settings)).transpose()?,
@@ -179,6 +179,19 @@ fn header_names(text: &str) -> Result<Vec<String>, String> {
     };
 
     text.split(',').map(str::trim).map(check).collect()
+}
+
+fn caller_header_names(text: &str) -> Result<Vec<String>, String> {
+    let names = header_names(text)?;
+    let is_reserved = |name: &&String| {
+        let name = name.to_ascii_lowercase();
+        name.starts_with("ring-") || ["accept-encoding", "expect", "host", "traceparent"].contains(&name.as_str())
+    };
+
+    match names.iter().find(is_reserved) {
+        Some(name) => Err(format!("the sidecar sets {name} itself")),
+        None => Ok(names),
+    }
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {

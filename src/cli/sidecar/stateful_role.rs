@@ -17,7 +17,7 @@ use crate::http::front::count_events;
 use crate::http::{Access, App, BrowserPolicy, SidecarQueries, StatefulState};
 use crate::metrics::Metrics;
 use crate::node::Ring;
-use crate::sidecar::{StatefulSupervisor, StatefulWorker};
+use crate::sidecar::{Passthrough, StatefulSupervisor, StatefulWorker};
 use crate::state::{RawHandler, StateService, StateSettings};
 use crate::types::spawn_boxed;
 
@@ -28,6 +28,7 @@ pub(super) struct StatefulRole {
     metrics: Arc<Metrics>,
     /// The limit for the bodies of calls.
     body_max_bytes: usize,
+    passthrough: Passthrough,
     http_timeout: Duration,
 }
 
@@ -45,7 +46,10 @@ impl StatefulRole {
         let nats = startup::connect(config).await?;
         let body_max_bytes = Limits::within_payload(nats.max_payload()).max_value_bytes;
 
-        let worker = Arc::new(StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, sidecar.consume.is_some()));
+        let passthrough = sidecar.passthrough.clone();
+        let worker =
+            StatefulWorker::new(sidecar.worker.clone(), sidecar.calls, passthrough.clone(), sidecar.consume.as_ref());
+        let worker = Arc::new(worker);
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
         let mut supervisor = StatefulSupervisor::new(Arc::clone(&worker), process, sidecar.worker_timeout, config.wait);
 
@@ -58,20 +62,33 @@ impl StatefulRole {
             .call_timeout(sidecar.calls.timeout)
             .queries(SidecarQueries::NAMES.into());
 
-        let state = StateSettings { memory_bytes: config.memory_bytes, ..state };
+        let state = StateSettings {
+            memory_bytes: config.memory_bytes,
+            forward_headers: passthrough.caller_headers.clone(),
+            ..state
+        };
         let (ring, service) = match sidecar.consume {
             Some(mut stream) => {
                 // Further messages would only wait for the worker, and keep calls from it.
                 stream.concurrency = stream.concurrency.min(sidecar.calls.max_calls);
-                state.start_consuming(worker, stream, node).await?
+                state.start_consuming(worker.clone(), stream, node).await?
             }
-            None => state.start(worker, node).await?,
+            None => state.start(worker.clone(), node).await?,
         };
 
+        worker.set_ring(&ring);
         ring.answer_queries(Arc::new(SidecarQueries(Arc::clone(&metrics))));
         spawn_boxed(count_events(&ring, Arc::clone(&metrics)));
 
-        Ok(Self { ring, service, supervisor, metrics, body_max_bytes, http_timeout: sidecar.calls.http_timeout })
+        Ok(Self {
+            ring,
+            service,
+            supervisor,
+            metrics,
+            body_max_bytes,
+            passthrough,
+            http_timeout: sidecar.calls.http_timeout,
+        })
     }
 }
 
@@ -86,8 +103,15 @@ impl NodeRole for StatefulRole {
     fn app(&self, access: Option<Access>, browser_policy: BrowserPolicy, leaving: CancellationToken) -> App {
         let service = Arc::clone(&self.service);
         let metrics = Arc::clone(&self.metrics);
-        let state =
-            StatefulState::new(self.ring.clone(), service, metrics, self.body_max_bytes, self.http_timeout, leaving);
+        let state = StatefulState::new(
+            self.ring.clone(),
+            service,
+            metrics,
+            self.body_max_bytes,
+            self.passthrough.clone(),
+            self.http_timeout,
+            leaving,
+        );
 
         App::for_stateful_sidecar(state, access, browser_policy)
     }

@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
+use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -21,7 +22,7 @@ use crate::http::protocol::rights::{Principal, TokenRole};
 use crate::http::protocol::{ApiError, BodyReader, RequestLimits};
 use crate::metrics::Metrics;
 use crate::node::Ring;
-use crate::service::{Service, ServiceError};
+use crate::service::{ResponseHead, Service, ServiceError};
 use crate::sidecar::{BodyLabel, CallResponse, HttpCall, WorkerService};
 use crate::types::{AdmissionBudget, PartitionId};
 
@@ -97,9 +98,15 @@ pub(in crate::http) async fn call(
         ));
     }
 
-    let call = HttpCall { key: &key, operation, label: BodyLabel::of_http(&headers), body: body.bytes.clone() };
+    let label = BodyLabel::of_http(&headers);
+    let headers = state.service.passthrough.select_caller_headers(&headers);
+    let call = HttpCall { key: &key, operation, label, headers, body: body.bytes.clone() };
     let CallResponse { head, body } = call.send(&state.ring, &state.service).await?;
 
+    worker_response(head, body)
+}
+
+pub(super) fn worker_response(head: ResponseHead, body: Bytes) -> Result<Response, ApiError> {
     // A worker's HTML must not run scripts with the origin of the web UI.
     let response =
         Response::builder().header(X_CONTENT_TYPE_OPTIONS, "nosniff").header(CONTENT_SECURITY_POLICY, "sandbox");

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::sidecar::CALL_PREFIX;
+use super::sidecar::{CALL_PREFIX, worker_response};
 use super::status::StatusState;
 use crate::cache::check_key;
 use crate::cache::json::{BodyOptions, strip_bom};
@@ -26,7 +26,8 @@ use crate::metrics::Metrics;
 use crate::node::Ring;
 use crate::rpc::Rejection;
 use crate::service::{Service, ServiceError};
-use crate::state::{self, StateClient, StateService};
+use crate::sidecar::Passthrough;
+use crate::state::{self, FULL_REPLIES, FullReply, StateClient, StateService};
 use crate::types::{AdmissionBudget, ErrorCode, RequestId, RingName};
 
 pub(in crate::http) const STATE_PREFIX: &str = "/v1/state/";
@@ -37,6 +38,7 @@ pub(crate) struct StatefulState {
     service: Arc<StateService>,
     client: StateClient,
     body_reader: BodyReader,
+    passthrough: Passthrough,
     /// How long a caller waits for its reply.
     pub(in crate::http) call_timeout: Duration,
     pub(in crate::http) status: StatusState,
@@ -48,6 +50,7 @@ impl StatefulState {
         service: Arc<StateService>,
         metrics: Arc<Metrics>,
         body_max_bytes: usize,
+        passthrough: Passthrough,
         call_timeout: Duration,
         shutdown: CancellationToken,
     ) -> Self {
@@ -59,7 +62,19 @@ impl StatefulState {
         let status = StatusState { view: Arc::new(view), service: "state", shutdown };
         let client = StateClient::new(Arc::new(ring.clone())).with_timeout(call_timeout);
 
-        Self { ring, service, client, body_reader, call_timeout, status }
+        Self { ring, service, client, body_reader, passthrough, call_timeout, status }
+    }
+
+    /// The operation with the parameter that it needs. An owner of release 0.4 rejects that, and does not execute it.
+    fn routed_operation<'a>(&self, operation: &'a str, headers: &HeaderMap) -> Cow<'a, str> {
+        let headers = self.passthrough.select_caller_headers(headers);
+        let takes_full_reply = self.passthrough.has_response_head() && self.ring.all_members_announce(FULL_REPLIES);
+
+        if takes_full_reply || !headers.is_empty() {
+            state::with_headers(operation, &headers).into()
+        } else {
+            operation.into()
+        }
     }
 }
 
@@ -97,14 +112,19 @@ pub(in crate::http) async fn call(
     }
     principal.require_key(&key)?;
 
-    let call = state.ring.call(&key, operation, body.bytes.clone()).timeout(state.call_timeout);
+    let routed_operation = state.routed_operation(operation, &headers);
+    let call = state.ring.call(&key, &routed_operation, body.bytes.clone()).timeout(state.call_timeout);
     let call = match callers_request_id(&uri, &headers, operation, &key)? {
         Some(id) => call.once_as(id),
         None => call.once(),
     };
 
     let reply = call.await.map_err(|error| without_routing_note(error.into()))?;
-    Ok(json_response(reply.payload))
+
+    match FullReply::decode(&reply.payload) {
+        Some(FullReply { head, body, .. }) => worker_response(head, body),
+        None => Ok(json_response(reply.payload)),
+    }
 }
 
 /// The worker would get such a body as Base64, and fail without naming the cause.

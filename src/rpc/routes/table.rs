@@ -92,8 +92,8 @@ impl Loss {
                 )
             }
             None => format!(
-                "all replicas are lost (they were on {nodes}) and the partition is unavailable until the loss is \
-                 accepted (nats-ring on-loss accept)"
+                "the partition waits for a stopped node that has a replica ({nodes}): start that node with its data \
+                 directory, or if the data is gone, run 'nats-ring on-loss accept'"
             ),
         }
     }

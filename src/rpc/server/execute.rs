@@ -7,6 +7,8 @@
 //! A request may wait for a dependency of the service, such as a backing database, before execution or before its
 //! response. It does not count as running meanwhile, so it does not delay a handoff of its partition.
 
+mod cutoff;
+
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -14,14 +16,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 
+use self::cutoff::Cutoff;
 use super::confirm::{Confirmation, premature_confirmation, unconfirmed_error};
 use super::delay::CallDelay;
 use super::execution::{BorrowedExecution, Execution, KeyPermit, LogWait, RoutedRequest, finished_within, panic_error};
 use super::job::{Job, charge_waiting, waiting_bytes};
 use super::operations::{check_own, retryable_if_offered};
 use super::owner_span::OwnerSpan;
+use super::resends::SharedAttempt;
 use super::response::{LARGE_ROUTED_RESPONSE_BYTES, Refusal, ResponseTarget, respond_plain};
 use super::waiting::drive_responses;
 use super::wind_down::track_call;
@@ -32,7 +36,7 @@ use crate::rpc::wire::envelope::{BorrowedCallHead, begin_ok_reply};
 use crate::rpc::wire::{DEADLINE_PASSED, Message};
 use crate::service::{ExecutedNow, Form, Grant, Preparation, Request, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{PartitionId, Time, lazy_timeout};
+use crate::types::{Epoch, PartitionId, Time, lazy_timeout};
 
 /// Maximum margin by which a request times out before its caller does.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
@@ -90,6 +94,8 @@ struct PendingResponse {
     span: OwnerSpan,
     operation: String,
     target: ResponseTarget,
+    /// `Some` if resends may be waiting for the same outcome.
+    shared: Option<Box<SharedAttempt>>,
     started: Time,
     deadline: Time,
 }
@@ -158,6 +164,7 @@ impl Server {
             span,
             operation: head.operation.to_owned(),
             target: ResponseTarget::Native(reply.subject()),
+            shared: None,
             started,
             deadline: started + request.remaining,
         };
@@ -305,7 +312,8 @@ impl Server {
         let started = self.parts.clock.now();
         let mut response = Vec::new();
         // The service limits its own waits by this time, and the job may have been parked.
-        job.request.remaining = job.request.remaining.min(job.deadline.since(started));
+        let timeout = job.request.remaining;
+        job.request.remaining = timeout.min(job.deadline.since(started));
 
         let span = OwnerSpan::begin(job.trace.as_deref(), &job.request.operation, execution.grant());
         if started < job.deadline
@@ -315,12 +323,15 @@ impl Server {
             let logged = if step.is_waiting() { None } else { execution.logged() };
 
             let Job { request: Request { operation, .. }, answer: target, deadline, .. } = job;
-            let pending = PendingResponse { execution, span, operation, target, started, deadline };
+            let pending = PendingResponse { execution, span, operation, target, shared: None, started, deadline };
             return self.respond_after_step(pending, step, logged, response.into(), waiting_bytes);
         }
 
-        let mut rest =
-            with_trace_context(span.context(), Arc::clone(self).execute(execution, permit, job, started, span)).boxed();
+        let has_waited = permit.is_some() && timeout - job.request.remaining > timeout / 10;
+        let trace = span.context();
+        let rest = Arc::clone(self).execute(execution, permit, job, started, has_waited, span);
+
+        let mut rest = with_trace_context(trace, rest).boxed();
         if (&mut rest).now_or_never().is_none() {
             let memory = charge_waiting(waiting_bytes);
             self.spawn(async move {
@@ -338,6 +349,7 @@ impl Server {
         permit: Option<Box<KeyPermit>>,
         job: Job,
         started: Time,
+        has_waited: bool,
         span: OwnerSpan,
     ) {
         let remaining = job.deadline.since(started);
@@ -366,7 +378,14 @@ impl Server {
         let operation = request.operation.clone();
         let test_only_confirmation = premature_confirmation(execution.grant());
 
-        let limit = self.parts.limits.execution;
+        let partition = execution.grant().partition;
+        let shared = if permit.is_some() { SharedAttempt::begin(&self, execution.grant(), &request) } else { None };
+
+        let deadline =
+            shared.as_ref().and_then(|shared| shared.resend_deadline).map_or(deadline, |late| late.max(deadline));
+        let cutoff = if has_waited { Cutoff::of(&self, partition, &request, deadline.since(started)) } else { None };
+
+        let limit = cutoff.as_ref().map_or(self.parts.limits.execution, |cutoff| cutoff.limit);
         let mut work = self.parts.service.perform(execution.grant(), request);
         if let Some(permit) = permit {
             work = permit.hold_during(work);
@@ -375,7 +394,6 @@ impl Server {
         // The closure owns the call and its record, so that both end at a timeout.
         let mut pending_call = None;
         let server = &*self;
-        let partition = execution.grant().partition;
         let operation_name = operation.as_str();
         let caller = &target;
         let work = poll_fn(move |context| {
@@ -388,10 +406,22 @@ impl Server {
         });
 
         let work = AssertUnwindSafe(work).catch_unwind();
-        let outcome = finished_within(limit, lazy_timeout(limit, work).await);
+        let may_start = cutoff.is_none() || !limit.is_zero();
+        let finished = OptionFuture::from(may_start.then_some(lazy_timeout(limit, work))).await.flatten();
+
+        if let Some(cutoff) = &cutoff {
+            cutoff.record(&self, self.now().since(started), finished.is_some());
+        }
+
+        let outcome = match finished {
+            None if cutoff.is_some() => {
+                Err(Refusal::out_of_time("too little time was left after the wait for the key"))
+            }
+            finished => finished_within(limit, finished),
+        };
         let logged = execution.logged();
 
-        let pending = PendingResponse { execution, span, operation, target, started, deadline };
+        let pending = PendingResponse { execution, span, operation, target, shared, started, deadline };
         self.conclude(pending, outcome, logged, test_only_confirmation).await;
     }
 
@@ -418,7 +448,7 @@ impl Server {
         logged: Option<LogWait>,
         test_only_confirmation: Option<Confirmation>,
     ) {
-        let PendingResponse { execution, span, operation, target, started, deadline } = pending;
+        let PendingResponse { execution, span, operation, target, shared, started, deadline } = pending;
         let partition = execution.grant().partition;
         let epoch = execution.grant().epoch();
 
@@ -451,7 +481,24 @@ impl Server {
             self.parts.observer.answered(&operation, "ok", elapsed);
         }
 
-        let is_read = || self.parts.service.only_reads(&operation);
+        if let Some(mut shared) = shared {
+            for resend in shared.finish() {
+                Box::pin(self.respond(resend, &operation, partition, epoch, result.clone())).await;
+            }
+        }
+
+        self.respond(target, &operation, partition, epoch, result).await;
+    }
+
+    async fn respond(
+        &self,
+        target: ResponseTarget,
+        operation: &str,
+        partition: PartitionId,
+        epoch: Epoch,
+        result: Result<Bytes, Refusal>,
+    ) {
+        let is_read = || self.parts.service.only_reads(operation);
         match (target, result) {
             (ResponseTarget::Plain(subject), Ok(mut payload)) => {
                 let headers = self.parts.service.take_plain_headers(&mut payload);

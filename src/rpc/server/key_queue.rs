@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -29,13 +30,35 @@ pub(super) struct KeyQueues {
 #[derive(Debug, Default)]
 struct KeyQueue {
     permits: usize,
-    waiting: VecDeque<ParkedJob>,
+    waiting: VecDeque<QueuedJob>,
     waiting_bytes: usize,
     /// Whether a task is starting the waiting requests.
     has_task: bool,
+    time_needed: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct QueuedJob {
+    pub(super) job: Job,
+    pub(super) memory: Option<BudgetPermit>,
+    /// Whether the service knew, when the job was queued, that no attempt of its call had been executed. That stays
+    /// true while it waits, because no resend can overtake it.
+    pub(super) is_unexecuted: bool,
 }
 
 impl KeyQueue {
+    fn take_if(&mut self, matches: impl Fn(&Job) -> bool) -> VecDeque<ParkedJob> {
+        if !self.waiting.iter().any(|queued| matches(&queued.job)) {
+            return VecDeque::new();
+        }
+
+        let (taken, kept): (VecDeque<_>, _) = self.waiting.drain(..).partition(|queued| matches(&queued.job));
+        self.waiting = kept;
+        self.waiting_bytes -= taken.iter().map(|queued| queued_bytes(&queued.job)).sum::<usize>();
+
+        taken.into_iter().map(|queued| (queued.job, queued.memory)).collect()
+    }
+
     fn is_unused(&self) -> bool {
         self.permits == 0 && self.waiting.is_empty() && !self.has_task
     }
@@ -45,6 +68,11 @@ impl KeyQueues {
     /// Whether a new request for the key would exceed `limit`, or overtake another.
     pub(super) fn is_busy(&self, key: &[u8], limit: NonZeroUsize) -> bool {
         self.keys.get(key).is_some_and(|queue| queue.permits >= limit.get() || !queue.waiting.is_empty())
+    }
+
+    /// The time that a request must have left to start after a wait. It is forgotten when the key becomes idle.
+    pub(super) fn time_needed(&mut self, key: &[u8]) -> Option<&mut Duration> {
+        self.keys.get_mut(key).map(|queue| &mut queue.time_needed)
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -73,10 +101,10 @@ impl KeyQueues {
     }
 
     /// Adds the job to the queue of its key, which must be busy.
-    pub(super) fn push(&mut self, job: Job, memory: Option<BudgetPermit>) {
-        let queue = self.keys.entry(job.request.key.clone()).or_default();
-        queue.waiting_bytes += queued_bytes(&job);
-        queue.waiting.push_back((job, memory));
+    pub(super) fn push(&mut self, queued: QueuedJob) {
+        let queue = self.keys.entry(queued.job.request.key.clone()).or_default();
+        queue.waiting_bytes += queued_bytes(&queued.job);
+        queue.waiting.push_back(queued);
         self.waiting += 1;
     }
 
@@ -87,27 +115,32 @@ impl KeyQueues {
             return all_taken;
         }
 
-        for queue in self.keys.values_mut().filter(|queue| queue.waiting.iter().any(|(job, _)| matches(job))) {
-            let (mut taken, kept): (VecDeque<_>, _) = queue.waiting.drain(..).partition(|(job, _)| matches(job));
-            queue.waiting = kept;
-            queue.waiting_bytes -= taken.iter().map(|(job, _)| queued_bytes(job)).sum::<usize>();
-            all_taken.append(&mut taken);
+        for queue in self.keys.values_mut() {
+            all_taken.append(&mut queue.take_if(&matches));
         }
 
         self.waiting -= all_taken.len();
         all_taken
     }
 
+    /// Like `take_if`, for one key.
+    pub(super) fn take_of_key(&mut self, key: &[u8], matches: impl Fn(&Job) -> bool) -> VecDeque<ParkedJob> {
+        let taken = self.keys.get_mut(key).map(|queue| queue.take_if(matches)).unwrap_or_default();
+
+        self.waiting -= taken.len();
+        taken
+    }
+
     /// Takes the key's oldest request if it may start. Otherwise the key's task must end.
-    pub(super) fn take_next(&mut self, key: &[u8], limit: NonZeroUsize) -> Option<Job> {
+    pub(super) fn take_next(&mut self, key: &[u8], limit: NonZeroUsize) -> Option<QueuedJob> {
         let queue = self.keys.get_mut(key)?;
 
         if queue.permits < limit.get()
-            && let Some((job, _memory)) = queue.waiting.pop_front()
+            && let Some(queued) = queue.waiting.pop_front()
         {
-            queue.waiting_bytes -= queued_bytes(&job);
+            queue.waiting_bytes -= queued_bytes(&queued.job);
             self.waiting -= 1;
-            return Some(job);
+            return Some(queued);
         }
 
         queue.has_task = false;

@@ -23,6 +23,7 @@ mod observer;
 mod operations;
 mod owner_span;
 mod parts;
+mod resends;
 mod response;
 mod waiting;
 mod wind_down;
@@ -57,12 +58,13 @@ use execution::{Denial, Execution, KeyPermit, RoutedRequest};
 use held::{HoldOutcome, Obstacle};
 pub use job::Job;
 use job::ParkedJob;
-use key_queue::{KeyQueues, key_timeout};
+use key_queue::{KeyQueues, QueuedJob, key_timeout};
 pub use notice::{Notice, Notices};
 pub use observer::{RequestObserver, Unobserved};
 pub(crate) use operations::{check_offered, own_operations, retryable_if_offered};
 pub(crate) use owner_span::OwnerSpan;
 pub use parts::{ServerLimits, ServerParts};
+use resends::RunningAttempts;
 pub(crate) use response::{LARGE_RESPONSE_BYTES, relayed_response, respond_plain};
 pub use response::{Refusal, ResponseTarget, error_body, plain_message};
 use waiting::WaitingResponse;
@@ -103,6 +105,7 @@ struct RequestSlot {
     /// When the followers last responded to a held write.
     followers_reached_at: Option<Time>,
     keys: KeyQueues,
+    attempts: RunningAttempts,
     calls: PendingCalls,
     /// `Some` while a handoff waits for the running requests.
     wind_down: Option<Box<WindDown>>,
@@ -319,7 +322,13 @@ impl Server {
     }
 
     fn decide_by_mode(self: &Arc<Self>, slot: &mut RequestSlot, job: Job) -> DispatchDecision {
-        if self.must_wait_for_key(slot, &job) {
+        let Some(limit) = self.calls_per_key else { return self.decide_admission(slot, job) };
+        if matches!(slot.mode, PartitionMode::Remote) {
+            return self.decide_admission(slot, job);
+        }
+
+        let Some(job) = slot.attempts.join(job) else { return DispatchDecision::Parked };
+        if self.must_wait_for_key(slot, &job, limit) {
             return self.wait_for_key(&mut slot.keys, job);
         }
 
@@ -439,21 +448,25 @@ impl Server {
     }
 
     /// Whether the job would be executed here, but must first wait for its key.
-    #[inline]
-    fn must_wait_for_key(&self, slot: &RequestSlot, job: &Job) -> bool {
-        let Some(limit) = self.calls_per_key else { return false };
+    fn must_wait_for_key(&self, slot: &RequestSlot, job: &Job, limit: NonZeroUsize) -> bool {
         let is_served = matches!(&slot.mode, PartitionMode::Serving(grant) if job.epoch <= grant.epoch());
+        let hooks = || self.parts.service.builtin_hooks().key_queue;
+        let skips_queue = || hooks().is_some_and(|hooks| hooks.skips_queue(&job.request.operation));
 
-        is_served && slot.keys.is_busy(&job.request.key, limit)
+        is_served && slot.keys.is_busy(&job.request.key, limit) && !skips_queue()
     }
 
     /// Adds the job to the queue of its busy key, unless a limit forbids it.
     fn wait_for_key(&self, queues: &mut KeyQueues, job: Job) -> DispatchDecision {
         let reserved = self.check_open().and_then(|()| queues.check_room(&job, self.parts.limits.parked));
-        match reserved.and_then(|()| job.reserve_parked()) {
-            Ok(memory) => queues.push(job, memory),
+        let memory = match reserved.and_then(|()| job.reserve_parked()) {
+            Ok(memory) => memory,
             Err(rejection) => return DispatchDecision::Reject(job, rejection),
-        }
+        };
+
+        let hooks = self.parts.service.builtin_hooks().key_queue;
+        let is_unexecuted = hooks.is_some_and(|hooks| hooks.is_unexecuted(job.partition, &job.request));
+        queues.push(QueuedJob { job, memory, is_unexecuted });
 
         self.request_parked.notify_one();
         DispatchDecision::Parked
@@ -466,20 +479,27 @@ impl Server {
 
     fn decide_next_waiting(self: &Arc<Self>, partition: PartitionId, key: &[u8]) -> Option<DispatchDecision> {
         let mut slot = self.slot(partition)?;
-        let job = slot.keys.take_next(key, self.calls_per_key?)?;
+        let QueuedJob { job, memory, is_unexecuted } = slot.keys.take_next(key, self.calls_per_key?)?;
+        drop(memory);
 
-        if job.is_about_to_expire(self.now()) {
+        let now = self.now();
+        if job.is_about_to_expire(now) {
             return Some(DispatchDecision::Reject(job, key_timeout()));
         }
 
         match self.decide_admission(&mut slot, job) {
             // The key's other requests must stay behind the held one.
             DispatchDecision::Hold(job, _) => {
-                let mut held = slot.keys.take_if(|job| job.request.key == key);
+                let mut held = slot.keys.take_of_key(key, |_| true);
                 held.push_front((job, None));
                 self.dispatch_in_order(partition, slot, held);
 
                 Some(DispatchDecision::Parked)
+            }
+            // The service may have dropped other outcomes during the wait, and could no longer tell.
+            DispatchDecision::Run(execution, permit, mut job) if is_unexecuted => {
+                job.request.once.iter_mut().for_each(|dedup| dedup.first_sent = now);
+                Some(DispatchDecision::Run(execution, permit, job))
             }
             decision => Some(decision),
         }

@@ -18,21 +18,34 @@ use crate::state::{OutgoingMessage, TurnEffects, TurnEvent, TurnInput, TurnOutpu
 
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Room for the field names, the ID and the timer.
-const REQUEST_OVERHEAD_BYTES: usize = 128;
+const REQUEST_OVERHEAD_BYTES: usize = 160;
 const UNSET_FIELDS_ERROR: &str = "\"publish\" is null, so the worker seems to send its unset fields as null, which \
-                                  would delete the state or timer; omit them (FastAPI: \
-                                  response_model_exclude_unset=True; Go: omitempty)";
+                                  would delete the state or timer; add \"nulls\": \"ignore\" to its /health, and \
+                                  delete with \"clear\"";
+
+/// The meaning of a null `state` or `timer` in a response.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Nulls {
+    #[default]
+    Delete,
+    /// The same as an omitted field.
+    Ignore,
+}
 
 /// The body of the response to `GET /health`.
-#[derive(Debug, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub(super) struct OfferedOperations {
     /// After parsing, these include the reads.
-    #[serde(default)]
+    #[serde(deserialize_with = "null_as_default")]
     pub(super) operations: Vec<String>,
-    #[serde(default)]
+    #[serde(deserialize_with = "null_as_default")]
     pub(super) reads: Vec<String>,
+    #[serde(deserialize_with = "null_as_default")]
+    pub(super) nulls: Nulls,
     /// Only a worker that keeps its own state has any.
-    #[serde(default)]
+    #[serde(deserialize_with = "null_as_default")]
     hooks: Vec<String>,
 }
 
@@ -59,11 +72,11 @@ impl OfferedOperations {
     }
 }
 
-/// The path and the body of the request for a turn.
-pub(super) fn encode_request(input: &TurnInput) -> Result<(String, Bytes), serde_json::Error> {
+/// The path and the body of the request for a turn. `header_names` are the caller's headers that the worker may get.
+pub(super) fn encode_request(input: &TurnInput, header_names: &[String]) -> Result<(String, Bytes), serde_json::Error> {
     let state = input.state.as_deref().unwrap_or("null");
     let payload = match &input.event {
-        TurnEvent::Call(request) => &request.payload[..],
+        TurnEvent::Call(request, _) => &request.payload[..],
         TurnEvent::Message(message) => &message.payload[..],
         TurnEvent::Timer => &[],
     };
@@ -72,10 +85,15 @@ pub(super) fn encode_request(input: &TurnInput) -> Result<(String, Bytes), serde
     json.push(b'{');
     push_field(&mut json, "key", &*input.key)?;
     push_field(&mut json, "id", &input.id.to_string())?;
+    push_field(&mut json, "attempt", &input.attempt)?;
     push_field(&mut json, "timer", &input.timer.map(|remaining| remaining.as_millis() as f64 / 1000.0))?;
 
     let path = match &input.event {
-        TurnEvent::Call(request) => {
+        TurnEvent::Call(request, headers) => {
+            if !header_names.is_empty() {
+                push_field(&mut json, "headers", &headers.only(header_names))?;
+            }
+
             push_body(&mut json, payload)?;
             ["/call/", &request.operation].concat()
         }
@@ -112,7 +130,6 @@ fn push_message(json: &mut Vec<u8>, message: &StreamMessage) -> Result<(), serde
     push_field(json, "subject", &message.subject)?;
     push_field(json, "sequence", &message.sequence)?;
     push_field(json, "timestamp", &message.timestamp_text())?;
-    push_field(json, "attempt", &message.attempt)?;
     push_field(json, "headers", &headers)?;
     push_body(json, &message.payload)
 }
@@ -145,6 +162,24 @@ struct TurnResponse<'a> {
     timer: Option<Option<f64>>,
     #[serde(borrow, deserialize_with = "present")]
     publish: Option<Option<Vec<&'a RawValue>>>,
+    #[serde(deserialize_with = "null_as_default")]
+    clear: Vec<ClearedField>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum ClearedField {
+    State,
+    Timer,
+}
+
+/// A decoded response.
+pub(super) struct TurnResult {
+    pub(super) output: TurnOutput,
+    /// Whether only a null, and not `clear`, deletes the state.
+    pub(super) nulls_state: bool,
+    /// The same for the timer.
+    pub(super) nulls_timer: bool,
 }
 
 #[derive(Deserialize)]
@@ -163,6 +198,10 @@ fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> R
     T::deserialize(deserializer).map(Some)
 }
 
+fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
 /// Serde would also accept an array, and assign its elements to the fields in order.
 fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
     let json = without_byte_order_mark(json).trim_ascii();
@@ -179,29 +218,28 @@ fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
 ///
 /// # Errors
 /// The reason that it is invalid.
-pub(super) fn decode_response(body: &[u8]) -> Result<TurnOutput, String> {
+pub(super) fn decode_response(body: &[u8], nulls: Nulls) -> Result<TurnResult, String> {
     // Frameworks send these for a handler that returns nothing.
     let response = match body.trim_ascii() {
         b"" | b"null" => TurnResponse::default(),
         _ => parse_object(body)?,
     };
 
-    let state = match response.state.map(RawValue::get) {
-        None => Update::Keep,
-        Some("null") => Update::Clear,
-        Some(state) => Update::Set(Arc::from(state)),
-    };
+    let state = response.state.map(|state| (state.get() != "null").then(|| Arc::from(state.get())));
+    let clears_state = response.clear.contains(&ClearedField::State);
+    let state = update_of("state", state, clears_state, nulls)?;
 
-    let timer = match response.timer {
-        None => Update::Keep,
-        Some(None) => Update::Clear,
-        // A delay that was computed from a deadline can be slightly negative.
-        Some(Some(seconds)) => Update::Set(Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)),
-    };
+    // A delay that was computed from a deadline can be slightly negative.
+    let delay = |seconds: f64| Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
+    let clears_timer = response.clear.contains(&ClearedField::Timer);
+    let timer = update_of("timer", response.timer.map(|seconds| seconds.map(delay)), clears_timer, nulls)?;
+
+    let nulls_state = state == Update::Clear && !clears_state;
+    let nulls_timer = timer == Update::Clear && !clears_timer;
 
     // No handler sets `publish` to null on purpose, so the other nulls may be unintended too.
     let writes_unset_fields = matches!(response.publish, Some(None));
-    if writes_unset_fields && (state == Update::Clear || timer == Update::Clear) {
+    if writes_unset_fields && (nulls_state || nulls_timer) {
         return Err(UNSET_FIELDS_ERROR.to_owned());
     }
 
@@ -209,7 +247,20 @@ pub(super) fn decode_response(body: &[u8]) -> Result<TurnOutput, String> {
     let messages = published.into_iter().map(decode_message).collect::<Result<_, _>>()?;
     let reply = Bytes::copy_from_slice(response.reply.map_or("null", RawValue::get).as_bytes());
 
-    Ok(TurnOutput { reply, effects: TurnEffects { state, timer, messages, ..TurnEffects::default() } })
+    let effects = TurnEffects { state, timer, messages, ..TurnEffects::default() };
+
+    Ok(TurnResult { output: TurnOutput { reply, effects }, nulls_state, nulls_timer })
+}
+
+/// `field` is `None` if it was omitted, and `Some(None)` if it was null.
+fn update_of<T>(name: &str, field: Option<Option<T>>, is_cleared: bool, nulls: Nulls) -> Result<Update<T>, String> {
+    match field {
+        Some(Some(_)) if is_cleared => Err(format!(r#""{name}" has a value, and is also listed in "clear""#)),
+        Some(Some(value)) => Ok(Update::Set(value)),
+        Some(None) if nulls == Nulls::Delete => Ok(Update::Clear),
+        _ if is_cleared => Ok(Update::Clear),
+        _ => Ok(Update::Keep),
+    }
 }
 
 fn decode_message(json: &RawValue) -> Result<OutgoingMessage, String> {
@@ -237,8 +288,12 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::service::{Form, Request};
+    use crate::service::{CallerHeaders, Form, Request};
     use crate::types::RequestId;
+
+    fn decode(body: &[u8]) -> Result<TurnOutput, String> {
+        decode_response(body, Nulls::Delete).map(|result| result.output)
+    }
 
     fn call_request(key: &str, state: Option<&str>, payload: &[u8]) -> (String, Bytes) {
         let request = Request {
@@ -253,12 +308,13 @@ mod tests {
         let input = TurnInput {
             key: key.into(),
             id: RequestId::from_u128(10),
+            attempt: 2,
             state: state.map(Arc::from),
             timer: Some(Duration::from_millis(1500)),
-            event: TurnEvent::Call(request),
+            event: TurnEvent::Call(request, CallerHeaders::default()),
         };
 
-        encode_request(&input).unwrap()
+        encode_request(&input, &[]).unwrap()
     }
 
     #[test]
@@ -270,7 +326,7 @@ mod tests {
         assert_eq!(
             json,
             format!(
-                r#"{{"key":"a\"b","id":"{id}","timer":1.5,"body":{{"by": 1.10}},"state":12345678901234567890123}}"#
+                r#"{{"key":"a\"b","id":"{id}","attempt":2,"timer":1.5,"body":{{"by": 1.10}},"state":12345678901234567890123}}"#
             )
         );
     }
@@ -288,7 +344,7 @@ mod tests {
     #[test]
     fn omitted_fields_change_nothing_and_null_clears() {
         for body in ["", "null\n", "{}", r#"{"publish":null,"reply":null}"#] {
-            let TurnOutput { reply, effects } = decode_response(body.as_bytes()).unwrap();
+            let TurnOutput { reply, effects } = decode(body.as_bytes()).unwrap();
             assert_eq!(
                 (&reply[..], effects.state, effects.timer),
                 (&b"null"[..], Update::Keep, Update::Keep),
@@ -296,11 +352,29 @@ mod tests {
             );
         }
 
-        let cleared = decode_response(br#"{"state": null, "timer": null}"#).unwrap().effects;
+        let cleared = decode(br#"{"state": null, "timer": null}"#).unwrap().effects;
         assert_eq!((cleared.state, cleared.timer), (Update::Clear, Update::Clear));
 
-        let set = decode_response(br#"{"state": 0, "timer": -0.2}"#).unwrap().effects;
+        let set = decode(br#"{"state": 0, "timer": -0.2}"#).unwrap().effects;
         assert_eq!((set.state, set.timer), (Update::Set("0".into()), Update::Set(Duration::ZERO)));
+    }
+
+    #[test]
+    fn a_worker_that_ignores_nulls_deletes_only_with_clear() {
+        let updates = |body: &str, nulls| {
+            let effects = decode_response(body.as_bytes(), nulls).unwrap().output.effects;
+            (effects.state, effects.timer)
+        };
+
+        let unset = r#"{"state":null,"reply":null,"timer":null,"publish":null,"clear":null}"#;
+        assert_eq!(updates(unset, Nulls::Ignore), (Update::Keep, Update::Keep));
+
+        let cleared = r#"{"state":null,"timer":null,"publish":null,"clear":["timer"]}"#;
+        assert_eq!(updates(cleared, Nulls::Ignore), (Update::Keep, Update::Clear));
+
+        for nulls in [Nulls::Ignore, Nulls::Delete] {
+            assert_eq!(updates(r#"{"clear":["state"]}"#, nulls), (Update::Clear, Update::Keep));
+        }
     }
 
     #[test]
@@ -312,7 +386,7 @@ mod tests {
             { "subject": "a" },
         ]);
 
-        let messages = decode_response(json!({ "publish": publish }).to_string().as_bytes()).unwrap().effects.messages;
+        let messages = decode(json!({ "publish": publish }).to_string().as_bytes()).unwrap().effects.messages;
         let bodies: Vec<&[u8]> = messages.iter().map(|message| &message.body[..]).collect();
 
         assert_eq!(bodies, ["é\n".as_bytes(), b"[1]", b"\xff", b""]);
@@ -325,6 +399,8 @@ mod tests {
             (r#"{"count":1}"#, "unknown field `count`, expected one of `state`, `reply`, `timer`, `publish`"),
             (r#"{"state":null,"reply":1,"timer":5,"publish":null}"#, "unset fields as null"),
             (r#"{"state":1,"reply":1,"timer":null,"publish":null}"#, "unset fields as null"),
+            (r#"{"state":1,"clear":["state"]}"#, "also listed"),
+            (r#"{"clear":["states"]}"#, "expected `state` or `timer`"),
             ("[1,2]", "'[1,2]' is not a JSON object"),
             ("OK", "'OK' is not a JSON object"),
             (r#"{"state":NaN}"#, "expected value"),
@@ -335,7 +411,7 @@ mod tests {
             (r#"{"publish":[["a"]]}"#, "is not a JSON object"),
             (r#"{"publish":[{"subject":"a","body":1,"body_base64":""}]}"#, "both"),
         ] {
-            let error = decode_response(body.as_bytes()).err().unwrap();
+            let error = decode(body.as_bytes()).err().unwrap();
             assert!(error.contains(cause), "{body}: {error}");
         }
     }
@@ -348,6 +424,8 @@ mod tests {
 
         for (body, cause) in [
             ("ok", "expected JSON such as"),
+            (r#"{"operations":["add"],"nulls":"skip"}"#, "expected `delete` or `ignore`"),
+            (r#"{"operations":null,"reads":null,"nulls":null}"#, "at least one operation"),
             (r#"{"status":"ok"}"#, "at least one operation"),
             (r#"{"reads":["$get"]}"#, "invalid operation '$get'"),
             (r#"{"operations":["add"],"hooks":["own"]}"#, "never calls"),
@@ -368,7 +446,7 @@ mod tests {
 
         #[test]
         fn any_accepted_state_is_valid_json(body in r#"\{"(state|timer|reply)":[-\[\]{}",:0-9e.nul\\ ]{0,12}\}"#) {
-            if let Ok(TurnOutput { effects: TurnEffects { state: Update::Set(state), .. }, .. }) = decode_response(body.as_bytes()) {
+            if let Ok(TurnOutput { effects: TurnEffects { state: Update::Set(state), .. }, .. }) = decode(body.as_bytes()) {
                 prop_assert!(serde_json::from_str::<&RawValue>(&state).is_ok());
             }
         }

@@ -4,8 +4,8 @@
 //! exchange therefore has an unknown outcome.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,17 +16,20 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::contract::{OfferedOperations, decode_response, encode_request};
-use super::suspects::CrashSuspects;
+use super::contract::{Nulls, OfferedOperations, TurnResult, encode_request};
+use super::response::TurnExchange;
 use super::timer_window::TimerWindow;
+use crate::consumer::StreamOptions;
+use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
-use crate::sidecar::CallLimits;
-use crate::sidecar::contract::{WorkerUrl, is_close_delimited};
+use crate::sidecar::contract::WorkerUrl;
 use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
-use crate::sidecar::response::{failure_of, missing_route};
+use crate::sidecar::response::failure_of;
+use crate::sidecar::suspects::{CrashSuspects, Work};
 use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, is_server_at_its_limit, not_executed};
-use crate::state::{HANDLER_CRASHED, RawHandler, TurnEvent, TurnInput, TurnOutput};
+use crate::sidecar::{CallLimits, Passthrough};
+use crate::state::{FULL_REPLIES, RawHandler, TurnEvent, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
 
 const JSON_TYPE: HeaderValue = HeaderValue::from_static("application/json");
@@ -43,6 +46,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(25);
 struct KnownOperations {
     all: Vec<&'static str>,
     reads: Vec<&'static str>,
+    nulls: Nulls,
 }
 
 /// The outcome of a health check.
@@ -59,33 +63,53 @@ pub(crate) struct StatefulWorker {
     url: WorkerUrl,
     pool: ConnectionPool,
     pub(super) limits: CallLimits,
+    passthrough: Passthrough,
+    consumes: bool,
+    has_dead_letter: bool,
     permits: Semaphore,
     operations: RwLock<KnownOperations>,
+    /// The pool's count of connections when the last successful health check began.
+    checked_connections: AtomicU64,
     /// Whether a turn has had a response since the last health check.
     has_responded: AtomicBool,
     /// Whether the last health check timed out.
     is_behind: AtomicBool,
     timer_window: TimerWindow,
-    /// `None` unless the worker consumes a stream.
-    suspects: Option<CrashSuspects>,
+    suspects: CrashSuspects,
+    ring: OnceLock<WeakRing>,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
 }
 
 impl StatefulWorker {
-    pub(crate) fn new(url: WorkerUrl, limits: CallLimits, consumes: bool) -> Self {
+    pub(crate) fn new(
+        url: WorkerUrl,
+        limits: CallLimits,
+        passthrough: Passthrough,
+        stream: Option<&StreamOptions>,
+    ) -> Self {
         Self {
             pool: ConnectionPool::new(url.parsed.clone()),
             url,
             limits,
+            passthrough,
+            consumes: stream.is_some(),
+            has_dead_letter: stream.is_some_and(|stream| stream.dead_letter.is_some()),
+            checked_connections: AtomicU64::new(0),
             permits: Semaphore::new(limits.max_calls),
             operations: RwLock::default(),
             has_responded: AtomicBool::new(false),
             is_behind: AtomicBool::new(false),
             timer_window: TimerWindow::default(),
-            suspects: consumes.then(CrashSuspects::new),
+            suspects: CrashSuspects::default(),
+            ring: OnceLock::new(),
             failure: Mutex::default(),
         }
+    }
+
+    /// Lets the worker see what the other members announce.
+    pub(crate) fn set_ring(&self, ring: &Ring) {
+        self.ring.get_or_init(|| ring.downgrade());
     }
 
     fn known_operations(&self) -> RwLockReadGuard<'_, KnownOperations> {
@@ -108,6 +132,7 @@ impl StatefulWorker {
     /// Sends `GET /health`, and adopts the operations in its response.
     pub(super) async fn check_health(&self, limit: Duration) -> WorkerHealth {
         let started_at = BootClock.now();
+        let connections = self.pool.connections_opened();
         let response = timeout(limit, self.get_health()).await.ok();
         let has_responded = self.has_responded.swap(false, Ordering::Relaxed) | self.pool.take_late_responses();
 
@@ -124,7 +149,7 @@ impl StatefulWorker {
         let Some(response) = response else { return WorkerHealth::Silent };
         match response.and_then(|response| self.read_health(&response)) {
             Ok(offered) => {
-                self.adopt(offered);
+                self.adopt(offered, connections);
                 self.pool.close_abandoned();
                 WorkerHealth::Healthy
             }
@@ -144,8 +169,9 @@ impl StatefulWorker {
         let misconfigured = |reason: &str| ProbeError::Misconfigured(self.describe_check(reason));
 
         match response.status() {
-            status if status.is_success() => OfferedOperations::parse(response.body(), self.suspects.is_some())
-                .map_err(|reason| misconfigured(&reason)),
+            status if status.is_success() => {
+                OfferedOperations::parse(response.body(), self.consumes).map_err(|reason| misconfigured(&reason))
+            }
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => {
                 Err(misconfigured(r#"the worker lacks this route; it must return JSON such as {"operations":["add"]}"#))
             }
@@ -157,40 +183,112 @@ impl StatefulWorker {
         format!("GET {}/health: {reason}", self.url)
     }
 
-    fn adopt(&self, offered: OfferedOperations) {
+    fn adopt(&self, offered: OfferedOperations, connections: u64) {
         let known = self.known_operations();
-        if known.all == offered.operations && known.reads == offered.reads {
-            return;
-        }
+        let is_known = known.all == offered.operations && known.reads == offered.reads && known.nulls == offered.nulls;
         drop(known);
 
+        if !is_known {
+            self.replace_operations(offered);
+        }
+
+        self.checked_connections.store(connections, Ordering::Release);
+    }
+
+    fn replace_operations(&self, offered: OfferedOperations) {
         tracing::info!(operations = offered.operations.join(", "), "the worker has listed its operations");
         let all = offered.operations.into_iter().map(intern).collect();
         let reads = offered.reads.into_iter().map(intern).collect();
 
-        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = KnownOperations { all, reads };
+        let known = KnownOperations { all, reads, nulls: offered.nulls };
+
+        *self.operations.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    async fn run_turn(&self, input: &TurnInput, start_by: Time) -> Result<TurnOutput, ServiceError> {
-        let (path, body) = encode_request(input).map_err(ServiceError::internal)?;
-        let response = self.send(input, &path, &body, start_by).await?;
+    /// Waits for up to `patience` before it sends the turn.
+    async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, ServiceError> {
+        let start_by = BootClock.now() + patience;
+        let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
+        let trial = self.suspects.admit(self.work_of(input), patience / 2).await?;
+
+        // A worker that the previous suspect has crashed still accepts connections for a moment.
+        if trial.is_suspect() {
+            Box::pin(self.wait_until_up(start_by)).await?;
+        }
+
+        let response = self.send(&path, &body, start_by).await;
+        trial.end(response.as_ref().err());
+
+        let response = response.map_err(|error| report_crash(input, &path, error))?;
 
         // A worker that only sheds load, or a proxy whose worker is down, is not making progress.
         if !matches!(response.status().as_u16(), 429 | 502..=504) {
             self.has_responded.store(true, Ordering::Relaxed);
         }
 
-        read_response(&path, body.len(), &response)
+        self.read_exchange(input, &TurnExchange::new(path, body.len(), response)).await
+    }
+
+    fn work_of(&self, input: &TurnInput) -> Work {
+        match &input.event {
+            TurnEvent::Call(request, _) => Work::call(input.key.as_bytes(), &request.operation, &request.payload),
+            TurnEvent::Timer => Work::timer(input.id),
+            TurnEvent::Message(message) => Work::message(message, self.has_dead_letter),
+        }
+    }
+
+    /// A worker that is too busy to respond by `deadline` counts as up.
+    async fn wait_until_up(&self, deadline: Time) -> Result<(), ServiceError> {
+        while let Ok(Err(error)) = timeout(deadline.since(BootClock.now()), self.get_health()).await {
+            if BootClock.now() + RECONNECT_INTERVAL * 2 >= deadline {
+                return Err(not_executed(&format!("the worker is down: {error}")));
+            }
+
+            sleep(RECONNECT_INTERVAL).await;
+        }
+
+        Ok(())
+    }
+
+    async fn read_exchange(&self, input: &TurnInput, exchange: &TurnExchange) -> Result<TurnOutput, ServiceError> {
+        let passthrough = self.passthrough_for(&input.event);
+        if !exchange.is_success() {
+            return exchange.pass_error(passthrough);
+        }
+
+        // The worker may just have been replaced by one whose nulls must be ignored.
+        let is_checked = self.checked_connections.load(Ordering::Acquire) == self.pool.connections_opened();
+        let nulls = self.known_operations().nulls;
+        let mut result = exchange.result(nulls);
+
+        if !is_checked && result.as_ref().map_or(true, |result| deletes_by_null(result, input)) {
+            result = exchange.result(Box::pin(self.fetch_nulls()).await?);
+        }
+
+        match passthrough {
+            Some(passthrough) => exchange.pass_success(result?.output, passthrough),
+            None => Ok(result?.output),
+        }
+    }
+
+    async fn fetch_nulls(&self) -> Result<Nulls, ServiceError> {
+        let offered = self.get_health().await.and_then(|response| self.read_health(&response));
+
+        offered.map(|offered| offered.nulls).map_err(|error| not_executed(&error.to_string()))
+    }
+
+    /// `None` if the reply is only a body. An owner of release 0.4 would replay a full reply as if it were one.
+    fn passthrough_for(&self, event: &TurnEvent) -> Option<&Passthrough> {
+        if !self.passthrough.has_response_head() || !matches!(event, TurnEvent::Call(..)) {
+            return None;
+        }
+
+        self.ring.get()?.upgrade()?.all_members_announce(FULL_REPLIES).then_some(&self.passthrough)
     }
 
     /// Sends the request once the worker can take it. Waits for that until `start_by`, which covers a quick restart.
-    async fn send(
-        &self,
-        input: &TurnInput,
-        path: &str,
-        body: &Bytes,
-        start_by: Time,
-    ) -> Result<Response<Bytes>, ServiceError> {
+    /// Fails with `unknown` if the worker breaks the connection.
+    async fn send(&self, path: &str, body: &Bytes, start_by: Time) -> Result<Response<Bytes>, ServiceError> {
         let patience = start_by.since(BootClock.now());
         let _permit = lazy_timeout(patience, pin!(self.permits.acquire())).await.ok_or_else(|| {
             let limit = self.limits.max_calls;
@@ -214,7 +312,7 @@ impl StatefulWorker {
                 Err(error) if error.kind == ExchangeErrorKind::NotSent && BootClock.now() < start_by => {
                     sleep(RECONNECT_INTERVAL).await;
                 }
-                Err(error) => return Err(exchange_error(input, path, &error)),
+                Err(error) => return Err(exchange_error(&error)),
             }
         }
     }
@@ -231,16 +329,9 @@ impl StatefulWorker {
     }
 }
 
-fn exchange_error(input: &TurnInput, path: &str, error: &ExchangeError) -> ServiceError {
+fn exchange_error(error: &ExchangeError) -> ServiceError {
     match error.kind {
-        ExchangeErrorKind::BadResponse => {
-            tracing::warn!(key = ?input.key, path, reason = error.reason, "the worker failed during a turn");
-
-            match input.event {
-                TurnEvent::Timer | TurnEvent::Message(_) => ServiceError::new(HANDLER_CRASHED, &error.reason),
-                TurnEvent::Call(_) => not_executed(&error.reason),
-            }
-        }
+        ExchangeErrorKind::BadResponse => ServiceError::new(ErrorCode::Unknown, &error.reason),
         ExchangeErrorKind::TooLarge => {
             ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {}", error.reason))
         }
@@ -248,48 +339,18 @@ fn exchange_error(input: &TurnInput, path: &str, error: &ExchangeError) -> Servi
     }
 }
 
-/// Whether the response can only mean an unknown route. The 404 that Flask and FastAPI send for one is also that of
-/// `abort(404)` in a handler.
-fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
-    let is_from_express = || String::from_utf8_lossy(body).contains(&format!("Cannot POST {path}"));
+/// Logs a turn during which the worker failed. Such a turn has changed nothing.
+fn report_crash(input: &TurnInput, path: &str, error: ServiceError) -> ServiceError {
+    if error.code != ErrorCode::Unknown.as_str() {
+        return error;
+    }
 
-    status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_from_express())
+    tracing::warn!(key = ?input.key, path, reason = error.message, "the worker failed during a turn");
+    not_executed(&error.message)
 }
 
-/// The result that a complete response stands for.
-fn read_response(path: &str, request_bytes: usize, response: &Response<Bytes>) -> Result<TurnOutput, ServiceError> {
-    let status = response.status();
-
-    if !status.is_success() {
-        let mut error = failure_of(response);
-
-        if lacks_route(status, response.body(), path) {
-            error.message += "; the response comes from the worker's framework";
-            return Err(missing_route(error));
-        }
-
-        // Only a call can have a handler that responds with 404 on purpose.
-        if status == StatusCode::NOT_FOUND && !path.starts_with("/call/") {
-            error.message += &format!("; check that the worker has the route POST {path}");
-        }
-
-        // The caller's own body may be tiny.
-        if status == StatusCode::PAYLOAD_TOO_LARGE {
-            error.message +=
-                &format!("; with the key's state, the request had {request_bytes} bytes: raise the worker's limit");
-        }
-
-        return Err(error);
-    }
-
-    // Any other truncated body is invalid JSON.
-    if response.body().is_empty() && is_close_delimited(response) {
-        return Err(not_executed("the worker closed the connection without a body or Content-Length"));
-    }
-
-    decode_response(response.body()).map_err(|reason| {
-        ServiceError::internal(format!("nothing was changed: invalid response of the worker to POST {path}: {reason}"))
-    })
+fn deletes_by_null(result: &TurnResult, input: &TurnInput) -> bool {
+    (result.nulls_state && input.state.is_some()) || (result.nulls_timer && input.timer.is_some())
 }
 
 #[async_trait]
@@ -297,28 +358,22 @@ impl RawHandler for StatefulWorker {
     async fn run(&self, input: TurnInput) -> Result<TurnOutput, ServiceError> {
         let limit = self.limits.timeout.saturating_sub(TIMEOUT_MARGIN);
         let remaining = match &input.event {
-            TurnEvent::Call(request) => request.remaining.min(limit),
+            TurnEvent::Call(request, _) => request.remaining.min(limit),
             TurnEvent::Timer | TurnEvent::Message(_) => limit,
         };
 
         let _running_timer = matches!(input.event, TurnEvent::Timer).then(|| self.timer_window.enter());
 
         // Half of the caller's time is left for the worker.
-        let start_by = BootClock.now() + remaining / 2;
-        let turn = self.run_turn(&input, start_by);
-        let silence = || format!("the worker did not respond within {:?}", self.limits.timeout);
-
-        if let TurnEvent::Message(message) = &input.event
-            && let Some(suspects) = &self.suspects
-        {
-            let is_up = async { self.get_health().await.is_ok() };
-            let turn = Box::pin(suspects.run(message, remaining / 4, is_up, turn));
+        timeout(limit, self.run_turn(&input, remaining / 2)).await.unwrap_or_else(|_| {
+            let reason = format!("the worker did not respond within {:?}", self.limits.timeout);
 
             // A retryable error would keep a message that always hangs from being dead-lettered.
-            return timeout(limit, turn).await.map_err(|_| ServiceError::internal(silence()))?;
-        }
-
-        timeout(limit, turn).await.map_err(|_| not_executed(&silence()))?
+            Err(match input.event {
+                TurnEvent::Message(_) => ServiceError::internal(reason),
+                TurnEvent::Call(..) | TurnEvent::Timer => not_executed(&reason),
+            })
+        })
     }
 
     fn operations(&self) -> Vec<&'static str> {

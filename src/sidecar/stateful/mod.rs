@@ -1,14 +1,14 @@
 //! A worker whose state the ring keeps (`--state`). It holds nothing itself, so it needs no hooks, and may restart or
 //! run as several processes.
 //!
-//! `contract` encodes a turn as a request, and decodes the response. `handler` sends those, and `supervisor` checks the
-//! worker's health and restarts it. `timer_window` keeps a burst of timers from filling the worker's queue, and
-//! `suspects` finds a message that crashes it.
+//! `contract` encodes a turn as a request, and decodes its result. `handler` sends those, `response` classifies the
+//! worker's responses, and `supervisor` checks the worker's health and restarts it. `timer_window` keeps a burst of
+//! timers from filling the worker's queue.
 
 mod contract;
 mod handler;
+mod response;
 mod supervisor;
-mod suspects;
 mod timer_window;
 
 pub(crate) use handler::StatefulWorker;

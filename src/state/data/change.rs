@@ -60,6 +60,8 @@ impl PlannedChange {
             rows.push(Row::MessagesDiscarded { key: Arc::clone(&key) });
         }
 
+        rows.extend(effects.skipped_message.map(|id| Row::Message { id, message: None }));
+
         for (index, content) in (0..).zip(effects.messages) {
             let message = PendingMessage { key: Arc::clone(&key), content };
 
@@ -99,10 +101,11 @@ impl PlannedChange {
         }
 
         let message = format!(
-            "not executed: partition {id} has no room for {} more bytes, because it uses {}; delete state, or raise \
-             the state quota on all nodes",
+            "not executed: partition {id} has no room for {} more bytes, because it uses {}; {}, or raise the state \
+             quota on all nodes",
             new_total - old_total,
-            usage.describe(quota_bytes)
+            usage.describe(quota_bytes),
+            usage.remedy()
         );
 
         Err(ServiceError::new(ErrorCode::Overloaded, message))

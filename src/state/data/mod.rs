@@ -3,8 +3,9 @@
 //! `rows` is the format of changes and snapshots. `partition` applies rows to its keys, its `timers` and its `replies`.
 //! `change` turns the effects of a turn into rows, and `snapshot` does so for a whole partition. `stream` records
 //! which messages of a consumed stream have taken effect, here or in the ring from which the state was `imported`.
-//! `frozen` is a partition that is being exported.
+//! `frozen` is a partition that is being exported. `attempts` counts the runs of calls.
 
+pub(super) mod attempts;
 pub(super) mod change;
 pub(super) mod frozen;
 pub(super) mod imported;

@@ -76,6 +76,17 @@ impl QuotaUsage {
         self.key_bytes + self.reply_bytes + self.message_bytes
     }
 
+    /// How to free the largest part.
+    pub(in crate::state) fn remedy(&self) -> &'static str {
+        if self.key_bytes >= self.reply_bytes.max(self.message_bytes) {
+            "delete state"
+        } else if self.reply_bytes >= self.message_bytes {
+            "wait until the recorded replies expire, send smaller replies, shorten the dedup window"
+        } else {
+            "let a stream store the unpublished messages"
+        }
+    }
+
     pub(in crate::state) fn describe(&self, quota_bytes: u64) -> String {
         let Self { key_bytes, reply_bytes, message_bytes } = self;
 

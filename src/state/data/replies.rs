@@ -1,21 +1,31 @@
 //! The recorded replies of one partition, from which a retried call gets the outcome of its first attempt.
 //!
 //! A *generated* request ID covers the ring's own retries of one call, so its reply is needed only briefly and may be
-//! dropped to save memory. A *caller's* ID can return at any time within the deduplication window. Its reply counts
-//! against the quota, and is never dropped early. Each replica drops replies by its own clock.
+//! dropped to save memory. Large replies are dropped before their IDs, because the IDs show that other calls have not
+//! been executed. A *caller's* ID can return at any time within the deduplication window. Its reply counts against the
+//! quota, and is never dropped early. Each replica drops replies by its own clock.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::rows::{Outcome, ReplyRow, age_ms, remaining_ms};
 use crate::rpc::WRITE_TIMEOUT;
-use crate::service::{Form, Request, ServiceError};
+use crate::service::{CallerHeaders, Form, Request, ServiceError};
+use crate::state::full_reply::FullReply;
 use crate::types::{DedupInfo, ErrorCode, InvalidRequestId, RequestId, Time};
 
 pub(in crate::state) const GENERATED_RETENTION: Duration = Duration::from_secs(60);
 const GENERATED_RECORDS_MAX: usize = 8192;
 /// The memory of a record apart from its reply: its slots in the map and the queue, with their spare capacity.
 const RECORD_OVERHEAD_BYTES: u64 = 160;
+/// The bits of a fingerprint that the caller's headers change.
+const HEADER_BITS: u64 = (1 << 40) - 1;
+/// Replaces a reply that is dropped before its ID.
+const REPLY_GONE: &str = "the request was executed, but its reply is no longer retained";
+/// At least the memory of a record with that outcome.
+const BARE_RECORD_BYTES: u64 = 288;
 /// `DedupInfo::first_sent` excludes the time in transit, so it can be late by this much.
 const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 
@@ -64,6 +74,15 @@ impl CallIdentity {
 
         Some(Self { dedup, fingerprint })
     }
+
+    /// The headers can identify a user, who must not get the reply to another user's call.
+    pub(in crate::state) fn with_headers(mut self, headers: &CallerHeaders) -> Self {
+        if !headers.is_empty() {
+            self.fingerprint ^= xxh3_64(headers.encode().as_bytes()) & HEADER_BITS;
+        }
+
+        self
+    }
 }
 
 /// The memory that a record with this outcome takes.
@@ -92,6 +111,8 @@ pub(in crate::state) struct ReplyWindow {
     queue: VecDeque<(RequestId, Time)>,
     /// The position of the queue's first entry among all that were ever added.
     first_position: u64,
+    /// The records before this position have no large reply.
+    bare_until: u64,
     bytes: u64,
     /// The records made up to this time may have been dropped.
     dropped_until: Option<Time>,
@@ -157,6 +178,46 @@ impl ReplyWindow {
         }
     }
 
+    /// Drops the oldest large reply, except the newest record's, and retains its ID. Returns false if there is none.
+    fn drop_oldest_reply(&mut self) -> bool {
+        self.bare_until = self.bare_until.max(self.first_position);
+
+        while self.bare_until + 1 < self.end_position() {
+            let (id, _) = self.queue[(self.bare_until - self.first_position) as usize];
+            self.bare_until += 1;
+
+            let Some(record) = self.records.get_mut(&id) else { continue };
+            let bytes = record_bytes(&record.outcome);
+
+            if let Ok(reply) = &record.outcome
+                && bytes > BARE_RECORD_BYTES
+            {
+                let reply_gone = || ServiceError::new(ErrorCode::AnswerGone, REPLY_GONE);
+                record.outcome = Err(Box::new(FullReply::rejection_in(reply).unwrap_or_else(reply_gone)));
+                self.bytes = self.bytes - bytes + record_bytes(&record.outcome);
+
+                return true;
+            }
+        }
+
+        false
+    }
+
+    /// Drops replies and records until they take at most `max_bytes`, apart from the newest reply. IDs may take half.
+    fn shrink_to(&mut self, max_bytes: u64) {
+        while self.len() > GENERATED_RECORDS_MAX {
+            self.drop_oldest();
+        }
+
+        while self.bytes > max_bytes && self.len() > 1 {
+            if self.len() as u64 * BARE_RECORD_BYTES > max_bytes / 2 {
+                self.drop_oldest();
+            } else if !self.drop_oldest_reply() {
+                break;
+            }
+        }
+    }
+
     fn expire(&mut self, now: Time) {
         while self.queue.front().is_some_and(|(_, expires_at)| *expires_at < now) {
             self.drop_oldest();
@@ -205,6 +266,12 @@ impl Replies {
 
         match window.records.get(&call.dedup.id) {
             Some(record) if record.fingerprint == call.fingerprint => Ok(Some(&record.outcome)),
+            // A caller that took a new ID could repeat its own call.
+            Some(record) if record.fingerprint ^ call.fingerprint <= HEADER_BITS => Err(ServiceError::new(
+                ErrorCode::RequestIdReused,
+                "not executed: the same call with this request ID but other forwarded headers already has an outcome; \
+                 if that call was yours, repeat it with its headers",
+            )),
             Some(_) => Err(ServiceError::new(
                 ErrorCode::RequestIdReused,
                 "not executed: the request ID was already used for a different request; use a unique ID per request",
@@ -218,15 +285,17 @@ impl Replies {
         }
     }
 
-    /// Stores a reply. The replies to generated IDs then take at most `generated_max_bytes`, or are only one.
+    /// Whether the call certainly has no recorded outcome, and never had one.
+    pub(in crate::state) fn is_unexecuted(&self, dedup: DedupInfo) -> bool {
+        let window = self.window(dedup.id.is_generated());
+
+        !window.records.contains_key(&dedup.id) && !window.may_have_dropped(dedup)
+    }
+
+    /// Stores a reply. The replies to generated IDs then take about `generated_max_bytes` at most.
     pub(in crate::state) fn insert(&mut self, row: ReplyRow, encoded_at: Time, generated_max_bytes: u64) {
         self.window_mut(row.id.is_generated()).insert(row, encoded_at);
-
-        let generated = &mut self.generated;
-        while generated.len() > GENERATED_RECORDS_MAX || (generated.bytes > generated_max_bytes && generated.len() > 1)
-        {
-            generated.drop_oldest();
-        }
+        self.generated.shrink_to(generated_max_bytes);
     }
 
     pub(in crate::state) fn mark_dropped_until(&mut self, is_generated: bool, time: Time) {

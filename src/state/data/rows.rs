@@ -93,7 +93,7 @@ pub(in crate::state) struct ReplyRow {
 
 /// Orders the messages of a partition: by the change that added them, then by their order in the turn.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(in crate::state) struct MessageId {
+pub(crate) struct MessageId {
     pub(in crate::state) version: Version,
     pub(in crate::state) index: u32,
 }

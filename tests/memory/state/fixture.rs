@@ -19,6 +19,8 @@ pub const MILLISECOND: Duration = Duration::from_millis(1);
 pub const THREE: [&str; 3] = ["a", "b", "c"];
 /// The label of a timer's run.
 pub const TIMER: &str = "timer";
+/// The timer of a key with this prefix never finishes.
+pub const HANGING: &str = "hanging";
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Account {
@@ -107,6 +109,11 @@ impl StateHandler for Scripted {
 
     async fn timer(&self, turn: &mut Turn<Account>) -> Result<(), ServiceError> {
         self.record(turn, TIMER);
+
+        if turn.key().starts_with(HANGING) {
+            std::future::pending::<()>().await;
+        }
+
         turn.state_or_default().timers_fired += 1;
 
         match self.fails_timers.load(Ordering::SeqCst) {

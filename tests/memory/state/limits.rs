@@ -55,7 +55,11 @@ async fn replies_to_callers_ids_fill_the_quota_until_their_window_ends() {
 
     assert_eq!(fixture.run_as("first", "key", script.clone()).await, Ok(1));
     assert_eq!(fixture.run_as("second", "key", script.clone()).await, Ok(2));
-    assert_fails(fixture.run_as("third", "key", script.clone()).await, "overloaded", "for replies to request IDs");
+    assert_fails(
+        fixture.run_as("third", "key", script.clone()).await,
+        "overloaded",
+        "until the recorded replies expire",
+    );
     assert_eq!(fixture.run_as("first", "key", script.clone()).await, Ok(1));
 
     fixture.ring.advance(SECOND * 12).await;

@@ -7,15 +7,17 @@ use futures::StreamExt;
 use futures::future::join_all;
 use nats_ring::rpc::{Bus, Message};
 use nats_ring::state::Stateful;
+use nats_ring::types::Consistency;
 use serde_json::json;
 
-use super::fixture::{Fixture, MILLISECOND, SECOND, assert_fails, run_on};
+use super::fixture::{Fixture, MILLISECOND, SECOND, THREE, assert_fails, run_on};
 
 /// Stands in for a stream on `events.>`. It records every attempt, including duplicates.
 #[derive(Clone, Default)]
 struct Stream {
     received: Arc<Mutex<Vec<Message>>>,
     is_silent: Arc<AtomicBool>,
+    is_slow: Arc<AtomicBool>,
 }
 
 impl Stream {
@@ -29,6 +31,10 @@ impl Stream {
             while let Some(message) = messages.next().await {
                 let acknowledgement = Message { subject: message.reply.clone().unwrap(), ..Message::default() };
                 shared.received.lock().unwrap().push(message);
+
+                if shared.is_slow.load(Ordering::SeqCst) {
+                    tokio::time::sleep(MILLISECOND * 30).await;
+                }
 
                 if !shared.is_silent.load(Ordering::SeqCst) {
                     bus.publish(acknowledgement).await.unwrap();
@@ -223,4 +229,51 @@ async fn retries_that_take_long_to_fail_do_not_delay_other_keys() {
     }
 
     assert_eq!(pending_messages(&fixture, "stuck").await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn neither_a_move_nor_a_stop_of_all_nodes_repeats_a_message() {
+    let fixture = Fixture::with_data_dir(2);
+    fixture.configure(3, Consistency::Quorum).await;
+    fixture.start(&THREE).await;
+
+    let stream = Stream::start(&fixture).await;
+    stream.is_slow.store(true, Ordering::SeqCst);
+
+    let keys = ["w", "x", "y", "z"];
+    let expected = Vec::from_iter((0..200).map(|number| number.to_string()));
+    for key in keys {
+        let publish = Vec::from_iter(expected.iter().map(|body| json!([format!("events.{key}"), body])));
+        fixture.run(key, json!({"publish": publish})).await.unwrap();
+    }
+
+    fixture.ring.advance(SECOND).await;
+    fixture.drain_owner("x").await;
+
+    let nodes = fixture.ring.nodes();
+    join_all(nodes.iter().map(async |name| fixture.ring.leave(name.as_str()).await.unwrap())).await;
+    assert!(stream.bodies("events.x").len() < expected.len(), "the stop comes too late");
+
+    fixture.start(&THREE).await;
+    fixture.ring.advance(SECOND * 60).await;
+
+    for key in keys {
+        assert_eq!(stream.bodies(&format!("events.{key}")), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_has_failed_can_be_skipped_without_losing_the_state_or_later_messages() {
+    let fixture = Fixture::three_nodes().await;
+    let stream = Stream::start(&fixture).await;
+
+    let script = json!({"add": 1, "publish": [["unstored.x", ""], ["events.x", "later"]]});
+    fixture.run("key", script).await.unwrap();
+    fixture.ring.advance(SECOND * 20).await;
+
+    assert_eq!(fixture.client().skip_message("key").await, Ok(true));
+    assert_eq!(fixture.client().skip_message("key").await, Ok(false));
+
+    fixture.until("the next message is published", || stream.bodies("events.x") == ["later"]).await;
+    assert_eq!(fixture.account("key").await.count, 1);
 }

@@ -6,7 +6,7 @@ use futures::future::join_all;
 use nats_ring::types::Consistency;
 use serde_json::json;
 
-use super::fixture::{Fixture, MILLISECOND, SECOND, THREE, TIMER, run_on};
+use super::fixture::{Fixture, MILLISECOND, SECOND, THREE, TIMER, assert_fails, run_on};
 
 /// Runs `disturbance` while eight callers on the node `caller` increment one key. Every call must succeed, and count
 /// once.
@@ -159,4 +159,20 @@ async fn everything_survives_killing_and_draining_all_nodes_with_data_directorie
         start(names).await;
         assert_still_populated(&fixture).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_a_partition_that_waits_says_to_start_its_node() {
+    let fixture = Fixture::with_data_dir(1);
+    fixture.configure(1, Consistency::Eventual).await;
+    fixture.start(&["a", "b"]).await;
+    fixture.add("key").await;
+
+    let owner = fixture.owner("key");
+    fixture.ring.crash(&owner).await;
+    fixture.ring.advance(SECOND * 20).await;
+    assert_fails(fixture.run("key", json!({})).await, "unavailable", "start that node with its data directory");
+
+    fixture.start(&[&owner]).await;
+    assert_eq!(fixture.add("key").await, 2);
 }

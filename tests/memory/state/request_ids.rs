@@ -1,5 +1,6 @@
 //! A repeated request ID gets the first outcome, and has no second effect.
 
+use futures::future::join_all;
 use nats_ring::rpc::Bus;
 use nats_ring::state::request_id;
 use nats_ring::testing::Link;
@@ -135,4 +136,111 @@ async fn a_retry_that_says_it_is_older_than_the_window_is_not_executed() {
 
     assert_eq!(serde_json::from_slice::<Value>(&response.payload).unwrap()["error"]["code"], "unknown");
     assert_eq!(fixture.account("key").await.count, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_call_runs_once_and_has_its_outcome_even_after_waiting_for_its_key() {
+    let fixture = Fixture::three_nodes().await;
+    let node = fixture.ring.node(&fixture.others("key")[0]);
+
+    for (operation, script, code) in [
+        ("read", json!({}), "ok"),
+        ("run", json!({"fails": "internal"}), "internal"),
+        ("run", json!({"fails": "unavailable"}), "unavailable"),
+        ("run", json!({"panics": true}), "internal"),
+    ] {
+        let calls = ["first", "second"].map(async |position| {
+            let label = format!("{position} {script}");
+            let mut script = script.clone();
+            script["label"] = json!(label);
+            script["sleep_ms"] = json!(2000);
+
+            let result = node.call("key", operation, script.to_string()).once().await;
+            assert_eq!(result.as_ref().map_or_else(|error| error.code(), |_| "ok"), code, "{result:?}");
+
+            fixture.ring.advance(SECOND * 10).await;
+            assert_eq!(fixture.handler.runs(&label).len(), 1, "{label}");
+        });
+
+        join_all(calls).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_has_too_little_time_left_after_waiting_for_its_key_is_not_executed() {
+    let fixture = Fixture::three_nodes().await;
+
+    for entrance in THREE {
+        let node = fixture.ring.node(entrance);
+        let add = || run_on(&node, entrance, json!({"add": 1, "sleep_ms": 3000}));
+        let mut results = join_all([add(), add()]).await;
+        results.sort_by_key(Result::is_err);
+
+        assert_eq!(results[0], Ok(1));
+        assert_fails(results.remove(1), "unavailable", "not executed");
+
+        fixture.ring.advance(SECOND * 10).await;
+        assert_eq!(fixture.account(entrance).await.count, 1);
+
+        let nearly_too_slow = json!({"add": 1, "sleep_ms": 4450});
+        assert_eq!(run_on(&node, entrance, nearly_too_slow).await, Ok(2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_waits_for_its_key_has_an_outcome_however_many_replies_are_dropped_meanwhile() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&THREE, |service| service.quota(40_000)).await;
+    let node = fixture.ring.node(&fixture.others("key")[0]);
+
+    for reply_padding_bytes in [0, 30_000] {
+        let key = format!("slow-{reply_padding_bytes}");
+        let script = json!({"add": 1, "sleep_ms": 1000, "reply_padding_bytes": reply_padding_bytes});
+        let waiting = join_all((0..4).map(|_| run_on(&node, &key, script.clone())));
+
+        let busy = async {
+            for _ in 0..300 {
+                run_on(&node, "busy", json!({"sleep_ms": 10, "reply_padding_bytes": reply_padding_bytes}))
+                    .await
+                    .unwrap();
+            }
+        };
+
+        assert_eq!(tokio::join!(waiting, busy).0, [1, 2, 3, 4].map(Ok));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_replies_do_not_make_calls_unknown_while_their_partition_moves() {
+    let fixture = Fixture::new(1);
+    fixture.start_with(&THREE, |service| service.quota(400_000)).await;
+    let node = fixture.ring.node(&fixture.others("key")[0]);
+    let script = json!({"add": 1, "sleep_ms": 400, "reply_padding_bytes": 200_000});
+
+    let keys = ["w", "x", "y", "z"];
+    let calls = join_all(keys.iter().cycle().take(16).map(|key| run_on(&node, key, script.clone())));
+    let (results, ()) = tokio::join!(calls, fixture.drain_owner("key"));
+
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(fixture.account("w").await.count, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overloaded_key_keeps_committing_and_no_call_is_unknown() {
+    let fixture = Fixture::three_nodes().await;
+    let node = fixture.ring.node(&fixture.others("key")[0]);
+
+    // For a minute, five calls arrive each second, and the handler has time for 200 of them.
+    let call = async |number: u32| {
+        tokio::time::sleep(MILLISECOND * 200 * number).await;
+        run_on(&node, "key", json!({"add": 1, "sleep_ms": 300})).await
+    };
+
+    let results = join_all((0..300).map(call)).await;
+    let replies = results.iter().flatten().count();
+    let unknown = results.iter().find(|result| result.as_ref().is_err_and(|error| error.code() != "unavailable"));
+
+    assert_eq!(unknown, None);
+    assert!(replies >= 180, "{replies}");
+    assert_eq!(fixture.account("key").await.count, replies as i64);
 }

@@ -8,7 +8,7 @@ use nats_ring::testing::TestNode;
 use nats_ring::types::{Consistency, Time};
 use serde_json::json;
 
-use super::fixture::{Fixture, MILLISECOND, SECOND, THREE, TIMER, run_on};
+use super::fixture::{Fixture, HANGING, MILLISECOND, SECOND, THREE, TIMER, run_on};
 
 /// Sets a timer, and returns the earliest time at which it may fire.
 async fn set_timer(fixture: &Fixture, key: &str, delay: Duration) -> Time {
@@ -172,5 +172,27 @@ async fn a_hot_key_does_not_starve_its_timer_even_if_its_queue_is_always_full() 
     for callers in [3, 8] {
         let lateness = lateness_under(callers).await;
         assert!(lateness < MILLISECOND * 250, "{lateness:?} late under {callers} callers");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timers_that_keep_hanging_delay_neither_other_timers_nor_an_operators_read() {
+    let fixture = Fixture::new(4);
+    fixture.start(&["a"]).await;
+
+    let keys = Vec::from_iter((0..600).map(|number| format!("{HANGING}-{number}")));
+    join_all(keys.iter().map(|key| set_timer(&fixture, key, SECOND))).await;
+    fixture.ring.advance(SECOND * 2).await;
+
+    let running = fixture.handler.runs(TIMER)[0].key.clone();
+    assert_eq!(fixture.client().get(&running).await.unwrap().unwrap().timer, Some(Duration::ZERO));
+
+    fixture.until("the alert is raised", || fixture.has_alert("keeps failing")).await;
+    fixture.ring.advance(SECOND * 400).await;
+
+    for number in 0..5 {
+        let key = format!("healthy-{number}");
+        let due_at = set_timer(&fixture, &key, SECOND * 2).await;
+        assert_fires_once_at(&fixture, &key, due_at).await;
     }
 }

@@ -152,7 +152,7 @@ async fn a_handler_that_fails_panics_or_times_out_changes_nothing_and_frees_its_
     let failures = [
         ("fails", json!("sold_out"), "sold_out"),
         ("fails", json!("internal"), "internal"),
-        ("panics", json!(true), "unknown"),
+        ("panics", json!(true), "internal"),
         ("sleep_ms", json!(11_000), "unknown"),
     ];
 

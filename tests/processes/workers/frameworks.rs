@@ -354,3 +354,51 @@ async fn the_status_body_and_chosen_headers_can_be_passed_through() {
     let moved = call(&other, "moved?key=k", json!({})).await;
     assert_eq!((moved.status, moved.header("location")), (302, "/elsewhere"));
 }
+
+#[tokio::test]
+async fn an_exception_under_uvicorn_fails_only_its_own_call() {
+    let ring = FrameworkRing::new().await;
+    let node = ring.owner("--worker-timeout 20s", FASTAPI).await;
+
+    for count in 1..=20 {
+        assert_error(&call(&node, "fail", json!({ "key": "broken" })).await, "internal", "responded with 500");
+        assert_eq!(add(&node, "healthy", 1).await.json(), json!({ "count": count }));
+    }
+}
+
+#[tokio::test]
+async fn only_the_chosen_headers_of_a_caller_reach_the_worker() {
+    let ring = FrameworkRing::new().await;
+    let node = ring.owner("--worker-timeout 20s --forward-headers X-User", FASTAPI).await;
+    let headers = [("x-user", "ann; \"admin\""), ("X-Other", "1")];
+    let expected = json!(["ann; \"admin\"", null]);
+
+    let url = node.url("/v1/call/user?key=a").await;
+    let over_http = Http::with_limit(LIMIT).request_with(Method::POST, &url, &headers, None).await.unwrap();
+    assert_eq!(over_http.json(), expected);
+
+    let mut nats_headers = async_nats::HeaderMap::new();
+    headers.into_iter().for_each(|(name, value)| nats_headers.insert(name, value));
+
+    let over_nats = ring.billing.client.request_with_headers("billing.key.user.a", nats_headers, "".into()).await;
+    assert_eq!(serde_json::from_slice::<Value>(&over_nats.unwrap().payload).unwrap(), expected);
+}
+
+#[tokio::test]
+async fn a_message_that_crashed_the_worker_continues_once_that_is_fixed() {
+    let ring = FrameworkRing::new().await;
+    let folder = tempfile::tempdir().unwrap();
+    let fix = folder.path().join("fixed");
+    ring.billing.add_stream("ORDERS", json!({})).await;
+
+    let node = ring.owner("--worker-timeout 20s --consume ORDERS --message-key token:2", FASTAPI).await;
+    ring.billing.publish("orders.a", &json!({ "crashes_without": fix }).to_string()).await;
+    shows(&node, "/alerts", "times during this message, so it is held").await;
+
+    std::fs::write(fix, "").unwrap();
+    eventually(LIMIT, "the message is handled", || async {
+        let count = count(&node, "a").await;
+        (count == 1).then_some(()).ok_or(count)
+    })
+    .await;
+}

@@ -250,6 +250,7 @@ async fn bad_settings_are_rejected_with_their_cause() {
         (good, "--max-calls 0", 2, "from 1 to 10000"),
         (good, "--calls-per-key 0", 2, "from 1 to 10000"),
         (good, "--pass-headers ETag,Content-Length", 2, "sets Content-Length itself"),
+        (good, "--forward-headers Ring-Token", 2, "sets Ring-Token itself"),
         (good, "--pass-headers a:b", 2, "expected header names"),
         (good, "--dead-letter dead", 2, "--consume"),
         (good, "--platform cache-platform", 7, "is a cache"),

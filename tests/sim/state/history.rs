@@ -11,6 +11,8 @@ use nats_ring::types::{Clock, Time};
 use nats_ring::{Bytes, Request, ServiceError, async_trait, json};
 use serde::{Deserialize, Serialize};
 
+use super::trouble::{self, TROUBLED, Trouble};
+
 /// An index into `History::turns`.
 pub(super) type TurnNumber = usize;
 
@@ -80,6 +82,8 @@ pub(super) struct History {
     pub(super) calls: Vec<CallRecord>,
     pub(super) messages: Vec<MessageRecord>,
     pub(super) faults: Vec<String>,
+    /// The request of each run of `trouble`.
+    pub(super) troubled_runs: Vec<u64>,
 }
 
 /// The handler of every node, with the history that they share.
@@ -127,6 +131,13 @@ impl StateHandler for Recorder {
             return json(&turn.state().copied().unwrap_or_default());
         }
 
+        if request.operation == "trouble" {
+            let trouble: Trouble = request.json()?;
+            self.history().troubled_runs.push(trouble.request);
+
+            return trouble.run(turn).await;
+        }
+
         let increment: Increment = request.json()?;
         tokio::time::sleep(Duration::from_millis(increment.work_ms)).await;
 
@@ -138,6 +149,10 @@ impl StateHandler for Recorder {
     }
 
     async fn timer(&self, turn: &mut Turn<Counter>) -> Result<(), ServiceError> {
+        if turn.key().starts_with(TROUBLED) {
+            return trouble::fail_timer(turn.attempt()).await;
+        }
+
         self.finish_turn(turn, None);
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Simulates the stateful service. In each seed, callers (`load`) use a ring (`world`) through a series of `faults`.
-//! The `invariants` are then checked on the `history`, and each node is killed in turn to compare the replicas.
+//! The `invariants` are then checked on the `history`, and each node is killed in turn to compare the replicas. Finally,
+//! the handlers of other keys make `trouble`.
 //!
 //! `SIM_STATE_SEEDS=a..b` selects the seeds.
 
@@ -7,6 +8,7 @@ mod faults;
 mod history;
 mod invariants;
 mod load;
+mod trouble;
 mod world;
 
 use std::cell::Cell;
@@ -76,7 +78,12 @@ async fn run(world: &World) -> Verdict {
     check_history(world, &states)?;
 
     compare_replicas(world, &states).await?;
-    check_history(world, &states)
+    check_history(world, &states)?;
+
+    trouble::run(world).await?;
+    world.ring.advance(load::TIMER_MAX + Duration::from_secs(1)).await;
+
+    check_history(world, &read_all(world).await?)
 }
 
 async fn call_through_faults(world: &World) -> Verdict {

@@ -109,7 +109,8 @@ impl World {
     }
 
     pub(super) async fn start(&self, name: &str) {
-        let service = Stateful::new(self.recorder.clone()).operations(["add"]).reads(["read"]).publish(["events.*"]);
+        let service =
+            Stateful::new(self.recorder.clone()).operations(["add", "trouble"]).reads(["read"]).publish(["events.*"]);
         let node = service.sync(self.storage == Storage::SyncedLog).start_in(&self.ring, name).await.unwrap();
 
         self.entrances.borrow_mut().insert(name.to_owned(), Entrance { node, exited: CancellationToken::new() });

@@ -12,6 +12,7 @@ use crate::state::data::change::{FinishedTurn, PlannedChange};
 use crate::state::data::partition::PartitionState;
 use crate::state::data::rows::{self, OutgoingMessage, ReplyRow, Row};
 use crate::state::data::snapshot::SnapshotCursor;
+use crate::state::data::timers::TimerQueue;
 use crate::state::turn::{TurnEffects, Update};
 use crate::types::{Epoch, RandomSource, RequestId, Time, Version};
 
@@ -56,6 +57,7 @@ impl Owner {
             timer: self.draw_update(Duration::from_millis(3_600_000 + rng.up_to(1000))),
             messages: vec![message; rng.up_to(2) as usize],
             discards_messages: rng.hits(0.1),
+            skipped_message: None,
         };
 
         let id =
@@ -130,6 +132,8 @@ fn a_snapshot_taken_during_changes_plus_those_changes_equals_the_owners_data() {
         assert_eq!(replica.usage(), data.usage(), "seed {seed}");
         assert_eq!(replica.bytes(), data.bytes(), "seed {seed}");
         assert_eq!(replica.timers.len(), data.timers.len(), "seed {seed}");
-        assert_eq!(replica.timers.next_attempt_at(), data.timers.next_attempt_at(), "seed {seed}");
+
+        let next_timer = |data: &PartitionState| data.timers.next_attempt_at(TimerQueue::FirstAttempts);
+        assert_eq!(next_timer(&replica), next_timer(data), "seed {seed}");
     }
 }

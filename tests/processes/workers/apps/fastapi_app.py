@@ -1,5 +1,6 @@
 """A counter as a FastAPI user would write it."""
 
+import os
 import time
 import uuid
 
@@ -25,7 +26,7 @@ async def name_the_instance(request, call_next):
 
 @app.get("/health")
 def health():
-    return {"operations": ["add", "block"], "hooks": ["own", "snapshot", "restore"]}
+    return {"operations": ["add", "block", "fail", "user"], "hooks": ["own", "snapshot", "restore", "message"]}
 
 
 @app.post("/own")
@@ -53,3 +54,21 @@ async def add(body: Add, ring_partition: int = Header()):
 @app.post("/call/block")
 def block():
     time.sleep(5)
+
+
+@app.post("/call/fail")
+async def fail():
+    raise RuntimeError("a bug in the handler")
+
+
+@app.post("/call/user")
+async def user(x_user: str | None = Header(None), x_other: str | None = Header(None)):
+    return [x_user, x_other]
+
+
+@app.post("/message")
+async def message(body: dict, ring_partition: int = Header(), ring_key: str = Header()):
+    if not os.path.exists(body["crashes_without"]):
+        os._exit(1)
+
+    partitions[ring_partition][ring_key] = 1

@@ -4,6 +4,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing, assert_error};
+use crate::common::eventually::eventually;
 use crate::workers::fixture::{LIMIT, shows};
 
 #[tokio::test]
@@ -119,6 +120,30 @@ async fn messages_wait_for_their_stream_and_then_arrive_in_order() {
     ring.billing.add_stream("EVENTS", json!({})).await;
     assert_eq!(ring.stored_messages("EVENTS", 5).await, [1, 2, 3, 4, 5].map(|n| format!(r#"{{"n":{n}}}"#)));
     shows(ring.node("w1"), "/v1/state/a", r#""pending_messages":0"#).await;
+}
+
+#[tokio::test]
+async fn a_stream_that_could_store_a_message_twice_raises_an_alert() {
+    let mut ring = StatefulRing::new().await;
+    ring.billing.add_stream("EVENTS", json!({ "no_ack": true })).await;
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} --publish events.>,copies.>"), SCRIPTED);
+    ring.settled().await;
+    shows(ring.node("w1"), "/alerts", "stream EVENTS does not acknowledge messages").await;
+
+    ring.respond("w1", "a", r#"{"state":1,"publish":[{"subject":"events.a"}]}"#).await;
+    eventually(LIMIT, "the message is skipped", || async {
+        let skip = ring.billing.command("state skip a").output().unwrap();
+        skip.status.success().then_some(()).ok_or(skip)
+    })
+    .await;
+
+    assert_eq!(ring.state("w1", "a").await, 1);
+    assert_eq!(ring.billing.api("STREAM.INFO.EVENTS", Value::Null).await["state"]["messages"], 0);
+    assert!(ring.billing.run("state skip a", 10).await.contains("no message that failed"));
+
+    ring.billing.api("STREAM.UPDATE.EVENTS", json!({ "name": "EVENTS", "subjects": ["events.*"] })).await;
+    ring.billing.add_stream("COPIES", json!({ "sources": [{ "name": "EVENTS" }] })).await;
+    shows(ring.node("w1"), "/alerts", "stream COPIES has no duplicate window").await;
 }
 
 #[tokio::test]

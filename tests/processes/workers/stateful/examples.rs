@@ -52,6 +52,10 @@ async fn counts_survive_kills_across_the_python_flask_node_express_and_go_worker
             assert_eq!(counts.into_iter().max(), Some(10 * round), "{name}: {key}");
         }
 
+        ring.add(name, "reset", 5).await;
+        ring.call(name, "reset", &json!({ "key": "reset" })).await;
+        assert_eq!(ring.state(name, "reset").await, Value::Null, "{name}");
+
         let invalid = ring.call(name, "add", &json!({ "key": "a", "by": "x" })).await;
         assert!(invalid.text().contains("the worker responded with"), "{name}: {}", invalid.text());
     }

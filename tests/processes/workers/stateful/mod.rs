@@ -3,8 +3,10 @@
 mod backup;
 mod contract;
 mod examples;
+mod failing_handlers;
 mod faults;
 mod fixture;
 mod operators;
 mod streams;
 mod supervision;
+mod wallet;

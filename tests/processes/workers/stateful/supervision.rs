@@ -49,6 +49,26 @@ async fn a_call_that_kills_the_worker_is_not_executed_and_costs_no_state() {
 }
 
 #[tokio::test]
+async fn a_call_that_keeps_killing_the_worker_is_held_while_other_calls_continue() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
+    let crash = async || ring.call("w1", "crash", &json!({ "key": "a" })).await;
+
+    for _ in 0..3 {
+        assert_error(&crash().await, "unavailable", "no valid response");
+    }
+
+    assert_error(&crash().await, "unavailable", "failed 3 times during this call");
+    ring.node("w1").wait_log("restarting the worker", LIMIT).await;
+
+    let id = [("Idempotency-Key", "7")];
+    eventually(LIMIT, "another call of the key succeeds", || async {
+        let answer = ring.call_with("w1", "add", &id, br#"{"key":"a","by":1}"#).await;
+        (answer.status == 200).then_some(()).ok_or_else(|| answer.text())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_timer_that_kills_the_worker_is_named_and_leaves_it_up_for_other_keys() {
     let ring = StatefulRing::start(1, &format!("{PATIENT} --call-timeout 30s"), SCRIPTED).await;
     let node = ring.node("w1");
@@ -60,7 +80,11 @@ async fn a_timer_that_kills_the_worker_is_named_and_leaves_it_up_for_other_keys(
     })
     .await;
 
-    assert_eq!(node.log().matches(r#"during a turn key="culprit""#).count(), 2, "{}", node.log());
+    // It is tried again after 5 s, and then after 10 s.
+    let crashes = node.log().matches(r#"during a turn key="culprit""#).count();
+    assert!((3..=4).contains(&crashes), "{}", node.log());
+
+    ring.billing.run("state delete culprit", 0).await;
     add_to_keys(&ring, "w1", 1).await;
 }
 

@@ -1,0 +1,98 @@
+"""Wallets with transfers between them, with FastAPI. The key is a wallet, and amounts are in cents.
+
+`deposit` takes {"key","amount"}, `transfer` takes {"key","to","amount"}, and `balance` and `close` take {"key"}. A
+transfer debits one wallet and publishes a credit in the same commit. The ring consumes that stream, and passes each
+credit to the other wallet exactly once, if the stream's duplicate window is longer than any outage after a crash.
+
+nats-ring dev --state -- --consume TRANSFERS --message-key json:to --publish 'transfers.>' --pass-status \
+  -- sh -c 'exec python3 -m uvicorn --port $PORT wallet:app'
+"""
+
+from fastapi import FastAPI, HTTPException
+from pydantic import BaseModel, Field
+
+app = FastAPI()
+
+
+class Wallet(BaseModel):
+    balance: int = 0
+
+
+class Deposit(BaseModel):
+    amount: int = Field(gt=0)
+
+
+class Transfer(Deposit):
+    # A credit cannot be taken back, so its key is checked before the debit.
+    to: str = Field(min_length=1, max_length=200)
+
+
+class Turn(BaseModel):
+    state: Wallet | None = None
+
+    def wallet(self) -> Wallet:
+        return self.state or Wallet()
+
+
+class DepositTurn(Turn):
+    body: Deposit
+
+
+class TransferTurn(Turn):
+    body: Transfer
+
+
+class Message(BaseModel):
+    subject: str
+    body: Transfer
+
+
+class Result(BaseModel):
+    state: Wallet | None = None
+    reply: Wallet | None = None
+    publish: list[Message] | None = None
+    clear: list[str] | None = None
+
+
+@app.get("/health")
+def health() -> dict[str, object]:
+    return {"operations": ["deposit", "transfer", "close"], "reads": ["balance"], "nulls": "ignore"}
+
+
+@app.post("/call/deposit")
+def deposit(turn: DepositTurn) -> Result:
+    wallet = turn.wallet()
+    wallet.balance += turn.body.amount
+
+    return Result(state=wallet, reply=wallet)
+
+
+@app.post("/call/transfer")
+def transfer(turn: TransferTurn) -> Result:
+    wallet = turn.wallet()
+    if wallet.balance < turn.body.amount:
+        raise HTTPException(402, "insufficient funds")
+
+    wallet.balance -= turn.body.amount
+    return Result(state=wallet, reply=wallet, publish=[Message(subject="transfers.credit", body=turn.body)])
+
+
+@app.post("/message")
+def credit(turn: TransferTurn) -> Result:
+    wallet = turn.wallet()
+    wallet.balance += turn.body.amount
+
+    return Result(state=wallet)
+
+
+@app.post("/call/balance")
+def balance(turn: Turn) -> Result:
+    return Result(reply=turn.wallet())
+
+
+@app.post("/call/close")
+def close(turn: Turn) -> Result:
+    if turn.wallet().balance > 0:
+        raise HTTPException(409, "the wallet is not empty")
+
+    return Result(clear=["state"])

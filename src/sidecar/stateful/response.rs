@@ -1,0 +1,148 @@
+//! Decides whether a stateful worker's complete response is a result, a rejection or a failure. Does no I/O.
+//!
+//! Results and rejections are recorded under the call's request ID. Only they can reach the caller with the worker's
+//! own status, so that every retry gets the same. After a failure, a retry runs again.
+
+use bytes::Bytes;
+use hyper::{Response, StatusCode};
+use serde_json::Value;
+
+use super::contract::{Nulls, TurnResult, decode_response};
+use crate::service::{ResponseHead, ServiceError};
+use crate::sidecar::Passthrough;
+use crate::sidecar::body_label::BodyLabel;
+use crate::sidecar::contract::is_close_delimited;
+use crate::sidecar::response::{failure_of, missing_route};
+use crate::sidecar::worker::not_executed;
+use crate::state::{FullReply, TurnEffects, TurnOutput};
+
+/// The worker's response to the request for one turn.
+pub(super) struct TurnExchange {
+    path: String,
+    request_bytes: usize,
+    response: Response<Bytes>,
+}
+
+impl TurnExchange {
+    pub(super) fn new(path: String, request_bytes: usize, mut response: Response<Bytes>) -> Self {
+        if response.status().is_client_error()
+            && let Some(body) = without_quoted_turn(response.body())
+        {
+            *response.body_mut() = body;
+        }
+
+        Self { path, request_bytes, response }
+    }
+
+    pub(super) fn is_success(&self) -> bool {
+        self.response.status().is_success()
+    }
+
+    /// Decodes a successful response.
+    pub(super) fn result(&self, nulls: Nulls) -> Result<TurnResult, ServiceError> {
+        // Any other truncated body is invalid JSON.
+        if self.response.body().is_empty() && is_close_delimited(&self.response) {
+            return Err(not_executed("the worker closed the connection without a body or Content-Length"));
+        }
+
+        decode_response(self.response.body(), nulls).map_err(|reason| {
+            let path = &self.path;
+            ServiceError::internal(format!(
+                "nothing was changed: invalid response of the worker to POST {path}: {reason}"
+            ))
+        })
+    }
+
+    /// Adds the status and headers of a successful response to its reply.
+    pub(super) fn pass_success(
+        &self,
+        output: TurnOutput,
+        passthrough: &Passthrough,
+    ) -> Result<TurnOutput, ServiceError> {
+        let head = self.head(vec![("Content-Type".to_owned(), "application/json".to_owned())], passthrough);
+        let reply = FullReply { head, rejection: None, body: output.reply }.encode()?;
+
+        Ok(TurnOutput { reply, ..output })
+    }
+
+    /// The error of an unsuccessful response, or with `--pass-status` a rejection as a reply that changes nothing.
+    pub(super) fn pass_error(&self, passthrough: Option<&Passthrough>) -> Result<TurnOutput, ServiceError> {
+        let rejection = self.rejection()?;
+        let Some(passthrough) = passthrough.filter(|passthrough| passthrough.status) else { return Err(rejection) };
+
+        let body = self.response.body().clone();
+        let label = BodyLabel::of_http(self.response.headers());
+        let headers = label.headers(&body).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let reply = FullReply { head: self.head(headers, passthrough), rejection: Some(rejection), body }.encode()?;
+
+        Ok(TurnOutput { reply, effects: TurnEffects::default() })
+    }
+
+    fn head(&self, headers: Vec<(String, String)>, passthrough: &Passthrough) -> ResponseHead {
+        let mut head = ResponseHead { status: StatusCode::OK.as_u16(), headers };
+
+        passthrough.add_to(&mut head, self.response.status(), self.response.headers());
+        head
+    }
+
+    /// The handler's decision to reject the turn. `Err` if the response is a failure instead.
+    fn rejection(&self) -> Result<ServiceError, ServiceError> {
+        let Self { path, request_bytes, response } = self;
+        let status = response.status();
+        let mut error = failure_of(response);
+
+        if lacks_route(status, response.body(), path) {
+            error.message += "; the response comes from the worker's framework";
+            return Err(missing_route(error));
+        }
+
+        if status.is_client_error()
+            && let Some(reason) = describe_invalid_state(response.body())
+        {
+            let message = format!("nothing was changed: the worker cannot read the key's state: {reason:.300}");
+            return Err(ServiceError::internal(message));
+        }
+
+        // Only a call can have a handler that responds with 404 on purpose.
+        if status == StatusCode::NOT_FOUND && !path.starts_with("/call/") {
+            error.message += &format!("; check that the worker has the route POST {path}");
+        }
+
+        // The caller's own body may be tiny.
+        if status == StatusCode::PAYLOAD_TOO_LARGE {
+            error.message +=
+                &format!("; with the key's state, the request had {request_bytes} bytes: raise the worker's limit");
+        }
+
+        if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS { Ok(error) } else { Err(error) }
+    }
+}
+
+/// Whether the response can only mean an unknown route. The 404 that Flask and FastAPI send for one is also that of
+/// `abort(404)` in a handler.
+fn lacks_route(status: StatusCode, body: &[u8], path: &str) -> bool {
+    let is_from_express = || String::from_utf8_lossy(body).contains(&format!("Cannot POST {path}"));
+
+    status == StatusCode::METHOD_NOT_ALLOWED || (status == StatusCode::NOT_FOUND && is_from_express())
+}
+
+/// FastAPI's reason, if it has rejected the state. That is not the caller's fault, and a deploy can cure it.
+fn describe_invalid_state(body: &[u8]) -> Option<String> {
+    let body: Value = serde_json::from_slice(body).ok()?;
+    let is_about_state = |error: &&Value| error["loc"][0] == "body" && error["loc"][1] == "state";
+    let error = body["detail"].as_array()?.iter().find(is_about_state)?;
+
+    Some(format!("{} at {}", error["msg"].as_str()?, error["loc"]))
+}
+
+/// FastAPI quotes the whole request, with the key's state, if a field is missing from it. `None` for any other body.
+fn without_quoted_turn(body: &[u8]) -> Option<Bytes> {
+    let mut body: Value = serde_json::from_slice(body).ok()?;
+    let is_turn = |input: &Value| ["key", "id", "state"].iter().all(|field| input.get(field).is_some());
+
+    let errors = body.get_mut("detail")?.as_array_mut()?.iter_mut();
+    let quotes = errors.filter_map(|error| error.get_mut("input")).filter(|input| is_turn(input));
+    let removed = quotes.map(Value::take).count();
+
+    (removed > 0).then(|| body.to_string().into())
+}

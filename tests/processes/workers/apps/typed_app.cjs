@@ -1,0 +1,30 @@
+// The cart of typed_app.py, with Express and a class whose fields default to null.
+const express = require("express");
+
+class Result {
+  state = null;
+  reply = null;
+  timer = null;
+  publish = null;
+  clear = null;
+
+  constructor(fields) {
+    Object.assign(this, fields);
+  }
+}
+
+const handlers = {
+  add: ({ state, body }) => ({
+    state: { items: [...(state?.items ?? []), body.item], balance: (state?.balance ?? 0) + body.by },
+  }),
+  arm: ({ body }) => ({ timer: body.seconds }),
+  // JSON.stringify turns NaN into null.
+  look: () => ({ timer: NaN }),
+  forget: () => ({ clear: ["state", "timer"] }),
+};
+
+express()
+  .use(express.json())
+  .get("/health", (_, response) => response.json({ operations: Object.keys(handlers), nulls: "ignore" }))
+  .post("/call/:name", (request, response) => response.json(new Result(handlers[request.params.name](request.body))))
+  .listen(Number(process.env.PORT), "127.0.0.1");

@@ -61,7 +61,8 @@ pub trait StateHandler: Send + Sync + 'static {
 
 /// The cause of a turn.
 pub(crate) enum TurnEvent {
-    Call(Request, CallerHeaders),
+    /// Only a sidecar's worker gets the headers.
+    Call(Request, #[cfg_attr(not(feature = "cli"), expect(dead_code))] CallerHeaders),
     Timer,
     Message(Arc<StreamMessage>),
 }

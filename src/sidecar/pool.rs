@@ -46,10 +46,20 @@ pub(super) enum ExchangeErrorKind {
     NotSent,
     /// The request may have arrived, but the connection broke or the response was unusable.
     BadResponse,
+    /// A connection that had carried an earlier request broke before the response began. That request may be the cause:
+    /// uvicorn closes the connection if a background task fails after its response.
+    BrokenAfterReuse,
     /// The worker responded, with a body over the limit.
     TooLarge,
     /// The request may have arrived, and the worker may merely be busy.
     TimedOut,
+}
+
+/// Whether a request may use an idle connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reuse {
+    Allowed,
+    Never,
 }
 
 /// The innermost cause, because hyper's own messages name only the phase.
@@ -74,7 +84,8 @@ impl ConnectionDriver {
 struct WorkerConnection {
     sender: http1::SendRequest<Full<Bytes>>,
     driver: ConnectionDriver,
-    idle_since: Time,
+    /// `None` until its first response.
+    idle_since: Option<Time>,
 }
 
 impl WorkerConnection {
@@ -84,7 +95,7 @@ impl WorkerConnection {
 
         let (sender, driver) =
             http1::Builder::new().title_case_headers(true).handshake(connector.oneshot(url).await?).await?;
-        Ok(Self { sender, driver: ConnectionDriver(Some(Box::new(driver))), idle_since: Time::ZERO })
+        Ok(Self { sender, driver: ConnectionDriver(Some(Box::new(driver))), idle_since: None })
     }
 
     /// Nothing reads an idle connection, so this is where one that the worker has closed is noticed.
@@ -103,17 +114,18 @@ impl WorkerConnection {
         request: Request<Full<Bytes>>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
+        let if_broken = match self.idle_since {
+            Some(_) => ExchangeErrorKind::BrokenAfterReuse,
+            None => ExchangeErrorKind::BadResponse,
+        };
+
         let response = self.sender.try_send_request(request);
         let mut read = pin!(async {
             let (head, body) = response
                 .await
                 .map_err(|error| ExchangeError {
                     reason: format!("no valid response from the worker: {}", root_cause(error.error())),
-                    kind: if error.message().is_some() {
-                        ExchangeErrorKind::NotSent
-                    } else {
-                        ExchangeErrorKind::BadResponse
-                    },
+                    kind: if error.message().is_some() { ExchangeErrorKind::NotSent } else { if_broken },
                 })?
                 .into_parts();
 
@@ -207,7 +219,7 @@ impl ConnectionPool {
     fn take_idle(&self) -> Option<WorkerConnection> {
         let mut idle = self.idle();
         let now = BootClock.now();
-        while idle.front().is_some_and(|oldest| now.since(oldest.idle_since) >= IDLE_TIMEOUT) {
+        while idle.front().and_then(|oldest| oldest.idle_since).is_some_and(|since| now.since(since) >= IDLE_TIMEOUT) {
             idle.pop_front();
         }
 
@@ -220,7 +232,7 @@ impl ConnectionPool {
         request: Request<Full<Bytes>>,
         max_bytes: usize,
     ) -> Result<Response<Bytes>, ExchangeError> {
-        let mut connection = self.connection().await?;
+        let mut connection = self.connection(Reuse::Allowed).await?;
         let response = connection.exchange(request, max_bytes).await?;
 
         self.release(connection, response.status());
@@ -233,8 +245,9 @@ impl ConnectionPool {
         &self,
         request: Request<Full<Bytes>>,
         max_bytes: usize,
+        reuse: Reuse,
     ) -> Result<Response<Bytes>, ExchangeError> {
-        let mut connection = self.connection().await?;
+        let mut connection = self.connection(reuse).await?;
         let exchange = async move {
             let response = connection.exchange(request, max_bytes).await;
             (connection, response)
@@ -251,8 +264,10 @@ impl ConnectionPool {
         response
     }
 
-    async fn connection(&self) -> Result<WorkerConnection, ExchangeError> {
-        if let Some(connection) = self.take_idle() {
+    async fn connection(&self, reuse: Reuse) -> Result<WorkerConnection, ExchangeError> {
+        if reuse == Reuse::Allowed
+            && let Some(connection) = self.take_idle()
+        {
             return Ok(connection);
         }
 
@@ -268,7 +283,7 @@ impl ConnectionPool {
     /// After an exception, uvicorn closes the connection just after its 500, without saying so.
     fn release(&self, mut connection: WorkerConnection, status: StatusCode) {
         if !connection.driver.has_ended() && !status.is_server_error() {
-            connection.idle_since = BootClock.now();
+            connection.idle_since = Some(BootClock.now());
             self.idle().push_back(connection);
         }
     }

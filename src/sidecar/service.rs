@@ -22,7 +22,7 @@ use super::response::{CallResponse, require_success};
 use super::settings::{CallLimits, Passthrough};
 use super::suspects::{CrashSuspects, Work};
 use super::worker::{PROBE_INTERVAL, ProbeError, ResponseLimits, Worker, not_executed, outcome_unknown};
-use crate::node::{Ring, WeakRing};
+use crate::node::{Phase, Ring, WeakRing};
 use crate::rpc::Headers;
 use crate::service::{
     BoxError, BuiltinHooks, CallerHeaders, Chunks, Form, Grant, MembershipHooks, PlainHeaders, Release, Request,
@@ -76,6 +76,8 @@ pub(crate) struct WorkerService {
     hook_lock: RwLock<()>,
     partitions: Mutex<WorkerPartitions>,
     ring: OnceLock<WeakRing>,
+    /// Why the worker failed, if the node was still handing off its partitions.
+    pub(super) drain_failure: OnceLock<String>,
 }
 
 impl WorkerService {
@@ -98,6 +100,7 @@ impl WorkerService {
             hook_lock: RwLock::default(),
             partitions: Mutex::default(),
             ring: OnceLock::new(),
+            drain_failure: OnceLock::new(),
         }
     }
 
@@ -108,6 +111,15 @@ impl WorkerService {
 
     fn ring(&self) -> Option<Ring> {
         self.ring.get()?.upgrade()
+    }
+
+    /// Call this before the ring learns of the worker's failure, because it then gives up its partitions.
+    pub(super) fn record_drain_failure(&self, reason: &str) {
+        let Some(status) = self.ring().map(|ring| ring.status()) else { return };
+
+        if status.phase == Phase::Draining && status.owned() > 0 {
+            self.drain_failure.get_or_init(|| reason.to_owned());
+        }
     }
 
     fn partitions(&self) -> MutexGuard<'_, WorkerPartitions> {
@@ -203,7 +215,13 @@ impl WorkerService {
         let _shared = self.hook_lock.read().await;
         let body_bytes = body.len();
 
-        self.send_hook(hook, request, body).await.and_then(require_success).map_err(|error| {
+        let response = self.send_hook(hook, request, body).await;
+
+        if let Some(reason) = self.worker.instance().failure() {
+            self.record_drain_failure(reason);
+        }
+
+        response.and_then(require_success).map_err(|error| {
             let mut message = format!("POST {}: {}", hook.path(), error.message);
 
             if error.code == ErrorCode::TooLarge.as_str() {

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use super::process::WorkerProcess;
 use super::service::WorkerService;
 use super::worker::{PROBE_INTERVAL, ProbeError};
-use crate::node::{Phase, Ring};
+use crate::node::Ring;
 use crate::types::{Backoff, BootClock, Clock};
 
 /// The delay before a restart doubles up to this. A worker that has run for this long resets it.
@@ -20,8 +20,6 @@ pub(crate) struct WorkerSupervisor {
     pub(crate) process: Option<WorkerProcess>,
     /// How long a worker may take to become healthy.
     pub(crate) start_timeout: Duration,
-    /// Why the worker failed, if the node was still handing off its partitions.
-    pub(crate) drain_failure: Option<String>,
 }
 
 impl WorkerSupervisor {
@@ -58,8 +56,7 @@ impl WorkerSupervisor {
                 reason = exited(&mut self.process) => reason,
             };
 
-            let status = ring.status();
-            self.drain_failure = (status.phase == Phase::Draining && status.owned() > 0).then(|| reason.clone());
+            self.service.record_drain_failure(&reason);
 
             if BootClock.now().since(adopted_at) > RESTART_DELAY_MAX {
                 backoff.reset();
@@ -85,13 +82,13 @@ impl WorkerSupervisor {
         }
     }
 
-    /// Stops the worker. Fails with the `drain_failure`.
+    /// Stops the worker. Fails if it failed while the node was handing off its partitions.
     pub(crate) async fn stop(self) -> Result<(), String> {
         if let Some(mut process) = self.process {
             process.stop().await;
         }
 
-        self.drain_failure.map_or(Ok(()), Err)
+        self.service.drain_failure.get().cloned().map_or(Ok(()), Err)
     }
 }
 

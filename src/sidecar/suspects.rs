@@ -92,7 +92,7 @@ impl Work {
     }
 }
 
-/// What the end of an attempt shows about its work.
+/// Whether an attempt has crashed the worker.
 enum Evidence {
     /// The worker has survived it.
     Harmless,

@@ -19,7 +19,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 
 use super::contract::{WorkerDescription, WorkerHook, WorkerUrl, instance_id, is_close_delimited, response_error};
-use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
+use super::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use super::rejections::Rejections;
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
@@ -64,14 +64,18 @@ impl WorkerInstance {
         reason
     }
 
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
+    }
+
     /// Fails with `unavailable` if the instance has failed.
     pub(super) fn check(&self) -> Result<(), ServiceError> {
-        self.failure.get().map_or(Ok(()), |reason| Err(not_executed(reason)))
+        self.failure().map_or(Ok(()), |reason| Err(not_executed(reason)))
     }
 
     async fn wait_for_failure(&self) -> &str {
         self.failed.cancelled().await;
-        self.failure.get().map_or("", String::as_str)
+        self.failure().unwrap_or_default()
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -292,7 +296,7 @@ impl Worker {
         let _pending = RequestInFlight::new(&instance, limits.time);
         let response = tokio::select! {
             biased;
-            response = self.pool.exchange_work(request, limits.max_bytes) => response,
+            response = self.pool.exchange_work(request, limits.max_bytes, Reuse::Allowed) => response,
             reason = instance.wait_for_failure() => return Err(outcome_unknown(reason)),
         };
 

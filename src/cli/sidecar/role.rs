@@ -58,12 +58,7 @@ impl SidecarRole {
             Arc::new(WorkerService::new(worker, sidecar.hook_timeout, sidecar.calls, passthrough, body_max_bytes));
         let process = worker_process(&sidecar, worker_command, &own_url(address, extended))?;
 
-        let mut supervisor = WorkerSupervisor {
-            service: Arc::clone(&service),
-            process,
-            start_timeout: config.wait,
-            drain_failure: None,
-        };
+        let mut supervisor = WorkerSupervisor { service: Arc::clone(&service), process, start_timeout: config.wait };
 
         tracing::info!(worker = %sidecar.worker, "waiting for the worker");
         supervisor.start().await.map_err(start_error)?;

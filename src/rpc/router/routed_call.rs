@@ -41,6 +41,7 @@ impl<'a> RoutedCall<'a> {
     }
 
     /// Marks the call as read-only: its default timeout is [`READ_TIMEOUT`], and it is retried if no response arrives.
+    /// A slow read can therefore run up to four times. On a stateful ring, use [`once`](Self::once) to run it once.
     pub fn read(self) -> Self {
         Self { resend: Resend::Read, ..self }
     }

@@ -24,7 +24,7 @@ use crate::node::{Ring, WeakRing};
 use crate::rpc::{TRACE_HEADER, current_trace};
 use crate::service::ServiceError;
 use crate::sidecar::contract::WorkerUrl;
-use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind};
+use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use crate::sidecar::response::failure_of;
 use crate::sidecar::suspects::{CrashSuspects, Work};
 use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, is_server_at_its_limit, not_executed};
@@ -216,7 +216,8 @@ impl StatefulWorker {
             Box::pin(self.wait_until_up(start_by)).await?;
         }
 
-        let response = self.send(&path, &body, start_by).await;
+        let reuse = if trial.is_suspect() { Reuse::Never } else { Reuse::Allowed };
+        let response = self.send(&path, &body, start_by, reuse).await;
         trial.end(response.as_ref().err());
 
         let response = response.map_err(|error| report_crash(input, &path, error))?;
@@ -287,8 +288,14 @@ impl StatefulWorker {
     }
 
     /// Sends the request once the worker can take it. Waits for that until `start_by`, which covers a quick restart.
-    /// Fails with `unknown` if the worker breaks the connection.
-    async fn send(&self, path: &str, body: &Bytes, start_by: Time) -> Result<Response<Bytes>, ServiceError> {
+    /// Fails with `unknown` if the worker breaks the connection, unless an earlier request on it may be the cause.
+    async fn send(
+        &self,
+        path: &str,
+        body: &Bytes,
+        start_by: Time,
+        mut reuse: Reuse,
+    ) -> Result<Response<Bytes>, ServiceError> {
         let patience = start_by.since(BootClock.now());
         let _permit = lazy_timeout(patience, pin!(self.permits.acquire())).await.ok_or_else(|| {
             let limit = self.limits.max_calls;
@@ -307,10 +314,14 @@ impl StatefulWorker {
                 self.pool.check_backlog()?;
             }
 
-            match self.pool.exchange_work(self.request(path, body)?, RESPONSE_MAX_BYTES).await {
+            match self.pool.exchange_work(self.request(path, body)?, RESPONSE_MAX_BYTES, reuse).await {
                 Ok(response) => return Ok(response),
                 Err(error) if error.kind == ExchangeErrorKind::NotSent && BootClock.now() < start_by => {
                     sleep(RECONNECT_INTERVAL).await;
+                }
+                Err(error) if error.kind == ExchangeErrorKind::BrokenAfterReuse => {
+                    Box::pin(self.get_health()).await.map_err(|_| exchange_error(&error))?;
+                    reuse = Reuse::Never;
                 }
                 Err(error) => return Err(exchange_error(&error)),
             }
@@ -331,7 +342,9 @@ impl StatefulWorker {
 
 fn exchange_error(error: &ExchangeError) -> ServiceError {
     match error.kind {
-        ExchangeErrorKind::BadResponse => ServiceError::new(ErrorCode::Unknown, &error.reason),
+        ExchangeErrorKind::BadResponse | ExchangeErrorKind::BrokenAfterReuse => {
+            ServiceError::new(ErrorCode::Unknown, &error.reason)
+        }
         ExchangeErrorKind::TooLarge => {
             ServiceError::new(ErrorCode::TooLarge, format!("nothing was changed: {}", error.reason))
         }

@@ -9,11 +9,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from fastapi import FastAPI, HTTPException, Response
+from fastapi import BackgroundTasks, FastAPI, HTTPException, Response
 from pydantic import BaseModel
 
 CONTROL = Path(os.environ["CONTROL"])
 IS_FIXED = (CONTROL / "fixed").exists()
+OPERATIONS = ["add", "arm", "forget", "fail", "fail_later", "decide"]
 
 app = FastAPI()
 
@@ -59,7 +60,7 @@ def record(event):
 
 @app.get("/health")
 def health():
-    return {"operations": ["add", "arm", "forget", "fail", "decide"], "reads": ["look"], "nulls": "ignore"}
+    return {"operations": OPERATIONS, "reads": ["look"], "nulls": "ignore"}
 
 
 @app.post("/call/add")
@@ -92,6 +93,12 @@ def fail(turn: Turn):
     record(turn)
     time.sleep(turn.body.seconds)
     raise RuntimeError("a bug in the handler")
+
+
+@app.post("/call/fail_later")
+def fail_later(turn: Turn, tasks: BackgroundTasks) -> Result:
+    tasks.add_task(fail, turn)
+    return Result()
 
 
 @app.post("/call/decide")

@@ -117,6 +117,18 @@ async fn an_exception_fails_only_its_own_turn_and_each_attempt_has_its_number() 
 }
 
 #[tokio::test]
+async fn an_exception_in_a_background_task_fails_no_later_call() {
+    let ring = start(1, "", FASTAPI).await;
+
+    for _ in 0..5 {
+        ring.call("w1", "fail_later", &json!({ "key": "broken", "seconds": 0.1 })).await;
+
+        let healthy = ring.call("w1", "look", &json!({ "key": "healthy", "seconds": 0.3 })).await;
+        assert_eq!(healthy.status, 200, "{}", healthy.text());
+    }
+}
+
+#[tokio::test]
 async fn a_slow_read_or_failure_runs_once_through_another_node() {
     let ring = start(2, "", FASTAPI).await;
 

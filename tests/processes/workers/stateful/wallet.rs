@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::examples::require_frameworks;
 use super::fixture::{StatefulRing, signal_worker};
-use crate::common::cli::{PROGRAM, root};
+use crate::common::cli::{PROGRAM, nats_server, root};
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
@@ -50,7 +50,7 @@ async fn the_command_in_the_example_starts_a_ring_that_transfers() {
     let example = std::fs::read_to_string(root().join("examples/workers/wallet.py")).unwrap();
     let arguments = example.split_once("nats-ring dev").unwrap().1.split_once("\"\"\"").unwrap().0;
     let mut command = shell(&format!("exec {PROGRAM} dev --http-from 0 --nats-port 0 {arguments}"));
-    command.env("NATS_RING_WORKER_TIMEOUT", "20s");
+    command.env("NATS_SERVER", nats_server()).env("NATS_RING_WORKER_TIMEOUT", "20s");
 
     let dev = NodeProcess::spawn_command("dev", command);
     let ready = dev.wait_log("is ready, with NATS on ", LIMIT).await;

@@ -145,7 +145,7 @@ groups:
           severity: warning
         annotations:
           summary: "The node moved aside files that it could not use"
-          description: "Run nats-ring restore if entries are missing, then delete the directory"
+          description: "If data is missing, follow the advice of nats-ring alerts; then delete the directory"
       - alert: NatsRingTokensInvalid
         expr: "nats_ring_alert_active{alert=\"tokens-invalid\"} == 1"
         for: 1m
@@ -250,6 +250,22 @@ groups:
         annotations:
           summary: "The nodes have different lease durations"
           description: "Restart nodes until all have the same --lease"
+      - alert: NatsRingSettingsDiffer
+        expr: "nats_ring_alert_active{alert=\"settings-differ\"} == 1"
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Sidecars pass on different statuses or headers"
+          description: "Restart sidecars until all have the same flags"
+      - alert: NatsRingDeadLetters
+        expr: "increase(nats_ring_consumer_dead_letters_total[10m]) > 0"
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages were moved to the dead-letter subject"
+          description: "Fix the worker, then run nats-ring stream redrive"
       - alert: NatsRingTooFewCopies
         expr: "sum by (job) (rate(nats_ring_requests_total{outcome=\"not_enough_replicas\"}[2m])) > 0"
         for: 3m

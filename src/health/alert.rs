@@ -78,6 +78,8 @@ pub enum AlertKind {
     ConsumerMissed,
     /// A node cannot reload its file of HTTP tokens, and still accepts the previous tokens.
     TokensInvalid,
+    /// Sidecars differ in the statuses and headers that they pass between callers and workers.
+    SettingsDiffer,
 }
 
 impl AlertKind {
@@ -106,6 +108,7 @@ impl AlertKind {
         Self::StateStalled,
         Self::ConsumerMissed,
         Self::TokensInvalid,
+        Self::SettingsDiffer,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -134,6 +137,7 @@ impl AlertKind {
             Self::StateStalled => "state-stalled",
             Self::ConsumerMissed => "consumer-missed",
             Self::TokensInvalid => "tokens-invalid",
+            Self::SettingsDiffer => "settings-differ",
         }
     }
 
@@ -152,7 +156,7 @@ impl AlertKind {
             // These conditions are already measured over a time window.
             Self::LeaseMarginLow | Self::NodeDegraded => 0,
             Self::KeepFailing | Self::UnusedFiles => 1,
-            Self::CrashLoop | Self::LeasesDiffer => 0,
+            Self::CrashLoop | Self::LeasesDiffer | Self::SettingsDiffer => 0,
             Self::JournalFailing => 10,
             Self::SelfProbeFailing => 1,
             Self::HookFailing | Self::ServiceDown => 0,
@@ -181,9 +185,14 @@ impl AlertKind {
             }
             Self::NodeDegraded => "give the node more CPU or memory, add nodes, or check its log for errors",
             Self::KeepFailing => "check free space and permissions of --data-dir, and the limit on open files",
-            Self::UnusedFiles => "if entries are missing, run 'nats-ring restore DIR'; then delete the directory",
+            Self::UnusedFiles => {
+                "if a cache lacks entries, run 'nats-ring restore DIR'; if workers' state is unavailable, stop all \
+                 nodes, replace each node's files with its unused ones, and delete the ring's bucket; delete DIR once \
+                 nothing is missing"
+            }
             Self::CrashLoop => "read the log of the failing node; if it will not return, run 'nats-ring forget NODE'",
             Self::LeasesDiffer => "restart nodes until all have the same --lease",
+            Self::SettingsDiffer => "restart sidecars until all have the same flags",
             Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
             Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
             Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",

@@ -91,6 +91,8 @@ pub(crate) struct RingSignals {
     pub(crate) crash_loops: Option<String>,
     /// The members' lease durations, if they differ. Set on the coordinator only.
     pub(crate) lease_difference: Option<String>,
+    /// Names a sidecar whose settings differ from this one's.
+    pub(crate) settings_difference: Option<String>,
     /// Where the files are that the node moved aside.
     pub(crate) unused_files: Option<String>,
     /// The reason that the last write to the journal failed.
@@ -158,6 +160,7 @@ impl AlertRules {
             AlertKind::KeepFailing => ring.persistence_error.clone(),
             AlertKind::CrashLoop => ring.crash_loops.clone(),
             AlertKind::LeasesDiffer => ring.lease_difference.clone(),
+            AlertKind::SettingsDiffer => ring.settings_difference.clone(),
             AlertKind::UnusedFiles => ring.unused_files.clone(),
             AlertKind::JournalFailing => ring.journal_error.clone(),
             AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),

@@ -11,6 +11,9 @@ use bytes::Bytes;
 use super::{ExecutedNow, Grant, MemoryHooks, Request, ServiceError, UpcomingKey};
 use crate::types::{NodeName, PartitionId, Version};
 
+/// The start of a label that stands for settings on which all nodes should agree. A difference raises an alert.
+pub(crate) const SETTINGS_LABEL: &str = "settings-";
+
 /// The private hooks of a service. Other crates can only pass it on.
 #[doc(hidden)]
 #[derive(Default, Clone, Copy)]

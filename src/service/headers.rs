@@ -9,6 +9,13 @@ use super::ServiceError;
 /// They travel in the head of a message, which has 64 KiB.
 const CALLER_HEADERS_MAX_BYTES: usize = 16 * 1024;
 
+/// HTTP programs also send Latin-1, and replacement characters would make different values look the same.
+pub(crate) fn header_text(value: &[u8]) -> String {
+    let latin1 = |_| value.iter().copied().map(char::from).collect();
+
+    str::from_utf8(value).map_or_else(latin1, str::to_owned)
+}
+
 /// The headers of a call that the ring forwards to the handler, by their names in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct CallerHeaders(pub(crate) BTreeMap<String, String>);
@@ -20,9 +27,7 @@ impl CallerHeaders {
         let is_listed = |name: &str| names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
 
         for (name, value) in headers.filter(|(name, _)| is_listed(name)) {
-            // HTTP clients also send Latin-1, and replacement characters would make different users look the same.
-            let latin1 = |_| value.iter().copied().map(char::from).collect();
-            let value = str::from_utf8(value).map_or_else(latin1, str::to_owned);
+            let value = header_text(value);
             let entry = selected.entry(name.to_ascii_lowercase());
 
             entry.and_modify(|values| values.extend([", ", &value])).or_insert_with(|| value.clone());

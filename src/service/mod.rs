@@ -24,11 +24,13 @@ use serde::de::DeserializeOwned;
 #[doc(hidden)]
 pub use builtin::BuiltinHooks;
 pub(crate) use builtin::{
-    FastPathHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks,
+    FastPathHooks, KeyQueueHooks, MembershipHooks, PersistenceHooks, PlainHeaders, ReplicaReadHooks, SETTINGS_LABEL,
 };
 pub use change_log::{ChangeLog, NotCommitted, ReplicationState};
 pub use error::{NOT_ENOUGH_REPLICAS, REQUEST_ID_REUSED, ServiceError, UNKNOWN};
 pub use grant::{Gate, Grant, Validity};
+#[cfg(feature = "cli")]
+pub(crate) use headers::header_text;
 pub(crate) use headers::{CallerHeaders, ResponseHead};
 pub use journal_buffer::JournalBuffer;
 pub(crate) use memory_hooks::{AppliedRefill, MemoryHooks, MemoryUsage, Refill, RefillPosition, RefillStep, Shortage};

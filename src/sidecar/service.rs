@@ -476,7 +476,7 @@ impl Service for WorkerService {
 
 impl MembershipHooks for WorkerService {
     fn labels(&self) -> Vec<String> {
-        vec![LABELLED_BODIES.to_owned()]
+        vec![LABELLED_BODIES.to_owned(), self.passthrough.label()]
     }
 }
 

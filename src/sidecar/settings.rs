@@ -1,12 +1,14 @@
 //! The settings that shape a sidecar's calls to its worker.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use hyper::{HeaderMap, StatusCode};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::body_label::BodyLabel;
-use crate::service::{CallerHeaders, ResponseHead};
+use crate::service::{CallerHeaders, ResponseHead, SETTINGS_LABEL, header_text};
 
 /// Tells a status that is the worker's from one that is the ring's.
 const STATUS_HEADER: &str = "Ring-Status";
@@ -41,6 +43,17 @@ impl Passthrough {
         self.status || !self.headers.is_empty()
     }
 
+    /// A label that is the same for all nodes that pass on the same parts. Later releases must compute the same.
+    pub(crate) fn label(&self) -> String {
+        let sorted = |names: &[String]| {
+            let names = BTreeSet::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
+            Vec::from_iter(names).join(",")
+        };
+
+        let text = format!("{} {} {}", self.status, sorted(&self.headers), sorted(&self.caller_headers));
+        format!("{SETTINGS_LABEL}{:x}", xxh3_64(text.as_bytes()))
+    }
+
     pub(crate) fn select_caller_headers(&self, headers: &HeaderMap) -> CallerHeaders {
         let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
 
@@ -55,8 +68,8 @@ impl Passthrough {
         }
 
         for name in &self.headers {
-            let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-            head.headers.extend(values.map(|value| (name.clone(), value.to_owned())));
+            let values = headers.get_all(name).into_iter().map(|value| header_text(value.as_bytes()));
+            head.headers.extend(values.map(|value| (name.clone(), value)));
         }
     }
 

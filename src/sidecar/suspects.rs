@@ -2,7 +2,8 @@
 //!
 //! A crash fails all running work, and most of it is innocent. Work that has seen two crashes therefore runs without
 //! other suspects and messages. After a third, it is *held*: it fails without being sent, and is tried alone again at
-//! growing intervals, in case the worker has been fixed. Start at `CrashSuspects::admit`.
+//! growing intervals, in case the worker has been fixed. Calls and timers wait only for an attempt that decides on a
+//! dead letter. Start at `CrashSuspects::admit`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,6 +70,11 @@ impl Work {
             (WorkKind::Message { .. }, 0) => 1,
             _ => ALL_TURNS / SUSPECTS_AT_ONCE,
         }
+    }
+
+    /// Whether one more crash makes the work a dead letter, so that nothing else may be its cause.
+    fn is_last_attempt(self, crashes: u32) -> bool {
+        self.kind == (WorkKind::Message { has_dead_letter: true }) && crashes + 1 == CRASHES_TO_HOLD
     }
 
     /// Fails if the work is held. The error of a message counts towards its dead letter.
@@ -151,13 +157,18 @@ impl Suspicions {
 }
 
 pub(super) struct CrashSuspects {
+    /// Keeps suspects apart from messages and other suspects.
     turns: Semaphore,
+    /// Every attempt takes one, and a last attempt takes all.
+    running: Semaphore,
     suspicions: Mutex<Suspicions>,
 }
 
 impl Default for CrashSuspects {
     fn default() -> Self {
-        Self { turns: Semaphore::new(ALL_TURNS as usize), suspicions: Mutex::default() }
+        let permits = || Semaphore::new(ALL_TURNS as usize);
+
+        Self { turns: permits(), running: permits(), suspicions: Mutex::default() }
     }
 }
 
@@ -172,17 +183,29 @@ impl CrashSuspects {
 
         let turns = match work.turns(crashes) {
             0 => None,
-            count => {
-                let turns = Box::pin(timeout(patience, self.turns.acquire_many(count))).await;
-                turns.map_err(|_| not_executed("work that may have crashed the worker has to run alone"))?.ok()
-            }
+            count => Some(acquire(&self.turns, count, patience).await?),
         };
+
+        let running_count = if work.is_last_attempt(crashes) { ALL_TURNS } else { 1 };
+        let running = acquire(&self.running, running_count, patience).await?;
 
         // An equal call may have crashed the worker during the wait.
         let crashes = if turns.is_some() { self.suspicions().check(work, BootClock.now())? } else { crashes };
 
-        Ok(Trial { suspects: self, work, crashes, instance: None, _turns: turns })
+        Ok(Trial { suspects: self, work, crashes, instance: None, _turns: turns, _running: running })
     }
+}
+
+async fn acquire(permits: &Semaphore, count: u32, patience: Duration) -> Result<SemaphorePermit<'_>, ServiceError> {
+    if let Ok(permit) = permits.try_acquire_many(count) {
+        return Ok(permit);
+    }
+
+    let acquired = Box::pin(timeout(patience, permits.acquire_many(count))).await;
+    acquired
+        .ok()
+        .and_then(Result::ok)
+        .ok_or_else(|| not_executed("work that may have crashed the worker has to run alone"))
 }
 
 /// One attempt that may be sent.
@@ -193,6 +216,7 @@ pub(super) struct Trial<'a> {
     /// Has received the work, and has not responded.
     instance: Option<Arc<WorkerInstance>>,
     _turns: Option<SemaphorePermit<'a>>,
+    _running: SemaphorePermit<'a>,
 }
 
 impl Trial<'_> {
@@ -200,8 +224,8 @@ impl Trial<'_> {
         self.crashes > 0
     }
 
-    /// Names the instance that is about to receive the work, for a worker that has instances. Their failure can show
-    /// only later, and can cancel the attempt.
+    /// Names the instance that is about to receive the work. Its failure can show only after the attempt has ended or
+    /// was cancelled.
     pub(super) fn send_to(&mut self, instance: Arc<WorkerInstance>) {
         self.instance = Some(instance);
     }
@@ -217,6 +241,12 @@ impl Trial<'_> {
             }
             _ => Evidence::Harmless,
         });
+    }
+
+    /// Like `end`, for a worker that does not name its instances. A broken connection is the only sign of its crash.
+    pub(super) fn end_unnamed(mut self, error: Option<&ServiceError>) {
+        self.instance = None;
+        self.end(error);
     }
 
     fn record(&self, evidence: Evidence) {
@@ -278,6 +308,27 @@ mod tests {
         suspicions.record(work, 2, Evidence::Crashed, at(600));
         suspicions.record(work, 3, Evidence::Harmless, at(601));
         assert_eq!(suspicions.check(work, at(601)), Ok(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_call_runs_beside_the_attempt_that_decides_on_a_dead_letter() {
+        let suspects = CrashSuspects::default();
+        let admit = |work| suspects.admit(work, Duration::from_secs(1));
+        let message = Work::message(&StreamMessage::default(), true);
+        let call = Work::call(b"key", "add", b"");
+        let crash = ServiceError::new(ErrorCode::Unknown, "the connection broke");
+
+        let running_call = admit(call).await.unwrap();
+        admit(message).await.unwrap().end(Some(&crash));
+        admit(message).await.unwrap().end(Some(&crash));
+        assert!(admit(message).await.is_err_and(|error| error.is_retryable()));
+
+        drop(running_call);
+        let last_attempt = admit(message).await.unwrap();
+        assert!(admit(call).await.is_err_and(|error| error.is_retryable()));
+
+        last_attempt.end(None);
+        assert!(admit(call).await.is_ok());
     }
 
     #[test]

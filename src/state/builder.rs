@@ -45,6 +45,8 @@ pub(crate) struct StateSettings {
     pub(crate) timer_concurrency: usize,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
+    /// Stands for the sidecar's settings on which all nodes should agree.
+    pub(crate) settings_label: Option<String>,
 }
 
 impl Default for StateSettings {
@@ -58,6 +60,7 @@ impl Default for StateSettings {
             sync: false,
             timer_concurrency: DEFAULT_TIMER_CONCURRENCY,
             forward_headers: Vec::new(),
+            settings_label: None,
         }
     }
 }
@@ -307,6 +310,7 @@ impl StateSettings {
             memory_bytes: self.memory_bytes,
             own_quota_bytes: quota_bytes,
             forward_headers: self.forward_headers.clone(),
+            settings_label: self.settings_label.clone(),
             consumer: OnceLock::new(),
         }))
     }

@@ -361,6 +361,14 @@ impl TurnExecutor {
 
         let held = self.store.owned(grant)?;
         let skipped_message = held.data.messages_of(&key).next().filter(|id| held.failed_messages.contains(id));
+
+        if let Some(message) = skipped_message.and_then(|id| held.data.outbox().get(&id)) {
+            let subject = &message.content.subject;
+            let body = String::from_utf8_lossy(&message.content.body);
+
+            tracing::warn!(?key, ?subject, body = ?format!("{body:.1024}"), "skipping a message at an operator's request");
+        }
+
         drop(held);
 
         let reply = inspection::encode(&skipped_message.is_some())?;

@@ -33,6 +33,8 @@ const IN_FLIGHT_MAX_BYTES: usize = 1024 * 1024;
 /// The minimum size that a message counts against that limit.
 const IN_FLIGHT_MIN_BYTES: usize = 4096;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a planned release waits for an acknowledgement.
+pub(super) const RELEASE_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How soon messages are looked at again while their partition cannot serve.
 const RECHECK_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
@@ -286,7 +288,7 @@ impl<'a> Publisher<'a> {
                 continue;
             }
 
-            if let Err(reason) = self.sink.store(message).await {
+            if let Err(reason) = self.store_message(outbox, message).await {
                 outcome.failure = Some(reason);
                 outcome.rejected = Some(id);
                 break;
@@ -296,6 +298,20 @@ impl<'a> Publisher<'a> {
         }
 
         outcome
+    }
+
+    /// During a release, gives up early enough for the other messages of the batch to be deleted.
+    async fn store_message(&self, outbox: &Outbox<'_>, message: OutgoingMessage) -> Result<(), String> {
+        let release_timeout = async {
+            outbox.releasing.cancelled().await;
+            tokio::time::sleep(RELEASE_ACK_TIMEOUT).await;
+        };
+
+        tokio::select! {
+            biased;
+            stored = self.sink.store(message) => stored,
+            () = release_timeout => Err("no acknowledgement arrived before the partition was released".to_owned()),
+        }
     }
 
     /// Deletes the stored messages, and returns the keys that have failed.

@@ -15,7 +15,7 @@ use super::durability::{CommitRule, commit_wait};
 use super::executor::{MESSAGE_OPERATION, TurnExecutor, UncommittedOutcome};
 use super::full_reply::{FULL_REPLIES, FullReply, split_headers, with_headers};
 use super::inspection::{GET_OPERATION, LIST_OPERATION};
-use super::publisher::finish_publishing;
+use super::publisher::{RELEASE_ACK_TIMEOUT, finish_publishing};
 use super::stats::StateStats;
 use crate::consumer::PartitionTasks;
 use crate::health::Vitals;
@@ -33,7 +33,7 @@ const QUOTA_LABEL: &str = "state-quota-";
 /// How long a handoff waits for the disk on behalf of replies that are still pending.
 const RELEASE_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a handoff waits for the messages that are being published. Calls are parked meanwhile.
-const RELEASE_PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+const RELEASE_PUBLISH_TIMEOUT: Duration = RELEASE_ACK_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// The replication logs may take this fraction (1/n) of the node's memory.
 const LOG_MEMORY_DIVISOR: u64 = 8;
 
@@ -44,6 +44,7 @@ pub(crate) struct StateService {
     pub(super) own_quota_bytes: u64,
     /// The names of the callers' headers that reach the handler.
     pub(crate) forward_headers: Vec<String>,
+    pub(super) settings_label: Option<String>,
     /// Set before the node starts, if it consumes a stream.
     pub(super) consumer: OnceLock<Arc<PartitionTasks>>,
 }
@@ -237,7 +238,10 @@ impl PlainHeaders for StateService {
 
 impl MembershipHooks for StateService {
     fn labels(&self) -> Vec<String> {
-        vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes), FULL_REPLIES.to_owned()]
+        let mut labels = vec![format!("{QUOTA_LABEL}{}", self.own_quota_bytes), FULL_REPLIES.to_owned()];
+        labels.extend(self.settings_label.clone());
+
+        labels
     }
 
     /// Any member may come to hold any partition, so the smallest quota applies.

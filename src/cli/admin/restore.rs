@@ -75,8 +75,8 @@ async fn require_cache(client: &ClientArgs) -> Result<(), CliError> {
     }
 
     let message = format!(
-        "ring '{}' has stateful workers, and restore adds entries only to a cache: to return to a backup, stop all \
-         nodes, replace their data directories and delete the ring's bucket",
+        "ring '{}' has stateful workers, and restore adds entries only to a cache: to return to a backup or to \
+         unused files, stop all nodes, replace their data directories with those and delete the ring's bucket",
         client.platform
     );
 

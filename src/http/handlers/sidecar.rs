@@ -7,7 +7,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderMap, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -111,6 +111,9 @@ pub(super) fn worker_response(head: ResponseHead, body: Bytes) -> Result<Respons
     let response =
         Response::builder().header(X_CONTENT_TYPE_OPTIONS, "nosniff").header(CONTENT_SECURITY_POLICY, "sandbox");
     let response = head.headers.into_iter().fold(response, |response, (name, value)| response.header(name, value));
+
+    // A stateful worker's reply is `null` by default, and clients would wait for it.
+    let body = if head.status == StatusCode::NO_CONTENT { Bytes::new() } else { body };
 
     Ok(response.status(head.status).body(body.into()).map_err(ServiceError::internal)?)
 }

@@ -27,7 +27,8 @@ use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
 use crate::ring::Event;
 use crate::rpc::{Bus, Message, subject};
-use crate::types::Time;
+use crate::service::SETTINGS_LABEL;
+use crate::types::{NodeName, Time};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between the statistics entries in the journal.
@@ -278,8 +279,13 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         .unwrap_or_default();
 
     let active = report.members.iter().filter(|member| matches!(member.state, "active" | "draining"));
+    let serving = active.clone().map(|member| member.node.clone()).collect();
+    let node_with_other_settings = find_other_settings(ring, |node| active.clone().any(|member| member.node == *node));
+
     RingSignals {
-        serving: active.clone().map(|member| member.node.clone()).collect(),
+        serving,
+        settings_difference: node_with_other_settings
+            .map(|node| format!("{node} has other --pass-status, --pass-headers or --forward-headers")),
         unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
         zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
         under_replicated,
@@ -298,6 +304,17 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         withdrawal_reason: ring.inner.withdrawal.latest().reason,
         token_file_error: ring.inner.router.health().token_file_error().clone(),
     }
+}
+
+/// A node that `is_active`, and announces other settings than this one.
+fn find_other_settings(ring: &Ring, is_active: impl Fn(&NodeName) -> bool) -> Option<NodeName> {
+    let own_labels = catch_panic_sync(|| ring.inner.parts.service.labels()).unwrap_or_default();
+    let own = own_labels.iter().find(|label| label.starts_with(SETTINGS_LABEL))?;
+
+    let peer_labels = ring.shared_machine()?.lock().peer_labels()?;
+    let mut others = peer_labels.into_iter().filter(|(label, _)| label.starts_with(SETTINGS_LABEL) && label != own);
+
+    others.find_map(|(_, node)| is_active(&node).then_some(node))
 }
 
 /// Adds the node's statistics to the journal, if it writes one.

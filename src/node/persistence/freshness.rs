@@ -112,8 +112,8 @@ impl RecoveredState {
             Freshness::Outdated => {
                 tracing::warn!(
                     copies = count, %folder,
-                    "replicas on disk ignored because they are missing writes: a write-ahead log is truncated or \
-                     corrupt, the files are from different moments, or this node kept running after they were saved"
+                    "replicas on disk ignored because they may be missing writes: a write-ahead log is truncated or \
+                     corrupt, the files are from different moments, or this node has run since they were saved"
                 );
 
                 self.rejected.extend(std::mem::take(&mut self.followers).into_keys());

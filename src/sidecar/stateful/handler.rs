@@ -5,7 +5,7 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,7 +27,9 @@ use crate::sidecar::contract::WorkerUrl;
 use crate::sidecar::pool::{ConnectionPool, ExchangeError, ExchangeErrorKind, Reuse};
 use crate::sidecar::response::failure_of;
 use crate::sidecar::suspects::{CrashSuspects, Work};
-use crate::sidecar::worker::{PROBE_RESPONSE_MAX_BYTES, ProbeError, intern, is_server_at_its_limit, not_executed};
+use crate::sidecar::worker::{
+    PROBE_RESPONSE_MAX_BYTES, ProbeError, WorkerInstance, intern, is_server_at_its_limit, not_executed,
+};
 use crate::sidecar::{CallLimits, Passthrough};
 use crate::state::{FULL_REPLIES, RawHandler, TurnEvent, TurnInput, TurnOutput};
 use crate::types::{BootClock, Clock, ErrorCode, Time, lazy_timeout};
@@ -76,6 +78,8 @@ pub(crate) struct StatefulWorker {
     is_behind: AtomicBool,
     timer_window: TimerWindow,
     suspects: CrashSuspects,
+    /// Lasts until the worker counts as down. The turns that it has left unanswered may have made it hang.
+    instance: Mutex<Arc<WorkerInstance>>,
     ring: OnceLock<WeakRing>,
     /// Why the worker counts as down.
     failure: Mutex<Option<String>>,
@@ -102,6 +106,7 @@ impl StatefulWorker {
             is_behind: AtomicBool::new(false),
             timer_window: TimerWindow::default(),
             suspects: CrashSuspects::default(),
+            instance: Mutex::default(),
             ring: OnceLock::new(),
             failure: Mutex::default(),
         }
@@ -120,8 +125,16 @@ impl StatefulWorker {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn instance(&self) -> MutexGuard<'_, Arc<WorkerInstance>> {
+        self.instance.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Marks the worker as down, or with `None` as up. Returns whether it was down before.
     pub(super) fn set_failure(&self, reason: Option<String>) -> bool {
+        if let Some(reason) = &reason {
+            std::mem::take(&mut *self.instance()).fail(reason);
+        }
+
         std::mem::replace(&mut *self.failure(), reason).is_some()
     }
 
@@ -209,7 +222,7 @@ impl StatefulWorker {
     async fn run_turn(&self, input: &TurnInput, patience: Duration) -> Result<TurnOutput, ServiceError> {
         let start_by = BootClock.now() + patience;
         let (path, body) = encode_request(input, &self.passthrough.caller_headers).map_err(ServiceError::internal)?;
-        let trial = self.suspects.admit(self.work_of(input), patience / 2).await?;
+        let mut trial = self.suspects.admit(self.work_of(input), patience / 2).await?;
 
         // A worker that the previous suspect has crashed still accepts connections for a moment.
         if trial.is_suspect() {
@@ -217,8 +230,10 @@ impl StatefulWorker {
         }
 
         let reuse = if trial.is_suspect() { Reuse::Never } else { Reuse::Allowed };
+
+        trial.send_to(Arc::clone(&self.instance()));
         let response = self.send(&path, &body, start_by, reuse).await;
-        trial.end(response.as_ref().err());
+        trial.end_unnamed(response.as_ref().err());
 
         let response = response.map_err(|error| report_crash(input, &path, error))?;
 

@@ -263,6 +263,27 @@ async fn neither_a_move_nor_a_stop_of_all_nodes_repeats_a_message() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stop_repeats_no_message_although_another_gets_no_response() {
+    let fixture = Fixture::with_data_dir(1);
+    fixture.start(&["a"]).await;
+    let stream = Stream::start(&fixture).await;
+    let _silent = fixture.ring.bus().subscribe("unstored.>", None, 1024).await.unwrap();
+
+    fixture.run("key", json!({"publish": [["events.x", "once"], ["unstored.x", "never"]]})).await.unwrap();
+    while stream.bodies("events.x").is_empty() {
+        fixture.ring.advance(MILLISECOND * 10).await;
+        assert!(fixture.ring.elapsed() < SECOND * 600);
+    }
+
+    fixture.ring.leave("a").await.unwrap();
+    fixture.start(&["a"]).await;
+    fixture.ring.advance(SECOND * 30).await;
+
+    assert_eq!(stream.bodies("events.x"), ["once"]);
+    assert_eq!(pending_messages(&fixture, "key").await, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_message_that_has_failed_can_be_skipped_without_losing_the_state_or_later_messages() {
     let fixture = Fixture::three_nodes().await;
     let stream = Stream::start(&fixture).await;

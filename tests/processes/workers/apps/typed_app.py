@@ -109,6 +109,7 @@ def decide(turn: Turn, response: Response) -> Result:
 
     response.status_code = turn.body.status
     response.headers["Location"] = "/carts/7"
+    response.headers["X-Owner"] = "José"
     return Result(state=Cart(), reply="created")
 
 

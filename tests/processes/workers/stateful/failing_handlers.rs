@@ -166,6 +166,29 @@ async fn a_message_that_crashed_the_worker_continues_after_a_deploy() {
 }
 
 #[tokio::test]
+async fn a_timer_that_keeps_hanging_the_worker_is_held() {
+    require_frameworks();
+
+    let ring = StatefulRing::start(1, "--lease 10s --worker-timeout 2s --call-timeout 1s", EXPRESS).await;
+    let armed = ring.call("w1", "arm", &json!({ "key": "a", "seconds": 1 })).await;
+    assert_eq!(armed.status, 200, "{}", armed.text());
+
+    ring.node("w1").wait_log("times during this timer, so it is held", LIMIT * 2).await;
+}
+
+#[tokio::test]
+async fn a_204_has_no_length_and_a_header_may_have_any_letters() {
+    let ring = start(1, "--pass-status --pass-headers X-Owner", FASTAPI).await;
+    let decide = async |status| ring.call("w1", "decide", &json!({ "key": "a", "status": status })).await;
+
+    let empty = decide(204).await;
+    assert_eq!(empty.status, 204);
+    assert!(empty.headers.get("content-length").is_none_or(|length| length == "0"), "{:?}", empty.headers);
+
+    assert_eq!(decide(201).await.headers["x-owner"].as_bytes(), "José".as_bytes());
+}
+
+#[tokio::test]
 async fn the_applications_status_body_and_headers_reach_every_retry_even_at_another_owner() {
     let mut ring = start(2, "--pass-status --pass-headers Location", FASTAPI).await;
     let cases = [(201, "/carts/7"), (401, "/top-up"), (402, "/top-up"), (403, "/top-up")];

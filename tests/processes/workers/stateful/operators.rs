@@ -49,6 +49,49 @@ async fn state_is_listed_read_and_deleted_over_http() {
 }
 
 #[tokio::test]
+async fn a_sidecar_that_forwards_other_headers_raises_an_alert() {
+    let mut ring = StatefulRing::start(1, &format!("{PATIENT} --forward-headers X-User,X-Role"), SCRIPTED).await;
+    ring.spawn("w2", &format!("{PATIENT} --partitions 8 --forward-headers x-role,x-user"), SCRIPTED);
+    ring.spawn("w3", &format!("{PATIENT} --partitions 8"), SCRIPTED);
+    ring.settled().await;
+
+    shows(ring.node("w1"), "/alerts", "w3 has other --pass-status").await;
+
+    let log = ring.node("w1").log();
+    assert!(!log.contains("w2 has other"), "{log}");
+}
+
+#[tokio::test]
+async fn the_advice_for_unused_files_restores_the_state_after_a_start_without_the_data_directory() {
+    let mut ring = StatefulRing::new().await;
+    let data = ring.folder_of("data");
+    let without_files = format!("{PATIENT} --partitions 8");
+    let with_files = format!("{without_files} --data-dir {}", data.display());
+
+    ring.spawn("w1", &with_files, SCRIPTED);
+    ring.settled().await;
+    ring.add("w1", "a", 600).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    ring.spawn("w1", &without_files, SCRIPTED).wait_log("lease acquired", LIMIT).await;
+    assert_eq!(ring.call("w1", "add", &json!({ "key": "a", "by": 1 })).await.status, 503);
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    ring.spawn("w1", &with_files, SCRIPTED).wait_log("http listening", LIMIT).await;
+    shows(ring.node("w1"), "/alerts", "replace each node's files with its unused ones").await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    let later_files = data.with_extension("later");
+    std::fs::rename(&data, &later_files).unwrap();
+    std::fs::rename(later_files.join("billing.w1.unused-1"), &data).unwrap();
+    ring.billing.api("STREAM.DELETE.KV_ring-billing", Value::Null).await;
+
+    ring.spawn("w1", &with_files, SCRIPTED);
+    ring.settled().await;
+    assert_eq!(ring.add("w1", "a", 1).await, 601);
+}
+
+#[tokio::test]
 async fn state_is_listed_read_and_deleted_on_the_command_line_and_counted_in_the_metrics() {
     let ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
     for key in ["b", "a", "c"] {

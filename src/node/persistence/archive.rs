@@ -151,7 +151,7 @@ impl Archive {
         std::fs::rename(&self.path, &path).map_err(at(&self.path))?;
         tracing::warn!(
             reason, folder = %path.display(),
-            "moved files aside; load their entries with 'nats-ring restore', or delete the directory"
+            "moved files aside; if data is missing, follow the advice of 'nats-ring alerts' before deleting them"
         );
 
         self.path = path;

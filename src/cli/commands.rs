@@ -7,13 +7,13 @@ use clap::Subcommand;
 
 use super::admin::{
     alerts, change, ended, journal, maintenance, overview, owner, placement, plan, prepare_stream, ready, restore,
-    ring_settings, store, watch,
+    ring_settings, store, stream, watch,
 };
 use super::backup::{export, import};
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
 use super::common::{logging, runtime};
-use super::data::{batch, entry, keyspace, state, stream};
+use super::data::{batch, entry, keyspace, state};
 use super::{bench, completion};
 
 #[derive(Subcommand)]
@@ -65,7 +65,7 @@ pub(super) enum ClientCommand {
     /// Manage backing databases: rejected writes, cache warming, takeover
     #[command(after_help = store::EXAMPLES)]
     Store(store::StoreArgs),
-    /// Pause, resume or replay the stream that a ring consumes, or redrive its dead letters
+    /// Show or control the progress in the stream that a ring consumes, or redrive its dead letters
     #[command(after_help = stream::EXAMPLES)]
     Stream(stream::StreamArgs),
     /// Partition a JetStream stream that is too busy for one node to read

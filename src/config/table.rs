@@ -265,7 +265,11 @@ pub(crate) const SETTINGS: &[Setting] = &[
     Setting::new("consume", Worker, Sidecar)
         .help("STREAM", "Pass the messages of this JetStream stream to the workers, in order per key"),
     Setting::new("message-key", Stream, Sidecar)
-        .help("SOURCE", "The key of a message: subject, token:N[,N...], header:NAME or json:PATH")
+        .help(
+            "SOURCE",
+            "The key of a message: subject, token:N[,N...], header:NAME or json:PATH; repeat it for fallbacks",
+        )
+        .kind(List)
         .described_default("subject"),
     Setting::new("filter", Stream, Sidecar)
         .help("SUBJECTS", "Consume only these subjects, such as orders.*.paid,refunds.>")

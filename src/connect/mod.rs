@@ -16,7 +16,8 @@
 //! 6. `listener`: the separate connection that receives requests from NATS clients that do not use this library.
 //! 7. `pair`: all connections of a process.
 //!
-//! `stream_client` gives stream consumers their access to JetStream.
+//! `stream_client` gives stream consumers their access to JetStream, through a `stream_transport` such as
+//! `stream_nats`.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 mod connection;
@@ -27,6 +28,8 @@ mod pair;
 mod raw;
 mod request;
 mod stream_client;
+mod stream_nats;
+mod stream_transport;
 
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
@@ -45,4 +48,7 @@ pub(crate) use request::{
     Outbound, RESPONSE_MARKS, Reassembly, ReplyTo, RequestBundle, SEND_TIMEOUT, add_frame, add_response_marks,
     is_standard_inbox, split_into_parts, subject_of_response_parts,
 };
-pub(crate) use stream_client::{JetStreamError, PullInbox, Pulled, StreamClient, StreamDelivery};
+pub(crate) use stream_client::{PublishAck, StreamClient};
+pub(crate) use stream_transport::{JetStreamError, PullInbox, Pulled, StreamDelivery};
+#[cfg(feature = "testing")]
+pub(crate) use stream_transport::{STREAM_REQUEST_TIMEOUT, StreamTransport};

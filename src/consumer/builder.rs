@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::context::NodeAccess;
 use super::error::ConsumerError;
 use super::handler::Handler;
 use super::key::MessageKey;
 use super::options::{StartPosition, StreamOptions};
 use super::service::{ConsumerService, NoRequests};
 use super::startup::OpenedStream;
-use super::tasks::MessageSource;
 use crate::node::{MetaError, NodeBuilder, NodeError, Ring, StartError};
 use crate::service::Service;
 use crate::types::KeyHash;
@@ -96,8 +96,8 @@ impl Consumer {
     }
 
     /// Checks the stream, which is never changed, and starts the node. Its hook limit is extended so that handoffs can
-    /// wait for the handler. A node that reads a prepared stream by partition uses [`KeyHash::Nats`], as the stream
-    /// does.
+    /// wait for the handler. A node that takes its keys from the stream's partitioning uses [`KeyHash::Nats`], as the
+    /// stream does.
     ///
     /// # Errors
     /// [`ConsumerError`] if a setting is invalid, the stream is unsuitable or unreadable, or the node cannot start.
@@ -106,16 +106,32 @@ impl Consumer {
             return Err(ConsumerError::unsuitable("invalid service", "expected one that does not replicate"));
         }
 
-        let stream = OpenedStream::open(self.settings, self.handler, None, &mut node).await?;
+        self.settings.check()?;
+
+        let access = NodeAccess::connect(&mut node).await?;
+        let stream = OpenedStream::open(self.settings, self.handler, None, access).await?;
+
         let service = Arc::new(ConsumerService { tasks: Arc::clone(&stream.tasks), inner: self.service });
         let node = node.extend_hook_limit(stream.tasks.stop_timeout()).with_default_queries();
 
-        match stream.tasks.source {
-            MessageSource::Relay(_) => Ok(stream.start(node, service).await?),
-            MessageSource::Prepared(_) => {
-                stream.start(node.key_hash(KeyHash::Nats), service).await.map_err(explain_mismatch)
-            }
+        match stream.has_server_hash {
+            true => stream.start(node.key_hash(KeyHash::Nats).start(service)).await.map_err(explain_mismatch),
+            false => Ok(stream.start(node.start(service)).await?),
         }
+    }
+
+    /// Starts the node in the crate's simulation, whose bus has a model of JetStream.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub async fn start_in(self, ring: &crate::testing::TestRing, name: &str) -> Result<Ring, ConsumerError> {
+        let mut node = ring.prepare_node(name.into(), Arc::clone(&self.service)).await;
+        let access = super::in_memory::access_of(ring, &node);
+        let stream = OpenedStream::open(self.settings, self.handler, None, access).await?;
+
+        node.parts.service = Arc::new(ConsumerService { tasks: Arc::clone(&stream.tasks), inner: self.service });
+        node.parts.timing.extend_hook_limit(stream.tasks.stop_timeout());
+
+        super::in_memory::start(stream, ring, node).await
     }
 }
 

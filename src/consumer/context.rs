@@ -1,7 +1,6 @@
 //! The state that all partitions of a consumer share, and the state of one partition.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,16 +13,17 @@ use super::error::ConsumerError;
 use super::handler::{Handler, StreamMessage};
 use super::jetstream::consumers::ConsumerApi;
 use super::jetstream::stream::StreamInfo;
+use super::letters::LetterStore;
+use super::notes::NoteKeeper;
 use super::options::StreamOptions;
+use super::relay::bucket::ProgressBucket;
 use super::relay::position_store::PositionStore;
 use super::scheduler::Scheduler;
 use crate::connect::StreamClient;
+use crate::node::{NodeBuilder, StartError};
 use crate::service::{BoxError, Grant};
-use crate::types::{BootClock, Clock, RingName, Throttle, Time};
+use crate::types::{Clock, PartitionCount, Process, RingName, Throttle, Time};
 
-/// How long missed messages raise an alert, and how many of the latest reports it quotes.
-const MISSED_ALERT_DURATION: Duration = Duration::from_secs(15 * 60);
-const MISSED_REPORTS_MAX: usize = 2;
 /// Number of large messages in transit. The server disconnects a client that has 64 MiB waiting.
 const CONCURRENT_LARGE_PULLS: usize = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -31,23 +31,55 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// A grant does not notify its holder of changes.
 const GRANT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The parts of a node that a consumer needs before that node starts.
+pub(crate) struct NodeAccess {
+    pub(super) ring: RingName,
+    pub(super) partitions: PartitionCount,
+    pub(super) client: StreamClient,
+    pub(super) bucket: ProgressBucket,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) process: Process,
+    pub(super) startup_timeout: Duration,
+}
+
+impl NodeAccess {
+    pub(crate) async fn connect(node: &mut NodeBuilder) -> Result<Self, StartError> {
+        let nats = node.connect().await?;
+
+        Ok(Self {
+            ring: node.ring_name().clone(),
+            partitions: node.partition_count(),
+            client: StreamClient::new(nats.data()),
+            bucket: ProgressBucket::new(nats.data(), node.ring_name()),
+            clock: node.shared_clock(),
+            process: Process::real(),
+            startup_timeout: nats.data().startup_timeout(),
+        })
+    }
+}
+
 pub(super) struct ConsumerContext {
     pub(super) settings: StreamOptions,
     pub(super) handler: Box<dyn Handler>,
     /// `None` without state.
     pub(super) positions: Option<Arc<dyn PositionStore>>,
-    pub(super) client: StreamClient,
+    /// `None` without a dead-letter subject.
+    pub(super) letters: Option<LetterStore>,
     pub(super) ring: RingName,
+    pub(super) client: StreamClient,
+    pub(super) bucket: ProgressBucket,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) process: Process,
     pub(super) handler_permits: Semaphore,
     congestion: Mutex<CongestionControl>,
     pub(super) large_pull_permits: Semaphore,
-    pub(super) is_paused: watch::Sender<bool>,
+    pub(super) is_paused: AtomicBool,
     pub(super) handled: AtomicU64,
     pub(super) failures: AtomicU64,
     pub(super) dead_lettered: AtomicU64,
     pub(super) missed: AtomicU64,
-    /// The latest first.
-    missed_reports: Mutex<VecDeque<(Time, String)>>,
+    pub(super) last_failure: watch::Sender<Option<String>>,
+    pub(super) notes: NoteKeeper,
     warnings: Throttle,
 }
 
@@ -56,32 +88,43 @@ impl ConsumerContext {
         settings: StreamOptions,
         handler: Box<dyn Handler>,
         positions: Option<Arc<dyn PositionStore>>,
-        client: StreamClient,
-        ring: RingName,
+        access: NodeAccess,
     ) -> Self {
+        let NodeAccess { ring, client, bucket, clock, process, .. } = access;
+
         Self {
             handler_permits: Semaphore::new(settings.concurrency),
             congestion: Mutex::new(CongestionControl::new(settings.message_timeout, settings.concurrency)),
             large_pull_permits: Semaphore::new(CONCURRENT_LARGE_PULLS),
+            letters: settings.dead_letter.as_ref().map(|subject| LetterStore::new(subject, &settings.stream)),
             settings,
             handler,
             positions,
-            client,
             ring,
-            is_paused: watch::Sender::default(),
+            client,
+            bucket,
+            clock,
+            process,
+            is_paused: AtomicBool::new(false),
             handled: AtomicU64::new(0),
             failures: AtomicU64::new(0),
             dead_lettered: AtomicU64::new(0),
             missed: AtomicU64::new(0),
-            missed_reports: Mutex::default(),
+            last_failure: watch::Sender::default(),
+            notes: NoteKeeper::default(),
             warnings: Throttle::new(WARNING_INTERVAL),
         }
+    }
+
+    /// The command line of `nats-ring stream` for this ring, for advice.
+    pub(super) fn command(&self, arguments: &str) -> String {
+        format!("nats-ring stream {arguments} --platform {}", self.ring)
     }
 
     /// Releases the permit of an attempt, and adapts the concurrency. Returns whether the attempt has failed only
     /// because the handler is overloaded.
     pub(super) fn end_attempt(&self, permit: SemaphorePermit<'_>, started_at: Time, has_succeeded: bool) -> bool {
-        let now = BootClock.now();
+        let now = self.clock.now();
         let mut congestion = self.congestion.lock().unwrap_or_else(PoisonError::into_inner);
 
         if has_succeeded && congestion.on_success(started_at, now) {
@@ -114,20 +157,7 @@ impl ConsumerContext {
     pub(super) fn report_missed(&self, count: u64, detail: String) {
         tracing::error!(stream = self.settings.stream, count, "messages were missed: {detail}");
         self.missed.fetch_add(count, Ordering::Relaxed);
-
-        let mut reports = self.missed_reports.lock().unwrap_or_else(PoisonError::into_inner);
-        reports.push_front((BootClock.now(), detail));
-        reports.truncate(MISSED_REPORTS_MAX);
-    }
-
-    pub(super) fn recently_missed(&self) -> Option<String> {
-        let now = BootClock.now();
-        let reports = self.missed_reports.lock().unwrap_or_else(PoisonError::into_inner);
-
-        let recent = reports.iter().filter(|(time, _)| now.since(*time) < MISSED_ALERT_DURATION);
-        let details = Vec::from_iter(recent.map(|(_, detail)| detail.as_str()));
-
-        (!details.is_empty()).then(|| format!("stream {}: {}", self.settings.stream, details.join("; earlier, ")))
+        self.notes.add_missed(self.clock.now(), detail);
     }
 }
 
@@ -191,7 +221,7 @@ impl PartitionContext {
 
     /// Logs a warning, at a limited rate.
     pub(super) fn warn(&self, event: &str, reason: &str) {
-        if let Some(suppressed) = self.consumer.warnings.pass(BootClock.now()) {
+        if let Some(suppressed) = self.consumer.warnings.pass(self.consumer.clock.now()) {
             let stream = &self.consumer.settings.stream;
             tracing::warn!(stream, partition = %self.grant.partition, reason, suppressed, "{event}");
         }

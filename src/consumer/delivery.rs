@@ -15,14 +15,17 @@ use super::context::PartitionContext;
 use super::handler::StreamMessage;
 use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
+use super::letters::{DeadLetter, LetterStore};
 use super::relay::position_store::AlreadyFailed;
+use super::scheduler::BlockedMessage;
 use crate::rpc::trace::{Span, TRACE_HEADER, parse_traceparent, with_trace_context};
 use crate::service::{BoxError, Grant, ServiceError};
-use crate::types::{Backoff, BootClock, Clock, ErrorCode, lazy_timeout};
+use crate::types::{Backoff, ErrorCode, lazy_timeout};
 
 /// The delay between attempts doubles up to this, or stays at the first delay if that is longer.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const REASON_MAX_CHARS: usize = 200;
+const KEY_MAX_CHARS: usize = 128;
 const MARK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The failed attempts of one message on this owner.
@@ -60,7 +63,7 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
         let Some(permit) = acquire_turn(partition, stop).await else { return };
 
         message.attempt = message.attempt.saturating_add(1);
-        let started_at = BootClock.now();
+        let started_at = partition.consumer.clock.now();
         let mut result = call_handler(partition, &message).await;
 
         if partition.consumer.end_attempt(permit, started_at, result.is_ok()) {
@@ -83,23 +86,17 @@ async fn deliver(partition: &PartitionContext, stop: &CancellationToken, lane: L
     partition.advanced.notify_one();
 }
 
-/// Waits until the node may run another handler, the grant is current and the ring is not paused. Returns `None` once
-/// `stop` is cancelled.
+/// Waits until the node may run another handler and the grant is current. Returns `None` once `stop` is cancelled.
 async fn acquire_turn<'a>(partition: &'a PartitionContext, stop: &CancellationToken) -> Option<SemaphorePermit<'a>> {
     let consumer = &partition.consumer;
-    let may_run = || partition.grant.is_current() && !*consumer.is_paused.borrow();
-    let free_permit = if may_run() { consumer.handler_permits.try_acquire().ok() } else { None };
+    let free_permit = if partition.grant.is_current() { consumer.handler_permits.try_acquire().ok() } else { None };
 
     let permit = match free_permit {
         Some(permit) => permit,
         None => {
             let wait = async {
                 let permit = consumer.handler_permits.acquire().await.ok();
-
-                while !may_run() {
-                    let _ = consumer.is_paused.subscribe().wait_for(|is_paused| !is_paused).await;
-                    partition.wait_until(Grant::is_current).await;
-                }
+                partition.wait_until(Grant::is_current).await;
 
                 permit
             };
@@ -167,38 +164,45 @@ async fn handle_failure(
             error.to_string().replace(char::is_control, " ").chars().take(REASON_MAX_CHARS).collect();
     }
 
-    let mut reason = failures.last_reason.clone();
-    let describe = |reason: &str| format!("message {} of key '{:.64}': {reason}", message.sequence, message.key);
+    let key = message.key.chars().take(KEY_MAX_CHARS).collect();
+    let mut failure = BlockedMessage { lane, sequence: message.sequence, key, error: failures.last_reason.clone() };
 
-    if let Some(subject) = settings.dead_letter.as_ref()
-        && is_exhausted
-    {
-        match dead_letter(partition, subject, message, &reason).await {
+    if let Some(letters) = consumer.letters.as_ref().filter(|_| is_exhausted) {
+        match dead_letter(partition, letters, message, &failure.error).await {
             Ok(true) => {
                 consumer.dead_lettered.fetch_add(1, Ordering::Relaxed);
-                partition.warn("message moved to the dead-letter subject", &describe(&reason));
+                partition.warn("message moved to the dead-letter subject", &failure.to_string());
                 return true;
             }
             Ok(false) => return true,
-            Err(error) => reason = format!("cannot store the dead letter ({error}) after: {reason}"),
+            Err(error) => failure.error = format!("cannot store the dead letter ({error}) after: {}", failure.error),
         }
     }
 
     if is_exhausted
         && let Ok(stream) = consumer.fetch_stream().await
-        && (MessageLookup { client: &consumer.client, stream: &stream }).is_removed(message).await
+        && let lookup = (MessageLookup { client: &consumer.client, stream: &stream })
+        && let Ok(false) = lookup.holds(message.sequence, message.bytes()).await
     {
-        let causes = stream.removal_causes();
-        consumer
-            .report_missed(1, format!("sequence {} was removed {causes} while it failed: {reason}", message.sequence));
-        return true;
+        let removal = format!("sequence {} was removed {}", message.sequence, stream.removal_causes());
+        consumer.report_missed(1, format!("{removal} while it failed: {}", failure.error));
+
+        // Stored first, because the position no longer shows the message.
+        if consumer.notes.store_missed(&consumer.bucket).await.is_ok() {
+            return true;
+        }
     }
 
-    partition.warn("message failed; retrying", &describe(&reason));
+    partition.warn("message failed; retrying", &failure.to_string());
+    consumer.last_failure.send_replace(Some(failure.to_string()));
 
     if message.attempt >= max_attempts {
-        partition.progress().scheduler.block(lane, describe(&reason));
+        partition.progress().scheduler.block(failure);
         partition.advanced.notify_one();
+    }
+
+    if message.attempt == max_attempts {
+        consumer.notes.changed.notify_one();
     }
 
     let backoff = Backoff::new(settings.retry_delay, RETRY_DELAY_MAX.max(settings.retry_delay));
@@ -211,7 +215,7 @@ async fn handle_failure(
 /// Returns false if the ring's state shows that the message is finished already.
 async fn dead_letter(
     partition: &PartitionContext,
-    subject: &str,
+    letters: &LetterStore,
     message: &StreamMessage,
     reason: &str,
 ) -> Result<bool, BoxError> {
@@ -228,21 +232,8 @@ async fn dead_letter(
         }
     }
 
-    // The time distinguishes the messages of a stream that was recreated.
-    let id = format!("{}.{stream}.{}.{}", consumer.ring, message.sequence, message.timestamp_nanos);
-    let added = [
-        ("Nats-Msg-Id", id),
-        ("Ring-Stream", stream.clone()),
-        ("Ring-Subject", message.subject.clone()),
-        ("Ring-Sequence", message.sequence.to_string()),
-        ("Ring-Error", reason.to_owned()),
-    ];
+    let letter = DeadLetter::new(&consumer.ring, stream, message, reason);
+    letters.store(&consumer.client, &*consumer.clock, letter).await?;
 
-    // JetStream would act on headers such as `Nats-Expected-Stream` and `Nats-Rollup`.
-    let is_kept = |name: &str| !name.starts_with("Nats-") && added.iter().all(|(other, _)| *other != name);
-    let mut headers: Vec<_> = message.headers.iter().filter(|(name, _)| is_kept(name)).cloned().collect();
-    headers.extend(added.map(|(name, value)| (name.to_owned(), value)));
-
-    consumer.client.store(subject, &headers, message.payload.clone()).await?;
     Ok(true)
 }

@@ -11,6 +11,9 @@ use super::error::ConsumerError;
 use super::handler::StreamMessage;
 
 pub(super) const KEY_MAX_BYTES: usize = 1024;
+const SOURCES_MAX: usize = 16;
+/// Starts the stored text of several sources. Release 0.4 rejects it, and would take the bare list for one source.
+const LIST_PREFIX: &str = "first:";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The part of a message that is its key. Messages with the same key are handled in order, by the key's owner.
@@ -33,6 +36,8 @@ pub enum MessageKey {
     Header(String),
     /// A string or number in a JSON body. Dots separate the names of nested fields.
     JsonField(String),
+    /// The first of these that the message has. As text, they are separated by commas.
+    FirstOf(Vec<MessageKey>),
 }
 
 impl MessageKey {
@@ -43,6 +48,7 @@ impl MessageKey {
             Self::Tokens(positions) => joined_tokens(&message.subject, positions)?,
             Self::Header(name) => message.header(name)?.to_owned(),
             Self::JsonField(path) => json_field(&message.payload, path)?,
+            Self::FirstOf(sources) => sources.iter().find_map(|source| source.of(message))?,
         };
 
         (1..=KEY_MAX_BYTES).contains(&key.len()).then_some(key)
@@ -54,6 +60,10 @@ impl MessageKey {
             Self::Tokens(positions) => !positions.is_empty() && !positions.contains(&0),
             Self::Header(name) => !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':'),
             Self::JsonField(path) => path.split('.').all(|name| !name.is_empty() && name != "$"),
+            Self::FirstOf(sources) => {
+                let is_single = |source: &Self| !matches!(source, Self::FirstOf(_)) && source.is_valid();
+                (1..=SOURCES_MAX).contains(&sources.len()) && sources.iter().all(is_single)
+            }
         }
     }
 }
@@ -82,23 +92,46 @@ fn json_field(body: &[u8], path: &str) -> Option<String> {
     }
 }
 
+fn parse_source(text: &str) -> Option<MessageKey> {
+    let (kind, argument) = text.split_once(':').unwrap_or((text, ""));
+    let argument = argument.trim();
+
+    match kind.trim().to_ascii_lowercase().as_str() {
+        "subject" if argument.is_empty() => Some(MessageKey::Subject),
+        "token" | "tokens" => {
+            let positions: Option<_> = argument.split(',').map(|number| number.trim().parse().ok()).collect();
+            positions.map(MessageKey::Tokens)
+        }
+        "header" => Some(MessageKey::Header(argument.to_owned())),
+        "json" => Some(MessageKey::JsonField(argument.to_owned())),
+        _ => None,
+    }
+}
+
+/// Splits at the commas that start a source. Any other belongs to an argument, as in `token:2,3`.
+fn split_sources(text: &str) -> Vec<String> {
+    let mut sources = Vec::<String>::new();
+
+    for piece in text.split(',') {
+        let starts_source = piece.contains(':') || piece.trim().eq_ignore_ascii_case("subject");
+
+        match sources.last_mut() {
+            Some(last) if !starts_source => *last = format!("{last},{piece}"),
+            _ => sources.push(piece.to_owned()),
+        }
+    }
+
+    sources
+}
+
 impl FromStr for MessageKey {
     type Err = ConsumerError;
 
     fn from_str(text: &str) -> Result<Self, ConsumerError> {
-        let (kind, argument) = text.split_once(':').unwrap_or((text, ""));
-        let argument = argument.trim();
-
-        let key = match kind.trim().to_ascii_lowercase().as_str() {
-            "subject" if argument.is_empty() => Some(Self::Subject),
-            "token" | "tokens" => {
-                let positions: Option<_> = argument.split(',').map(|number| number.trim().parse().ok()).collect();
-                positions.map(Self::Tokens)
-            }
-            "header" => Some(Self::Header(argument.to_owned())),
-            "json" => Some(Self::JsonField(argument.to_owned())),
-            _ => None,
-        };
+        let list = text.strip_prefix(LIST_PREFIX).unwrap_or(text);
+        let sources: Option<Vec<_>> = split_sources(list).iter().map(|source| parse_source(source)).collect();
+        let key =
+            sources.map(|mut sources| if sources.len() == 1 { sources.remove(0) } else { Self::FirstOf(sources) });
 
         key.filter(Self::is_valid).ok_or_else(|| {
             let remedy =
@@ -119,6 +152,10 @@ impl fmt::Display for MessageKey {
             }
             Self::Header(name) => write!(f, "header:{}", name.to_ascii_lowercase()),
             Self::JsonField(path) => write!(f, "json:{path}"),
+            Self::FirstOf(sources) => {
+                let prefix = if sources.len() > 1 { LIST_PREFIX } else { "" };
+                write!(f, "{prefix}{}", Vec::from_iter(sources.iter().map(Self::to_string)).join(","))
+            }
         }
     }
 }
@@ -145,6 +182,10 @@ mod tests {
             ("subject", "", "orders.eu.7"),
             ("Token: 3, 2", "", "7.eu"),
             ("header:tenant", "", "a b"),
+            ("json:a,b", r#"{"a,b":1}"#, "1"),
+            ("json:after.id,json:before.id", r#"{"before":{"id":4},"after":null}"#, "4"),
+            ("json:after.id, json:before.id", r#"{"before":{"id":4},"after":{"id":5}}"#, "5"),
+            ("header:Other,token:2,4,token:3,2,subject", "", "7.eu"),
             ("json:a.b", "\u{feff} {\"a\": {\"\\u0062\": \"\\u00e9\"}}\r\n", "é"),
             ("json:id", r#"{"id": 123456789012345678901234567890 }"#, "123456789012345678901234567890"),
         ] {

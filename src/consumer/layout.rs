@@ -20,6 +20,35 @@ pub(super) fn covers(outer: &str, inner: &str) -> bool {
     inner.next().is_none()
 }
 
+/// The narrowest pattern that covers both.
+pub(super) fn common_pattern(one: &str, other: &str) -> String {
+    let one = Vec::from_iter(one.split('.'));
+    let other = Vec::from_iter(other.split('.'));
+
+    let merge = |(a, b): (&&str, &&str)| match (*a, *b) {
+        (">", _) | (_, ">") => ">".to_owned(),
+        (a, b) if a == b => a.to_owned(),
+        _ => "*".to_owned(),
+    };
+    let mut tokens = Vec::from_iter(one.iter().zip(&other).map(merge));
+
+    if let Some(last) = tokens.last_mut().filter(|_| one.len() != other.len()) {
+        ">".clone_into(last);
+    }
+
+    tokens.join(".")
+}
+
+/// Removes one token from a subject.
+pub(super) fn without_token(mut subject: String, index: usize) -> String {
+    let end_of = |tokens: usize| subject.split_inclusive('.').take(tokens).map(str::len).sum::<usize>();
+    let range = end_of(index)..end_of(index + 1);
+    subject.drain(range);
+    subject.truncate(subject.trim_end_matches('.').len());
+
+    subject
+}
+
 /// Whether the text can be one literal token of a subject.
 pub(super) fn is_token(text: &str) -> bool {
     !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control() || ".*>".contains(c))
@@ -102,12 +131,12 @@ pub(super) struct SubjectLayout {
     pub(super) partitions: usize,
     /// The destination's tokens, with `*` for each function.
     tokens: Vec<String>,
-    partition_index: usize,
+    pub(super) partition_index: usize,
     pub(super) key_index: usize,
 }
 
 /// The arguments, if the token calls this function of a subject transform.
-fn arguments(token: &str, function: &str) -> Option<Vec<usize>> {
+pub(super) fn arguments(token: &str, function: &str) -> Option<Vec<usize>> {
     let call = token.replace(' ', "").to_ascii_lowercase();
     let list = match call.strip_prefix('$') {
         Some(index) if function == "wildcard" => index,
@@ -154,13 +183,8 @@ impl SubjectLayout {
         stored.split('.').nth(self.key_index).unwrap_or_default()
     }
 
-    pub(super) fn without_partition(&self, mut stored: String) -> String {
-        let end_of = |tokens: usize| stored.split_inclusive('.').take(tokens).map(str::len).sum::<usize>();
-        let range = end_of(self.partition_index)..end_of(self.partition_index + 1);
-        stored.drain(range);
-        stored.truncate(stored.trim_end_matches('.').len());
-
-        stored
+    pub(super) fn without_partition(&self, stored: String) -> String {
+        without_token(stored, self.partition_index)
     }
 }
 
@@ -208,6 +232,20 @@ mod tests {
         }
 
         assert!(!covers("a.>", "a") && !covers("a.*", "a.b.c"));
+    }
+
+    #[test]
+    fn a_common_pattern_covers_both_and_little_else() {
+        for (one, other, common) in [
+            ("o.a.paid", "o.b.paid", "o.*.paid"),
+            ("o.a.>", "o.b.c", "o.*.>"),
+            ("o.a", "o.a.b", "o.>"),
+            ("o.>", "p.a.b", "*.>"),
+            ("o", "o.a", ">"),
+        ] {
+            assert_eq!([common_pattern(one, other), common_pattern(other, one)], [common; 2]);
+            assert!(covers(common, one) && covers(common, other));
+        }
     }
 
     #[test]

@@ -29,9 +29,12 @@
 //!   transforms, `checkpoint` records progress, and `scheduler` orders a partition's messages by key.
 //! - `jetstream` has the requests to the server, and `pull` reads from one JetStream consumer.
 //! - Messages reach a partition's scheduler through the `relay`, or straight from a `prepared` stream. `delivery` then
-//!   calls the handler, with retries, and `congestion` limits those calls. Their shared state is in `context`.
+//!   calls the handler, with retries, and `congestion` limits those calls. One that keeps failing goes to the dead
+//!   `letters`. Their shared state is in `context`.
 //! - `builder` starts a node, after `startup` has checked the stream. `service` starts and stops the partitions'
-//!   `tasks` from the ring's hooks. `operator` has the actions of `nats-ring stream`.
+//!   `tasks` from the ring's hooks. `in_memory` starts one in the simulation.
+//! - `monitor` watches the streams and the node's progress, and keeps the `notes` on missed messages and blocked keys
+//!   in the bucket. `operator` has the actions of `nats-ring stream`.
 
 mod builder;
 mod checkpoint;
@@ -40,9 +43,14 @@ mod context;
 mod delivery;
 mod error;
 mod handler;
+#[cfg(feature = "testing")]
+pub(crate) mod in_memory;
 mod jetstream;
 mod key;
 mod layout;
+mod letters;
+mod monitor;
+mod notes;
 #[cfg(feature = "cli")]
 mod operator;
 mod options;
@@ -56,12 +64,15 @@ mod tasks;
 
 pub use builder::Consumer;
 pub(crate) use checkpoint::{LaneId, lane_of};
+pub(crate) use context::NodeAccess;
 pub use error::ConsumerError;
 pub use handler::{Handler, StreamMessage};
+pub(crate) use jetstream::fitness::{Severity, StreamRole, flaws_of};
+pub(crate) use jetstream::stream::StreamInfo;
 pub use key::MessageKey;
 pub(crate) use layout::{is_literal_token, is_subject_pattern};
 #[cfg(feature = "cli")]
-pub(crate) use operator::{Redrive, command_relay};
+pub(crate) use operator::{LetterSelection, Redrive, StreamStatus, command_relay};
 pub(crate) use options::MESSAGE_TIMEOUT_MAX;
 pub use options::{StartPosition, StreamOptions};
 pub use prepared::setup::{StreamPlan, StreamSetup};

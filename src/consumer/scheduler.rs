@@ -5,6 +5,9 @@
 //! *shed*, so that other lanes can continue. A rewind reads them again.
 
 use std::collections::VecDeque;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 use super::checkpoint::{Checkpoint, LaneId};
 
@@ -28,6 +31,22 @@ struct Unfinished {
     bytes: usize,
 }
 
+/// A message that keeps failing. Its JSON is part of the stored format.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct BlockedMessage {
+    pub(super) lane: LaneId,
+    pub(super) sequence: u64,
+    /// The start of the key.
+    pub(super) key: String,
+    pub(super) error: String,
+}
+
+impl fmt::Display for BlockedMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "message {} of key '{}': {}", self.sequence, self.key, self.error)
+    }
+}
+
 struct KeyLane<T> {
     /// The message that is ready or running.
     head: Option<Unfinished>,
@@ -36,8 +55,8 @@ struct KeyLane<T> {
     accepted: u64,
     /// Number of messages after `accepted` that were shed.
     shed: u64,
-    /// Why the head keeps failing.
-    blocked_by: Option<String>,
+    /// Set if the head keeps failing. Boxed, because a lane is created for most messages.
+    blocked_by: Option<Box<BlockedMessage>>,
 }
 
 impl<T> KeyLane<T> {
@@ -155,9 +174,9 @@ impl<T> Scheduler<T> {
     }
 
     /// Records that the lane's running message is unlikely to finish soon.
-    pub(super) fn block(&mut self, id: LaneId, reason: String) {
-        if let Some(lane) = self.lanes.get_mut(&id) {
-            lane.blocked_by = Some(reason);
+    pub(super) fn block(&mut self, message: BlockedMessage) {
+        if let Some(lane) = self.lanes.get_mut(&message.lane) {
+            lane.blocked_by = Some(Box::new(message));
         }
     }
 
@@ -235,8 +254,24 @@ impl<T> Scheduler<T> {
         self.messages as u64 + self.lanes.values().map(|lane| lane.shed).sum::<u64>()
     }
 
-    /// The reason for each blocked lane.
-    pub(super) fn blocked(&self) -> impl Iterator<Item = &str> {
+    /// Number of lanes that have a message and are not blocked.
+    pub(super) fn unblocked_lanes(&self) -> usize {
+        self.busy_lanes.saturating_sub(self.blocked().count())
+    }
+
+    /// Describes the oldest blocked message, if there is one.
+    pub(super) fn describe_blockage(&self) -> Option<String> {
+        let oldest = self.blocked().min_by_key(|message| message.sequence)?;
+        let blocked = self.blocked().count();
+
+        Some(match blocked < BUSY_LANES_MAX {
+            true => oldest.to_string(),
+            false => format!("its intake has stopped at {blocked} blocked keys; the oldest is {oldest}"),
+        })
+    }
+
+    /// In no particular order.
+    pub(super) fn blocked(&self) -> impl Iterator<Item = &BlockedMessage> {
         self.lanes.values().filter_map(|lane| lane.blocked_by.as_deref())
     }
 }
@@ -245,6 +280,10 @@ impl<T> Scheduler<T> {
 mod tests {
     use super::*;
     use crate::types::RandomSource;
+
+    fn blocked(lane: LaneId) -> BlockedMessage {
+        BlockedMessage { lane, ..BlockedMessage::default() }
+    }
 
     /// Reads a stream with random rewinds, handoffs and blocked lanes. Returns the sequences as they finished.
     fn simulate(stream: &[(u64, LaneId)], random: &RandomSource) -> Vec<(u64, LaneId)> {
@@ -263,7 +302,7 @@ mod tests {
                     running = Vec::new();
                 }
                 step if step == 1 || (step < 20 && scheduler.needs_rewind()) => read = scheduler.rewind().floor(),
-                2..10 if !running.is_empty() => scheduler.block(running[below(running.len())].0, String::new()),
+                2..10 if !running.is_empty() => scheduler.block(blocked(running[below(running.len())].0)),
                 10..30 if !running.is_empty() => {
                     let (lane, sequence) = running.swap_remove(below(running.len()));
                     scheduler.finish(lane);
@@ -307,7 +346,7 @@ mod tests {
         (1..=256).for_each(|sequence| scheduler.push(0, sequence, 1, sequence));
         assert_eq!((scheduler.next_ready(), scheduler.make_room()), (Some((0, 1)), false));
 
-        scheduler.block(0, "poison".to_owned());
+        scheduler.block(blocked(0));
 
         for sequence in (257..10_257).step_by(2) {
             assert!(scheduler.make_room());

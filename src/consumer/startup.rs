@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::ConsumerContext;
+use super::context::{ConsumerContext, NodeAccess};
 use super::error::ConsumerError;
 use super::handler::Handler;
 use super::jetstream::consumers::ConsumerApi;
+use super::jetstream::fitness::{StreamRole, check_possible};
 use super::jetstream::names::DurableId;
-use super::jetstream::stream::{StreamInfo, check_dead_letter};
+use super::jetstream::stream::StreamInfo;
 use super::key::MessageKey;
 use super::layout::{SubjectLayout, covers};
+use super::letters::check_dead_letter;
 use super::options::{StartPosition, StreamOptions};
 use super::prepared::shared::PreparedStream;
 use super::relay::bucket::ProgressBucket;
@@ -22,9 +24,8 @@ use super::relay::shared::RelayedStream;
 use super::tasks::{MessageSource, PartitionTasks};
 use crate::connect::StreamClient;
 use crate::coord::nats::overlap;
-use crate::node::{NodeBuilder, Ring, StartError};
-use crate::service::Service;
-use crate::types::{BootClock, Clock, PartitionCount, RingName};
+use crate::node::{Ring, StartError};
+use crate::types::{Clock, PartitionCount, RingName};
 
 const CHECK_RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -36,6 +37,8 @@ enum ReadingPlan {
 /// A stream that is ready for a node that has not started yet.
 pub(crate) struct OpenedStream {
     pub(crate) tasks: Arc<PartitionTasks>,
+    /// Whether the ring must partition keys as the stream does.
+    pub(super) has_server_hash: bool,
     /// Whether this node has created the ring's first consumer.
     is_new: bool,
 }
@@ -46,47 +49,44 @@ impl OpenedStream {
         mut options: StreamOptions,
         handler: Box<dyn Handler>,
         positions: Option<Arc<dyn PositionStore>>,
-        node: &mut NodeBuilder,
+        access: NodeAccess,
     ) -> Result<Self, ConsumerError> {
         options.check()?;
 
-        let nats = node.connect().await?;
-        let client = StreamClient::new(nats.data());
-        let bucket = ProgressBucket::new(nats.data(), node.ring_name());
-
         let check = StreamCheck {
             options: &options,
-            client: &client,
-            bucket: &bucket,
-            ring: node.ring_name(),
-            partitions: node.partition_count(),
+            client: &access.client,
+            bucket: &access.bucket,
+            ring: &access.ring,
+            partitions: access.partitions,
             is_stateful: positions.is_some(),
         };
-        let plan = check.plan_within(nats.data().startup_timeout()).await?;
+        let plan = check.plan_within(&*access.clock, access.startup_timeout).await?;
 
-        let key = match &plan {
-            ReadingPlan::ByPartition(layout) => key_of(layout),
-            ReadingPlan::Relay { record, .. } => record.selection.key.parse()?,
+        let (key, role, has_server_hash) = match &plan {
+            ReadingPlan::ByPartition(layout) => (key_of(layout), StreamRole::Partitioned(access.partitions), true),
+            ReadingPlan::Relay { record, .. } => {
+                (record.selection.key.parse()?, check.relay_role(), record.partition_token.is_some())
+            }
         };
         log_key(&options, &key);
         options.key = Some(key);
 
-        let context = Arc::new(ConsumerContext::new(options, handler, positions, client, node.ring_name().clone()));
+        let context = Arc::new(ConsumerContext::new(options, handler, positions, access));
         let is_new = matches!(plan, ReadingPlan::Relay { is_new: true, .. });
         let source = match plan {
-            ReadingPlan::ByPartition(layout) => MessageSource::Prepared(Arc::new(PreparedStream::new(layout, bucket))),
+            ReadingPlan::ByPartition(layout) => MessageSource::Prepared(Arc::new(PreparedStream::new(layout))),
             ReadingPlan::Relay { record, .. } => {
-                let stream = RelayedStream::new(Arc::clone(&context), bucket, *record);
-                MessageSource::Relay(Arc::new(Fetcher::new(stream)))
+                MessageSource::Relay(Arc::new(Fetcher::new(RelayedStream::new(Arc::clone(&context), *record))))
             }
         };
 
-        Ok(Self { tasks: Arc::new(PartitionTasks::new(context, source)), is_new })
+        Ok(Self { tasks: Arc::new(PartitionTasks::new(context, source, role)), has_server_hash, is_new })
     }
 
-    /// Starts the node with a service that starts and stops the `tasks` from its hooks.
-    pub(crate) async fn start(self, node: NodeBuilder, service: Arc<dyn Service>) -> Result<Ring, StartError> {
-        let started = node.start(service).await;
+    /// `node` starts the node, with a service that starts and stops the `tasks` from its hooks.
+    pub(crate) async fn start(self, node: impl Future<Output = Result<Ring, StartError>>) -> Result<Ring, StartError> {
+        let started = node.await;
 
         match &started {
             Ok(ring) => self.tasks.supervise(ring),
@@ -100,11 +100,9 @@ impl OpenedStream {
     async fn abandon(self) {
         self.tasks.abort_all();
 
-        if let MessageSource::Relay(fetcher) = &self.tasks.source
-            && self.is_new
-        {
+        if self.is_new {
             let context = &self.tasks.context;
-            Enrolment::new(context.consumers(), &context.ring, &fetcher.stream.bucket).withdraw().await;
+            Enrolment::new(context.consumers(), &context.ring, &context.bucket).withdraw().await;
         }
     }
 }
@@ -132,12 +130,12 @@ struct StreamCheck<'a> {
 }
 
 impl StreamCheck<'_> {
-    async fn plan_within(&self, timeout: Duration) -> Result<ReadingPlan, ConsumerError> {
-        let deadline = BootClock.now() + timeout;
+    async fn plan_within(&self, clock: &dyn Clock, timeout: Duration) -> Result<ReadingPlan, ConsumerError> {
+        let deadline = clock.now() + timeout;
 
         loop {
             match self.plan().await {
-                Err(ConsumerError::JetStream(reason)) if BootClock.now() < deadline => {
+                Err(ConsumerError::JetStream(reason)) if clock.now() < deadline => {
                     tracing::info!(reason, "waiting for the stream");
                     tokio::time::sleep(CHECK_RETRY_DELAY).await;
                 }
@@ -153,9 +151,7 @@ impl StreamCheck<'_> {
             check_dead_letter(self.client, &stream, subject).await?;
         }
 
-        if self.is_stateful {
-            check_replayable(&stream)?;
-        }
+        check_possible(&stream, &self.relay_role())?;
 
         // A ring keeps the way of reading that holds its progress, whatever has happened to the stream.
         let consumers = ConsumerApi { client: self.client, stream: &stream.name };
@@ -168,18 +164,27 @@ impl StreamCheck<'_> {
         let layout = stream.layout().ok();
         let is_prepared = layout.as_ref().is_some_and(|layout| layout.partitions == usize::from(self.partitions.get()));
         let has_progress = consumers.names().await?.iter().any(|name| DurableId::parse(name, self.ring).is_some());
+        let follows_stream = is_prepared && !stream.is_work_queue() && !self.needs_relay();
 
-        if has_progress || (is_prepared && !stream.is_work_queue() && !self.needs_relay()) {
+        if has_progress || (follows_stream && stream.is_marked_prepared()) {
             return self.check_prepared(&stream).await.map(ReadingPlan::ByPartition);
         }
 
         self.check_filters(&stream)?;
 
-        let default_key = layout.as_ref().map_or(MessageKey::Subject, key_of);
+        // Handlers get the same subjects and partitions as when the ring reads by partition.
+        let partition_token = layout.as_ref().map(|layout| layout.partition_index);
+        let partition_token = partition_token.filter(|_| follows_stream && !self.options.keeps_key_hash);
+
+        let selection = self.selection(layout.as_ref().map_or(MessageKey::Subject, key_of).to_string());
         let start = self.options.start.unwrap_or(StartPosition::Oldest);
-        let record = enrolment.create(&stream, self.selection(default_key.to_string()), start).await?;
+        let record = enrolment.create(&stream, selection, partition_token, start).await?;
 
         Ok(ReadingPlan::Relay { record: Box::new(record), is_new: true })
+    }
+
+    fn relay_role(&self) -> StreamRole {
+        StreamRole::Relayed { filters: self.selection(String::new()).filters.len(), is_stateful: self.is_stateful }
     }
 
     fn needs_relay(&self) -> bool {
@@ -242,29 +247,4 @@ impl StreamCheck<'_> {
 
         Ok(layout)
     }
-}
-
-/// State that has rolled back is rebuilt from the stream, which must therefore outlast it.
-fn check_replayable(stream: &StreamInfo) -> Result<(), ConsumerError> {
-    if stream.is_partial_mirror() {
-        let problem = format!(
-            "the gaps in the filtered mirror {} hide lost messages, so they could not take effect exactly once",
-            stream.name
-        );
-        return Err(ConsumerError::unsuitable(problem, "with --state, consume its origin with --filter"));
-    }
-
-    let flaw = if !stream.keeps_acked_messages() {
-        "deletes the messages that were handled"
-    } else if stream.config()["storage"] == "memory" || stream.config()["persist_mode"] == "async" {
-        "can lose messages when its server stops"
-    } else {
-        return Ok(());
-    };
-
-    let problem = format!("stream {} {flaw}, so they could not take effect exactly once", stream.name);
-    Err(ConsumerError::unsuitable(
-        problem,
-        "with --state, use limits retention, file storage and the default persist mode",
-    ))
 }

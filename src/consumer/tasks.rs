@@ -7,22 +7,34 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::context::{ConsumerContext, PartitionContext};
-use super::jetstream::mirror::OriginCheck;
+use super::jetstream::fitness::StreamRole;
+use super::monitor::stall::StallTimer;
+use super::monitor::streams::{StreamFindings, StreamMonitor};
+use super::notes::{BlockedNote, StreamNotes};
 use super::prepared::shared::PreparedStream;
 use super::relay::fetcher::Fetcher;
 use super::relay::shared::RELAY_PARTITION;
+use super::scheduler::BlockedMessage;
 use super::{prepared, relay};
 use crate::health::ConsumerReport;
 use crate::node::Ring;
 use crate::service::{BoxError, Grant, Release};
-use crate::types::{PartitionId, run_catching_panic, spawn_boxed};
+use crate::types::{PartitionId, run_catching_panic};
 
 /// Time allowed for storing a checkpoint. It covers the election of a new JetStream leader.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The notes are written at most this often.
+const NOTES_INTERVAL: Duration = Duration::from_secs(1);
+/// A handoff waits at most this long for them.
+const NOTES_TIMEOUT: Duration = Duration::from_secs(1);
+/// The node is stalled once messages have waited for this many message timeouts, and none has finished.
+const STALL_TIMEOUTS: u32 = 2;
+const STALL_MIN: Duration = Duration::from_secs(2);
 
 /// How the messages reach the partitions.
 #[derive(Clone)]
@@ -51,19 +63,28 @@ impl MessageSource {
 
 struct RunningPartition {
     context: Arc<PartitionContext>,
-    task: AbortOnDropHandle<()>,
+    task: AbortOnDropHandle<Option<()>>,
 }
 
 pub(crate) struct PartitionTasks {
     pub(super) context: Arc<ConsumerContext>,
     pub(super) source: MessageSource,
     running: Mutex<BTreeMap<PartitionId, RunningPartition>>,
-    stream_problem: watch::Sender<Option<String>>,
+    role: StreamRole,
+    findings: watch::Sender<StreamFindings>,
+    stall: Mutex<StallTimer>,
 }
 
 impl PartitionTasks {
-    pub(super) fn new(context: Arc<ConsumerContext>, source: MessageSource) -> Self {
-        Self { context, source, running: Mutex::default(), stream_problem: watch::Sender::default() }
+    pub(super) fn new(context: Arc<ConsumerContext>, source: MessageSource, role: StreamRole) -> Self {
+        Self {
+            context,
+            source,
+            running: Mutex::default(),
+            role,
+            findings: watch::Sender::default(),
+            stall: Mutex::default(),
+        }
     }
 
     /// The longest time that a handoff's `stop` takes.
@@ -83,10 +104,12 @@ impl PartitionTasks {
         }
 
         let ended = ring.ended();
-        spawn_boxed(async move {
+        self.context.process.clone().spawn(async move {
             tokio::select! {
+                biased;
                 () = ended => {}
-                () = async { while run_catching_panic("stream check", self.watch_stream()).await {} } => {}
+                () = async { while run_catching_panic("stream check", self.watch_streams()).await {} } => {}
+                () = async { while run_catching_panic("stream notes", self.keep_notes()).await {} } => {}
             }
 
             self.abort_all();
@@ -97,33 +120,59 @@ impl PartitionTasks {
         self.running().clear();
     }
 
-    /// Looks for the faults that make a stream seem idle: a lost subject transform, and a mirror that has stopped.
-    async fn watch_stream(&self) {
-        let mut origins = OriginCheck::default();
+    /// Never returns.
+    async fn watch_streams(&self) {
+        let prepared = if let MessageSource::Prepared(prepared) = &self.source { Some(&**prepared) } else { None };
+        let mut monitor = StreamMonitor::new(&self.context, &self.role, prepared);
 
         loop {
-            tokio::time::sleep(STREAM_CHECK_INTERVAL).await;
-            let Ok(stream) = self.context.fetch_stream().await else { continue };
-            let mut problem = None;
-
-            if let MessageSource::Prepared(prepared) = &self.source {
-                prepared.observe(&stream);
-                problem = stream.check_unchanged(&prepared.layout).err();
+            if let Some(findings) = monitor.check(self.speaks_for_ring()).await {
+                self.findings.send_replace(findings);
             }
 
-            // One node is enough to report it.
-            if problem.is_none() && self.running().contains_key(&RELAY_PARTITION) {
-                problem = origins.problem(&self.context.client, &stream).await;
-            }
+            sleep(STREAM_CHECK_INTERVAL).await;
+        }
+    }
 
-            if self.stream_problem.send_replace(problem.clone()) != problem {
-                let sequence = stream.state("last_seq");
-                tracing::warn!(
-                    sequence,
-                    "{}",
-                    problem.as_deref().unwrap_or("this node finds no more faults in the stream")
-                );
-            }
+    /// Whether this is the one node that reports what concerns the whole ring.
+    fn speaks_for_ring(&self) -> bool {
+        self.running().contains_key(&RELAY_PARTITION)
+    }
+
+    /// Never returns.
+    async fn keep_notes(&self) {
+        loop {
+            self.update_notes().await;
+
+            sleep(NOTES_INTERVAL).await;
+            let _ = timeout(STREAM_CHECK_INTERVAL, self.context.notes.changed.notified()).await;
+        }
+    }
+
+    /// A failure leaves everything for the next call.
+    async fn update_notes(&self) {
+        let ConsumerContext { notes, bucket, clock, .. } = &*self.context;
+        let expired = notes.expired(clock.now());
+
+        let change = |stored: &mut StreamNotes| {
+            stored.missed.retain(|detail| !expired.contains(detail));
+            self.note_blocked(stored);
+        };
+
+        if let Ok(stored) = notes.update(bucket, change).await {
+            notes.adopt(clock.now(), if self.speaks_for_ring() { stored.missed } else { Vec::new() });
+        }
+    }
+
+    /// A note stays until its message is finished, because a pause or a move resets the attempts.
+    fn note_blocked(&self, notes: &mut StreamNotes) {
+        for (&partition, running) in self.running().iter() {
+            let scheduler = &running.context.progress().scheduler;
+            let is_pending = |message: &BlockedMessage| !scheduler.is_finished(message.lane, message.sequence);
+            notes.blocked.retain(|note| note.partition != partition || is_pending(&note.message));
+
+            let blocked = scheduler.blocked().map(|message| BlockedNote { partition, message: message.clone() });
+            notes.add_blocked(&Vec::from_iter(blocked));
         }
     }
 
@@ -134,14 +183,27 @@ impl PartitionTasks {
     pub(crate) fn start(&self, grants: &[Grant]) {
         for grant in grants {
             let context = Arc::new(PartitionContext::new(Arc::clone(&self.context), grant.clone()));
-            let task = AbortOnDropHandle::new(spawn_boxed(self.source.clone().run_partition(Arc::clone(&context))));
-            self.running().insert(grant.partition, RunningPartition { context, task });
+            let task = self.context.process.spawn(self.source.clone().run_partition(Arc::clone(&context)));
+            self.running().insert(grant.partition, RunningPartition { context, task: AbortOnDropHandle::new(task) });
         }
+
+        self.context.notes.changed.notify_one();
     }
 
     /// Returns once no handler of the partitions is running. At a handoff, they finish and the progress is stored.
     pub(crate) async fn stop(&self, grants: &[Grant], reason: Release) -> Result<(), BoxError> {
-        join_all(grants.iter().map(|grant| self.stop_one(grant.partition, reason))).await.into_iter().collect()
+        if reason == Release::Handoff && self.has_blocked_keys() {
+            let _ = timeout(NOTES_TIMEOUT, self.update_notes()).await;
+        }
+
+        let results = join_all(grants.iter().map(|grant| self.stop_one(grant.partition, reason))).await;
+        let _ = timeout(NOTES_TIMEOUT, self.context.notes.store_missed(&self.context.bucket)).await;
+
+        results.into_iter().collect()
+    }
+
+    fn has_blocked_keys(&self) -> bool {
+        self.running().values().any(|running| running.context.progress().scheduler.blocked().next().is_some())
     }
 
     async fn stop_one(&self, partition: PartitionId, reason: Release) -> Result<(), BoxError> {
@@ -152,9 +214,10 @@ impl PartitionTasks {
         if reason == Release::Handoff {
             context.stopping.cancel();
             tokio::select! {
-                ended = &mut task => return Ok(ended?),
+                biased;
+                ended = &mut task => return Ok(ended.map(drop)?),
                 () = context.wait_until(Grant::is_revoked) => {}
-                () = tokio::time::sleep(self.stop_timeout()) => {}
+                () = sleep(self.stop_timeout()) => {}
             }
 
             result = Err("the checkpoint was not stored, so the next owner may repeat messages".into());
@@ -166,7 +229,9 @@ impl PartitionTasks {
     }
 
     pub(crate) fn report(&self) -> ConsumerReport {
-        let ConsumerContext { settings, handled, failures, dead_lettered, missed, is_paused, .. } = &*self.context;
+        let ConsumerContext { settings, handled, failures, dead_lettered, missed, notes, clock, .. } = &*self.context;
+        let StreamFindings { problem, warnings } = self.findings.borrow().clone();
+
         let mut report = ConsumerReport {
             stream: settings.stream.clone(),
             handled: handled.load(Ordering::Relaxed),
@@ -174,30 +239,16 @@ impl PartitionTasks {
             dead_lettered: dead_lettered.load(Ordering::Relaxed),
             dead_letter: settings.dead_letter.clone(),
             missed: missed.load(Ordering::Relaxed),
-            recently_missed: self.context.recently_missed(),
+            recently_missed: notes
+                .describe_missed(clock.now())
+                .map(|text| format!("stream {}: {text}", settings.stream)),
             lag_alert: settings.lag_alert,
-            stalled: self.stream_problem.borrow().clone(),
+            warnings: if self.speaks_for_ring() { warnings } else { Vec::new() },
             ..ConsumerReport::default()
         };
 
-        for (partition, running) in self.running().iter() {
-            let progress = running.context.progress();
-            let lag = progress.unread + progress.scheduler.backlog();
-            report.lag += lag;
-            report.blocked_keys += progress.scheduler.blocked().count() as u64;
-
-            // Only a node with partitions hears from the relay.
-            report.paused = *is_paused.borrow();
-
-            // The lag of a partition that cannot be read is unknown, and must not look like zero.
-            if lag > 0 || progress.read_error.is_none() {
-                report.partitions.insert(*partition, lag);
-            }
-
-            if let Some(reason) = progress.read_error.as_deref().or(progress.scheduler.blocked().min()) {
-                report.stalled.get_or_insert_with(|| format!("partition {partition}: {reason}"));
-            }
-        }
+        let unblocked_keys = self.add_partitions(&mut report);
+        report.stalled = problem.or(self.describe_stall(&report, unblocked_keys)).or(report.stalled);
 
         if let MessageSource::Relay(fetcher) = &self.source {
             fetcher.stream.add_to_report(&mut report);
@@ -205,5 +256,50 @@ impl PartitionTasks {
         }
 
         report
+    }
+
+    /// Returns the number of keys that have a message and are not blocked.
+    fn add_partitions(&self, report: &mut ConsumerReport) -> usize {
+        let mut unblocked_keys = 0;
+
+        for (partition, running) in self.running().iter() {
+            let progress = running.context.progress();
+            let lag = progress.unread + progress.scheduler.backlog();
+            report.lag += lag;
+            report.blocked_keys += progress.scheduler.blocked().count() as u64;
+            unblocked_keys += progress.scheduler.unblocked_lanes();
+
+            // Only a node with partitions hears from the relay.
+            report.paused = self.context.is_paused.load(Ordering::Relaxed);
+
+            // The lag of a partition that cannot be read is unknown, and must not look like zero.
+            if lag > 0 || progress.read_error.is_none() {
+                report.partitions.insert(*partition, lag);
+            }
+
+            if let Some(reason) = progress.read_error.clone().or_else(|| progress.scheduler.describe_blockage()) {
+                report.stalled.get_or_insert_with(|| format!("partition {partition}: {reason}"));
+            }
+        }
+
+        unblocked_keys
+    }
+
+    /// Counting attempts would take too long: with many keys, a worker that hangs sees each message only rarely.
+    fn describe_stall(&self, report: &ConsumerReport, unblocked_keys: usize) -> Option<String> {
+        let ConsumerContext { settings, clock, last_failure, .. } = &*self.context;
+        let limit = STALL_MIN.max(settings.message_timeout * STALL_TIMEOUTS);
+
+        let mut timer = self.stall.lock().unwrap_or_else(PoisonError::into_inner);
+        let stall = timer.observe(clock.now(), unblocked_keys > 0, report.handled + report.dead_lettered);
+        if stall < limit {
+            return None;
+        }
+
+        let cause = last_failure.borrow().as_ref().map(|failure| format!("; the last failure was {failure}"));
+        Some(format!(
+            "{unblocked_keys} keys have messages, and none has finished for {limit:?}{}",
+            cause.unwrap_or_default()
+        ))
     }
 }

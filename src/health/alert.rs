@@ -68,7 +68,7 @@ pub enum AlertKind {
     ServiceDown,
     /// A partition of a consumed stream has too many messages that are not yet handled.
     ConsumerLag,
-    /// A failing message blocks its key, or a partition of a consumed stream cannot be read.
+    /// A key, a partition or a node makes no progress in a consumed stream.
     ConsumerStalled,
     /// The state that stateful workers keep in a partition is near its quota.
     StateQuota,
@@ -200,10 +200,12 @@ impl AlertKind {
                 "read the worker's log and restart it; the node serves again when the worker is healthy"
             }
             Self::ConsumerLag => "add nodes, raise --concurrency, or look for a slow or very busy key",
-            Self::ConsumerStalled => "fix the cause; if a message itself is at fault, delete it or use --dead-letter",
+            Self::ConsumerStalled => {
+                "fix the cause; if a message itself is at fault, use 'nats-ring stream skip' or --dead-letter"
+            }
             Self::StateQuota => "delete state, or raise --memory or --state-quota",
             Self::ConsumerMissed => {
-                "publish those messages again, and raise the stream's limits if they were the cause"
+                "fix the cause; if the ring needs those messages, publish them again, which also reaches other consumers"
             }
             Self::StateStalled => "read the worker's log, and check that a stream stores the published subjects",
             Self::TokensInvalid => "correct the file of --http-tokens; until then, the previous tokens stay valid",

@@ -47,6 +47,9 @@ pub struct ConsumerReport {
     /// The sequences and the cause, if messages were missed in the last 15 minutes.
     #[serde(default)]
     pub recently_missed: Option<String>,
+    /// Settings of the ring's streams that can cost messages, each with its remedy. One node reports them for the ring.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl ConsumerReport {

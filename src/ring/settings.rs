@@ -94,6 +94,12 @@ pub struct Timing {
 }
 
 impl Timing {
+    /// Gives each hook, and so a drain, more time.
+    pub(crate) fn extend_hook_limit(&mut self, extra: Duration) {
+        self.hook_limit = self.hook_limit.saturating_add(extra);
+        self.drain_timeout = self.drain_timeout.saturating_add(extra);
+    }
+
     /// The defaults for a lease of this length.
     pub fn for_lease(lease: Duration) -> Self {
         Self {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use super::consumption::StateConsumer;
+use super::consumption::open_stream;
 use super::durability::CommitRule;
 use super::executor::TurnExecutor;
 use super::handler::{RawHandler, StateHandler, TypedHandler};
@@ -16,7 +16,7 @@ use super::streams::JetStreamSink;
 use super::subjects::PublishRules;
 use super::timer_task::TimerTask;
 use crate::connect::StreamClient;
-use crate::consumer::{ConsumerError, MESSAGE_TIMEOUT_MAX, OpenedStream, StreamOptions, is_subject_pattern};
+use crate::consumer::{ConsumerError, NodeAccess, StreamOptions, is_subject_pattern};
 use crate::node::{NodeBuilder, Ring, StartError};
 use crate::types::{Clock, PartitionCount, RandomSource, RingName, run_catching_panic};
 
@@ -216,6 +216,14 @@ impl<H: StateHandler> StatefulConsumer<H> {
 
         Ok(ring)
     }
+
+    /// Starts the node in the crate's simulation, whose bus has a model of JetStream.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub async fn start_in(self, ring: &crate::testing::TestRing, name: &str) -> Result<Ring, ConsumerError> {
+        let Stateful { handler, settings } = self.stateful;
+        super::in_memory::start_consuming(&settings, Arc::new(handler), self.stream, ring, name.into()).await
+    }
 }
 
 /// A node that is connected, and ready to start.
@@ -244,23 +252,15 @@ impl StateSettings {
     pub(crate) async fn start_consuming(
         &self,
         handler: Arc<dyn RawHandler>,
-        mut options: StreamOptions,
+        options: StreamOptions,
         node: NodeBuilder,
     ) -> Result<(Ring, Arc<StateService>), ConsumerError> {
         let AssembledNode { mut node, service, publisher } = self.assemble(handler, node).await?;
 
-        // The call enforces the limit itself, so that the consumer knows whether the turn was applied.
-        let timeout = node.execution_timeout().saturating_mul(2);
-        options.message_timeout = node.execution_timeout().min(MESSAGE_TIMEOUT_MAX);
-        options.timeout_margin = timeout;
+        let access = NodeAccess::connect(&mut node).await?;
+        let (stream, consumer) = open_stream(&service, options, node.execution_timeout(), access).await?;
 
-        let store = Arc::clone(&service.executor.store);
-        let consumer = Arc::new(StateConsumer { store, ring: OnceLock::new(), timeout });
-        let stream =
-            OpenedStream::open(options, Box::new(Arc::clone(&consumer)), Some(consumer.clone()), &mut node).await?;
-        let _ = service.consumer.set(Arc::clone(&stream.tasks));
-
-        let ring = stream.start(node, service.clone()).await?;
+        let ring = stream.start(node.start(service.clone())).await?;
         let _ = consumer.ring.set(ring.downgrade());
         self.spawn_tasks(&ring, &service, publisher);
 

@@ -8,8 +8,12 @@ use async_trait::async_trait;
 use super::data::rows::{MarkRow, Row};
 use super::durability::{CommitRule, check_replicas, commit_wait};
 use super::executor::MESSAGE_OPERATION;
+use super::service::StateService;
 use super::store::{MessageTicket, StateStore};
-use crate::consumer::{AlreadyFailed, Handler, PositionStore, StreamMessage, StreamPosition};
+use crate::consumer::{
+    AlreadyFailed, ConsumerError, Handler, MESSAGE_TIMEOUT_MAX, NodeAccess, OpenedStream, PositionStore, StreamMessage,
+    StreamOptions, StreamPosition,
+};
 use crate::node::WeakRing;
 use crate::service::{BoxError, Grant, ServiceError};
 use crate::types::ErrorCode;
@@ -19,6 +23,26 @@ pub(super) struct StateConsumer {
     pub(super) ring: OnceLock<WeakRing>,
     /// Covers the wait for the key, and the turn.
     pub(super) timeout: Duration,
+}
+
+/// Gives the service a stream whose messages become turns of up to `turn_timeout`.
+pub(super) async fn open_stream(
+    service: &StateService,
+    mut options: StreamOptions,
+    turn_timeout: Duration,
+    access: NodeAccess,
+) -> Result<(OpenedStream, Arc<StateConsumer>), ConsumerError> {
+    // The call enforces the limit itself, so that the consumer knows whether the turn was applied.
+    let timeout = turn_timeout.saturating_mul(2);
+    options.message_timeout = turn_timeout.min(MESSAGE_TIMEOUT_MAX);
+    options.timeout_margin = timeout;
+
+    let store = Arc::clone(&service.executor.store);
+    let consumer = Arc::new(StateConsumer { store, ring: OnceLock::new(), timeout });
+    let stream = OpenedStream::open(options, Box::new(Arc::clone(&consumer)), Some(consumer.clone()), access).await?;
+    let _ = service.consumer.set(Arc::clone(&stream.tasks));
+
+    Ok((stream, consumer))
 }
 
 /// Withdraws a message when its attempt ends, so that a late turn cannot apply one that is being dead-lettered.

@@ -6,9 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::builder::{NodeFacts, StateSettings};
+use super::consumption::open_stream;
 use super::data::rows::OutgoingMessage;
 use super::handler::RawHandler;
 use super::publisher::MessageSink;
+use crate::consumer::{ConsumerError, StreamOptions, in_memory};
 use crate::node::{Ring, StartError};
 use crate::rpc::Bus;
 use crate::testing::{TestNode, TestRing};
@@ -31,18 +33,40 @@ pub(super) async fn start(
     test_ring: &TestRing,
     node: TestNode,
 ) -> Result<Ring, StartError> {
-    let facts = NodeFacts {
-        ring: test_ring.ring_name().clone(),
-        partitions: test_ring.partition_count(),
-        clock: test_ring.clock_of(&node),
-        rng: test_ring.fork_rng(),
-        max_payload_bytes: test_ring.bus().max_payload(),
-        has_data_dir: test_ring.has_write_ahead_log(),
-    };
-
-    let service = settings.build_service(handler, facts)?;
+    let service = settings.build_service(handler, facts_of(test_ring, &node))?;
     let ring = test_ring.try_add_node(node, service.clone()).await?;
     settings.spawn_tasks(&ring, &service, BusSink(ring.bus()));
 
     Ok(ring)
+}
+
+pub(super) async fn start_consuming(
+    settings: &StateSettings,
+    handler: Arc<dyn RawHandler>,
+    options: StreamOptions,
+    test_ring: &TestRing,
+    node: TestNode,
+) -> Result<Ring, ConsumerError> {
+    let service = settings.build_service(handler, facts_of(test_ring, &node))?;
+    let node = test_ring.prepare_node(node, service.clone()).await;
+
+    let access = in_memory::access_of(test_ring, &node);
+    let (stream, consumer) = open_stream(&service, options, node.parts.limits.execution, access).await?;
+
+    let ring = in_memory::start(stream, test_ring, node).await?;
+    let _ = consumer.ring.set(ring.downgrade());
+    settings.spawn_tasks(&ring, &service, BusSink(ring.bus()));
+
+    Ok(ring)
+}
+
+fn facts_of(test_ring: &TestRing, node: &TestNode) -> NodeFacts {
+    NodeFacts {
+        ring: test_ring.ring_name().clone(),
+        partitions: test_ring.partition_count(),
+        clock: test_ring.clock_of(node),
+        rng: test_ring.fork_rng(),
+        max_payload_bytes: test_ring.bus().max_payload(),
+        has_data_dir: test_ring.has_write_ahead_log(),
+    }
 }

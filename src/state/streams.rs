@@ -11,6 +11,7 @@ use super::publisher::MessageSink;
 use super::store::StateStore;
 use super::subjects::matches_pattern;
 use crate::connect::{JetStreamError, StreamClient};
+use crate::consumer::{Severity, StreamInfo, StreamRole, flaws_of};
 use crate::types::Backoff;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
@@ -21,33 +22,20 @@ const STREAMS_MAX: usize = 32;
 /// JetStream's `err_code` for "duplicate message id is in process".
 const MESSAGE_ID_IN_PROCESS: u64 = 10158;
 
-/// A stream that may store a message twice.
+/// A stream that may lose a message, or store it twice.
 #[derive(Debug, PartialEq, Eq)]
 struct UnfitStream {
     reason: String,
-    /// The subjects on which nothing is sent, because every attempt would seem to fail.
+    /// The subjects on which nothing is sent.
     blocked_subjects: Vec<String>,
 }
 
 impl UnfitStream {
-    fn of(name: &str, config: &Value) -> Option<Self> {
-        if config["no_ack"] == true {
-            let subjects = config["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            let reason = format!(
-                "stream {name} does not acknowledge messages, so they are held back: run 'nats stream edit {name} \
-                 --ack'"
-            );
+    fn of(stream: &StreamInfo) -> Option<Self> {
+        let flaw = flaws_of(stream, &StreamRole::Published).into_iter().next()?;
+        let blocked = if flaw.severity == Severity::Impossible { stream.subjects() } else { Vec::new() };
 
-            return Some(Self { reason, blocked_subjects: subjects.map(str::to_owned).collect() });
-        }
-
-        let has_window = config["duplicate_window"].as_u64().is_some_and(|nanos| nanos > 0);
-        let reason = format!(
-            "stream {name} has no duplicate window, so it can store a message twice after a crash: run 'nats stream \
-             edit {name} --dupe-window 2m'"
-        );
-
-        (!has_window).then_some(Self { reason, blocked_subjects: Vec::new() })
+        Some(Self { reason: flaw.to_string(), blocked_subjects: blocked.into_iter().map(str::to_owned).collect() })
     }
 }
 
@@ -83,7 +71,7 @@ impl JetStreamSink {
 
             for name in Vec::from_iter(names.take(STREAMS_MAX)) {
                 let info = self.client.call(&format!("STREAM.INFO.{name}"), Value::Null).await?;
-                unfit.extend(UnfitStream::of(name, &info["config"]));
+                unfit.extend(UnfitStream::of(&StreamInfo::new(name, info)));
             }
         }
 
@@ -97,7 +85,7 @@ impl MessageSink for JetStreamSink {
         self.check_subject(&message.subject)?;
 
         let stored = self.client.store(&message.subject, &message.headers, message.body).await;
-        stored.map_err(|error| describe_rejection(&error))
+        stored.map(drop).map_err(|error| describe_rejection(&error))
     }
 
     async fn monitor(&self, store: &StateStore) {

@@ -167,6 +167,7 @@ pub use builder::{TestNode, TestRingBuilder};
 pub use faults::{FaultKind, StoreFaults};
 pub use link::Link;
 pub use observer::{NodeProcess, Observed, ObservedWrite, Observer, ProcessChange, StoreChange};
+pub(crate) use ring::PendingNode;
 pub use ring::{TestRing, Unsettled};
 
 #[doc(hidden)]

@@ -16,12 +16,12 @@ use super::clock::SimulatedClock;
 use super::environment::SimEnvironment;
 use super::faults::FaultKind;
 use super::link::Link;
-use super::member::{TestMember, build_fakes, observed_bus};
+use super::member::{NodeControls, TestMember, build_fakes, observed_bus};
 use super::observer::{OptionalObserver, ProcessChange};
 use super::settle;
 use crate::coord::mem::MemStore;
 use crate::coord::{Key, Record, end_lease};
-use crate::node::{NodeError, Ring};
+use crate::node::{NodeError, NodeParts, Ring};
 use crate::rpc::mem::{MemBus, MemSwitch};
 use crate::rpc::{Bus, CallError, CallOptions, Caller, Message, Reply, RequestError, Resend, subject};
 use crate::service::Service;
@@ -72,6 +72,12 @@ pub struct TestRing {
     rng: RandomSource,
     /// Records cached by the last settle check.
     records: Mutex<settle::RecordCache>,
+}
+
+/// A node that has its fakes, and has not started.
+pub(crate) struct PendingNode {
+    pub(crate) parts: NodeParts,
+    controls: NodeControls,
 }
 
 /// The nodes that have neither crashed nor left, by name.
@@ -136,7 +142,11 @@ impl TestRing {
     /// # Panics
     /// If a node of this name is running.
     pub async fn try_add_node(&self, node: impl Into<TestNode>, service: Arc<dyn Service>) -> Result<Ring, NodeError> {
-        let node = node.into();
+        let pending = self.prepare_node(node.into(), service).await;
+        self.start_node(pending).await
+    }
+
+    pub(crate) async fn prepare_node(&self, node: TestNode, service: Arc<dyn Service>) -> PendingNode {
         let name = node.name.clone();
         let ended = self.members().get(&name).map(TestMember::has_ended);
         assert!(ended != Some(false), "node {name} is already running");
@@ -151,6 +161,13 @@ impl TestRing {
             build_fakes(&self.settings, &self.env, &self.switch, node, number, service, self.rng.fork());
         controls.set_outage(self.outage());
         controls.report(ProcessChange::Started);
+
+        PendingNode { parts, controls }
+    }
+
+    pub(crate) async fn start_node(&self, pending: PendingNode) -> Result<Ring, NodeError> {
+        let PendingNode { parts, mut controls } = pending;
+        let name = parts.node.clone();
 
         let ring = Ring::start_with_checkpoints(parts, self.settings.checkpoint_interval).await?;
 

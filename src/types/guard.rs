@@ -371,6 +371,14 @@ guards! {
     ///
     /// Without it: a crash or a restart of the ring loses entries that another replica has.
     CompleteTakesOver = "complete-takes-over",
+    /// A new relay continues from its position, and fetches the few earlier messages by sequence (`consumer::relay`).
+    ///
+    /// Without it: all keys wait while the relay reads the stream again from the oldest blocked message.
+    FetchExceptions = "fetch-exceptions",
+    /// A message is finished as a dead letter only once a stream holds that letter (`consumer::letters`).
+    ///
+    /// Without it: a stream acknowledges a letter and discards it, or discards an earlier one.
+    LetterHeld = "letter-held",
 }
 
 /// Whether the rule is enforced: always true in a normal build.

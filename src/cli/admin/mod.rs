@@ -8,7 +8,7 @@
 //! - Changing it: `placement`, `ring_settings`, `maintenance` and `ended`. `change` has their `--wait` flag and report.
 //! - `ready`: one node's readiness, over HTTP.
 //! - `store`: the backing databases.
-//! - Consumed streams: `prepare_stream`, and `lag` for `status`.
+//! - Consumed streams: `stream`, `prepare_stream`, and `lag` for `status`.
 
 pub(super) mod alerts;
 pub(super) mod change;
@@ -27,5 +27,6 @@ pub(super) mod ready;
 pub(super) mod restore;
 pub(super) mod ring_settings;
 pub(super) mod store;
+pub(super) mod stream;
 mod survey;
 pub(super) mod watch;

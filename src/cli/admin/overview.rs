@@ -8,7 +8,7 @@ use anstyle::{AnsiColor, Style};
 use clap::Args;
 use serde::Serialize;
 
-use super::lag::StreamLag;
+use super::lag::{StreamLag, describe_stored_lag};
 use super::partition_map;
 use super::survey::RingSurvey;
 use crate::admin::{
@@ -18,6 +18,7 @@ use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, Table, TableCell};
 use crate::cli::common::status_text;
+use crate::consumer::StreamStatus;
 use crate::health::{HealthStatus, HealthVerdict, NodeLoad};
 use crate::types::NodeName;
 
@@ -126,6 +127,8 @@ struct StatusReport<'a> {
     warnings: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
     consumer: Option<StreamLag>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stored_stream: Option<&'a StreamStatus>,
     /// Status reported by the nodes themselves.
     #[serde(flatten)]
     reports: &'a NodeReports,
@@ -170,7 +173,8 @@ impl<'a> StatusReport<'a> {
             config: &overview.config,
             nodes: &overview.nodes,
             warnings: &overview.warnings,
-            consumer: StreamLag::new(overview, &survey.health.load),
+            consumer: StreamLag::new(survey),
+            stored_stream: survey.stored_stream.as_ref(),
             reports,
         }
     }
@@ -224,6 +228,9 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
         operator_overrides(summary.config).into_iter().chain(summary.consumer.iter().flat_map(StreamLag::rows))
     {
         table.row(vec![name.into(), text.into()]);
+    }
+    if let Some(stored) = summary.stored_stream {
+        table.row(vec!["stream".into(), format!("{}, lag {}", stored.stream, describe_stored_lag(stored)).into()]);
     }
     output.table(&table)?;
     for line in status_text::sync_lines(&summary.reports.copies_under_way, LISTED_MAX) {

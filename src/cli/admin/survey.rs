@@ -1,6 +1,7 @@
 //! Collects the state of the ring for `status` and `nodes`: the bucket's records, the nodes' own reports and their
 //! alerts. This works even if no node responds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::alerts;
@@ -10,9 +11,10 @@ use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::CliError;
 use crate::connect::{ConnectError, Connection};
-use crate::health::{AlertKind, Health, HealthEvidence, HealthVerdict, expected_replicas};
+use crate::consumer::StreamStatus;
+use crate::health::{AlertKind, ConsumerReport, Health, HealthEvidence, HealthVerdict, expected_replicas};
 use crate::http::front::queries;
-use crate::types::{Consistency, NodeName};
+use crate::types::{CollectByInsertion, Consistency, NodeName};
 
 /// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
 /// this suffices for leases of up to twice this duration.
@@ -26,6 +28,8 @@ pub(super) struct RingSurvey {
     pub(super) below_consistency: usize,
     /// A stream that captures the ring's subjects, and the owners that do not respond.
     pub(super) request_failures: Vec<String>,
+    /// The progress in a consumed stream, if no node is running to report it.
+    pub(super) stored_stream: Option<StreamStatus>,
 }
 
 impl RingSurvey {
@@ -46,14 +50,20 @@ impl RingSurvey {
 
     async fn query(connection: &Connection, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
         let admin = Admin::open(connection, &client.platform).await?.with_timeout(client.timeout());
-        let survey = Self::query_once(&admin, client, observe).await?;
-        if survey.request_failures.is_empty() {
-            return Ok(survey);
-        }
+        let mut survey = Self::query_once(&admin, client, observe).await?;
 
         // Waiting for an unresponsive owner takes longer than its failover.
-        let is_outdated = admin.overview(Duration::ZERO).await?.plan_version != survey.overview.plan_version;
-        if is_outdated { Self::query_once(&admin, client, observe).await } else { Ok(survey) }
+        if !survey.request_failures.is_empty()
+            && admin.overview(Duration::ZERO).await?.plan_version != survey.overview.plan_version
+        {
+            survey = Self::query_once(&admin, client, observe).await?;
+        }
+
+        if survey.health.load.is_empty() {
+            survey.stored_stream = StreamStatus::read(connection, &client.platform).await.unwrap_or_default();
+        }
+
+        Ok(survey)
     }
 
     async fn query_once(admin: &Admin, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
@@ -82,7 +92,17 @@ impl RingSurvey {
             Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
         };
 
-        Ok(Self { overview, reports, health, below_consistency, request_failures })
+        Ok(Self { overview, reports, health, below_consistency, request_failures, stored_stream: None })
+    }
+
+    /// The reports of the nodes that consume a stream. That of a node that has just failed is out of date.
+    pub(super) fn consumer_reports(&self) -> BTreeMap<&NodeName, &ConsumerReport> {
+        let responding = self.names(|node| {
+            node.state.is_live() && node.state != NodeState::Suspect && !self.reports.silent.contains(&node.node)
+        });
+
+        let loads = self.health.load.iter().filter(|load| responding.contains(&&load.node));
+        loads.filter_map(|load| Some((&load.node, load.consumer.as_ref()?))).collect_by_insertion()
     }
 
     pub(super) fn verdict(&self) -> HealthVerdict {

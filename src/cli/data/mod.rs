@@ -7,7 +7,6 @@
 //! - `batch`: `mget`, `mset` and `mdelete`.
 //! - `keyspace`: `keys`, `count`, `invalidate` and `top`.
 //! - `state`: the state of stateful workers, through the library's client.
-//! - `stream`: the position and the dead letters of a consumed stream.
 //! - `input`: parsers for TTLs and values, and the hint for wildcard patterns.
 
 pub(super) mod batch;
@@ -16,4 +15,3 @@ mod entry_args;
 pub(super) mod input;
 pub(super) mod keyspace;
 pub(super) mod state;
-pub(super) mod stream;

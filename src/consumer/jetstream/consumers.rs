@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::stream::shell_word;
 use crate::connect::{JetStreamError, StreamClient};
 
 pub(in crate::consumer) const CONSUMER_NOT_FOUND: u64 = 10014;
@@ -45,13 +46,19 @@ impl ConsumerApi<'_> {
             config["max_ack_pending"] = MAX_ACK_PENDING.into();
         }
 
-        match self.write("create", &config).await {
-            Err(error) if error.code == Some(MAX_ACK_PENDING_TOO_HIGH) => {
-                // The server then applies its own limit.
-                config["max_ack_pending"] = 0.into();
-                self.write("create", &config).await
+        // The server, the account and the stream can each have a limit. Zero would select at most 1,000.
+        loop {
+            let error = match self.write("create", &config).await {
+                Err(error) if error.code == Some(MAX_ACK_PENDING_TOO_HIGH) => error,
+                result => return result,
+            };
+
+            let limit = error.limit().unwrap_or_default();
+            if Some(limit) >= config["max_ack_pending"].as_u64() {
+                return Err(error);
             }
-            result => result,
+
+            config["max_ack_pending"] = limit.into();
         }
     }
 
@@ -77,6 +84,22 @@ impl ConsumerApi<'_> {
         match self.call("DELETE", name, Value::Null).await {
             Err(error) if error.code != Some(CONSUMER_NOT_FOUND) => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// The state of each consumer. One may be missing if others are deleted meanwhile.
+    pub(in crate::consumer) async fn list(self) -> Result<Vec<Value>, JetStreamError> {
+        let endpoint = format!("CONSUMER.LIST.{}", self.stream);
+        let mut consumers = Vec::new();
+
+        loop {
+            let response = self.client.call(&endpoint, json!({ "offset": consumers.len() })).await?;
+            let page = response["consumers"].as_array().map_or(&[][..], Vec::as_slice);
+            consumers.extend_from_slice(page);
+
+            if page.is_empty() || Some(consumers.len() as u64) >= response["total"].as_u64() {
+                return Ok(consumers);
+            }
         }
     }
 
@@ -114,6 +137,14 @@ pub(in crate::consumer) fn reason_to_keep_predecessor(info: &Value) -> Option<St
     let server = &replicas.iter().find(|replica| !has_consumer(replica))?["name"];
 
     Some(format!("the stream keeps handled messages until NATS server {server} has caught up or is removed"))
+}
+
+/// Says that somebody has paused the consumer with this state, if so.
+pub(in crate::consumer) fn describe_pause(info: &Value) -> Option<String> {
+    let names = [&info["stream_name"], &info["name"]].map(|name| shell_word(name.as_str().unwrap_or_default()));
+    let command = format!("nats consumer resume {}", names.join(" "));
+
+    (info["paused"] == true).then(|| format!("the ring's JetStream consumer is paused; run: {command}"))
 }
 
 /// Records in a consumer's configuration that the ring will acknowledge nothing after `sequence`.

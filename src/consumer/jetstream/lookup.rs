@@ -5,19 +5,20 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
 use serde_json::{Value, json};
 
 use super::consumers::ConsumerApi;
 use super::names::AckSubject;
-use super::stream::StreamInfo;
-use crate::connect::{JetStreamError, Pulled, ServerVersion, StreamClient, StreamDelivery};
+use super::stream::{StreamInfo, is_hosted_on, items, parse_time, unix_nanos};
+use crate::connect::{JetStreamError, PullInbox, Pulled, ServerVersion, StreamClient, StreamDelivery, read_headers};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::options::StartPosition;
-use crate::types::RandomSource;
 
-pub(in crate::consumer) const MESSAGE_NOT_FOUND: u64 = 10037;
+const MESSAGE_NOT_FOUND: u64 = 10037;
 /// The start of the names of the short-lived consumers.
 pub(in crate::consumer) const LOOKUP_PREFIX: &str = "nats-ring-lookup-";
 /// An older server's search by time takes a deleted message for an earlier one, and so skips messages.
@@ -31,14 +32,14 @@ pub(in crate::consumer) struct MessageLookup<'a> {
     pub(in crate::consumer) stream: &'a StreamInfo,
 }
 
-impl MessageLookup<'_> {
-    fn consumers(&self) -> ConsumerApi<'_> {
+impl<'a> MessageLookup<'a> {
+    fn consumers(&self) -> ConsumerApi<'a> {
         ConsumerApi { client: self.client, stream: &self.stream.name }
     }
 
     /// Returns the consumer's name and state. The server deletes it after five idle seconds.
     async fn create_consumer(&self, mut config: Value) -> Result<(String, Value), JetStreamError> {
-        let name = format!("{LOOKUP_PREFIX}{:x}", RandomSource::real().number());
+        let name = format!("{LOOKUP_PREFIX}{:x}", self.client.random_number());
         config["name"] = name.clone().into();
         config["ack_policy"] = "none".into();
         config["mem_storage"] = true.into();
@@ -57,14 +58,14 @@ impl MessageLookup<'_> {
         time: SystemTime,
         limit: u64,
     ) -> Result<u64, JetStreamError> {
-        if self.stream.state("num_deleted") > 0 && !self.client.server_is_at_least(EXACT_TIME_SEARCH_SINCE) {
+        let text = humantime::format_rfc3339_nanos(time.max(UNIX_EPOCH)).to_string();
+        let (name, info) =
+            self.create_consumer(json!({ "deliver_policy": "by_start_time", "opt_start_time": text })).await?;
+        let _ = self.consumers().delete(&name).await;
+
+        if self.stream.state("num_deleted") > 0 && !is_hosted_on(&info["config"], EXACT_TIME_SEARCH_SINCE) {
             return self.search_time(time, limit).await;
         }
-
-        let time = humantime::format_rfc3339_nanos(time.max(UNIX_EPOCH)).to_string();
-        let (name, info) =
-            self.create_consumer(json!({ "deliver_policy": "by_start_time", "opt_start_time": time })).await?;
-        let _ = self.consumers().delete(&name).await;
 
         Ok(info["delivered"]["stream_seq"].as_u64().unwrap_or_default().min(limit))
     }
@@ -101,6 +102,10 @@ impl MessageLookup<'_> {
                 format!("stream {} has no sequence {sequence}", self.stream.name),
                 format!("expected {} to {}", removed + 1, last + 1),
             )),
+            StartPosition::Time(_) if self.stream.is_work_queue() => Err(ConsumerError::unsuitable(
+                format!("stream {} is a work queue, which cannot be searched by time", self.stream.name),
+                "give a sequence",
+            )),
             StartPosition::Time(time) if self.stream.server_time().is_some_and(|now| time > now) => {
                 Err(ConsumerError::unsuitable("the time is in the future", "give an earlier one, or new"))
             }
@@ -114,50 +119,126 @@ impl MessageLookup<'_> {
     }
 
     /// The first message from `sequence` on that a consumer with `config` delivers.
-    pub(in crate::consumer) async fn next(
+    async fn next(&self, sequence: u64, config: Value) -> Result<Option<StreamMessage>, JetStreamError> {
+        let mut reader = self.open_reader(sequence, config).await?;
+        let message = reader.next().await;
+        reader.close().await;
+
+        message
+    }
+
+    /// Reads the messages from `sequence` on that a consumer with `config` delivers.
+    pub(in crate::consumer) async fn open_reader(
         &self,
         sequence: u64,
         mut config: Value,
-    ) -> Result<Option<StreamMessage>, JetStreamError> {
+    ) -> Result<MessageReader<'a>, JetStreamError> {
         config["deliver_policy"] = "by_start_sequence".into();
         config["opt_start_seq"] = sequence.max(1).into();
 
-        let mut inbox = self.client.open_inbox(2).await?;
+        let inbox = self.client.open_inbox(2).await?;
         let (name, _) = self.create_consumer(config).await?;
 
-        let address = format!("{}.{name}", self.stream.name);
-        self.client.pull(&address, format!("{}.1", inbox.prefix), json!({ "batch": 1, "no_wait": true })).await;
-        let response = tokio::time::timeout(DELIVERY_TIMEOUT, inbox.responses.next()).await;
-        let _ = self.consumers().delete(&name).await;
+        Ok(MessageReader { consumers: self.consumers(), name, inbox })
+    }
 
-        match response {
+    /// The size up to which a message fits in the response to `STREAM.MSG.GET`.
+    pub(in crate::consumer) fn get_max_bytes(client: &StreamClient) -> usize {
+        client.max_payload() / 2
+    }
+
+    /// Sends `STREAM.MSG.GET`.
+    pub(in crate::consumer) async fn get(&self, request: Value) -> Result<Option<StreamMessage>, JetStreamError> {
+        let stored = match self.client.call(&format!("STREAM.MSG.GET.{}", self.stream.name), request).await {
+            Err(error) if error.code == Some(MESSAGE_NOT_FOUND) => return Ok(None),
+            found => decode_stored(&found?["message"]),
+        };
+
+        stored.map(Some).ok_or_else(|| format!("cannot parse a message of stream {}", self.stream.name).into())
+    }
+
+    /// The message with this sequence, exactly as a consumer delivers it. `None` if the stream has removed it.
+    pub(in crate::consumer) async fn fetch(
+        &self,
+        sequence: u64,
+        is_oversized: bool,
+    ) -> Result<Option<StreamMessage>, JetStreamError> {
+        if sequence <= self.stream.removed_through() {
+            return Ok(None);
+        }
+
+        if !is_oversized {
+            let found = self.get(json!({ "seq": sequence })).await?;
+
+            // The server replaces invalid UTF-8 differently, which would give the message another key.
+            if found.as_ref().is_none_or(|message| !message.subject.contains(char::REPLACEMENT_CHARACTER)) {
+                return Ok(found);
+            }
+        }
+
+        Ok(self.next(sequence, json!({})).await?.filter(|message| message.sequence == sequence))
+    }
+
+    /// Whether the stream still has the message with this sequence and size.
+    pub(in crate::consumer) async fn holds(&self, sequence: u64, bytes: usize) -> Result<bool, JetStreamError> {
+        let name = &self.stream.name;
+        let deleted = self.stream.state("num_deleted");
+        let safe_bytes = Self::get_max_bytes(self.client);
+
+        if self.stream.is_leaderless() {
+            Err(format!("stream {name} has no leader").into())
+        } else if sequence <= self.stream.removed_through() {
+            Ok(false)
+        } else if deleted == 0 {
+            Ok(true)
+        } else if bytes <= safe_bytes {
+            Ok(self.get(json!({ "seq": sequence })).await?.is_some())
+        } else if deleted <= safe_bytes as u64 / LISTED_SEQUENCE_BYTES {
+            let info = self.client.call(&format!("STREAM.INFO.{name}"), json!({ "deleted_details": true })).await?;
+            Ok(items(&info["state"]["deleted"]).all(|deleted| *deleted != sequence))
+        } else {
+            Ok(self.next_head(sequence).await?.is_some_and(|next| next.sequence == sequence))
+        }
+    }
+}
+
+/// Reads messages one at a time, without acknowledging them.
+pub(in crate::consumer) struct MessageReader<'a> {
+    consumers: ConsumerApi<'a>,
+    name: String,
+    inbox: PullInbox,
+}
+
+impl MessageReader<'_> {
+    /// `None` at the end of the stream.
+    pub(in crate::consumer) async fn next(&mut self) -> Result<Option<StreamMessage>, JetStreamError> {
+        let address = format!("{}.{}", self.consumers.stream, self.name);
+        let reply = format!("{}.1", self.inbox.prefix);
+        self.consumers.client.pull(&address, reply, json!({ "batch": 1, "no_wait": true })).await;
+
+        match tokio::time::timeout(DELIVERY_TIMEOUT, self.inbox.responses.next()).await {
             Ok(Some(Pulled::Delivery(delivery))) => Ok(message_of(delivery)),
             Ok(Some(Pulled::Status { status, .. })) if status.starts_with("404") => Ok(None),
             _ => Err(format!("a pull request to {address} has failed; check this user's permissions").into()),
         }
     }
 
-    /// Whether the stream has certainly removed the message.
-    pub(in crate::consumer) async fn is_removed(&self, message: &StreamMessage) -> bool {
-        let name = &self.stream.name;
-        let deleted = self.stream.state("num_deleted");
-        let safe_bytes = self.client.max_payload() as u64 / 2;
-
-        if message.sequence <= self.stream.removed_through() {
-            true
-        } else if deleted == 0 || self.stream.is_leaderless() {
-            false
-        } else if message.bytes() as u64 <= safe_bytes {
-            let found = self.client.call(&format!("STREAM.MSG.GET.{name}"), json!({ "seq": message.sequence })).await;
-            found.is_err_and(|error| error.code == Some(MESSAGE_NOT_FOUND))
-        } else if deleted <= safe_bytes / LISTED_SEQUENCE_BYTES {
-            let info = self.client.call(&format!("STREAM.INFO.{name}"), json!({ "deleted_details": true })).await;
-            let info = info.unwrap_or_default();
-            info["state"]["deleted"].as_array().is_some_and(|deleted| deleted.contains(&message.sequence.into()))
-        } else {
-            matches!(self.next_head(message.sequence).await, Ok(Some(next)) if next.sequence > message.sequence)
-        }
+    pub(in crate::consumer) async fn close(self) {
+        let _ = self.consumers.delete(&self.name).await;
     }
+}
+
+fn decode_stored(stored: &Value) -> Option<StreamMessage> {
+    let bytes_of = |field: &str| BASE64.decode(stored[field].as_str().unwrap_or_default()).ok();
+
+    Some(StreamMessage {
+        subject: stored["subject"].as_str()?.to_owned(),
+        sequence: stored["seq"].as_u64()?,
+        timestamp_nanos: unix_nanos(Some(parse_time(&stored["time"])?)),
+        headers: read_headers(&bytes_of("hdrs")?.into(), &mut None),
+        payload: bytes_of("data")?.into(),
+        ..StreamMessage::default()
+    })
 }
 
 fn message_of(delivery: StreamDelivery) -> Option<StreamMessage> {

@@ -43,7 +43,8 @@ impl OriginCheck {
             Ok(Some(found)) => is_replaced(&found, stream).then(|| {
                 format!(
                     "{origin} was recreated or rolled back, so its mirror {name} misses the new messages with \
-                     sequences that it already had, up to {last}; recreate the mirror, or consume {origin} itself"
+                     sequences that it already had, up to {last}; recreate the mirror once the ring has no lag, or \
+                     consume {origin} itself"
                 )
             }),
             Ok(None) => Some(format!("{origin}, the origin of mirror {name}, does not exist")),

@@ -1,7 +1,9 @@
-//! Requests to JetStream. `stream` reads a stream's settings, `lookup` finds single messages, and `mirror` checks that
-//! a stream follows its origins. `consumers` manages the ring's consumers, whose `names` identify their owners.
+//! Requests to JetStream. `stream` reads a stream's settings, `fitness` classifies them, `lookup` finds single
+//! messages, and `mirror` checks that a stream follows its origins. `consumers` manages the ring's consumers, whose
+//! `names` identify their owners.
 
 pub(super) mod consumers;
+pub(super) mod fitness;
 pub(super) mod lookup;
 pub(super) mod mirror;
 pub(super) mod names;

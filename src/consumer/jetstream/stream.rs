@@ -4,14 +4,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use crate::connect::{JetStreamError, StreamClient};
+use crate::connect::{JetStreamError, ServerVersion, StreamClient, parse_version};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::layout::is_token;
 
 const STREAM_NOT_FOUND: u64 = 10059;
+/// On an older server, a purge of one of a consumer's filters moves it past the messages of its other filters.
+const SAFE_PURGES_SINCE: ServerVersion = (2, 15, 0);
 
 /// A stream's configuration and state. It stays JSON, so that an update preserves the settings of newer servers.
-pub(in crate::consumer) struct StreamInfo {
+pub(crate) struct StreamInfo {
     pub(in crate::consumer) name: String,
     info: Value,
 }
@@ -38,6 +40,12 @@ pub(in crate::consumer) fn unix_nanos(time: Option<SystemTime>) -> u64 {
     since_epoch.unwrap_or_default().as_nanos() as u64
 }
 
+/// Whether the server that has described a stream or consumer with this configuration has at least `version`. Behind a
+/// leaf node or in a cluster, that is not the connected server.
+pub(in crate::consumer) fn is_hosted_on(config: &Value, version: ServerVersion) -> bool {
+    config["metadata"]["_nats.ver"].as_str().and_then(parse_version) >= Some(version)
+}
+
 /// Quotes the text for a shell, if necessary.
 pub(in crate::consumer) fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
@@ -45,12 +53,17 @@ pub(in crate::consumer) fn shell_word(text: &str) -> String {
 }
 
 impl StreamInfo {
+    /// `info` is the response to `STREAM.INFO`.
+    pub(crate) fn new(name: &str, info: Value) -> Self {
+        Self { name: name.to_owned(), info }
+    }
+
     pub(in crate::consumer) async fn find(client: &StreamClient, name: &str) -> Result<Option<Self>, ConsumerError> {
         check_stream_name(name)?;
 
         match client.call(&format!("STREAM.INFO.{name}"), Value::Null).await {
             Err(error) if error.code == Some(STREAM_NOT_FOUND) => Ok(None),
-            result => Ok(Some(Self { name: name.to_owned(), info: result? })),
+            result => Ok(Some(Self::new(name, result?))),
         }
     }
 
@@ -90,7 +103,35 @@ impl StreamInfo {
     }
 
     pub(in crate::consumer) fn has_limit(&self, setting: &str) -> bool {
-        self.config()[setting].as_u64() > Some(0)
+        self.limit(setting).is_some()
+    }
+
+    pub(in crate::consumer) fn limit(&self, setting: &str) -> Option<u64> {
+        self.config()[setting].as_u64().filter(|limit| *limit > 0)
+    }
+
+    /// Whether the stream lacks any message after `sequence` that it once had.
+    pub(in crate::consumer) fn may_have_removed_after(&self, sequence: u64) -> bool {
+        self.removed_through() > sequence || (self.state("num_deleted") > 0 && self.state("last_seq") > sequence)
+    }
+
+    /// The most messages of any one subject, among those that the request has selected with `subjects_filter`.
+    pub(in crate::consumer) fn most_per_subject(&self) -> u64 {
+        let counts = self.info["state"]["subjects"].as_object().into_iter().flat_map(|subjects| subjects.values());
+        counts.filter_map(Value::as_u64).max().unwrap_or_default()
+    }
+
+    pub(in crate::consumer) fn supports_several_filters(&self) -> bool {
+        is_hosted_on(self.config(), SAFE_PURGES_SINCE)
+    }
+
+    pub(in crate::consumer) fn is_mirror(&self) -> bool {
+        self.config()["mirror"].is_object()
+    }
+
+    /// Whether the stream can lose acknowledged messages when its server stops.
+    pub(in crate::consumer) fn is_volatile(&self) -> bool {
+        self.config()["storage"] == "memory" || self.config()["persist_mode"] == "async"
     }
 
     /// The server does not record why it removed a message, so this lists the possible causes.
@@ -103,7 +144,7 @@ impl StreamInfo {
             (self.config()["allow_msg_ttl"] == true, "a TTL, "),
             (self.config()["allow_rollup_hdrs"] == true, "a rollup, "),
             (self.config()["allow_msg_schedules"] == true, "the end of a schedule, "),
-            (self.config()["mirror"].is_object(), "the mirror's origin, "),
+            (self.is_mirror(), "the mirror's origin, "),
             (!self.keeps_acked_messages(), "the loss of the ring's consumer, "),
         ] {
             causes.extend(applies.then_some(cause));
@@ -115,7 +156,7 @@ impl StreamInfo {
     /// Whether a limit may have removed messages that were stored after `time`: they can have expired, or the stream is
     /// nearly full.
     pub(in crate::consumer) fn may_have_discarded_since(&self, time: SystemTime) -> bool {
-        let limit = |setting: &str| self.config()[setting].as_u64().filter(|limit| *limit > 0);
+        let limit = |setting| self.limit(setting);
         let is_nearly_full = |used, setting| limit(setting).is_some_and(|limit| self.state(used) >= limit - limit / 4);
 
         let is_full = is_nearly_full("messages", "max_msgs") || is_nearly_full("bytes", "max_bytes");
@@ -152,7 +193,7 @@ impl StreamInfo {
         self.has_interest_retention() && self.config()["allow_msg_schedules"] == true
     }
 
-    pub(in crate::consumer) fn subjects(&self) -> Vec<&str> {
+    pub(crate) fn subjects(&self) -> Vec<&str> {
         items(&self.config()["subjects"]).filter_map(Value::as_str).collect()
     }
 
@@ -180,7 +221,7 @@ impl StreamInfo {
 
     /// The stream's own limit on consumers.
     pub(in crate::consumer) fn max_consumers(&self) -> Option<u64> {
-        self.config()["max_consumers"].as_u64().filter(|limit| *limit > 0)
+        self.limit("max_consumers")
     }
 
     /// The account's limit on the consumers of this stream.
@@ -201,23 +242,4 @@ pub(in crate::consumer) async fn stream_storing(
 ) -> Result<Option<String>, JetStreamError> {
     let found = client.call("STREAM.NAMES", json!({ "subject": subject })).await?;
     Ok(found["streams"][0].as_str().map(str::to_owned))
-}
-
-/// Checks that a stream stores the dead letters, and that they do not return to the consumed stream.
-pub(in crate::consumer) async fn check_dead_letter(
-    client: &StreamClient,
-    consumed: &StreamInfo,
-    subject: &str,
-) -> Result<(), ConsumerError> {
-    let Some(name) = stream_storing(client, subject).await? else {
-        let remedy = format!("to create one, run: nats stream add DEAD --subjects {} --defaults", shell_word(subject));
-        return Err(ConsumerError::unsuitable(format!("no stream stores the dead-letter subject {subject}"), remedy));
-    };
-
-    if name == consumed.name || consumed.origins().any(|origin| origin["name"] == name) {
-        let problem = format!("the dead-letter subject {subject} belongs to stream {name}, which this ring consumes");
-        return Err(ConsumerError::unsuitable(problem, "use a subject of another stream"));
-    }
-
-    Ok(())
 }

@@ -4,25 +4,24 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::shared::PreparedStream;
 use crate::consumer::context::PartitionContext;
 use crate::consumer::jetstream::names::DurableId;
 use crate::service::BoxError;
 
-const IDENTITY_KEY: &str = "stream.prepared";
+pub(in crate::consumer) const IDENTITY_KEY: &str = "stream.prepared";
 
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-struct StreamIdentity {
-    stream: String,
+pub(in crate::consumer) struct StreamIdentity {
+    pub(in crate::consumer) stream: String,
     /// Some servers change it at a restart.
     created: String,
 }
 
 /// Reports lost progress, and records the stream. One partition's owner calls this before it creates its consumer.
-pub(super) async fn check(partition: &PartitionContext, prepared: &PreparedStream) -> Result<(), BoxError> {
+pub(super) async fn check(partition: &PartitionContext) -> Result<(), BoxError> {
     let PartitionContext { consumer, grant, .. } = partition;
 
-    let known: Option<StreamIdentity> = prepared.bucket.read(IDENTITY_KEY).await?;
+    let known: Option<StreamIdentity> = consumer.bucket.read(IDENTITY_KEY).await?;
     let stream = consumer.fetch_stream().await?;
     let current = StreamIdentity { stream: stream.name.clone(), created: stream.created().to_owned() };
 
@@ -45,7 +44,7 @@ pub(super) async fn check(partition: &PartitionContext, prepared: &PreparedStrea
 
     // A full bucket must not stop the partition. The next owner tries again.
     if known.as_ref() != Some(&current)
-        && let Err(error) = prepared.bucket.write(grant, IDENTITY_KEY, None, serde_json::to_vec(&current)?.into()).await
+        && let Err(error) = consumer.bucket.write(grant, IDENTITY_KEY, None, serde_json::to_vec(&current)?.into()).await
     {
         partition.warn("cannot record the stream's identity", &error.to_string());
     }

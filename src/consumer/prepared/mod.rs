@@ -5,7 +5,7 @@
 //! `identity` notices that the consumers are lost.
 
 mod durable;
-mod identity;
+pub(super) mod identity;
 pub(super) mod partition;
 mod reader;
 pub(super) mod setup;

@@ -22,7 +22,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// that wait.
 pub(in crate::consumer) async fn run(partition: &PartitionContext, prepared: &PreparedStream) {
     if partition.grant.partition.index() == 0 {
-        let check = || identity::check(partition, prepared);
+        let check = || identity::check(partition);
         let Some(()) = partition.retry_until_stopping("cannot check the stream", check).await else { return };
     }
 

@@ -12,6 +12,7 @@ use super::shared::PreparedStream;
 use crate::connect::PullInbox;
 use crate::consumer::checkpoint::{LaneId, lane_of};
 use crate::consumer::context::PartitionContext;
+use crate::consumer::jetstream::consumers::describe_pause;
 use crate::consumer::jetstream::stream::parse_time;
 use crate::consumer::pull::{PulledMessage, Puller};
 use crate::consumer::scheduler::BUFFERED_WEIGHT_MAX;
@@ -42,7 +43,7 @@ pub(super) struct ConsumerReader<'a> {
     holds_schedule: bool,
     /// This partition's part of `PreparedStream::buffered_weight`.
     counted_weight: usize,
-    predecessor_problem: Option<String>,
+    consumer_problem: Option<String>,
     periodic_check_at: Instant,
     next_ack_at: Instant,
 }
@@ -68,7 +69,7 @@ impl<'a> ConsumerReader<'a> {
             acked_earlier: 0,
             holds_schedule: false,
             counted_weight: 0,
-            predecessor_problem: None,
+            consumer_problem: None,
             periodic_check_at: Instant::now() + CHECK_INTERVAL,
             next_ack_at: Instant::now(),
         }
@@ -151,7 +152,7 @@ impl<'a> ConsumerReader<'a> {
         }
 
         progress.unread = self.puller.unread;
-        progress.read_error = self.puller.problem.as_ref().or(self.predecessor_problem.as_ref()).cloned();
+        progress.read_error = self.puller.problem.as_ref().or(self.consumer_problem.as_ref()).cloned();
         self.partition.received.notify_one();
     }
 
@@ -165,7 +166,7 @@ impl<'a> ConsumerReader<'a> {
             return false;
         }
 
-        self.partition.consumer.client.ack(subjects.into_iter()).await;
+        self.partition.consumer.client.ack(subjects).await;
         true
     }
 
@@ -204,7 +205,7 @@ impl<'a> ConsumerReader<'a> {
         self.schedule_pulled();
         let Some(info) = info else { return Ok(()) };
 
-        self.predecessor_problem = durable.release_predecessor(&info).await;
+        self.consumer_problem = durable.release_predecessor(&info).await.or_else(|| describe_pause(&info));
         self.puller.report_shortfall().await;
 
         if was_interrupted || self.puller.unread > 0 {

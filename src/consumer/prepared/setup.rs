@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::suitability::{check_limit_can_change, consumers_needed, is_within_limit};
+use super::suitability::{PREPARED_KEY, check_limit_can_change, consumers_needed, is_within_limit};
 use crate::connect::{Connection, ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::stream::{StreamInfo, items};
@@ -107,12 +107,20 @@ impl StreamSetup {
                 let problem = format!("stream {} already exists with other settings", plan.stream);
                 return Err(ConsumerError::unsuitable(problem, "give --into another name"));
             }
-            Some(target) if is_partitioned => drop(target.check(&plan.client, partitions).await?),
+            Some(target) if is_partitioned => {
+                target.check(&plan.client, partitions).await?;
+
+                if !target.is_marked_prepared() {
+                    plan.changes.push(format!("let new rings read {} by partition", plan.stream));
+                }
+            }
             Some(target) => {
                 plan.set_transform(target, &pattern?)?;
                 reject_if_copied(&plan.client, &target.name).await?;
             }
         }
+
+        plan.config["metadata"][PREPARED_KEY] = "true".into();
 
         let needed = target.as_ref().map_or(0, |target| target.state("consumer_count")) + consumers_needed(partitions);
         let limit = target.as_ref().and_then(StreamInfo::max_consumers);

@@ -6,14 +6,12 @@ use tokio::sync::Semaphore;
 
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::layout::SubjectLayout;
-use crate::consumer::relay::bucket::ProgressBucket;
 
 /// Number of partitions that may replace their JetStream consumer at once, so that JetStream's API queue stays short.
 const CONCURRENT_REPLACEMENTS: usize = 32;
 
 pub(in crate::consumer) struct PreparedStream {
     pub(in crate::consumer) layout: SubjectLayout,
-    pub(super) bucket: ProgressBucket,
     pub(super) replacement_permits: Semaphore,
     /// The weight of the messages that all partitions have buffered.
     pub(super) buffered_weight: AtomicUsize,
@@ -24,10 +22,9 @@ pub(in crate::consumer) struct PreparedStream {
 }
 
 impl PreparedStream {
-    pub(in crate::consumer) fn new(layout: SubjectLayout, bucket: ProgressBucket) -> Self {
+    pub(in crate::consumer) fn new(layout: SubjectLayout) -> Self {
         Self {
             layout,
-            bucket,
             replacement_permits: Semaphore::new(CONCURRENT_REPLACEMENTS),
             buffered_weight: AtomicUsize::new(0),
             keeps_acked_messages: AtomicBool::new(false),

@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::connect::{ServerVersion, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS};
+use crate::consumer::jetstream::fitness::{StreamRole, check_possible};
 use crate::consumer::jetstream::lookup::{LOOKUP_PREFIX, MessageLookup};
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::{StreamInfo, items, shell_word};
@@ -18,12 +19,19 @@ const DEFAULT_MAX_CONSUMERS: u64 = 1000;
 /// Older servers cannot change a stream's `max_consumers`.
 const LIMIT_UPDATES_SINCE: ServerVersion = (2, 12, 5);
 
+/// The key in a stream's metadata by which `prepare-stream` tells new rings to read by partition.
+pub(super) const PREPARED_KEY: &str = "nats-ring.prepared";
+
 /// A partition has two consumers while it moves.
 pub(super) fn consumers_needed(partitions: PartitionCount) -> u64 {
     2 * u64::from(partitions.get())
 }
 
 impl StreamInfo {
+    pub(in crate::consumer) fn is_marked_prepared(&self) -> bool {
+        self.config()["metadata"][PREPARED_KEY].is_string()
+    }
+
     pub(in crate::consumer) fn check_unchanged(&self, layout: &SubjectLayout) -> Result<(), String> {
         let problem = match self.layout() {
             Ok(current) if current == *layout => return Ok(()),
@@ -175,13 +183,7 @@ impl StreamInfo {
         ring: &RingName,
         partitions: PartitionCount,
     ) -> Result<(), ConsumerError> {
-        if self.expires_consumers() {
-            let problem = format!("stream {} deletes inactive consumers, which hold the ring's progress", self.name);
-            return Err(ConsumerError::unsuitable(
-                problem,
-                format!("to keep them, run: {}", self.prepare_command(partitions)),
-            ));
-        }
+        check_possible(self, &StreamRole::Partitioned(partitions))?;
 
         let names = ConsumerApi { client, stream: &self.name }.names().await?;
         let is_foreign = |name: &&String| DurableId::parse(name, ring).is_none() && !name.starts_with(LOOKUP_PREFIX);

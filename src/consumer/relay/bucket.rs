@@ -1,8 +1,10 @@
 //! Stores the progress in the ring's bucket, under keys that no node watches.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
@@ -10,17 +12,18 @@ use super::position::StreamPosition;
 use super::record::RelayRecord;
 use crate::connect::Connection;
 use crate::coord::nats::NatsStore;
-use crate::coord::{Revision, Store};
+use crate::coord::{CasError, Revision, Store};
 use crate::service::{BoxError, Grant};
 use crate::types::RingName;
 
 const RECORD_KEY: &str = "stream.relay";
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const UPDATE_ATTEMPTS: usize = 4;
 
 pub(in crate::consumer) struct ProgressBucket {
-    connection: Connection,
-    ring: RingName,
-    store: OnceCell<NatsStore>,
+    /// Where to find the store. `None` if that was given.
+    location: Option<(Connection, RingName)>,
+    store: OnceCell<Arc<dyn Store>>,
 }
 
 fn position_key(grant: &Grant) -> String {
@@ -29,18 +32,24 @@ fn position_key(grant: &Grant) -> String {
 
 impl ProgressBucket {
     pub(in crate::consumer) fn new(connection: &Connection, ring: &RingName) -> Self {
-        Self { connection: connection.clone(), ring: ring.clone(), store: OnceCell::new() }
+        Self { location: Some((connection.clone(), ring.clone())), store: OnceCell::new() }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(in crate::consumer) fn in_store(store: Arc<dyn Store>) -> Self {
+        Self { location: None, store: store.into() }
     }
 
     /// `None` before the ring's first node has started.
-    async fn store(&self) -> Result<Option<&NatsStore>, BoxError> {
+    async fn store(&self) -> Result<Option<&dyn Store>, BoxError> {
         if !self.store.initialized()
-            && let Some(store) = NatsStore::find(&self.connection, &self.ring).await?
+            && let Some((connection, ring)) = &self.location
+            && let Some(store) = NatsStore::find(connection, ring).await?
         {
-            let _ = self.store.set(store);
+            let _ = self.store.set(Arc::new(store));
         }
 
-        Ok(self.store.get())
+        Ok(self.store.get().map(Arc::as_ref))
     }
 
     pub(in crate::consumer) async fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, BoxError> {
@@ -49,6 +58,34 @@ impl ProgressBucket {
 
         let parsed = serde_json::from_slice(&value);
         parsed.map(Some).map_err(|error| format!("cannot parse '{key}' in the ring's bucket: {error}").into())
+    }
+
+    /// Changes a value that any node may write, and returns it. A missing or damaged one counts as the default.
+    pub(in crate::consumer) async fn update<T>(&self, key: &str, change: impl Fn(&mut T)) -> Result<T, BoxError>
+    where
+        T: Clone + Default + PartialEq + Serialize + DeserializeOwned,
+    {
+        let store = self.store().await?.ok_or("the ring's bucket does not exist")?;
+
+        for _ in 0..UPDATE_ATTEMPTS {
+            let entry = store.get_latest(key).await?;
+            let revision = entry.as_ref().map_or(Revision::NONE, |entry| entry.revision);
+            let old: T = entry.and_then(|entry| serde_json::from_slice(&entry.value?).ok()).unwrap_or_default();
+
+            let mut new = old.clone();
+            change(&mut new);
+            if new == old {
+                return Ok(new);
+            }
+
+            match store.cas(key, revision, serde_json::to_vec(&new)?.into(), WRITE_TIMEOUT).await {
+                Ok(_) => return Ok(new),
+                Err(CasError::Conflict) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+
+        Err(CasError::Conflict.into())
     }
 
     /// `known` is the revision of this owner's last write, if that succeeded.
@@ -73,7 +110,7 @@ impl ProgressBucket {
         Ok(store.cas(key, expected, value, WRITE_TIMEOUT).await?)
     }
 
-    pub(super) async fn read_record(&self) -> Result<Option<RelayRecord>, BoxError> {
+    pub(in crate::consumer) async fn read_record(&self) -> Result<Option<RelayRecord>, BoxError> {
         self.read(RECORD_KEY).await
     }
 

@@ -10,7 +10,7 @@ use crate::connect::JetStreamError;
 use crate::consumer::jetstream::consumers::{ConsumerApi, purged_since_stop, set_stopped_at};
 use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
 use crate::consumer::jetstream::stream::StreamInfo;
-use crate::consumer::layout::covers;
+use crate::consumer::layout::{common_pattern, covers};
 use crate::types::RingName;
 
 const SUMMARY_KEY: &str = "nats-ring.relay";
@@ -94,7 +94,7 @@ impl RelayConsumers<'_> {
         }
 
         if needs_consumer_filter(&summary.selection.filters, stream) {
-            config["filter_subjects"] = json!(summary.selection.filters);
+            config["filter_subjects"] = json!(consumer_filters(&summary.selection.filters, stream));
         }
 
         config
@@ -110,6 +110,16 @@ pub(super) fn is_filtered_by_server(filters: &[String], stream: &StreamInfo) -> 
 /// this ring does not want.
 fn needs_consumer_filter(filters: &[String], stream: &StreamInfo) -> bool {
     !stream.keeps_acked_messages() && !selects_all(filters, stream)
+}
+
+/// An interest stream deletes the messages that a consumer has passed, so it gets several filters only where those are
+/// safe. The relay acknowledges the other messages that a wider filter brings. On a work queue, that would delete them.
+fn consumer_filters(filters: &[String], stream: &StreamInfo) -> Vec<String> {
+    if stream.is_work_queue() || stream.supports_several_filters() {
+        return filters.to_vec();
+    }
+
+    Vec::from_iter(filters.iter().cloned().reduce(|common, filter| common_pattern(&common, &filter)))
 }
 
 fn selects_all(filters: &[String], stream: &StreamInfo) -> bool {

@@ -50,6 +50,7 @@ impl<'a> Enrolment<'a> {
         &self,
         stream: &StreamInfo,
         selection: StreamSelection,
+        partition_token: Option<usize>,
         position: StartPosition,
     ) -> Result<RelayRecord, ConsumerError> {
         let ConsumerApi { client, .. } = self.consumers.api;
@@ -58,6 +59,7 @@ impl<'a> Enrolment<'a> {
         let start = MessageLookup { client, stream }.sequence_before(position).await?;
         let mut record = RelayRecord {
             selection,
+            partition_token,
             created: stream.created().to_owned(),
             start,
             through: start,
@@ -130,7 +132,7 @@ fn explain_rejection(stream: &StreamInfo, error: JetStreamError) -> ConsumerErro
         ),
         Some(TOO_MANY_CONSUMERS) => ConsumerError::unsuitable(
             format!("the server allows no further consumer of stream {name}"),
-            "delete one, or raise max_consumers of the stream or account, or the server's default_max_consumers",
+            "raise max_consumers of the stream or account, or the server's default_max_consumers",
         ),
         Some(OVERLAPPING_FILTERS) => ConsumerError::unsuitable("the filters overlap", "change --filter"),
         _ => error.into(),

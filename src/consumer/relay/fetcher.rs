@@ -54,6 +54,12 @@ impl FetchedPartition {
         !self.stop.is_cancelled() && self.context.progress().scheduler.has_room_for_lanes()
     }
 
+    /// Drops the waiting messages. Once the running ones have ended, the partition fetches from its position again.
+    fn restart(&self, cuts: Vec<StreamCut>) {
+        let _ = self.cuts.set(cuts);
+        self.stop.cancel();
+    }
+
     fn accept(&self, outcome: FetchOutcome, response: &FetchResponse) -> Result<(), postcard::Error> {
         match outcome {
             FetchOutcome::Messages { .. } if self.stop.is_cancelled() => {}
@@ -66,10 +72,7 @@ impl FetchedPartition {
                 }
             }
             FetchOutcome::SendPosition => self.cursor().needs_report = true,
-            FetchOutcome::Restart => {
-                let _ = self.cuts.set(response.cuts.clone());
-                self.stop.cancel();
-            }
+            FetchOutcome::Restart => self.restart(response.cuts.clone()),
         }
 
         Ok(())
@@ -185,12 +188,16 @@ impl Fetcher {
         };
 
         self.relay_epoch.store(response.relay_epoch, Ordering::Relaxed);
-
-        let is_paused = response.is_paused;
-        self.stream.consumer.is_paused.send_if_modified(|known| std::mem::replace(known, is_paused) != is_paused);
+        self.stream.consumer.is_paused.store(response.is_paused, Ordering::Relaxed);
 
         for (id, outcome) in std::mem::take(&mut response.outcomes) {
             partitions.get(&id).ok_or("the response is for another partition")?.accept(outcome, &response)?;
+        }
+
+        // A paused relay passes on no messages, so none starts.
+        if response.is_paused {
+            let busy = partitions.values().filter(|partition| partition.context.progress().scheduler.backlog() > 0);
+            busy.for_each(|partition| partition.restart(Vec::new()));
         }
 
         Ok(())
@@ -218,7 +225,7 @@ impl Fetcher {
             node: node.name.clone(),
             selection: self.stream.initial.selection.clone(),
             relay_epoch: self.relay_epoch.load(Ordering::Relaxed),
-            is_paused: *self.stream.consumer.is_paused.borrow(),
+            is_paused: self.stream.consumer.is_paused.load(Ordering::Relaxed),
             partitions: fetches,
         }
     }
@@ -258,6 +265,7 @@ impl Fetcher {
         };
 
         tokio::select! {
+            biased;
             () = self.has_news.notified() => sleep(REPORT_DELAY).await,
             () = has_room, if !without_room.is_empty() => {}
         }

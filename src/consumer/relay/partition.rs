@@ -32,6 +32,7 @@ pub(in crate::consumer) async fn run(context: &Arc<PartitionContext>, fetcher: &
     loop {
         let partition = fetcher.add(context, position);
         tokio::select! {
+            biased;
             () = handle_until(context, &partition.stop) => {}
             () = publish_positions(context, fetcher, &partition) => {}
         }
@@ -41,7 +42,7 @@ pub(in crate::consumer) async fn run(context: &Arc<PartitionContext>, fetcher: &
 
         match partition.cuts.get() {
             Some(cuts) if !context.stopping.is_cancelled() => position.apply(cuts),
-            _ => return hand_off(context, fetcher, &partition, &position).await,
+            _ => return hand_off(context, &partition, &position).await,
         }
     }
 }
@@ -49,7 +50,7 @@ pub(in crate::consumer) async fn run(context: &Arc<PartitionContext>, fetcher: &
 async fn load(context: &PartitionContext, fetcher: &Fetcher) -> Result<StreamPosition, BoxError> {
     let position = match &context.consumer.positions {
         Some(store) => store.load(&context.grant)?,
-        None => fetcher.stream.bucket.read_position(&context.grant).await?,
+        None => context.consumer.bucket.read_position(&context.grant).await?,
     };
 
     let selection = fetcher.stream.initial.selection.fingerprint();
@@ -89,13 +90,8 @@ async fn publish_position(context: &PartitionContext, fetcher: &Fetcher, partiti
     fetcher.publish(partition, position);
 }
 
-async fn hand_off(
-    context: &PartitionContext,
-    fetcher: &Fetcher,
-    partition: &FetchedPartition,
-    position: &StreamPosition,
-) {
-    while let Err(error) = fetcher.stream.bucket.write_position(&context.grant, position).await {
+async fn hand_off(context: &PartitionContext, partition: &FetchedPartition, position: &StreamPosition) {
+    while let Err(error) = context.consumer.bucket.write_position(&context.grant, position).await {
         context.warn("cannot store the position; retrying", &error.to_string());
         sleep(RETRY_DELAY).await;
     }

@@ -48,15 +48,21 @@ pub(super) struct ExpectedGaps {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::consumer) struct RelayRecord {
     pub(in crate::consumer) selection: StreamSelection,
+    /// The index of the token that the stream's transform has added to the subjects, if handlers do not get it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::consumer) partition_token: Option<usize>,
     /// The stream's creation time. Some servers change it at a restart.
     pub(super) created: String,
     /// The ring began after this sequence.
     pub(super) start: u64,
     /// Messages up to this sequence are finished, except the `unfinished` ones.
-    pub(super) through: u64,
-    pub(super) unfinished: SequenceRuns,
-    /// The latest timestamp of those messages.
-    pub(super) newest_nanos: u64,
+    pub(in crate::consumer) through: u64,
+    pub(in crate::consumer) unfinished: SequenceRuns,
+    /// Those of them that are too large to fetch by sequence. Release 0.4 does not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) oversized: Option<SequenceRuns>,
+    /// The latest timestamp of the messages up to `through`.
+    pub(in crate::consumer) newest_nanos: u64,
     /// If the server filters and messages expire: its time when the relay last had nothing to read.
     pub(super) caught_up_nanos: u64,
     pub(super) expected_gaps: ExpectedGaps,
@@ -68,7 +74,7 @@ pub(in crate::consumer) struct RelayRecord {
     pub(super) versions: Vec<PositionVersion>,
     /// With state: a partition has lost the effects of messages up to this sequence.
     pub(super) rebuild_through: u64,
-    pub(super) is_paused: bool,
+    pub(in crate::consumer) is_paused: bool,
     /// Why the relay itself has paused the ring.
     pub(super) pause_reason: Option<String>,
 }
@@ -82,6 +88,7 @@ impl RelayRecord {
 
         Self {
             unfinished: SequenceRuns::default(),
+            oversized: None,
             never_handled: SequenceRuns::default(),
             versions: Vec::new(),
             ..self
@@ -92,7 +99,7 @@ impl RelayRecord {
 /// Ascending sequences. Stored as Base64 of a postcard list of runs, each with its distance from the last and its
 /// length.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct SequenceRuns(pub(super) Vec<u64>);
+pub(in crate::consumer) struct SequenceRuns(pub(in crate::consumer) Vec<u64>);
 
 impl Serialize for SequenceRuns {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -117,6 +124,10 @@ impl<'de> Deserialize<'de> for SequenceRuns {
 }
 
 impl SequenceRuns {
+    pub(in crate::consumer) fn contains(&self, sequence: u64) -> bool {
+        self.0.binary_search(&sequence).is_ok()
+    }
+
     pub(super) fn count_through(&self, sequence: u64) -> u64 {
         self.0.partition_point(|listed| *listed <= sequence) as u64
     }

@@ -1,4 +1,4 @@
-//! Responds to the fetches of owners, and to the commands of operators.
+//! Responds to the fetches of owners.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
 
 use std::collections::BTreeMap;
@@ -6,16 +6,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shared::{FetchResult, LocalRequest, RelayContext};
-use super::wire::{
-    FetchOutcome, FetchRequest, FetchResponse, RelayCommand, RelayReply, RelayRequest, RelayState, control_subject,
-    fetch_subject,
-};
-use crate::consumer::error::ConsumerError;
-use crate::consumer::jetstream::lookup::MessageLookup;
-use crate::consumer::options::StartPosition;
+use super::wire::{FetchOutcome, FetchRequest, FetchResponse, RelayRequest, fetch_subject};
 use crate::rpc::{Message, Subscription};
 
 /// A fetch is answered after this time even without news, so that its node can tell a lost request from a quiet stream.
@@ -24,8 +18,6 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES: usize = 256 * 1024;
 /// Each node has one fetch and one interruption in flight.
 const REQUESTS_MAX: usize = 8192;
-const COMMANDS_MAX: usize = 16;
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 enum FetchReplyTo {
@@ -39,7 +31,7 @@ struct WaitingFetch {
     due_at: Instant,
 }
 
-async fn subscribe(relay: &RelayContext, subject: &str, capacity: usize) -> Subscription {
+pub(super) async fn subscribe(relay: &RelayContext, subject: &str, capacity: usize) -> Subscription {
     loop {
         match relay.node.bus.subscribe(subject, None, capacity).await {
             Ok(subscription) => return subscription,
@@ -49,7 +41,7 @@ async fn subscribe(relay: &RelayContext, subject: &str, capacity: usize) -> Subs
 }
 
 /// The requester retries if the response is lost.
-async fn reply(relay: &RelayContext, subject: Option<String>, payload: Option<Vec<u8>>) {
+pub(super) async fn reply(relay: &RelayContext, subject: Option<String>, payload: Option<Vec<u8>>) {
     if let Some((subject, payload)) = subject.zip(payload) {
         let _ = relay.node.bus.reply(Message { subject, payload: payload.into(), ..Message::default() }).await;
     }
@@ -64,13 +56,14 @@ pub(super) async fn serve_fetches(relay: &RelayContext, mut local_requests: mpsc
         let wake_at = server.respond_to_waiting().await;
 
         tokio::select! {
+            biased;
+            Some(local) = local_requests.recv() => {
+                server.accept(local.request, FetchReplyTo::Local(local.response)).await;
+            }
             Some(message) = requests.next() => {
                 if let Ok(request) = postcard::from_bytes(&message.payload) {
                     server.accept(request, FetchReplyTo::Subject(message.reply)).await;
                 }
-            }
-            Some(local) = local_requests.recv() => {
-                server.accept(local.request, FetchReplyTo::Local(local.response)).await;
             }
             () = relay.wake_server.notified() => {}
             () = sleep_until(wake_at) => {}
@@ -158,73 +151,4 @@ fn is_urgent(request: &FetchRequest, response: &FetchResponse) -> bool {
         |outcome: &FetchOutcome| matches!(outcome, FetchOutcome::Messages { pieces, .. } if pieces.is_empty());
 
     request.is_paused != response.is_paused || !response.outcomes.iter().all(|(_, outcome)| is_empty(outcome))
-}
-
-/// Returns only if the connection is closed for good.
-pub(super) async fn serve_commands(relay: &RelayContext) {
-    let mut commands = subscribe(relay, &control_subject(&relay.stream.consumer.ring), COMMANDS_MAX).await;
-
-    while let Some(message) = commands.next().await {
-        if !relay.grant.is_current() {
-            continue;
-        }
-
-        let response = match timeout(COMMAND_TIMEOUT, execute(relay, &message.payload)).await {
-            Ok(Ok(state)) => RelayReply::Done(state),
-            Ok(Err(ConsumerError::Unsuitable { problem, remedy })) => RelayReply::Rejected { problem, remedy },
-            Ok(Err(error)) => RelayReply::Failed(error.to_string()),
-            Err(_) => RelayReply::Failed("JetStream did not respond in time; the command may still take effect".into()),
-        };
-
-        reply(relay, message.reply, serde_json::to_vec(&response).ok()).await;
-    }
-}
-
-/// Returns once the command's effect is stored.
-async fn execute(relay: &RelayContext, json: &[u8]) -> Result<RelayState, ConsumerError> {
-    let command = serde_json::from_slice(json)
-        .map_err(|error| ConsumerError::unsuitable("invalid command", error.to_string()))?;
-
-    let from = match command {
-        RelayCommand::Pause | RelayCommand::Resume => {
-            relay.window().set_paused(matches!(command, RelayCommand::Pause));
-            None
-        }
-        RelayCommand::ReplayAll => Some(replay(relay, StartPosition::Oldest).await?),
-        RelayCommand::ReplayFrom(sequence) => Some(replay(relay, StartPosition::Sequence(sequence)).await?),
-        RelayCommand::ReplaySince(time) => Some(replay(relay, StartPosition::Time(time)).await?),
-    };
-
-    let rewinds = relay.window().rewinds;
-    let paused = relay.window().head().is_paused;
-    relay.wake_source.notify_one();
-    relay.wake_server.notify_one();
-    relay.wake_recorder.notify_one();
-
-    let mut stored = relay.stored.subscribe();
-    let _ = stored
-        .wait_for(|stored| stored.is_some_and(|state| state.rewinds >= rewinds && state.is_paused == paused))
-        .await;
-
-    Ok(RelayState { stream: relay.stream.consumer.settings.stream.clone(), paused, from })
-}
-
-/// Returns the first sequence of the replay.
-async fn replay(relay: &RelayContext, position: StartPosition) -> Result<u64, ConsumerError> {
-    if relay.stream.consumer.positions.is_some() {
-        let problem = "a replay would apply messages to the ring's state a second time";
-        return Err(ConsumerError::unsuitable(problem, "to rebuild the state, start a ring with another --platform"));
-    }
-
-    let stream = relay.stream.consumer.fetch_stream().await?;
-    if !stream.keeps_acked_messages() {
-        let problem = format!("stream {} deletes the messages that were handled", stream.name);
-        return Err(ConsumerError::unsuitable(problem, "a replay needs limits retention"));
-    }
-
-    let lookup = MessageLookup { client: &relay.stream.consumer.client, stream: &stream };
-    let after = lookup.sequence_before(position).await?;
-    relay.window().replay(after, stream.state("num_deleted"));
-
-    Ok(after + 1)
 }

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use super::bucket::ProgressBucket;
 use super::durable::RelayConsumers;
 use super::record::RelayRecord;
 use super::window::RelayWindow;
 use super::wire::{FetchResponse, RelayRequest};
 use crate::consumer::context::ConsumerContext;
+use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::health::ConsumerReport;
 use crate::node::{Ring, WeakRing};
 use crate::rpc::Bus;
@@ -32,7 +32,6 @@ pub(super) struct StartedNode {
 
 pub(in crate::consumer) struct RelayedStream {
     pub(super) consumer: Arc<ConsumerContext>,
-    pub(in crate::consumer) bucket: ProgressBucket,
     /// The record when this node started, in case every later one is lost.
     pub(super) initial: RelayRecord,
     node: watch::Sender<Option<StartedNode>>,
@@ -40,13 +39,9 @@ pub(in crate::consumer) struct RelayedStream {
 }
 
 impl RelayedStream {
-    pub(in crate::consumer) fn new(
-        consumer: Arc<ConsumerContext>,
-        bucket: ProgressBucket,
-        record: RelayRecord,
-    ) -> Self {
+    pub(in crate::consumer) fn new(consumer: Arc<ConsumerContext>, record: RelayRecord) -> Self {
         let initial = record.summary();
-        Self { consumer, bucket, initial, node: Default::default(), local_relay: Default::default() }
+        Self { consumer, initial, node: Default::default(), local_relay: Default::default() }
     }
 
     pub(in crate::consumer) fn set_started(&self, ring: &Ring) {
@@ -125,7 +120,7 @@ pub(super) struct RelayContext {
     pub(super) wake_source: Notify,
     pub(super) wake_server: Notify,
     pub(super) wake_recorder: Notify,
-    /// Number of messages that JetStream has yet to deliver, or `u64::MAX` before the first consumer.
+    /// Number of messages that JetStream has yet to deliver, or `u64::MAX` while the relay has no consumer.
     pub(super) undelivered: AtomicU64,
     /// The possible causes of a gap, as of the last look at the stream.
     pub(super) removal_causes: watch::Sender<String>,
@@ -141,13 +136,12 @@ impl RelayContext {
         record: RelayRecord,
         local_requests: mpsc::Sender<LocalRequest>,
     ) -> Self {
+        let consumer = &stream.consumer;
+        let mut window = RelayWindow::new(record, node.partitions, grant.epoch().get(), consumer.positions.is_some());
+        window.fetch_max_bytes = MessageLookup::get_max_bytes(&consumer.client);
+
         Self {
-            window: Mutex::new(RelayWindow::new(
-                record,
-                node.partitions,
-                grant.epoch().get(),
-                stream.consumer.positions.is_some(),
-            )),
+            window: Mutex::new(window),
             stream,
             node,
             grant,
@@ -184,7 +178,8 @@ impl RelayContext {
     fn problem(&self) -> Option<String> {
         let window = self.window();
         let halted = window.head().pause_reason.as_ref();
-        let halted = halted.map(|reason| format!("{reason}; to continue all the same, run: nats-ring stream resume"));
+        let resume = || self.stream.consumer.command("resume");
+        let halted = halted.map(|reason| format!("{reason}; to continue all the same, run: {}", resume()));
 
         halted.or_else(|| self.read_problem.borrow().clone()).or_else(|| self.store_problem.borrow().clone())
     }

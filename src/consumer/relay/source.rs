@@ -4,22 +4,18 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
-use bytes::Bytes;
+use futures::{StreamExt, stream};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::durable::is_filtered_by_server;
-use super::queue::ReadMessage;
+use super::intake::IntakeCheck;
+use super::routing::route;
 use super::shared::RelayContext;
-use super::wire::encode_message;
-use crate::consumer::checkpoint::lane_of;
-use crate::consumer::handler::StreamMessage;
 use crate::consumer::jetstream::consumers::{TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::{StreamInfo, unix_nanos};
-use crate::consumer::key::MessageKey;
-use crate::consumer::layout::covers;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
 use crate::service::BoxError;
 use crate::types::{Backoff, SharedSort};
@@ -30,8 +26,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// In a cluster, each update of the consumer's summary is a change of the servers' shared metadata.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
-/// A new consumer is faster than reading this many finished messages.
-const SKIPPED_MESSAGES_MIN: u64 = 20_000;
+/// Number of messages that are fetched by sequence at once. They share a connection with the node's requests.
+const CONCURRENT_FETCHES: usize = 16;
+/// After this many failures in a row, as on a very slow link, the relay reads from its oldest message instead.
+const FAILED_FETCHES_MAX: u32 = 3;
 
 pub(super) struct RelaySource<'a> {
     relay: &'a RelayContext,
@@ -39,6 +37,8 @@ pub(super) struct RelaySource<'a> {
     next_id: DurableId,
     /// The configuration of the current consumer.
     config: Value,
+    failed_fetches: u32,
+    intake: IntakeCheck,
 }
 
 /// The state of reading from one consumer.
@@ -47,7 +47,8 @@ struct OpenConsumer<'a> {
     id: DurableId,
     has_predecessor: bool,
     needs_acks: bool,
-    /// These three are as of the consumer's creation.
+    /// These four are as of the consumer's creation.
+    stream_settings: Value,
     rewinds: u64,
     first_wanted: u64,
     connects: u64,
@@ -59,7 +60,13 @@ struct OpenConsumer<'a> {
 
 impl<'a> RelaySource<'a> {
     pub(super) fn new(relay: &'a RelayContext) -> Self {
-        Self { relay, next_id: DurableId::first_of(&relay.grant.token), config: Value::Null }
+        Self {
+            relay,
+            next_id: DurableId::first_of(&relay.grant.token),
+            config: Value::Null,
+            failed_fetches: 0,
+            intake: IntakeCheck::default(),
+        }
     }
 
     /// Never returns.
@@ -80,6 +87,7 @@ impl<'a> RelaySource<'a> {
             };
 
             tracing::warn!(%error, "cannot read the stream; retrying with a new consumer");
+            self.relay.undelivered.store(u64::MAX, Ordering::Relaxed);
             self.relay.read_problem.send_replace(Some(error.to_string()));
             sleep(backoff.next_delay()).await;
         }
@@ -95,14 +103,21 @@ impl<'a> RelaySource<'a> {
         let stream = context.fetch_stream().await?;
         let mut older = self.list_older().await?;
 
-        let is_all_gone = older.is_empty() && stream.removed_through() >= relay.window().head().through;
-        relay.window().set_created(stream.created(), is_all_gone);
-
         let is_filtered = is_filtered_by_server(&relay.stream.initial.selection.filters, &stream);
+        let has_lost_consumer = older.is_empty();
+        self.check_identity(&stream, has_lost_consumer);
+
         if is_filtered {
             let purged_through = consumers.purged_through(&older).await?;
             self.report_removed_through(purged_through.min(stream.removed_through()), &stream);
         }
+
+        // The new consumer would hide this loss from the next relay.
+        if is_filtered && has_lost_consumer {
+            self.report_dropped_backlog(&stream);
+        }
+
+        context.notes.store_missed(&context.bucket).await?;
 
         // A work queue forbids two consumers. An interest stream drops the messages that no consumer wants, so it
         // keeps the oldest, which all of its servers have.
@@ -111,15 +126,35 @@ impl<'a> RelaySource<'a> {
         consumers.delete(&older).await?;
 
         let rewinds = relay.window().rewinds;
-        let first_wanted = relay.window().next_wanted();
         let first_sequence = self.first_sequence(&stream).await?;
+        relay.removal_causes.send_replace(stream.removal_causes());
+
+        if stream.keeps_acked_messages() {
+            self.fetch_exceptions(&stream, first_sequence, rewinds).await?;
+        }
+
+        let first_wanted = relay.window().next_wanted();
         let record = relay.window().to_record();
         let known_through = record.through;
 
         let id = self.next_id;
         self.next_id.serial += 1;
         let config = consumers.config(id, &stream, first_sequence, &record.summary());
-        let created = consumers.api.create_own(config).await?;
+
+        // If the request seems to fail, an interest stream may already hold messages for this consumer alone.
+        let created = match stream.has_interest_retention() {
+            true => consumers.api.create(config).await?,
+            false => consumers.api.create_own(config).await?,
+        };
+
+        let current = context.fetch_stream().await?;
+        if current.created() != stream.created() {
+            return Err("the stream has just been recreated".into());
+        }
+
+        if is_filtered && has_lost_consumer {
+            self.report_dropped_backlog(&current);
+        }
 
         // Only a later check shows whether every server of a cluster has the new consumer.
         let is_replicated = stream.config()["num_replicas"].as_u64() > Some(1);
@@ -129,7 +164,6 @@ impl<'a> RelaySource<'a> {
 
         self.config = created["config"].clone();
         relay.window().is_filtered = is_filtered;
-        relay.removal_causes.send_replace(stream.removal_causes());
         self.report_if_overtaken(&stream);
 
         Ok(OpenConsumer {
@@ -137,12 +171,75 @@ impl<'a> RelaySource<'a> {
             id,
             has_predecessor: is_replicated && retained.is_some(),
             needs_acks: !stream.keeps_acked_messages(),
+            stream_settings: settings_of(&stream),
             rewinds,
             first_wanted,
             connects,
             schedules: 0,
             suspect_floor: None,
         })
+    }
+
+    /// Looks for a recreated stream that no reused sequence with a later timestamp would reveal.
+    fn check_identity(&self, stream: &StreamInfo, has_lost_consumer: bool) {
+        let mut window = self.relay.window();
+        let through = window.head().through;
+        let is_recreated = has_lost_consumer && window.head().created != stream.created();
+        let is_all_gone = stream.removed_through() >= through;
+
+        // A mirror keeps the timestamps of its origin.
+        if is_recreated && stream.is_mirror() && !is_all_gone {
+            let can_replay = self.relay.stream.consumer.positions.is_none() && stream.keeps_acked_messages();
+            let replay =
+                format!("; to handle them, run: {}", self.relay.stream.consumer.command("replay --from oldest"));
+
+            window.suspect_replacement(format!(
+                "the mirror was recreated; if its origin was recreated or rolled back before, the new messages among \
+                 the sequences 1 to {through} may not have been handled{}",
+                if can_replay { &replay } else { "" }
+            ));
+        }
+
+        window.set_created(stream.created(), has_lost_consumer && is_all_gone);
+    }
+
+    /// An interest stream drops the messages that no consumer wants.
+    fn report_dropped_backlog(&self, stream: &StreamInfo) {
+        let through = self.relay.window().head().through;
+
+        if stream.has_interest_retention() && stream.may_have_removed_after(through) {
+            self.report_removed_through(stream.state("last_seq"), stream);
+        }
+    }
+
+    /// Gives the window the unfinished messages before `start`.
+    async fn fetch_exceptions(&mut self, stream: &StreamInfo, start: u64, rewinds: u64) -> Result<(), BoxError> {
+        let relay = self.relay;
+        let lookup = MessageLookup { client: &relay.stream.consumer.client, stream };
+        let exceptions = relay.window().exceptions_before(start);
+
+        let lookup = &lookup;
+        let fetch = |(sequence, is_oversized)| async move { (sequence, lookup.fetch(sequence, is_oversized).await) };
+        let mut fetches = stream::iter(exceptions).map(fetch).buffered(CONCURRENT_FETCHES);
+
+        while let Some((sequence, fetched)) = fetches.next().await {
+            self.failed_fetches = if fetched.is_ok() { 0 } else { self.failed_fetches + 1 };
+
+            let mut window = relay.window();
+            if window.rewinds != rewinds {
+                break;
+            }
+
+            match fetched? {
+                Some(message) => window.receive(route(relay, message)?),
+                None => window.skip_to(sequence),
+            }
+
+            relay.wake_server.notify_one();
+            relay.wake_recorder.notify_one();
+        }
+
+        Ok(())
     }
 
     /// Lists the ring's consumers. Fails if a later relay has created one.
@@ -154,11 +251,13 @@ impl<'a> RelaySource<'a> {
         if self.relay.grant.is_current() { Ok(ids) } else { Err("this node's lease has lapsed".into()) }
     }
 
-    /// A consumer starts at the first message that the window needs. If the stream was recreated or rolled back, its
-    /// new messages have lower sequences, so they are found by their time.
+    /// Where the next consumer starts. Without `limits` retention, it must deliver each unfinished message, to
+    /// acknowledge it. If the stream was recreated or rolled back, its new messages have lower sequences, so they are
+    /// found by their time.
     async fn first_sequence(&self, stream: &StreamInfo) -> Result<u64, BoxError> {
         let newest_nanos = self.relay.window().head().newest_nanos;
         let wanted = match stream.keeps_acked_messages() {
+            true if self.failed_fetches < FAILED_FETCHES_MAX => self.relay.window().reading_start(),
             true => self.relay.window().next_wanted(),
             false => self.relay.window().oldest_unfinished(),
         };
@@ -186,7 +285,14 @@ impl<'a> RelaySource<'a> {
 
             let now = Instant::now();
             if now >= consumer.puller.check_at || (consumer.puller.is_idle() && now >= periodic_check_at) {
-                self.check(&mut consumer).await?;
+                let stream = relay.stream.consumer.fetch_stream().await?;
+
+                // A consumer takes its limits, and whether it acknowledges, from the stream's settings.
+                if settings_of(&stream) != consumer.stream_settings {
+                    break;
+                }
+
+                self.check(&mut consumer, &stream).await?;
                 periodic_check_at = Instant::now() + CHECK_INTERVAL;
                 continue;
             }
@@ -222,15 +328,10 @@ impl<'a> RelaySource<'a> {
     }
 
     fn needs_new_consumer(&self, consumer: &OpenConsumer<'_>) -> bool {
-        let window = self.relay.window();
-        let wanted = window.next_wanted();
-        let is_far_ahead =
-            wanted > consumer.first_wanted && wanted > consumer.puller.last_sequence + SKIPPED_MESSAGES_MIN;
-
         // A server that has restarted may have lost messages, and its consumer would skip their successors.
         let has_reconnected = self.relay.node.bus.connects() != consumer.connects;
 
-        window.rewinds != consumer.rewinds || has_reconnected || (is_far_ahead && !consumer.needs_acks)
+        self.relay.window().rewinds != consumer.rewinds || has_reconnected
     }
 
     fn fill_window(&self, consumer: &mut OpenConsumer<'_>) -> Result<(), BoxError> {
@@ -244,7 +345,7 @@ impl<'a> RelaySource<'a> {
             let is_schedule = message.is_schedule();
             consumer.schedules += u64::from(is_schedule);
 
-            let mut read = self.route(message)?;
+            let mut read = route(self.relay, message)?;
             if consumer.needs_acks && !is_schedule {
                 read.ack_subject = Some(consumer.puller.ack_subject(read.sequence, consumer_sequence));
             }
@@ -257,39 +358,9 @@ impl<'a> RelaySource<'a> {
         Ok(())
     }
 
-    /// A message without its key gets the empty key, which its owner dead-letters or reports.
-    fn route(&self, mut message: StreamMessage) -> Result<ReadMessage, postcard::Error> {
-        let RelayContext { stream, node, .. } = self.relay;
-        let settings = &stream.consumer.settings;
-
-        let StreamMessage { sequence, timestamp_nanos, .. } = message;
-        let skipped = ReadMessage {
-            sequence,
-            timestamp_nanos,
-            partition: None,
-            lane: 0,
-            encoded: Bytes::new(),
-            ack_subject: None,
-        };
-
-        // In a KV bucket, a marker says that a key has expired.
-        let is_marker = message.is_delete_marker() && !message.subject.starts_with("$KV.");
-        let is_selected =
-            settings.filters.is_empty() || settings.filters.iter().any(|filter| covers(filter, &message.subject));
-        if !is_selected || is_marker || message.is_schedule() {
-            return Ok(skipped);
-        }
-
-        message.key = settings.key.as_ref().unwrap_or(&MessageKey::Subject).of(&message).unwrap_or_default();
-        let partition = Some(node.key_hash.partition(message.key.as_bytes(), node.partitions));
-
-        Ok(ReadMessage { partition, lane: lane_of(&message.key), encoded: encode_message(&message)?, ..skipped })
-    }
-
     /// Compares the stream and the consumer with the window.
-    async fn check(&mut self, consumer: &mut OpenConsumer<'_>) -> Result<(), BoxError> {
+    async fn check(&mut self, consumer: &mut OpenConsumer<'_>, stream: &StreamInfo) -> Result<(), BoxError> {
         let read_through = consumer.puller.last_sequence;
-        let stream = self.relay.stream.consumer.fetch_stream().await?;
         let last = stream.state("last_seq");
         self.relay.removal_causes.send_replace(stream.removal_causes());
 
@@ -301,8 +372,8 @@ impl<'a> RelaySource<'a> {
             return Err(problem.into());
         }
 
-        if last < read_through || stream.keeps_acked_messages() == consumer.needs_acks {
-            return Err("the stream has lost its latest messages, or changed its retention".into());
+        if last < read_through {
+            return Err("the stream has lost its latest messages".into());
         }
 
         if self.relay.window().is_filtered {
@@ -310,7 +381,7 @@ impl<'a> RelaySource<'a> {
         }
 
         if consumer.puller.unread > 0 {
-            self.report_if_overtaken(&stream);
+            self.report_if_overtaken(stream);
         }
 
         let obstacle = if consumer.has_predecessor { reason_to_keep_predecessor(&info) } else { None };
@@ -318,7 +389,8 @@ impl<'a> RelaySource<'a> {
             consumer.has_predecessor = !self.delete_others(consumer.id).await;
         }
 
-        self.relay.read_problem.send_replace(self.describe_mismatch(&stream, consumer.first_wanted).or(obstacle));
+        let stopped = self.intake.obstacle(self.relay, &info, consumer.schedules);
+        self.relay.read_problem.send_replace(describe_rollback(stream, consumer.first_wanted).or(stopped).or(obstacle));
 
         // No later message may come to reveal a gap at the stream's end.
         let passed = info["delivered"]["stream_seq"].as_u64().unwrap_or_default();
@@ -358,19 +430,6 @@ impl<'a> RelaySource<'a> {
         }
     }
 
-    fn describe_mismatch(&self, stream: &StreamInfo, first_wanted: u64) -> Option<String> {
-        let last = stream.state("last_seq");
-
-        if last + 1 < first_wanted {
-            let gone = format!("any earlier messages from sequence {first_wanted} on are gone");
-            Some(format!("stream {} was recreated or rolled back to sequence {last}; {gone}", stream.name))
-        } else if self.relay.stream.consumer.positions.is_some() && !stream.keeps_acked_messages() {
-            Some(format!("stream {} no longer has limits retention, so it cannot rebuild lost state", stream.name))
-        } else {
-            None
-        }
-    }
-
     /// Returns whether `current` is now the ring's only consumer.
     async fn delete_others(&mut self, current: DurableId) -> bool {
         let Ok(mut others) = self.list_older().await else { return false };
@@ -395,6 +454,19 @@ impl<'a> RelaySource<'a> {
             let _ = self.relay.stream.consumers().mark_stopped(&mut self.config).await;
         }
     }
+}
+
+/// The settings that a consumer depends on.
+fn settings_of(stream: &StreamInfo) -> Value {
+    ["retention", "consumer_limits"].map(|setting| stream.config()[setting].clone()).to_vec().into()
+}
+
+fn describe_rollback(stream: &StreamInfo, first_wanted: u64) -> Option<String> {
+    let last = stream.state("last_seq");
+    let gone = format!("any earlier messages from sequence {first_wanted} on are gone");
+
+    (last + 1 < first_wanted)
+        .then(|| format!("stream {} was recreated or rolled back to sequence {last}; {gone}", stream.name))
 }
 
 /// Fails if the server waits for more than the `unacked` messages at two checks, and its floor has not moved.

@@ -9,9 +9,10 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use super::commands::serve_commands;
 use super::enrolment::Enrolment;
 use super::record::RelayRecord;
-use super::server::{serve_commands, serve_fetches};
+use super::server::serve_fetches;
 use super::shared::{RelayContext, RelayedStream, StoredState};
 use super::source::RelaySource;
 use super::window::{MissedRange, WindowOutput};
@@ -58,6 +59,7 @@ pub(in crate::consumer) async fn run_beside(
     };
 
     tokio::select! {
+        biased;
         () = serve => {}
         () = stop => {}
     }
@@ -71,7 +73,7 @@ pub(in crate::consumer) async fn run_beside(
 }
 
 async fn load(stream: &RelayedStream) -> Result<RelayRecord, BoxError> {
-    let enrolment = Enrolment::new(stream.consumer.consumers(), &stream.consumer.ring, &stream.bucket);
+    let enrolment = Enrolment::new(stream.consumer.consumers(), &stream.consumer.ring, &stream.consumer.bucket);
     let record = enrolment.find().await?.unwrap_or_else(|| stream.initial.clone());
 
     if record.selection != stream.initial.selection {
@@ -115,9 +117,12 @@ impl RecordWriter<'_> {
             (window.to_record(), window.rewinds, std::mem::take(&mut window.output))
         };
 
-        // Reported first, because the record no longer shows them.
         self.report_missed(&output);
         self.ack_subjects.extend(output.ack_subjects);
+
+        // Stored first, because the record no longer shows the missed messages.
+        let consumer = &relay.stream.consumer;
+        consumer.notes.store_missed(&consumer.bucket).await?;
 
         let state = StoredState { rewinds, is_paused: record.is_paused };
         let written_bytes = self.store(record).await?;
@@ -126,7 +131,7 @@ impl RecordWriter<'_> {
         }
 
         let interval = if self.ack_subjects.is_empty() { RECORD_INTERVAL } else { ACK_INTERVAL };
-        relay.stream.consumer.client.ack(self.ack_subjects.drain(..)).await;
+        consumer.client.ack(std::mem::take(&mut self.ack_subjects)).await;
 
         Ok(if written_bytes == 0 { ACK_INTERVAL } else { interval.max(INTERVAL_PER_BYTE * written_bytes as u32) })
     }
@@ -146,7 +151,7 @@ impl RecordWriter<'_> {
 
         let bytes = json.len();
         let known = self.stored.take().map(|(revision, _)| revision);
-        let revision = stream.bucket.write_record(&self.relay.grant, known, json.into()).await?;
+        let revision = stream.consumer.bucket.write_record(&self.relay.grant, known, json.into()).await?;
         self.stored = Some((revision, record));
 
         Ok(bytes)

@@ -414,7 +414,7 @@ fn the_stored_formats_are_stable() {
         versions: vec![(4, 17)],
         rebuild_through: 6,
         is_paused: true,
-        pause_reason: None,
+        ..RelayRecord::default()
     };
     let stored = concat!(
         r#"{"selection":{"stream":"S","key":"token:2","filters":["a.>"]},"created":"t","start":1,"through":9,"#,

@@ -4,6 +4,7 @@
 //! covers it. A wanted sequence that never arrives is reported as missed. Start at `RelayWindow::receive`.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use super::position::{PositionVersion, StreamCut, StreamPosition};
 use super::queue::{PartitionQueue, ReadMessage};
@@ -12,10 +13,13 @@ use super::wire::{FetchOutcome, FetchRequest, FetchResponse, PartitionFetch};
 use crate::consumer::checkpoint::Checkpoint;
 use crate::consumer::scheduler::{BUFFERED_WEIGHT_MAX, weight_of};
 use crate::types::PartitionCount;
+use crate::types::guard::{self, Guard};
 
 const CUTS_MAX: usize = 64;
 /// Further ranges are merged into the last one.
 const MISSED_RANGES_MAX: usize = 64;
+/// Fetching one message by its sequence takes about as long as reading this many in a row.
+const FETCH_COST: u64 = 32;
 /// Every reported position is older, and therefore counts as a rollback.
 const UNKNOWN_VERSION: PositionVersion = (u64::MAX, 0);
 
@@ -32,7 +36,7 @@ pub(super) struct MissedRange {
 pub(super) struct WindowOutput {
     pub(super) ack_subjects: Vec<String>,
     pub(super) missed: Vec<MissedRange>,
-    /// Describes a stream that has reused its sequences.
+    /// Describes a stream that has been replaced.
     pub(super) replacement: Option<String>,
 }
 
@@ -47,8 +51,12 @@ pub(super) struct RelayWindow {
     is_stateful: bool,
     /// Whether the server skips messages for a filter, so that a gap shows nothing.
     pub(super) is_filtered: bool,
-    /// Counts the times that `next_wanted` has gone back. The reader must start again after each, and no owner may be
-    /// served until a record that includes it is stored.
+    /// A larger message cannot be fetched by its sequence.
+    pub(super) fetch_max_bytes: usize,
+    /// Counts the messages that have finished.
+    pub(super) finished: u64,
+    /// Counts the times that `next_wanted` has gone back or jumped. The reader must start again after each, and no
+    /// owner may be served until a record that includes it is stored.
     pub(super) rewinds: u64,
     pub(super) output: WindowOutput,
 }
@@ -70,6 +78,8 @@ impl RelayWindow {
             epoch,
             is_stateful,
             is_filtered: false,
+            fetch_max_bytes: usize::MAX,
+            finished: 0,
             rewinds: 0,
             output: WindowOutput::default(),
         }
@@ -85,10 +95,48 @@ impl RelayWindow {
         let mut unfinished = Vec::from_iter(held.chain(self.unread.iter().copied()));
         unfinished.sort();
 
-        let mut record = RelayRecord { unfinished: SequenceRuns(unfinished), ..self.record.clone() };
+        let oversized = self.oversized();
+        let mut record = RelayRecord { unfinished: SequenceRuns(unfinished), oversized, ..self.record.clone() };
         record.never_handled.0.retain(|sequence| *sequence > record.through);
 
         record
+    }
+
+    /// `None` while the sizes of some unfinished messages are unknown.
+    fn oversized(&self) -> Option<SequenceRuns> {
+        let mut oversized = Vec::new();
+
+        if !self.unread.is_empty() {
+            let listed = self.record.oversized.as_ref()?.0.iter();
+            oversized.extend(listed.filter(|sequence| self.unread.binary_search(sequence).is_ok()));
+        }
+
+        let held = self.queues.iter().flat_map(|queue| &queue.messages);
+        oversized.extend(held.filter(|held| held.encoded.len() > self.fetch_max_bytes).map(|held| held.sequence));
+        oversized.sort();
+
+        Some(SequenceRuns(oversized))
+    }
+
+    /// Where a consumer should start so that, with the earlier messages fetched by sequence, the window is complete
+    /// soonest. That takes at most `FETCH_COST` reads for each unfinished message, however far apart they are.
+    pub(super) fn reading_start(&self) -> u64 {
+        if self.record.oversized.is_none() || !guard::holds(Guard::FetchExceptions) {
+            return self.next_wanted();
+        }
+
+        let end = self.record.through + 1;
+        let starts = self.unread.iter().copied().chain([end]).zip(0..);
+
+        starts.min_by_key(|(start, fetches)| fetches * FETCH_COST + (end - start)).map_or(end, |(start, _)| start)
+    }
+
+    /// The wanted sequences before `start`, each with whether its message may be too large to fetch by sequence.
+    pub(super) fn exceptions_before(&self, start: u64) -> Vec<(u64, bool)> {
+        let is_oversized = |sequence| self.record.oversized.as_ref().is_none_or(|listed| listed.contains(sequence));
+        let exceptions = self.unread.iter().take_while(|sequence| **sequence < start);
+
+        exceptions.map(|sequence| (*sequence, is_oversized(*sequence))).collect()
     }
 
     pub(super) fn next_wanted(&self) -> u64 {
@@ -113,9 +161,56 @@ impl RelayWindow {
         self.queues.iter().map(|queue| queue.messages.len() - queue.count_through(queue.fetched_through)).sum()
     }
 
-    pub(super) fn set_paused(&mut self, is_paused: bool) {
-        self.record.is_paused = is_paused;
-        self.record.pause_reason.take_if(|_| !is_paused);
+    pub(super) fn pause(&mut self) {
+        self.record.is_paused = true;
+    }
+
+    /// Reads the unfinished messages again, because an operator may have removed some from the stream meanwhile.
+    pub(super) fn resume(&mut self) {
+        if !std::mem::take(&mut self.record.is_paused) {
+            return;
+        }
+
+        let RelayRecord { unfinished, oversized, .. } = self.to_record();
+        self.queues.iter_mut().for_each(|queue| queue.messages.clear());
+        self.weight = 0;
+        self.unread = unfinished.0.into();
+
+        self.record.oversized = oversized;
+        self.record.pause_reason = None;
+        self.restart_owners();
+    }
+
+    /// Gives up the messages in the range that have been read. Returns their number.
+    pub(super) fn give_up(&mut self, range: RangeInclusive<u64>) -> usize {
+        let before = self.held_count() + self.unread.len();
+
+        self.unread.retain(|sequence| !range.contains(sequence));
+        (0..self.queues.len()).for_each(|index| self.drop_where(index, |_, message| range.contains(&message.sequence)));
+
+        let count = before - self.held_count() - self.unread.len();
+        if count > 0 {
+            self.restart_owners();
+        }
+
+        count
+    }
+
+    /// Gives up all messages up to `last`. The stream has none that is newer than `newest_nanos`.
+    pub(super) fn give_up_through(&mut self, last: u64, newest_nanos: u64) {
+        self.give_up(0..=last);
+
+        if last > self.record.through {
+            self.record.through = last;
+            self.record.newest_nanos = self.record.newest_nanos.max(newest_nanos);
+            self.rewinds += 1;
+        }
+    }
+
+    /// Makes the owners drop the messages that they have, and fetch them again. The cut leaves their positions alone.
+    fn restart_owners(&mut self) {
+        self.add_cut(StreamCut { generation: self.generation() + 1, after: u64::MAX, before_nanos: 0 });
+        self.rewinds += 1;
     }
 
     pub(super) fn set_caught_up(&mut self, server_time_nanos: u64) {
@@ -225,6 +320,12 @@ impl RelayWindow {
         if may_be_new && previous != created {
             self.on_replaced(1, u64::MAX);
         }
+    }
+
+    /// Reports an event after which the stream may have other messages at the sequences that were read.
+    pub(super) fn suspect_replacement(&mut self, event: String) {
+        self.output.replacement = Some(event.clone());
+        self.halt(event);
     }
 
     fn on_replaced(&mut self, sequence: u64, timestamp_nanos: u64) {
@@ -347,7 +448,7 @@ impl RelayWindow {
 
         self.queues[index].epoch = Some(epoch);
         self.queues[index].position = position;
-        self.drop_finished(index);
+        self.drop_where(index, |position, held| position.is_finished(held.lane, held.sequence, held.timestamp_nanos));
     }
 
     /// State that has gone back needs messages that the relay has dropped.
@@ -369,12 +470,13 @@ impl RelayWindow {
         }
     }
 
-    fn drop_finished(&mut self, index: usize) {
+    fn drop_where(&mut self, index: usize, is_finished: impl Fn(&StreamPosition, &ReadMessage) -> bool) {
         let PartitionQueue { messages, position, .. } = &mut self.queues[index];
 
         messages.retain_mut(|message| {
-            let is_finished = position.is_finished(message.lane, message.sequence, message.timestamp_nanos);
+            let is_finished = is_finished(position, message);
             if is_finished {
+                self.finished += 1;
                 self.weight -= weight_of(message.encoded.len());
                 self.output.ack_subjects.extend(message.ack_subject.take());
             }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::position::{StreamCut, StreamPosition};
 use super::record::StreamSelection;
 use crate::consumer::handler::StreamMessage;
+use crate::consumer::options::StartPosition;
 use crate::types::{PartitionId, RingName};
 
 pub(super) fn fetch_subject(ring: &RingName) -> String {
@@ -117,6 +118,17 @@ pub(crate) enum RelayCommand {
     ReplayAll,
     ReplayFrom(u64),
     ReplaySince(SystemTime),
+    Skip(u64),
+    SkipTo(#[serde(with = "PositionFormat")] StartPosition),
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "StartPosition", rename_all = "snake_case")]
+enum PositionFormat {
+    Oldest,
+    New,
+    Sequence(u64),
+    Time(SystemTime),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -132,6 +144,9 @@ pub(in crate::consumer) enum RelayReply {
 pub(crate) struct RelayState {
     pub(crate) stream: String,
     pub(crate) paused: bool,
-    /// The first sequence of a replay.
+    /// The sequence at which the ring continues after a replay, or after skipping a backlog.
     pub(crate) from: Option<u64>,
+    /// The single message that was skipped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped: Option<u64>,
 }

@@ -193,6 +193,7 @@ fn hide_details(alerts: &mut [Alert], members: &mut [ReportingMember<'_>]) {
         if let Some(consumer) = &mut report.load.consumer {
             details.extend(&mut consumer.stalled);
             details.extend(&mut consumer.recently_missed);
+            details.extend(&mut consumer.warnings);
         }
     }
 

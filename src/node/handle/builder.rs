@@ -403,8 +403,7 @@ impl NodeBuilder {
 
     /// Gives each hook, and a drain that waits for one, this much more time.
     pub(crate) fn extend_hook_limit(mut self, extra: Duration) -> Self {
-        self.timing.hook_limit = self.timing.hook_limit.saturating_add(extra);
-        self.timing.drain_timeout = self.timing.drain_timeout.saturating_add(extra);
+        self.timing.extend_hook_limit(extra);
         self
     }
 

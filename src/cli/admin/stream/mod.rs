@@ -1,4 +1,6 @@
-//! The `stream` command: pauses, resumes and replays a ring's stream, and redrives its dead letters.
+//! The `stream` command: shows and controls a ring's progress in its stream, and redrives its dead letters.
+
+mod status;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -6,11 +8,14 @@ use serde_json::json;
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::CommandResult;
-use crate::consumer::{Redrive, RelayCommand, StartPosition, command_relay};
+use crate::consumer::{LetterSelection, Redrive, RelayCommand, StartPosition, command_relay, is_subject_pattern};
 use crate::health::{ConsumerReport, Health};
 
 pub(in crate::cli) const EXAMPLES: &str = "\
 Examples:
+  nats-ring stream status --platform billing
+  nats-ring stream skip 1042 --platform billing
+  nats-ring stream skip --to new --platform billing
   nats-ring stream pause --platform billing
   nats-ring stream resume --platform billing
   nats-ring stream replay --from 2026-01-31T08:00:00Z --platform billing
@@ -24,6 +29,10 @@ pub(in crate::cli) struct StreamArgs {
 
 #[derive(Subcommand)]
 enum StreamCommand {
+    /// Show the position, the lag and the blocked keys, also of a stopped ring
+    Status(ClientArgs),
+    /// Give up one message, or all before a position, without handling them
+    Skip(SkipArgs),
     /// Start no further messages until the stream is resumed
     Pause(ClientArgs),
     /// Continue after a pause
@@ -32,6 +41,18 @@ enum StreamCommand {
     Replay(ReplayArgs),
     /// Publish the ring's dead letters to their original subjects, and delete them
     Redrive(RedriveArgs),
+}
+
+#[derive(Args)]
+struct SkipArgs {
+    /// The sequence of an unfinished message, as 'stream status' shows it
+    #[arg(required_unless_present = "to", conflicts_with = "to")]
+    sequence: Option<u64>,
+    /// Continue at this message: new, a sequence, a time such as 2026-01-31T08:00:00Z, or oldest
+    #[arg(long, value_name = "POSITION")]
+    to: Option<StartPosition>,
+    #[command(flatten)]
+    client: ClientArgs,
 }
 
 #[derive(Args)]
@@ -45,6 +66,12 @@ struct ReplayArgs {
 
 #[derive(Args)]
 struct RedriveArgs {
+    /// Only the letters whose Ring-Subject matches this subject, which may have wildcards
+    #[arg(long, value_parser = subject_pattern)]
+    subject: Option<String>,
+    /// Only the letters with these values of Ring-Sequence
+    #[arg(long = "sequence", value_name = "SEQUENCES", value_delimiter = ',')]
+    sequences: Vec<u64>,
     /// Publish even if other consumers of the stream get the messages twice, or newer ones are replaced
     #[arg(long)]
     force: bool,
@@ -54,11 +81,18 @@ struct RedriveArgs {
 
 pub(in crate::cli) async fn run(args: StreamArgs) -> CommandResult {
     match args.command {
+        StreamCommand::Status(client) => status::show(&client).await,
+        StreamCommand::Skip(SkipArgs { to: Some(to), client, .. }) => send(&client, RelayCommand::SkipTo(to)).await,
+        StreamCommand::Skip(args) => send(&args.client, RelayCommand::Skip(args.sequence.unwrap_or_default())).await,
         StreamCommand::Pause(client) => send(&client, RelayCommand::Pause).await,
         StreamCommand::Resume(client) => send(&client, RelayCommand::Resume).await,
         StreamCommand::Replay(args) => send(&args.client, replay_command(args.from)?).await,
         StreamCommand::Redrive(args) => redrive(args).await,
     }
+}
+
+fn subject_pattern(text: &str) -> Result<String, &'static str> {
+    is_subject_pattern(text).then(|| text.to_owned()).ok_or("expected a subject, such as orders.*.paid")
 }
 
 fn replay_command(from: StartPosition) -> Result<RelayCommand, CliError> {
@@ -80,12 +114,16 @@ async fn send(client: &ClientArgs, command: RelayCommand) -> CommandResult {
     let mut output = client.output();
     let stream = &state.stream;
 
-    match state.from {
-        _ if output.json => output.document(&state),
-        Some(sequence) => output.line(&format!("ring '{ring}' replays {stream} from sequence {sequence}")),
-        None if state.paused => output.line(&format!("ring '{ring}' has paused {stream}")),
-        None => output.line(&format!("ring '{ring}' has resumed {stream}")),
-    }
+    let event = match (command, state.from) {
+        _ if output.json => return output.document(&state),
+        (RelayCommand::Skip(sequence), _) => format!("has skipped message {sequence} of {stream}"),
+        (RelayCommand::SkipTo(_), Some(sequence)) => format!("continues {stream} at sequence {sequence}"),
+        (_, Some(sequence)) => format!("replays {stream} from sequence {sequence}"),
+        _ if state.paused => format!("has paused {stream}"),
+        _ => format!("has resumed {stream}"),
+    };
+
+    output.line(&format!("ring '{ring}' {event}"))
 }
 
 /// The ring's stream and its dead-letter subject, as its nodes report them.
@@ -100,19 +138,15 @@ async fn dead_letter_route(client: &ClientArgs) -> Result<(String, String), CliE
     })
 }
 
-async fn redrive(RedriveArgs { force, client }: RedriveArgs) -> CommandResult {
+async fn redrive(RedriveArgs { subject, sequences, force, client }: RedriveArgs) -> CommandResult {
+    let selection = LetterSelection { subject, sequences };
     let ring = &client.platform;
     let (stream, subject) = dead_letter_route(&client).await?;
     let nats = client.connect().await?;
-    let mut redrive = Redrive::new(&nats, ring, &stream, &subject, force).await.map_err(CliError::from)?;
+    let redrive = Redrive::new(&nats, ring, &stream, &subject, force).await.map_err(CliError::from)?;
 
     let mut moved = 0_u64;
-    let outcome = loop {
-        match redrive.move_next().await {
-            Ok(true) => moved += 1,
-            outcome => break outcome,
-        }
-    };
+    let outcome = redrive.run(&selection, &mut moved).await;
 
     let mut output = client.output();
     match output.json {
@@ -120,5 +154,5 @@ async fn redrive(RedriveArgs { force, client }: RedriveArgs) -> CommandResult {
         false => output.line(&format!("dead letters of ring '{ring}' moved back to {stream}: {moved}"))?,
     }
 
-    outcome.map(drop).map_err(|error| CliError::from(error).into())
+    outcome.map_err(|error| CliError::from(error).into())
 }

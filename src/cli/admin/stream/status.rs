@@ -1,0 +1,95 @@
+//! `stream status`: the progress that a ring's bucket has, together with the reports of its nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::Serialize;
+
+use crate::cli::admin::lag::{StreamLag, describe_stored_lag};
+use crate::cli::admin::survey::RingSurvey;
+use crate::cli::common::client::ClientArgs;
+use crate::cli::common::exit::{CliError, Code};
+use crate::cli::common::output::{CommandResult, Output, Table, one_line};
+use crate::consumer::StreamStatus;
+
+#[derive(Serialize)]
+struct StreamReport {
+    #[serde(flatten)]
+    stored: StreamStatus,
+    running: bool,
+    /// Also counts those that are not listed.
+    blocked_keys: u64,
+    stalled: BTreeSet<String>,
+    warnings: BTreeSet<String>,
+}
+
+pub(super) async fn show(client: &ClientArgs) -> CommandResult {
+    let survey = RingSurvey::take(client, Duration::ZERO).await?;
+    let stored = StreamStatus::read(&client.connect().await?, &client.platform).await.map_err(CliError::from)?;
+
+    let no_stream = format!("ring '{}' has not consumed a stream: check --platform", client.platform);
+    let report = combine(stored.ok_or_else(|| CliError::new(Code::Usage, no_stream))?, &survey);
+
+    let mut output = client.output();
+    if output.json { output.document(&report) } else { write_report(&report, &mut output) }
+}
+
+fn combine(mut stored: StreamStatus, survey: &RingSurvey) -> StreamReport {
+    let reports = survey.consumer_reports();
+
+    // The nodes know which messages are selected. The bucket is more recent.
+    if let Some(lag) = StreamLag::new(survey).and_then(|lag| lag.known()).filter(|_| !stored.lag_is_exact) {
+        stored.lag = Some(lag);
+        stored.lag_is_exact = true;
+    }
+
+    let reported_keys: u64 = reports.values().map(|report| report.blocked_keys).sum();
+
+    StreamReport {
+        running: !reports.is_empty(),
+        blocked_keys: reported_keys.max(stored.blocked.len() as u64),
+        stalled: reports.values().filter_map(|report| report.stalled.clone()).collect(),
+        warnings: reports.values().flat_map(|report| report.warnings.clone()).collect(),
+        stored,
+    }
+}
+
+fn write_report(report: &StreamReport, output: &mut Output) -> CommandResult {
+    let stored = &report.stored;
+    let paused = if stored.paused { ", paused" } else { "" };
+    let stopped = if report.running { "" } else { ", no node is running" };
+
+    let mut rows = vec![("stream", format!("{}{paused}{stopped}", stored.stream))];
+    rows.extend(stored.message_key.clone().map(|key| ("key", key)));
+    rows.extend(stored.filters.iter().map(|filter| ("filter", filter.clone())));
+    rows.push(("position", describe_position(stored)));
+    rows.push(("lag", describe_stored_lag(stored)));
+
+    let blocked =
+        stored.blocked.iter().map(|each| format!("message {} of key '{}': {}", each.sequence, each.key, each.error));
+    let unlisted = report.blocked_keys - stored.blocked.len() as u64;
+    rows.extend(blocked.chain((unlisted > 0).then(|| format!("{unlisted} more keys"))).map(|text| ("blocked", text)));
+
+    // A node's reason is often just its oldest blocked message.
+    let is_listed =
+        |text: &String| rows.iter().any(|(name, row)| *name == "blocked" && text.ends_with(&format!(": {row}")));
+    let stalled = Vec::from_iter(report.stalled.iter().filter(|text| !is_listed(text)));
+
+    rows.extend(stalled.into_iter().map(|text| ("stalled", text.clone())));
+    rows.extend(stored.missed.iter().map(|text| ("missed", text.clone())));
+    rows.extend(report.warnings.iter().map(|text| ("warning", text.clone())));
+
+    let mut table = Table::default();
+    rows.into_iter().for_each(|(name, text)| table.row(vec![name.into(), one_line(&text).into()]));
+
+    output.table(&table)
+}
+
+fn describe_position(stored: &StreamStatus) -> String {
+    let Some((position, read_through)) = stored.position.zip(stored.read_through) else {
+        return "one for each partition, in its JetStream consumer".to_owned();
+    };
+
+    let end = stored.last_sequence.map(|last| format!(" of {last}")).unwrap_or_default();
+    format!("{position}, read through {read_through}{end}")
+}

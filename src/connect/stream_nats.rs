@@ -1,0 +1,171 @@
+//! Carries a stream consumer's messages over NATS.
+//!
+//! Deliveries arrive on a listener of their own. The NATS client library would drop its connection at every delivery of
+//! a stored message with a malformed header, and a backlog would delay the requests between nodes.
+
+use async_nats::{HeaderMap, HeaderName, HeaderValue};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::stream::{self, StreamExt};
+
+use super::connection::Connection;
+use super::listener::Listener;
+use super::raw::protocol::RawMessage;
+use super::raw::text::{decode_text, read_headers, read_status};
+use super::request::{ExpectedResponder, InboxError};
+use super::stream_transport::{
+    JetStreamError, PullInbox, Pulled, STREAM_REQUEST_TIMEOUT, StreamDelivery, StreamTransport,
+};
+use crate::types::RandomSource;
+
+impl From<RawMessage> for Pulled {
+    fn from(raw: RawMessage) -> Self {
+        let subject = decode_text(&raw.subject, "subject", &mut None);
+        let headers = read_headers(&raw.headers, &mut None);
+        let Some(reply) = raw.reply else {
+            return Self::Status { subject, status: read_status(&raw.headers).unwrap_or_default().to_owned(), headers };
+        };
+
+        Self::Delivery(StreamDelivery {
+            subject,
+            ack_subject: String::from_utf8_lossy(&reply).into_owned(),
+            headers,
+            // Copied, because a slice would keep the whole read buffer alive.
+            payload: Bytes::copy_from_slice(&raw.payload),
+            bytes: raw.subject.len() + reply.len() + raw.headers.len() + raw.payload.len(),
+        })
+    }
+}
+
+impl From<async_nats::Message> for Pulled {
+    fn from(message: async_nats::Message) -> Self {
+        let headers = message.headers.iter().flat_map(HeaderMap::iter);
+        let headers =
+            headers.flat_map(|(name, values)| values.iter().map(|value| (name.to_string(), value.to_string())));
+        let subject = message.subject.to_string();
+        let headers = headers.collect();
+
+        let Some(reply) = message.reply else {
+            let code = message.status.map_or(0, |code| code.as_u16());
+            return Self::Status {
+                subject,
+                status: format!("{code} {}", message.description.unwrap_or_default()),
+                headers,
+            };
+        };
+
+        let ack_subject = reply.to_string();
+        let payload = Bytes::copy_from_slice(&message.payload);
+        Self::Delivery(StreamDelivery { subject, ack_subject, headers, payload, bytes: message.length })
+    }
+}
+
+pub(super) struct NatsTransport {
+    connection: Connection,
+    /// `None` for a supplied client.
+    listener: Option<Listener>,
+}
+
+impl NatsTransport {
+    pub(super) fn new(connection: &Connection) -> Self {
+        Self { connection: connection.clone(), listener: Listener::for_pulls(connection) }
+    }
+
+    fn explain(&self, subject: &str, error: InboxError) -> JetStreamError {
+        let denial = self.connection.wait_for_denial(subject).now_or_never();
+        let is_denied = matches!(error, InboxError::Timeout) && denial.is_some();
+
+        let description = match error {
+            InboxError::Disconnected => "not connected to NATS".to_owned(),
+            InboxError::NotSent(reason) => format!("cannot publish to {subject}: {reason}"),
+            InboxError::NoResponders => format!("JetStream is not listening on {subject}"),
+            InboxError::Timeout => format!("no response on {subject}; check JetStream and this user's permissions"),
+        };
+
+        JetStreamError { code: None, is_denied, description }
+    }
+
+    /// While disconnected, the client would queue the messages and later send all of them at once.
+    async fn send(&self, publish: impl Future) {
+        if self.connection.is_connected() {
+            let _ = tokio::time::timeout(STREAM_REQUEST_TIMEOUT, publish).await;
+        }
+    }
+}
+
+#[async_trait]
+impl StreamTransport for NatsTransport {
+    fn max_payload(&self) -> usize {
+        self.connection.max_payload()
+    }
+
+    fn server_version(&self) -> String {
+        self.connection.server_version()
+    }
+
+    fn random_number(&self) -> u64 {
+        RandomSource::real().number()
+    }
+
+    async fn request(&self, subject: &str, headers: &[(String, String)], body: Bytes) -> Result<Bytes, JetStreamError> {
+        let headers = (!headers.is_empty()).then(|| header_map(headers));
+
+        let inbox = self.connection.inbox();
+        let response = inbox.request(ExpectedResponder::Server, subject.into(), headers, body, STREAM_REQUEST_TIMEOUT);
+
+        response.await.map(|response| response.payload).map_err(|error| self.explain(subject, error))
+    }
+
+    async fn open_inbox(&self, capacity: usize) -> Result<PullInbox, JetStreamError> {
+        let client = self.connection.client();
+        let prefix = client.new_inbox();
+        let subject = format!("{prefix}.*");
+
+        if let Some(listener) = &self.listener {
+            let mut subscription = listener.subscribe(&subject, None, capacity);
+
+            if listener.flush(STREAM_REQUEST_TIMEOUT).await {
+                let messages = stream::poll_fn(move |context| subscription.poll_next(context));
+                return Ok(PullInbox { prefix, responses: messages.map(Pulled::from).boxed() });
+            }
+
+            return Err("cannot open a connection for the stream's messages; check NATS and max_connections"
+                .to_owned()
+                .into());
+        }
+
+        match tokio::time::timeout(STREAM_REQUEST_TIMEOUT, client.subscribe(subject)).await {
+            Ok(Ok(messages)) => Ok(PullInbox { prefix, responses: messages.map(Pulled::from).boxed() }),
+            _ => Err("cannot subscribe to an inbox".to_owned().into()),
+        }
+    }
+
+    async fn pull(&self, subject: String, reply: String, body: Bytes) {
+        self.send(self.connection.client().publish_with_reply(subject, reply, body)).await;
+    }
+
+    async fn ack(&self, subjects: Vec<String>) {
+        let publish_all = async {
+            for subject in subjects {
+                let _ = self.connection.client().publish(subject, Bytes::new()).await;
+            }
+        };
+
+        self.send(publish_all).await;
+    }
+}
+
+fn header_map(headers: &[(String, String)]) -> HeaderMap {
+    let mut map = HeaderMap::new();
+
+    for (name, value) in headers {
+        if let Ok(name) = name.parse::<HeaderName>()
+            && let Ok(value) = value.parse::<HeaderValue>()
+        {
+            map.append(name, value);
+        }
+    }
+
+    map
+}

@@ -1,0 +1,87 @@
+//! The headers of a dead letter, and the two parts of one that its headers make too large. Does no I/O.
+
+use bytes::Bytes;
+
+use crate::consumer::handler::StreamMessage;
+use crate::types::RingName;
+
+pub(in crate::consumer) const ID_HEADER: &str = "Nats-Msg-Id";
+pub(in crate::consumer) const SUBJECT_HEADER: &str = "Ring-Subject";
+pub(in crate::consumer) const SEQUENCE_HEADER: &str = "Ring-Sequence";
+const STREAM_HEADER: &str = "Ring-Stream";
+const ERROR_HEADER: &str = "Ring-Error";
+const PART_HEADER: &str = "Ring-Part";
+/// The values of `PART_HEADER`. Each also starts its part's ID, so that the redrive of release 0.4 ignores the parts.
+pub(in crate::consumer) const PARTS: [&str; 2] = ["1/2", "2/2"];
+
+#[derive(Clone)]
+pub(in crate::consumer) struct DeadLetter {
+    pub(super) id: String,
+    /// Without the ID.
+    pub(super) headers: Vec<(String, String)>,
+    pub(super) body: Bytes,
+}
+
+impl DeadLetter {
+    pub(in crate::consumer) fn new(ring: &RingName, stream: &str, message: &StreamMessage, reason: &str) -> Self {
+        let added = [
+            (STREAM_HEADER, stream.to_owned()),
+            (SUBJECT_HEADER, message.subject.clone()),
+            (SEQUENCE_HEADER, message.sequence.to_string()),
+            (ERROR_HEADER, reason.to_owned()),
+        ];
+
+        let mut headers = own_headers(message);
+        headers.extend(added.map(|(name, value)| (name.to_owned(), value)));
+
+        // The time distinguishes the messages of a stream that was recreated.
+        let id = format!("{}{}.{}", id_prefix(ring, stream), message.sequence, message.timestamp_nanos);
+        Self { id, headers, body: message.payload.clone() }
+    }
+
+    /// An upper bound on the size that the server counts.
+    pub(super) fn bytes(&self) -> usize {
+        // The ID's header, and those that are added to a single attempt.
+        const RESERVED_BYTES: usize = 128;
+
+        RESERVED_BYTES + self.id.len() + wire_bytes(&self.headers, &self.body)
+    }
+
+    /// The letter itself, or its halves if it exceeds `max_bytes`.
+    pub(super) fn into_parts(self, max_bytes: usize) -> Vec<Self> {
+        if self.bytes() <= max_bytes {
+            return vec![self];
+        }
+
+        let middle = self.body.len() / 2;
+        let halves = [self.body.slice(..middle), self.body.slice(middle..)];
+
+        let part_of = |(part, body): (&str, Bytes)| {
+            let mut headers = self.headers.clone();
+            headers.push((PART_HEADER.to_owned(), part.to_owned()));
+
+            Self { id: format!("{part}{}", self.id), headers, body }
+        };
+
+        PARTS.into_iter().zip(halves).map(part_of).collect()
+    }
+}
+
+/// Other rings may use the same subject. The IDs of one ring's letters start like this, after any part.
+pub(in crate::consumer) fn id_prefix(ring: &RingName, stream: &str) -> String {
+    format!("{ring}.{stream}.")
+}
+
+/// The headers that pass between a message and its letter. JetStream would act on one such as `Nats-Rollup`.
+pub(in crate::consumer) fn own_headers(message: &StreamMessage) -> Vec<(String, String)> {
+    let added = [STREAM_HEADER, SUBJECT_HEADER, SEQUENCE_HEADER, ERROR_HEADER, PART_HEADER];
+    let is_own = |name: &str| !name.starts_with("Nats-") && !added.contains(&name);
+
+    message.headers.iter().filter(|(name, _)| is_own(name)).cloned().collect()
+}
+
+/// The size that counts towards `max_payload`.
+pub(in crate::consumer) fn wire_bytes(headers: &[(String, String)], body: &[u8]) -> usize {
+    let lines: usize = headers.iter().map(|(name, value)| name.len() + value.len() + ": \r\n".len()).sum();
+    "NATS/1.0\r\n\r\n".len() + lines + body.len()
+}

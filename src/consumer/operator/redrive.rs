@@ -1,0 +1,262 @@
+//! Moves a ring's dead letters back to the stream that first stored them.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+
+use super::transform::SubjectTransform;
+use crate::connect::{Connection, JetStreamError, StreamClient};
+use crate::consumer::error::ConsumerError;
+use crate::consumer::handler::StreamMessage;
+use crate::consumer::jetstream::consumers::ConsumerApi;
+use crate::consumer::jetstream::lookup::{LOOKUP_PREFIX, MessageLookup, MessageReader};
+use crate::consumer::jetstream::names::DurableId;
+use crate::consumer::jetstream::stream::{StreamInfo, items, stream_storing};
+use crate::consumer::layout::covers;
+use crate::consumer::letters::format::{
+    ID_HEADER, PARTS, SEQUENCE_HEADER, SUBJECT_HEADER, id_prefix, own_headers, wire_bytes,
+};
+use crate::consumer::relay::bucket::ProgressBucket;
+use crate::types::RingName;
+
+/// Selects letters by the messages that they were. The default selects all.
+#[derive(Default)]
+pub(crate) struct LetterSelection {
+    /// May have wildcards.
+    pub(crate) subject: Option<String>,
+    pub(crate) sequences: Vec<u64>,
+}
+
+impl LetterSelection {
+    fn includes(&self, letter: &StreamMessage) -> bool {
+        let subject = letter.header(SUBJECT_HEADER).unwrap_or_default();
+        let sequence = letter.header(SEQUENCE_HEADER).and_then(|text| text.parse().ok()).unwrap_or_default();
+
+        self.subject.as_ref().is_none_or(|pattern| covers(pattern, subject))
+            && (self.sequences.is_empty() || self.sequences.contains(&sequence))
+    }
+}
+
+pub(crate) struct Redrive {
+    client: StreamClient,
+    letters: StreamInfo,
+    letter_subject: String,
+    id_prefix: String,
+    consumed: StreamInfo,
+    /// The origin, if the consumed stream is a mirror.
+    origin: Option<StreamInfo>,
+    /// Whether the letters' subjects lack the token of the stream's partition.
+    hides_partition: bool,
+}
+
+impl Redrive {
+    /// Unless `is_forced`, fails if other readers of the stream would be affected.
+    pub(crate) async fn new(
+        nats: &Connection,
+        ring: &RingName,
+        stream: &str,
+        letter_subject: &str,
+        is_forced: bool,
+    ) -> Result<Self, ConsumerError> {
+        let client = StreamClient::new(nats);
+
+        let Some(name) = stream_storing(&client, letter_subject).await? else {
+            return Err(ConsumerError::unsuitable(format!("no stream stores {letter_subject}"), "check --dead-letter"));
+        };
+
+        let letters = StreamInfo::fetch(&client, &name).await?;
+        if letters.config()["deny_delete"] == true {
+            let problem = format!("stream {name} forbids deleting messages, so each redrive would repeat them");
+            return Err(ConsumerError::unsuitable(problem, "publish the dead letters yourself"));
+        }
+
+        let record = ProgressBucket::new(nats, ring).read_record().await;
+        let record = record.map_err(|error| ConsumerError::JetStream(error.to_string()))?;
+        if record.as_ref().is_some_and(|record| record.selection.key.contains("header:nats-")) {
+            let problem = "the ring takes its keys from a Nats-* header, which dead letters do not keep";
+            return Err(ConsumerError::unsuitable(problem, "publish the dead letters yourself"));
+        }
+
+        let consumed = StreamInfo::fetch(&client, stream).await?;
+        let origin = match consumed.config()["mirror"]["name"].as_str() {
+            Some(origin) => Some(StreamInfo::fetch(&client, origin).await?),
+            None => None,
+        };
+
+        if !is_forced {
+            check_affects_no_others(&client, ring, origin.as_ref().unwrap_or(&consumed)).await?;
+        }
+
+        Ok(Self {
+            client,
+            letters,
+            letter_subject: letter_subject.to_owned(),
+            id_prefix: id_prefix(ring, stream),
+            consumed,
+            origin,
+            hides_partition: record.is_none_or(|record| record.partition_token.is_some()),
+        })
+    }
+
+    /// Moves the selected letters that existed at the start, oldest first, and counts them in `moved`. Stops at the
+    /// first one that it cannot move.
+    pub(crate) async fn run(&self, selection: &LetterSelection, moved: &mut u64) -> Result<(), ConsumerError> {
+        // A consumer would remove the letters of any other kind of stream.
+        let mut reader = match self.letters.keeps_acked_messages() {
+            true => Some(self.lookup().open_reader(1, json!({ "filter_subject": self.stored_filter() })).await?),
+            false => None,
+        };
+
+        let result = self.move_all(&mut reader, selection, moved).await;
+        if let Some(reader) = reader {
+            reader.close().await;
+        }
+
+        result
+    }
+
+    async fn move_all(
+        &self,
+        reader: &mut Option<MessageReader<'_>>,
+        selection: &LetterSelection,
+        moved: &mut u64,
+    ) -> Result<(), ConsumerError> {
+        let last = self.letters.state("last_seq");
+        let mut first_parts = BTreeMap::new();
+        let mut read_through = 0;
+
+        while let Some(letter) = self.next_letter(reader, read_through).await?.filter(|next| next.sequence <= last) {
+            read_through = letter.sequence;
+
+            let id = letter.header(ID_HEADER).unwrap_or_default();
+            let part = PARTS.iter().position(|part| id.starts_with(part));
+            let Some(id) = id[part.map_or(0, |part| PARTS[part].len())..].strip_prefix(&self.id_prefix) else {
+                continue;
+            };
+
+            // The message's sequence and time, without the suffix of a repeated letter.
+            let message_id = Vec::from_iter(id.split('.').take(2)).join(".");
+
+            let parts = match part {
+                _ if !selection.includes(&letter) => continue,
+                None => vec![letter],
+                Some(0) => {
+                    first_parts.entry(message_id).or_insert_with(Vec::new).push(letter);
+                    continue;
+                }
+                Some(_) => match first_parts.get_mut(&message_id).and_then(Vec::pop) {
+                    Some(first) => vec![first, letter],
+                    None => continue,
+                },
+            };
+
+            self.move_letter(&message_id, &parts).await?;
+            *moved += 1;
+        }
+
+        Ok(())
+    }
+
+    fn lookup(&self) -> MessageLookup<'_> {
+        MessageLookup { client: &self.client, stream: &self.letters }
+    }
+
+    /// Matches the subject under which the letters are stored.
+    fn stored_filter(&self) -> &str {
+        if self.letters.stores_other_subjects() { ">" } else { &self.letter_subject }
+    }
+
+    async fn next_letter(
+        &self,
+        reader: &mut Option<MessageReader<'_>>,
+        after: u64,
+    ) -> Result<Option<StreamMessage>, JetStreamError> {
+        match reader {
+            Some(reader) => reader.next().await,
+            None => self.lookup().get(json!({ "seq": after + 1, "next_by_subj": self.stored_filter() })).await,
+        }
+    }
+
+    async fn move_letter(&self, message_id: &str, parts: &[StreamMessage]) -> Result<(), ConsumerError> {
+        let letter = &parts[0];
+        let subject = self.published_subject(letter)?;
+        let body = Vec::from_iter(parts.iter().map(|part| &part.payload[..])).concat();
+
+        // With an ID, the stream drops the repeat if the command is interrupted before the deletion, and run again.
+        let mut headers = own_headers(letter);
+        headers.push((ID_HEADER.to_owned(), format!("redrive.{}{message_id}.{}", self.id_prefix, letter.sequence)));
+
+        let own_limit = self.target().limit("max_msg_size").map_or(usize::MAX, |limit| limit as usize);
+        if wire_bytes(&headers, &body) > self.client.max_payload().min(own_limit) {
+            headers.pop();
+        }
+
+        self.client.store(&subject, &headers, body.into()).await?;
+
+        for part in parts {
+            let request = json!({ "seq": part.sequence, "no_erase": true });
+            self.client.call(&format!("STREAM.MSG.DELETE.{}", self.letters.name), request).await?;
+        }
+
+        Ok(())
+    }
+
+    fn target(&self) -> &StreamInfo {
+        self.origin.as_ref().unwrap_or(&self.consumed)
+    }
+
+    /// A subject that reaches the ring as the letter's original one, and so has the same key.
+    fn published_subject(&self, letter: &StreamMessage) -> Result<String, ConsumerError> {
+        let stored = letter.header(SUBJECT_HEADER).unwrap_or_default();
+        let mirrored = items(&self.consumed.config()["mirror"]["subject_transforms"]).filter_map(SubjectTransform::of);
+        let mirrored = Vec::from_iter(mirrored);
+
+        let published = match mirrored.is_empty() {
+            true => self.before_target(stored, self.hides_partition),
+            false => {
+                mirrored.iter().find_map(|each| self.before_target(&each.invert(stored, self.hides_partition)?, false))
+            }
+        };
+
+        published.ok_or_else(|| {
+            let stored = stored.escape_debug();
+            let problem = format!("stream {} accepts no subject that is sure to become '{stored}'", self.target().name);
+            let remedy = format!("publish or delete message {} of {} yourself", letter.sequence, self.letters.name);
+
+            ConsumerError::unsuitable(problem, remedy)
+        })
+    }
+
+    /// A subject that the target accepts, and stores as `stored`.
+    fn before_target(&self, stored: &str, hides_partition: bool) -> Option<String> {
+        let target = self.target();
+        let transform = SubjectTransform::of(&target.config()["subject_transform"]);
+
+        let unchanged = transform.as_ref().is_none_or(|each| !each.applies_to(stored)).then(|| stored.to_owned());
+        let inverted = transform.and_then(|transform| transform.invert(stored, hides_partition));
+
+        let is_accepted = |subject: &String| target.subjects().iter().any(|accepted| covers(accepted, subject));
+        unchanged.into_iter().chain(inverted).find(is_accepted)
+    }
+}
+
+async fn check_affects_no_others(
+    client: &StreamClient,
+    ring: &RingName,
+    target: &StreamInfo,
+) -> Result<(), ConsumerError> {
+    let names = ConsumerApi { client, stream: &target.name }.names().await?;
+    let is_own = |name: &str| DurableId::parse(name, ring).is_some() || DurableId::parse_relay(name, ring).is_some();
+    let other = names.iter().find(|name| !is_own(name) && !name.starts_with(LOOKUP_PREFIX));
+
+    let problem = match other {
+        _ if target.has_limit("max_msgs_per_subject") => "would replace newer messages of their subjects".to_owned(),
+        Some(name) if !target.is_work_queue() => format!("would reach its consumer {name} a second time"),
+        _ => return Ok(()),
+    };
+
+    Err(ConsumerError::unsuitable(
+        format!("in stream {}, the dead letters {problem}", target.name),
+        "to accept that, add --force",
+    ))
+}

@@ -1,0 +1,101 @@
+//! Reads a ring's progress from its bucket, which works whether or not the ring is running.
+
+use serde::Serialize;
+
+use crate::connect::{Connection, StreamClient};
+use crate::consumer::error::ConsumerError;
+use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::notes::{BlockedNote, NOTES_KEY, StreamNotes};
+use crate::consumer::prepared::identity::{IDENTITY_KEY, StreamIdentity};
+use crate::consumer::relay::bucket::ProgressBucket;
+use crate::consumer::relay::record::RelayRecord;
+use crate::service::BoxError;
+use crate::types::{PartitionId, RingName};
+
+/// A ring that reads by partition keeps its progress elsewhere, and has only the stream and the two lists.
+#[derive(Default, Serialize)]
+pub(crate) struct StreamStatus {
+    pub(crate) stream: String,
+    pub(crate) message_key: Option<String>,
+    pub(crate) filters: Vec<String>,
+    pub(crate) paused: bool,
+    /// All messages before this sequence are finished.
+    pub(crate) position: Option<u64>,
+    pub(crate) read_through: Option<u64>,
+    /// The stream's.
+    pub(crate) last_sequence: Option<u64>,
+    /// `None` if it is unknown.
+    pub(crate) lag: Option<u64>,
+    /// Otherwise the lag may include messages that are removed or not selected.
+    pub(crate) lag_is_exact: bool,
+    /// The oldest ones.
+    pub(crate) blocked: Vec<BlockedKey>,
+    pub(crate) missed: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct BlockedKey {
+    pub(crate) sequence: u64,
+    pub(crate) partition: PartitionId,
+    pub(crate) key: String,
+    pub(crate) error: String,
+}
+
+impl StreamStatus {
+    /// `None` if the ring has not consumed a stream.
+    pub(crate) async fn read(nats: &Connection, ring: &RingName) -> Result<Option<Self>, ConsumerError> {
+        Self::read_from(nats, ring).await.map_err(|error| ConsumerError::JetStream(error.to_string()))
+    }
+
+    async fn read_from(nats: &Connection, ring: &RingName) -> Result<Option<Self>, BoxError> {
+        let bucket = ProgressBucket::new(nats, ring);
+        let mut notes: StreamNotes = bucket.read(NOTES_KEY).await?.unwrap_or_default();
+
+        let Some(record) = bucket.read_record().await? else {
+            let identity: Option<StreamIdentity> = bucket.read(IDENTITY_KEY).await?;
+            return Ok(identity.map(|identity| Self::of_notes(identity.stream, notes)));
+        };
+
+        let stream = StreamInfo::find(&StreamClient::new(nats), &record.selection.stream).await.ok().flatten();
+        let lag = stream.as_ref().and_then(|stream| lag_of(&record, stream));
+        notes.blocked.retain(|note| record.unfinished.contains(note.message.sequence));
+
+        Ok(Some(Self {
+            message_key: Some(record.selection.key),
+            filters: record.selection.filters,
+            paused: record.is_paused,
+            position: Some(record.unfinished.0.first().copied().unwrap_or(record.through + 1)),
+            read_through: Some(record.through),
+            last_sequence: stream.map(|stream| stream.state("last_seq")),
+            lag: lag.map(|(lag, _)| lag),
+            lag_is_exact: lag.is_some_and(|(_, is_exact)| is_exact),
+            ..Self::of_notes(record.selection.stream, notes)
+        }))
+    }
+
+    fn of_notes(stream: String, notes: StreamNotes) -> Self {
+        let blocked = notes.blocked.into_iter().map(|BlockedNote { partition, message }| BlockedKey {
+            sequence: message.sequence,
+            partition,
+            key: message.key,
+            error: message.error,
+        });
+
+        Self { stream, blocked: blocked.collect(), missed: notes.missed, ..Self::default() }
+    }
+}
+
+/// An upper bound, and whether it is exact. `None` if the stream has been replaced, or cannot say.
+fn lag_of(record: &RelayRecord, stream: &StreamInfo) -> Option<(u64, bool)> {
+    let is_replaced = stream.state("first_seq") <= record.through
+        && stream.state("messages") > 0
+        && stream.state_nanos("first_ts") > record.newest_nanos;
+    if is_replaced || stream.is_leaderless() {
+        return None;
+    }
+
+    let unread = stream.state("last_seq").checked_sub(record.through.max(stream.removed_through()))?;
+    let is_exact = unread == 0 || (record.selection.filters.is_empty() && stream.state("num_deleted") == 0);
+
+    Some((record.unfinished.0.len() as u64 + unread.min(stream.state("messages")), is_exact))
+}

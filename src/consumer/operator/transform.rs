@@ -1,0 +1,86 @@
+//! Finds the subject to publish to, so that a stream stores a given one. Does no I/O.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::consumer::layout::{arguments, covers};
+
+pub(super) struct SubjectTransform<'a> {
+    source: &'a str,
+    destination: &'a str,
+}
+
+impl<'a> SubjectTransform<'a> {
+    /// `None` if the setting is absent.
+    pub(super) fn of(setting: &'a Value) -> Option<Self> {
+        let text = |field: &str| setting[field].as_str().filter(|text| !text.is_empty());
+        let source = text("src").unwrap_or(">");
+
+        setting.is_object().then(|| Self { source, destination: text("dest").unwrap_or(source) })
+    }
+
+    pub(super) fn applies_to(&self, subject: &str) -> bool {
+        covers(self.source, subject)
+    }
+
+    /// The subject that becomes `stored`. `None` if there is none, or the transform has dropped some of it. With
+    /// `hides_partition`, `stored` lacks the token of the partition function.
+    pub(super) fn invert(&self, stored: &str, hides_partition: bool) -> Option<String> {
+        if self.source == self.destination {
+            return self.applies_to(stored).then(|| stored.to_owned());
+        }
+
+        let mut tokens = stored.split('.');
+        let mut wildcards = BTreeMap::new();
+        let mut tail = None;
+
+        for expected in self.destination.split('.') {
+            if expected == ">" {
+                tail = Some(Vec::from_iter(&mut tokens).join(".")).filter(|tail| !tail.is_empty());
+            } else if let Some(&[index]) = arguments(expected, "wildcard").as_deref() {
+                let token = tokens.next()?;
+                (*wildcards.entry(index).or_insert(token) == token).then_some(())?;
+            } else if arguments(expected, "partition").is_none() {
+                (tokens.next()? == expected).then_some(())?;
+            } else if !hides_partition {
+                tokens.next()?.parse::<u32>().ok()?;
+            }
+        }
+
+        let mut indexes = 1..;
+        let fill = |token| match token {
+            "*" => wildcards.get(&indexes.next()?).copied(),
+            ">" => tail.as_deref(),
+            literal => Some(literal),
+        };
+
+        let subject: Option<Vec<&str>> = self.source.split('.').map(fill).collect();
+        subject.filter(|_| tokens.next().is_none()).map(|subject| subject.join("."))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transform_is_inverted_exactly_or_not_at_all() {
+        for (source, destination, stored, hides_partition, published) in [
+            ("o.>", "o.eu.>", "o.eu.k.a", false, Some("o.k.a")),
+            ("o.>", "o.eu.>", "o.k", false, None),
+            ("o.>", "o.eu.>", "o.eu", false, None),
+            ("o.*.*", "p.$2.{{wildcard(1)}}", "p.b.a", false, Some("o.a.b")),
+            ("o.*.*", "p.$2", "p.b", false, None),
+            ("o.*", "p.$1.$1", "p.a.b", false, None),
+            ("o.*", "p.$1", "p.a.b", false, None),
+            ("o.*", "{{partition(4,1)}}.o.$1", "3.o.k", false, Some("o.k")),
+            ("o.*", "{{partition(4,1)}}.o.$1", "o.k", true, Some("o.k")),
+            ("o.*", "p.{{split(1,-)}}", "p.a.b", false, None),
+            ("o.*", "o.*", "o.k", false, Some("o.k")),
+        ] {
+            let inverted = SubjectTransform { source, destination }.invert(stored, hides_partition);
+            assert_eq!(inverted.as_deref(), published, "{stored} of {destination}");
+        }
+    }
+}

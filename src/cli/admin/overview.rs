@@ -608,6 +608,7 @@ mod tests {
             reports: NodeReports::default(),
             health: crate::health::Health::default(),
             below_consistency: 0,
+            stored_stream: None,
             request_failures: Vec::new(),
         }
     }

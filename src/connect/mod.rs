@@ -49,6 +49,6 @@ pub(crate) use request::{
     is_standard_inbox, split_into_parts, subject_of_response_parts,
 };
 pub(crate) use stream_client::{PublishAck, StreamClient};
-pub(crate) use stream_transport::{JetStreamError, PullInbox, Pulled, StreamDelivery};
+pub(crate) use stream_transport::{JetStreamError, PullInbox, Pulled, Silence, StreamDelivery};
 #[cfg(feature = "testing")]
 pub(crate) use stream_transport::{STREAM_REQUEST_TIMEOUT, StreamTransport};

@@ -79,7 +79,7 @@ impl StreamClient {
         let Some(error) = body.get("error") else { return Ok(body) };
 
         let description = format!("{subject}: {}", error["description"].as_str().unwrap_or_default());
-        Err(JetStreamError { code: error["err_code"].as_u64(), is_denied: false, description })
+        Err(JetStreamError { code: error["err_code"].as_u64(), silence: None, description })
     }
 
     /// Opens an inbox that buffers at most `capacity` responses.

@@ -15,7 +15,7 @@ use super::raw::protocol::RawMessage;
 use super::raw::text::{decode_text, read_headers, read_status};
 use super::request::{ExpectedResponder, InboxError};
 use super::stream_transport::{
-    JetStreamError, PullInbox, Pulled, STREAM_REQUEST_TIMEOUT, StreamDelivery, StreamTransport,
+    JetStreamError, PullInbox, Pulled, STREAM_REQUEST_TIMEOUT, Silence, StreamDelivery, StreamTransport,
 };
 use crate::types::RandomSource;
 
@@ -74,7 +74,11 @@ impl NatsTransport {
 
     fn explain(&self, subject: &str, error: InboxError) -> JetStreamError {
         let denial = self.connection.wait_for_denial(subject).now_or_never();
-        let is_denied = matches!(error, InboxError::Timeout) && denial.is_some();
+        let silence = match error {
+            InboxError::Timeout if denial.is_some() => Some(Silence::Denied),
+            InboxError::NoResponders => Some(Silence::NoResponders),
+            _ => None,
+        };
 
         let description = match error {
             InboxError::Disconnected => "not connected to NATS".to_owned(),
@@ -83,7 +87,7 @@ impl NatsTransport {
             InboxError::Timeout => format!("no response on {subject}; check JetStream and this user's permissions"),
         };
 
-        JetStreamError { code: None, is_denied, description }
+        JetStreamError { code: None, silence, description }
     }
 
     /// While disconnected, the client would queue the messages and later send all of them at once.

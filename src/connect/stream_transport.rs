@@ -8,6 +8,16 @@ use futures::stream::BoxStream;
 
 /// Timeout of each request.
 pub(crate) const STREAM_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// JetStream's `err_code` for "duplicate message id is in process".
+const MESSAGE_ID_IN_PROCESS: u64 = 10158;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Silence {
+    /// This user may not send the request.
+    Denied,
+    /// JetStream is down, or a leaf node or an account does not export the subject.
+    NoResponders,
+}
 
 /// A failed request to JetStream.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -15,12 +25,16 @@ pub(crate) const STREAM_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct JetStreamError {
     /// JetStream's `err_code`, if it rejected the request.
     pub(crate) code: Option<u64>,
-    /// Whether this user may not send the request.
-    pub(crate) is_denied: bool,
+    /// Why the request has not reached JetStream, if that is known.
+    pub(crate) silence: Option<Silence>,
     pub(super) description: String,
 }
 
 impl JetStreamError {
+    pub(crate) fn is_id_in_process(&self) -> bool {
+        self.code == Some(MESSAGE_ID_IN_PROCESS)
+    }
+
     /// The number that ends the description. JetStream names some limits nowhere else.
     pub(crate) fn limit(&self) -> Option<u64> {
         self.description.rsplit(' ').next()?.parse().ok()
@@ -29,7 +43,7 @@ impl JetStreamError {
 
 impl From<String> for JetStreamError {
     fn from(description: String) -> Self {
-        Self { code: None, is_denied: false, description }
+        Self { code: None, silence: None, description }
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::LaneId;
-use super::context::PartitionContext;
+use super::context::{ConsumerContext, PartitionContext};
 use super::handler::StreamMessage;
 use super::jetstream::lookup::MessageLookup;
 use super::key::{KEY_MAX_BYTES, MessageKey};
@@ -165,7 +165,8 @@ async fn handle_failure(
     }
 
     let key = message.key.chars().take(KEY_MAX_CHARS).collect();
-    let mut failure = BlockedMessage { lane, sequence: message.sequence, key, error: failures.last_reason.clone() };
+    let StreamMessage { sequence, timestamp_nanos, .. } = *message;
+    let mut failure = BlockedMessage { lane, sequence, timestamp_nanos, key, error: failures.last_reason.clone() };
 
     if let Some(letters) = consumer.letters.as_ref().filter(|_| is_exhausted) {
         match dead_letter(partition, letters, message, &failure.error).await {
@@ -179,18 +180,8 @@ async fn handle_failure(
         }
     }
 
-    if is_exhausted
-        && let Ok(stream) = consumer.fetch_stream().await
-        && let lookup = (MessageLookup { client: &consumer.client, stream: &stream })
-        && let Ok(false) = lookup.holds(message.sequence, message.bytes()).await
-    {
-        let removal = format!("sequence {} was removed {}", message.sequence, stream.removal_causes());
-        consumer.report_missed(1, format!("{removal} while it failed: {}", failure.error));
-
-        // Stored first, because the position no longer shows the message.
-        if consumer.notes.store_missed(&consumer.bucket).await.is_ok() {
-            return true;
-        }
+    if is_exhausted && let Ok(true) = give_up_if_removed(consumer, &failure, message.bytes()).await {
+        return true;
     }
 
     partition.warn("message failed; retrying", &failure.to_string());
@@ -210,6 +201,31 @@ async fn handle_failure(
     stop.run_until_cancelled(tokio::time::sleep(delay)).await;
 
     false
+}
+
+/// Returns whether the stream has removed the failing message, after reporting that.
+async fn give_up_if_removed(
+    consumer: &ConsumerContext,
+    failure: &BlockedMessage,
+    bytes: usize,
+) -> Result<bool, BoxError> {
+    let BlockedMessage { sequence, error, .. } = failure;
+    let stream = consumer.fetch_stream().await?;
+
+    let lookup = MessageLookup { client: &consumer.client, stream: &stream };
+    if lookup.holds(*sequence, bytes).await? {
+        return Ok(false);
+    }
+
+    // A stream also removes a skipped message, once the relay has recorded and acknowledged it.
+    if consumer.bucket.read_record().await?.is_none_or(|record| !record.is_finished(*sequence)) {
+        let causes = stream.removal_causes();
+        consumer.report_missed(1, format!("sequence {sequence} was removed {causes} while it failed: {error}"));
+    }
+
+    // Stored first, because the position no longer shows the message.
+    consumer.notes.store_missed(&consumer.bucket).await?;
+    Ok(true)
 }
 
 /// Returns false if the ring's state shows that the message is finished already.

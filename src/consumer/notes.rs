@@ -165,8 +165,8 @@ mod tests {
 
     #[test]
     fn the_stored_format_is_stable() {
-        let stored =
-            r#"{"missed":["x"],"blocked":[{"partition":1,"message":{"lane":2,"sequence":3,"key":"k","error":"e"}}]}"#;
+        let message = r#"{"lane":2,"sequence":3,"timestamp_nanos":4,"key":"k","error":"e"}"#;
+        let stored = &*format!(r#"{{"missed":["x"],"blocked":[{{"partition":1,"message":{message}}}]}}"#);
 
         assert_eq!(serde_json::to_string(&serde_json::from_str::<StreamNotes>(stored).unwrap()).unwrap(), stored);
     }

@@ -36,6 +36,7 @@ struct Unfinished {
 pub(super) struct BlockedMessage {
     pub(super) lane: LaneId,
     pub(super) sequence: u64,
+    pub(super) timestamp_nanos: u64,
     /// The start of the key.
     pub(super) key: String,
     pub(super) error: String,

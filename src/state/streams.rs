@@ -19,8 +19,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// The number of streams that are checked for each subject pattern.
 const STREAMS_MAX: usize = 32;
-/// JetStream's `err_code` for "duplicate message id is in process".
-const MESSAGE_ID_IN_PROCESS: u64 = 10158;
 
 /// A stream that may lose a message, or store it twice.
 #[derive(Debug, PartialEq, Eq)]
@@ -107,11 +105,11 @@ impl MessageSink for JetStreamSink {
 }
 
 fn describe_rejection(error: &JetStreamError) -> String {
-    match error.code {
-        Some(MESSAGE_ID_IN_PROCESS) => format!(
+    match error.is_id_in_process() {
+        true => format!(
             "{error}; NATS 2.11 also records the ID of a rejected message, so publishing continues when the stream's \
              duplicate window has passed"
         ),
-        _ => error.to_string(),
+        false => error.to_string(),
     }
 }

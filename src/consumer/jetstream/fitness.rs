@@ -98,24 +98,24 @@ const RULES: &[FitnessRule] = &[
         severity: Harmful,
         applies: |stream, role| matches!(role, Published) && !stream.has_limit("duplicate_window"),
         problem: "has no duplicate window, so it can store a message twice after a crash",
-        remedy: "run 'nats stream edit {stream} --dupe-window 2m'",
+        remedy: "run 'nats stream edit {stream} --dupe-window 2m', or give its max_age if that is shorter",
     },
     FitnessRule {
         severity: Harmful,
         applies: |stream, role| {
-            matches!(role, Relayed { .. } | DeadLetters)
-                && stream.has_interest_retention()
-                && stream.expires_consumers()
+            matches!(role, Relayed { .. }) && stream.has_interest_retention() && stream.expires_consumers()
         },
         problem: "deletes an inactive consumer, and with it the messages that wait for that consumer",
-        remedy: "set consumer_limits.inactive_threshold to 0 with 'nats stream edit {stream} --interactive'",
+        remedy: "set consumer_limits.inactive_threshold to 0s with 'nats stream edit {stream} --interactive'",
     },
     FitnessRule {
         severity: Harmful,
         applies: |stream, role| {
-            matches!(role, Relayed { filters: 2.., .. }) && stream.is_work_queue() && !stream.supports_several_filters()
+            matches!(role, Relayed { filters: 2.., .. })
+                && !stream.allows_wider_filter()
+                && !stream.supports_several_filters()
         },
-        problem: "is a work queue on a server before 2.15, where purging the subjects of one --filter can delete the \
+        problem: "is on a server before 2.15, where purging the subjects of one --filter can delete the \
                   messages of the others",
         remedy: "stop the ring for such a purge, or upgrade nats-server",
     },

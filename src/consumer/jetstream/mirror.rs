@@ -57,7 +57,7 @@ impl OriginCheck {
 }
 
 /// A mirror keeps the sequences and timestamps of its origin. It must have been read first.
-fn is_replaced(origin: &StreamInfo, mirror: &StreamInfo) -> bool {
+pub(in crate::consumer) fn is_replaced(origin: &StreamInfo, mirror: &StreamInfo) -> bool {
     let ends_earlier = origin.state("last_seq") < mirror.state("last_seq");
     let both_have_messages = origin.state("messages") > 0 && mirror.state("messages") > 0;
     let starts_later = origin.state("first_seq") <= mirror.state("first_seq")

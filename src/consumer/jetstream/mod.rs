@@ -1,6 +1,6 @@
 //! Requests to JetStream. `stream` reads a stream's settings, `fitness` classifies them, `lookup` finds single
 //! messages, and `mirror` checks that a stream follows its origins. `consumers` manages the ring's consumers, whose
-//! `names` identify their owners.
+//! `names` identify their owners. `transform` maps between published and stored subjects.
 
 pub(super) mod consumers;
 pub(super) mod fitness;
@@ -8,3 +8,4 @@ pub(super) mod lookup;
 pub(super) mod mirror;
 pub(super) mod names;
 pub(super) mod stream;
+pub(super) mod transform;

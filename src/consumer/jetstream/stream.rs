@@ -9,6 +9,8 @@ use crate::consumer::error::ConsumerError;
 use crate::consumer::layout::is_token;
 
 const STREAM_NOT_FOUND: u64 = 10059;
+/// The size that a stream stores with each message besides its subject, at most.
+const RECORD_OVERHEAD_BYTES: usize = 64;
 /// On an older server, a purge of one of a consumer's filters moves it past the messages of its other filters.
 const SAFE_PURGES_SINCE: ServerVersion = (2, 15, 0);
 
@@ -116,13 +118,42 @@ impl StreamInfo {
     }
 
     /// The most messages of any one subject, among those that the request has selected with `subjects_filter`.
-    pub(in crate::consumer) fn most_per_subject(&self) -> u64 {
+    fn most_per_subject(&self) -> u64 {
         let counts = self.info["state"]["subjects"].as_object().into_iter().flat_map(|subjects| subjects.values());
         counts.filter_map(Value::as_u64).max().unwrap_or_default()
     }
 
+    pub(in crate::consumer) fn has_size_limit(&self) -> bool {
+        self.has_limit("max_msgs") || self.has_limit("max_bytes")
+    }
+
+    /// The limit at which the stream would discard old messages to store `count` more of this size.
+    pub(in crate::consumer) fn limit_reached_by(&self, count: u64, bytes: usize) -> Option<&'static str> {
+        let discards_old = self.config()["discard"] != "new";
+        let subject_bytes = self.subjects().iter().map(|subject| subject.len()).max().unwrap_or_default();
+        let bytes = (bytes + subject_bytes + RECORD_OVERHEAD_BYTES) as u64;
+
+        let limits = [
+            ("max_msgs", discards_old, self.state("messages") + count),
+            ("max_bytes", discards_old, self.state("bytes") + count * bytes),
+            ("max_msgs_per_subject", self.config()["discard_new_per_subject"] != true, self.most_per_subject() + count),
+        ];
+
+        let is_exceeded = |setting, needed| self.limit(setting).is_some_and(|limit| needed > limit);
+        limits
+            .into_iter()
+            .find_map(|(setting, discards, needed)| (discards && is_exceeded(setting, needed)).then_some(setting))
+    }
+
+    /// Whether no purge can make a consumer with several filters lose messages.
     pub(in crate::consumer) fn supports_several_filters(&self) -> bool {
-        is_hosted_on(self.config(), SAFE_PURGES_SINCE)
+        is_hosted_on(self.config(), SAFE_PURGES_SINCE) || self.config()["deny_purge"] == true
+    }
+
+    /// Whether the ring's consumer may select more than the ring wants. A work queue would delete those messages. An
+    /// interest stream would retain them, and at a limit they would displace wanted ones.
+    pub(in crate::consumer) fn allows_wider_filter(&self) -> bool {
+        self.keeps_acked_messages() || (self.has_interest_retention() && !self.has_size_limit())
     }
 
     pub(in crate::consumer) fn is_mirror(&self) -> bool {

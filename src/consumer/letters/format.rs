@@ -11,6 +11,8 @@ pub(in crate::consumer) const SEQUENCE_HEADER: &str = "Ring-Sequence";
 const STREAM_HEADER: &str = "Ring-Stream";
 const ERROR_HEADER: &str = "Ring-Error";
 const PART_HEADER: &str = "Ring-Part";
+/// Starts the ID of a redriven message. The ID of its letter follows.
+pub(in crate::consumer) const REDRIVE_PREFIX: &str = "redrive.";
 /// The values of `PART_HEADER`. Each also starts its part's ID, so that the redrive of release 0.4 ignores the parts.
 pub(in crate::consumer) const PARTS: [&str; 2] = ["1/2", "2/2"];
 
@@ -72,12 +74,25 @@ pub(in crate::consumer) fn id_prefix(ring: &RingName, stream: &str) -> String {
     format!("{ring}.{stream}.")
 }
 
+/// The sequence and timestamp of the original, if this ring's redrive has published the message.
+pub(in crate::consumer) fn original_of(message: &StreamMessage, ring: &RingName, stream: &str) -> Option<(u64, u64)> {
+    let letter_id = message.header(ID_HEADER)?.strip_prefix(REDRIVE_PREFIX)?;
+    let mut numbers = letter_id.strip_prefix(&id_prefix(ring, stream))?.split('.').map(|number| number.parse().ok());
+
+    let sequence = numbers.next()??;
+    let timestamp_nanos = numbers.next()??;
+
+    (sequence < message.sequence && timestamp_nanos < message.timestamp_nanos).then_some((sequence, timestamp_nanos))
+}
+
 /// The headers that pass between a message and its letter. JetStream would act on one such as `Nats-Rollup`.
 pub(in crate::consumer) fn own_headers(message: &StreamMessage) -> Vec<(String, String)> {
-    let added = [STREAM_HEADER, SUBJECT_HEADER, SEQUENCE_HEADER, ERROR_HEADER, PART_HEADER];
-    let is_own = |name: &str| !name.starts_with("Nats-") && !added.contains(&name);
+    message.headers.iter().filter(|(name, _)| is_own_header(name)).cloned().collect()
+}
 
-    message.headers.iter().filter(|(name, _)| is_own(name)).cloned().collect()
+pub(in crate::consumer) fn is_own_header(name: &str) -> bool {
+    let added = [STREAM_HEADER, SUBJECT_HEADER, SEQUENCE_HEADER, ERROR_HEADER, PART_HEADER];
+    !name.starts_with("Nats-") && !added.iter().any(|added| added.eq_ignore_ascii_case(name))
 }
 
 /// The size that counts towards `max_payload`.

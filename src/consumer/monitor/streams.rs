@@ -3,6 +3,7 @@
 use crate::consumer::context::ConsumerContext;
 use crate::consumer::jetstream::fitness::{Severity, StreamRole, flaws_of};
 use crate::consumer::jetstream::mirror::OriginCheck;
+use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::prepared::shared::PreparedStream;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -51,7 +52,7 @@ impl<'a> StreamMonitor<'a> {
             findings.problem = self.origins.problem(&self.consumer.client, &stream).await;
         }
 
-        findings.warnings.extend(self.check_letters().await);
+        findings.warnings.extend(self.check_letters(&stream).await);
         self.log_changes(&findings, stream.state("last_seq"));
         self.latest = findings.clone();
 
@@ -59,19 +60,11 @@ impl<'a> StreamMonitor<'a> {
     }
 
     /// Nothing stalls until a message fails, and its key then raises the alert.
-    async fn check_letters(&self) -> Vec<String> {
+    async fn check_letters(&self, consumed: &StreamInfo) -> Vec<String> {
         let ConsumerContext { letters, client, clock, .. } = self.consumer;
         let Some(letters) = letters else { return Vec::new() };
 
-        match letters.stream(client, &**clock).await {
-            Ok(Some(stream)) => flaws_of(&stream, &StreamRole::DeadLetters).iter().map(ToString::to_string).collect(),
-            Ok(None) => vec![
-                "this user cannot check that dead letters are kept: allow $JS.API.STREAM.INFO.<their stream> and \
-                 $JS.API.CONSUMER.LIST.<their stream>, and restart the node"
-                    .to_owned(),
-            ],
-            Err(error) => vec![format!("cannot check the stream of the dead letters: {error}")],
-        }
+        letters.warnings(client, &**clock, consumed).await
     }
 
     fn log_changes(&self, findings: &StreamFindings, sequence: u64) {

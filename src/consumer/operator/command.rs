@@ -26,9 +26,11 @@ pub(crate) async fn command_relay(
             Ok(response) => break response,
             Err(RequestError::NoResponders(_)) if BootClock.now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
             Err(RequestError::NoResponders(_)) => {
-                let problem =
-                    format!("ring '{ring}' is not running, consumes no stream, or reads a prepared one by partition");
-                return Err(ConsumerError::unsuitable(problem, "check --platform"));
+                let problem = format!(
+                    "ring '{ring}' is not running, has no owner of partition 0 at present, consumes no stream, or \
+                     reads a prepared one by partition"
+                );
+                return Err(ConsumerError::unsuitable(problem, "check --platform, and see 'nats-ring status'"));
             }
             Err(error) => return Err(ConsumerError::JetStream(format!("{error}; the command may have taken effect"))),
         }

@@ -1,20 +1,24 @@
 //! Moves a ring's dead letters back to the stream that first stored them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 
-use super::transform::SubjectTransform;
-use crate::connect::{Connection, JetStreamError, StreamClient};
+use super::capacity::check_room;
+use crate::connect::{Connection, JetStreamError, PublishAck, StreamClient};
 use crate::consumer::error::ConsumerError;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::jetstream::consumers::ConsumerApi;
 use crate::consumer::jetstream::lookup::{LOOKUP_PREFIX, MessageLookup, MessageReader};
+use crate::consumer::jetstream::mirror::is_replaced;
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::{StreamInfo, items, stream_storing};
+use crate::consumer::jetstream::transform::SubjectTransform;
+use crate::consumer::key::MessageKey;
 use crate::consumer::layout::covers;
 use crate::consumer::letters::format::{
-    ID_HEADER, PARTS, SEQUENCE_HEADER, SUBJECT_HEADER, id_prefix, own_headers, wire_bytes,
+    ID_HEADER, PARTS, REDRIVE_PREFIX, SEQUENCE_HEADER, SUBJECT_HEADER, id_prefix, is_own_header, own_headers,
+    wire_bytes,
 };
 use crate::consumer::relay::bucket::ProgressBucket;
 use crate::types::RingName;
@@ -39,6 +43,7 @@ impl LetterSelection {
 
 pub(crate) struct Redrive {
     client: StreamClient,
+    bucket: ProgressBucket,
     letters: StreamInfo,
     letter_subject: String,
     id_prefix: String,
@@ -70,10 +75,13 @@ impl Redrive {
             return Err(ConsumerError::unsuitable(problem, "publish the dead letters yourself"));
         }
 
-        let record = ProgressBucket::new(nats, ring).read_record().await;
-        let record = record.map_err(|error| ConsumerError::JetStream(error.to_string()))?;
-        if record.as_ref().is_some_and(|record| record.selection.key.contains("header:nats-")) {
-            let problem = "the ring takes its keys from a Nats-* header, which dead letters do not keep";
+        let bucket = ProgressBucket::for_operator(nats, ring);
+        let record = bucket.read_record().await.map_err(|error| ConsumerError::JetStream(error.to_string()))?;
+
+        if let Some(record) = &record
+            && is_lost_in_letter(&record.selection.key.parse()?)
+        {
+            let problem = "the ring takes its keys from a Nats-* or Ring-* header, which dead letters do not keep";
             return Err(ConsumerError::unsuitable(problem, "publish the dead letters yourself"));
         }
 
@@ -83,12 +91,19 @@ impl Redrive {
             None => None,
         };
 
+        if origin.as_ref().is_some_and(|origin| is_replaced(origin, &consumed)) {
+            let problem =
+                format!("mirror {stream} no longer follows its origin, so the letters would not reach the ring");
+            return Err(ConsumerError::unsuitable(problem, "see 'nats-ring alerts'"));
+        }
+
         if !is_forced {
             check_affects_no_others(&client, ring, origin.as_ref().unwrap_or(&consumed)).await?;
         }
 
         Ok(Self {
             client,
+            bucket,
             letters,
             letter_subject: letter_subject.to_owned(),
             id_prefix: id_prefix(ring, stream),
@@ -123,6 +138,7 @@ impl Redrive {
     ) -> Result<(), ConsumerError> {
         let last = self.letters.state("last_seq");
         let mut first_parts = BTreeMap::new();
+        let mut published = BTreeSet::new();
         let mut read_through = 0;
 
         while let Some(letter) = self.next_letter(reader, read_through).await?.filter(|next| next.sequence <= last) {
@@ -150,7 +166,12 @@ impl Redrive {
                 },
             };
 
-            self.move_letter(&message_id, &parts).await?;
+            // A message that has failed again after a crash or a replay can have several letters.
+            if published.insert(message_id.clone()) {
+                self.publish(&message_id, &parts).await?;
+            }
+
+            self.delete(&parts).await?;
             *moved += 1;
         }
 
@@ -177,22 +198,58 @@ impl Redrive {
         }
     }
 
-    async fn move_letter(&self, message_id: &str, parts: &[StreamMessage]) -> Result<(), ConsumerError> {
+    async fn publish(&self, message_id: &str, parts: &[StreamMessage]) -> Result<(), ConsumerError> {
         let letter = &parts[0];
         let subject = self.published_subject(letter)?;
         let body = Vec::from_iter(parts.iter().map(|part| &part.payload[..])).concat();
 
         // With an ID, the stream drops the repeat if the command is interrupted before the deletion, and run again.
         let mut headers = own_headers(letter);
-        headers.push((ID_HEADER.to_owned(), format!("redrive.{}{message_id}.{}", self.id_prefix, letter.sequence)));
+        headers.push((
+            ID_HEADER.to_owned(),
+            format!("{REDRIVE_PREFIX}{}{message_id}.{}", self.id_prefix, letter.sequence),
+        ));
 
         let own_limit = self.target().limit("max_msg_size").map_or(usize::MAX, |limit| limit as usize);
         if wire_bytes(&headers, &body) > self.client.max_payload().min(own_limit) {
             headers.pop();
         }
 
-        self.client.store(&subject, &headers, body.into()).await?;
+        let bytes = subject.len() + wire_bytes(&headers, &body);
+        for stream in self.origin.iter().chain([&self.consumed]) {
+            check_room(&self.client, &self.bucket, stream, bytes).await?;
+        }
 
+        let ack = self.client.store(&subject, &headers, body.into()).await?;
+        self.check_not_mapped(&subject, &ack, bytes).await
+    }
+
+    /// The subject mappings of an account show only in the stored message, which may be gone already.
+    async fn check_not_mapped(&self, subject: &str, ack: &PublishAck, bytes: usize) -> Result<(), ConsumerError> {
+        let PublishAck { stream, sequence, .. } = ack;
+        let mut is_mapped = *stream != self.target().name;
+
+        if !is_mapped && bytes <= MessageLookup::get_max_bytes(&self.client) {
+            let lookup = MessageLookup { client: &self.client, stream: self.target() };
+            let stored = lookup.get(json!({ "seq": sequence })).await.unwrap_or_default();
+
+            is_mapped =
+                stored.is_some_and(|stored| self.before_target(&stored.subject, false).as_deref() != Some(subject));
+        }
+
+        if !is_mapped {
+            return Ok(());
+        }
+
+        Err(ConsumerError::unsuitable(
+            format!(
+                "the server has mapped {subject} to another subject, so message {sequence} of {stream} may have the wrong key"
+            ),
+            "its letter is kept; check that message, and publish the dead letters yourself",
+        ))
+    }
+
+    async fn delete(&self, parts: &[StreamMessage]) -> Result<(), JetStreamError> {
         for part in parts {
             let request = json!({ "seq": part.sequence, "no_erase": true });
             self.client.call(&format!("STREAM.MSG.DELETE.{}", self.letters.name), request).await?;
@@ -237,6 +294,14 @@ impl Redrive {
 
         let is_accepted = |subject: &String| target.subjects().iter().any(|accepted| covers(accepted, subject));
         unchanged.into_iter().chain(inverted).find(is_accepted)
+    }
+}
+
+fn is_lost_in_letter(key: &MessageKey) -> bool {
+    match key {
+        MessageKey::Header(name) => name.starts_with("nats-") || !is_own_header(name),
+        MessageKey::FirstOf(sources) => sources.iter().any(is_lost_in_letter),
+        _ => false,
     }
 }
 

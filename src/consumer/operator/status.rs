@@ -9,6 +9,7 @@ use crate::consumer::notes::{BlockedNote, NOTES_KEY, StreamNotes};
 use crate::consumer::prepared::identity::{IDENTITY_KEY, StreamIdentity};
 use crate::consumer::relay::bucket::ProgressBucket;
 use crate::consumer::relay::record::RelayRecord;
+use crate::consumer::scheduler::BlockedMessage;
 use crate::service::BoxError;
 use crate::types::{PartitionId, RingName};
 
@@ -48,7 +49,7 @@ impl StreamStatus {
     }
 
     async fn read_from(nats: &Connection, ring: &RingName) -> Result<Option<Self>, BoxError> {
-        let bucket = ProgressBucket::new(nats, ring);
+        let bucket = ProgressBucket::for_operator(nats, ring);
         let mut notes: StreamNotes = bucket.read(NOTES_KEY).await?.unwrap_or_default();
 
         let Some(record) = bucket.read_record().await? else {
@@ -58,13 +59,13 @@ impl StreamStatus {
 
         let stream = StreamInfo::find(&StreamClient::new(nats), &record.selection.stream).await.ok().flatten();
         let lag = stream.as_ref().and_then(|stream| lag_of(&record, stream));
-        notes.blocked.retain(|note| record.unfinished.contains(note.message.sequence));
+        notes.blocked.retain(|note| is_waiting(&note.message, &record, stream.as_ref()));
 
         Ok(Some(Self {
+            position: Some(record.position()),
             message_key: Some(record.selection.key),
             filters: record.selection.filters,
             paused: record.is_paused,
-            position: Some(record.unfinished.0.first().copied().unwrap_or(record.through + 1)),
             read_through: Some(record.through),
             last_sequence: stream.map(|stream| stream.state("last_seq")),
             lag: lag.map(|(lag, _)| lag),
@@ -85,17 +86,34 @@ impl StreamStatus {
     }
 }
 
+/// A note can outlast its message while the ring is paused or stopped.
+fn is_waiting(message: &BlockedMessage, record: &RelayRecord, stream: Option<&StreamInfo>) -> bool {
+    let BlockedMessage { sequence, timestamp_nanos, .. } = *message;
+    let is_stored = |stream: &StreamInfo| {
+        (stream.state("first_seq")..=stream.state("last_seq")).contains(&sequence)
+            && stream.state_nanos("first_ts") <= record.newest_nanos
+    };
+
+    record.unfinished.contains(sequence)
+        && !record.is_replaced(sequence, timestamp_nanos)
+        && stream.is_none_or(is_stored)
+}
+
 /// An upper bound, and whether it is exact. `None` if the stream has been replaced, or cannot say.
 fn lag_of(record: &RelayRecord, stream: &StreamInfo) -> Option<(u64, bool)> {
-    let is_replaced = stream.state("first_seq") <= record.through
-        && stream.state("messages") > 0
-        && stream.state_nanos("first_ts") > record.newest_nanos;
-    if is_replaced || stream.is_leaderless() {
+    let is_reused =
+        |sequence, time| stream.state(sequence) <= record.through && stream.state_nanos(time) > record.newest_nanos;
+    let has_gaps = stream.state("num_deleted") > 0;
+
+    // With gaps, the last timestamp may be that of a message that was removed unread.
+    let is_replaced = is_reused("first_seq", "first_ts") || (!has_gaps && is_reused("last_seq", "last_ts"));
+    if (is_replaced && stream.state("messages") > 0) || stream.is_leaderless() {
         return None;
     }
 
     let unread = stream.state("last_seq").checked_sub(record.through.max(stream.removed_through()))?;
-    let is_exact = unread == 0 || (record.selection.filters.is_empty() && stream.state("num_deleted") == 0);
+    let unfinished = record.unfinished.0.len() as u64 - record.unfinished.count_through(stream.removed_through());
+    let is_exact = unread == 0 || (record.selection.filters.is_empty() && !has_gaps);
 
-    Some((record.unfinished.0.len() as u64 + unread.min(stream.state("messages")), is_exact))
+    Some((unfinished + unread.min(stream.state("messages")), is_exact))
 }

@@ -24,6 +24,7 @@ pub(in crate::consumer) struct ProgressBucket {
     /// Where to find the store. `None` if that was given.
     location: Option<(Connection, RingName)>,
     store: OnceCell<Arc<dyn Store>>,
+    reads_any_replica: bool,
 }
 
 fn position_key(grant: &Grant) -> String {
@@ -32,12 +33,18 @@ fn position_key(grant: &Grant) -> String {
 
 impl ProgressBucket {
     pub(in crate::consumer) fn new(connection: &Connection, ring: &RingName) -> Self {
-        Self { location: Some((connection.clone(), ring.clone())), store: OnceCell::new() }
+        Self { location: Some((connection.clone(), ring.clone())), store: OnceCell::new(), reads_any_replica: false }
+    }
+
+    /// An operator's permissions allow only direct reads, which can be slightly stale.
+    #[cfg(feature = "cli")]
+    pub(in crate::consumer) fn for_operator(connection: &Connection, ring: &RingName) -> Self {
+        Self { reads_any_replica: true, ..Self::new(connection, ring) }
     }
 
     #[cfg(feature = "testing")]
     pub(in crate::consumer) fn in_store(store: Arc<dyn Store>) -> Self {
-        Self { location: None, store: store.into() }
+        Self { location: None, store: store.into(), reads_any_replica: false }
     }
 
     /// `None` before the ring's first node has started.
@@ -54,7 +61,8 @@ impl ProgressBucket {
 
     pub(in crate::consumer) async fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, BoxError> {
         let Some(store) = self.store().await? else { return Ok(None) };
-        let Some(value) = store.get_latest(key).await?.and_then(|entry| entry.value) else { return Ok(None) };
+        let entry = if self.reads_any_replica { store.get(key).await? } else { store.get_latest(key).await? };
+        let Some(value) = entry.and_then(|entry| entry.value) else { return Ok(None) };
 
         let parsed = serde_json::from_slice(&value);
         parsed.map(Some).map_err(|error| format!("cannot parse '{key}' in the ring's bucket: {error}").into())

@@ -94,7 +94,7 @@ fn skip(relay: &RelayContext, sequence: u64) -> Result<(), ConsumerError> {
     let consumer = &relay.stream.consumer;
     let mut window = relay.window();
 
-    if window.give_up(sequence..=sequence) > 0 {
+    if window.give_up(sequence) {
         tracing::warn!(stream = consumer.settings.stream, sequence, "an operator has deliberately skipped a message");
         return Ok(());
     }

@@ -112,10 +112,9 @@ fn needs_consumer_filter(filters: &[String], stream: &StreamInfo) -> bool {
     !stream.keeps_acked_messages() && !selects_all(filters, stream)
 }
 
-/// An interest stream deletes the messages that a consumer has passed, so it gets several filters only where those are
-/// safe. The relay acknowledges the other messages that a wider filter brings. On a work queue, that would delete them.
+/// Where several filters are unsafe, one wider filter replaces them, and the relay acknowledges the other messages.
 fn consumer_filters(filters: &[String], stream: &StreamInfo) -> Vec<String> {
-    if stream.is_work_queue() || stream.supports_several_filters() {
+    if stream.supports_several_filters() || !stream.allows_wider_filter() {
         return filters.to_vec();
     }
 

@@ -6,7 +6,7 @@
 //!
 //! - Pure logic: `position` is a partition's progress, and `record` the ring's. `window` has the relay's unfinished
 //!   messages in a `queue` for each partition, and `cursor` an owner's side of the exchange, whose messages are in
-//!   `wire`.
+//!   `wire`. The record also lists the `skipped` messages.
 //! - The relay: `task` starts it and stores its record in the `bucket`. `source` reads the stream through `durable`,
 //!   `routing` finds each message's partition, and `intake` says why reading has stopped. `server` responds to owners,
 //!   and `commands` to operators. They have the state in `shared`.
@@ -28,6 +28,7 @@ pub(super) mod record;
 mod routing;
 mod server;
 pub(super) mod shared;
+mod skipped;
 mod source;
 pub(super) mod task;
 mod window;

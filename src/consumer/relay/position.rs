@@ -29,6 +29,13 @@ pub(super) struct StreamCut {
     pub(super) before_nanos: u64,
 }
 
+impl StreamCut {
+    /// A cut that only advances the generation.
+    pub(super) fn empty(generation: u64) -> Self {
+        Self { generation, after: u64::MAX, before_nanos: 0 }
+    }
+}
+
 impl StreamPosition {
     /// The position of a partition that has yet to consume, and whose state includes all messages up to `through`.
     #[cfg(feature = "cli")]

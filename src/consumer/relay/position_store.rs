@@ -20,5 +20,5 @@ pub(crate) trait PositionStore: Send + Sync + 'static {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the message used up its attempts on an earlier owner, and needs --dead-letter")]
+#[error("the message used up its attempts on an earlier owner, and can only become a dead letter")]
 pub(crate) struct AlreadyFailed;

@@ -36,6 +36,8 @@ pub(super) struct PartitionQueue {
     pub(super) seen: StreamPosition,
     /// That owner has the messages up to this sequence.
     pub(super) fetched_through: u64,
+    /// An owner at an earlier generation may have messages that it must drop.
+    pub(super) generation_min: u64,
 }
 
 impl PartitionQueue {

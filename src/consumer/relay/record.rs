@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::position::{PositionVersion, StreamCut};
+use super::skipped::SkippedRanges;
 
 /// More than a relay ever holds. It keeps a damaged record from exhausting the memory.
 const UNFINISHED_MAX: u64 = 1 << 20;
@@ -68,6 +69,8 @@ pub(in crate::consumer) struct RelayRecord {
     pub(super) expected_gaps: ExpectedGaps,
     /// The messages that were unfinished when a replay began. Their absence is not expected.
     pub(super) never_handled: SequenceRuns,
+    #[serde(default, skip_serializing_if = "SkippedRanges::is_empty")]
+    pub(super) skipped: SkippedRanges,
     /// Oldest first.
     pub(super) cuts: Vec<StreamCut>,
     /// With state: the position of each partition by which messages were finished. Empty if they are not known.
@@ -80,6 +83,21 @@ pub(in crate::consumer) struct RelayRecord {
 }
 
 impl RelayRecord {
+    /// All messages before this sequence are finished.
+    #[cfg(feature = "cli")]
+    pub(in crate::consumer) fn position(&self) -> u64 {
+        self.unfinished.0.first().copied().unwrap_or(self.through + 1)
+    }
+
+    pub(in crate::consumer) fn is_finished(&self, sequence: u64) -> bool {
+        sequence <= self.through && !self.unfinished.contains(sequence)
+    }
+
+    /// Whether the stream has since stored another message at this one's sequence.
+    pub(in crate::consumer) fn is_replaced(&self, sequence: u64, timestamp_nanos: u64) -> bool {
+        self.cuts.iter().any(|cut| sequence > cut.after && (timestamp_nanos + 1..u64::MAX).contains(&cut.before_nanos))
+    }
+
     /// A small record that claims no more than this one.
     pub(super) fn summary(mut self) -> Self {
         if let Some(first) = self.unfinished.0.first() {
@@ -128,7 +146,7 @@ impl SequenceRuns {
         self.0.binary_search(&sequence).is_ok()
     }
 
-    pub(super) fn count_through(&self, sequence: u64) -> u64 {
+    pub(in crate::consumer) fn count_through(&self, sequence: u64) -> u64 {
         self.0.partition_point(|listed| *listed <= sequence) as u64
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures::{StreamExt, stream};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::durable::is_filtered_by_server;
@@ -16,6 +16,7 @@ use crate::consumer::jetstream::consumers::{TOO_MANY_CONSUMERS, reason_to_keep_p
 use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::names::DurableId;
 use crate::consumer::jetstream::stream::{StreamInfo, unix_nanos};
+use crate::consumer::letters::format::original_of;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
 use crate::service::BoxError;
 use crate::types::{Backoff, SharedSort};
@@ -345,6 +346,11 @@ impl<'a> RelaySource<'a> {
             let is_schedule = message.is_schedule();
             consumer.schedules += u64::from(is_schedule);
 
+            let context = &self.relay.stream.consumer;
+            if let Some((sequence, timestamp_nanos)) = original_of(&message, &context.ring, &context.settings.stream) {
+                window.supersede(sequence, timestamp_nanos);
+            }
+
             let mut read = route(self.relay, message)?;
             if consumer.needs_acks && !is_schedule {
                 read.ack_subject = Some(consumer.puller.ack_subject(read.sequence, consumer_sequence));
@@ -392,8 +398,9 @@ impl<'a> RelaySource<'a> {
         let stopped = self.intake.obstacle(self.relay, &info, consumer.schedules);
         self.relay.read_problem.send_replace(describe_rollback(stream, consumer.first_wanted).or(stopped).or(obstacle));
 
-        // No later message may come to reveal a gap at the stream's end.
-        let passed = info["delivered"]["stream_seq"].as_u64().unwrap_or_default();
+        let is_caught_up = consumer.puller.unread == 0 && self.ends_in_gap(stream).await;
+        let passed = if is_caught_up { last } else { info["delivered"]["stream_seq"].as_u64().unwrap_or_default() };
+
         let mut window = self.relay.window();
         if window.rewinds == consumer.rewinds {
             window.skip_to(passed.max(stream.removed_through()).min(last));
@@ -405,6 +412,18 @@ impl<'a> RelaySource<'a> {
 
         let unacked = (window.held_count() + window.output.ack_subjects.len()) as u64 + consumer.schedules;
         check_acks(consumer, &info, unacked)
+    }
+
+    /// Whether the stream has removed all the messages that the window wants. No later one may come to reveal that, and
+    /// the server's count of waiting messages is no proof.
+    async fn ends_in_gap(&self, stream: &StreamInfo) -> bool {
+        let wanted = self.relay.window().next_wanted();
+        if self.relay.window().is_filtered || wanted > stream.state("last_seq") || stream.state("num_deleted") == 0 {
+            return false;
+        }
+
+        let lookup = MessageLookup { client: &self.relay.stream.consumer.client, stream };
+        matches!(lookup.get(json!({ "seq": wanted, "next_by_subj": ">" })).await, Ok(None))
     }
 
     /// Where gaps show nothing, a limit that has moved the stream's start past the relay is reason enough for an alert.
@@ -458,7 +477,7 @@ impl<'a> RelaySource<'a> {
 
 /// The settings that a consumer depends on.
 fn settings_of(stream: &StreamInfo) -> Value {
-    ["retention", "consumer_limits"].map(|setting| stream.config()[setting].clone()).to_vec().into()
+    json!([stream.config()["retention"], stream.config()["consumer_limits"], stream.allows_wider_filter()])
 }
 
 fn describe_rollback(stream: &StreamInfo, first_wanted: u64) -> Option<String> {

@@ -70,9 +70,11 @@ impl RelayWindow {
             record.versions.resize(partitions.get().into(), missing);
         }
 
+        let generation_min = record.cuts.last().map_or(0, |cut| cut.generation);
+
         Self {
             record,
-            queues: partitions.ids().map(|_| PartitionQueue::default()).collect(),
+            queues: partitions.ids().map(|_| PartitionQueue { generation_min, ..PartitionQueue::default() }).collect(),
             unread,
             weight: 0,
             epoch,
@@ -178,39 +180,61 @@ impl RelayWindow {
 
         self.record.oversized = oversized;
         self.record.pause_reason = None;
-        self.restart_owners();
+        self.restart_owners(None);
     }
 
-    /// Gives up the messages in the range that have been read. Returns their number.
-    pub(super) fn give_up(&mut self, range: RangeInclusive<u64>) -> usize {
-        let before = self.held_count() + self.unread.len();
-
-        self.unread.retain(|sequence| !range.contains(sequence));
-        (0..self.queues.len()).for_each(|index| self.drop_where(index, |_, message| range.contains(&message.sequence)));
-
-        let count = before - self.held_count() - self.unread.len();
-        if count > 0 {
-            self.restart_owners();
+    /// Gives up one message. Returns false if it is finished, or has not been read.
+    pub(super) fn give_up(&mut self, sequence: u64) -> bool {
+        let holder = self.queues.iter().position(|queue| queue.messages.iter().any(|held| held.sequence == sequence));
+        if holder.is_none() && !self.unread.contains(&sequence) {
+            return false;
         }
 
-        count
+        self.drop_skipped(sequence..=sequence);
+        self.restart_owners(holder);
+
+        true
     }
 
     /// Gives up all messages up to `last`. The stream has none that is newer than `newest_nanos`.
     pub(super) fn give_up_through(&mut self, last: u64, newest_nanos: u64) {
-        self.give_up(0..=last);
+        self.drop_skipped(0..=last);
+        self.restart_owners(None);
 
         if last > self.record.through {
             self.record.through = last;
             self.record.newest_nanos = self.record.newest_nanos.max(newest_nanos);
-            self.rewinds += 1;
         }
     }
 
-    /// Makes the owners drop the messages that they have, and fetch them again. The cut leaves their positions alone.
-    fn restart_owners(&mut self) {
-        self.add_cut(StreamCut { generation: self.generation() + 1, after: u64::MAX, before_nanos: 0 });
+    /// Keeps a rebuild from applying a message beside its redriven copy.
+    pub(super) fn supersede(&mut self, sequence: u64, timestamp_nanos: u64) {
+        if self.is_stateful && !self.record.is_replaced(sequence, timestamp_nanos) {
+            self.record.skipped.add([(sequence, sequence)]);
+        }
+    }
+
+    fn drop_skipped(&mut self, range: RangeInclusive<u64>) {
+        if self.is_stateful {
+            let RelayRecord { unfinished, through, .. } = self.to_record();
+            let read = unfinished.0.into_iter().filter(|sequence| range.contains(sequence));
+            let ahead = (*range.end() > through).then_some((through + 1, *range.end()));
+
+            self.record.skipped.add(read.map(|sequence| (sequence, sequence)).chain(ahead));
+        }
+
+        self.unread.retain(|sequence| !range.contains(sequence));
+        (0..self.queues.len()).for_each(|index| self.drop_where(index, |_, message| range.contains(&message.sequence)));
+    }
+
+    /// Makes the owner of one partition, or of each, drop its messages and fetch them again.
+    fn restart_owners(&mut self, only_index: Option<usize>) {
+        let generation = self.generation() + 1;
+        self.add_cut(StreamCut::empty(generation));
         self.rewinds += 1;
+
+        let indexes = only_index.map_or(0..self.queues.len(), |index| index..index + 1);
+        self.queues[indexes].iter_mut().for_each(|queue| queue.generation_min = generation);
     }
 
     pub(super) fn set_caught_up(&mut self, server_time_nanos: u64) {
@@ -236,8 +260,9 @@ impl RelayWindow {
         self.record.through = self.record.through.max(sequence);
         self.record.newest_nanos = self.record.newest_nanos.max(timestamp_nanos);
 
+        let is_skipped = self.record.skipped.contains(sequence);
         match message.partition.map(|partition| &mut self.queues[partition.index()]) {
-            Some(queue) if !queue.position.is_finished(message.lane, sequence, timestamp_nanos) => {
+            Some(queue) if !is_skipped && !queue.position.is_finished(message.lane, sequence, timestamp_nanos) => {
                 self.weight += weight_of(message.encoded.len());
                 queue.messages.push_back(message);
             }
@@ -357,13 +382,18 @@ impl RelayWindow {
     }
 
     fn cut(&mut self, after: u64, before_nanos: u64) {
-        self.add_cut(StreamCut { generation: self.generation() + 1, after, before_nanos });
+        let generation = self.generation() + 1;
+        self.add_cut(StreamCut { generation, after, before_nanos });
+        self.queues.iter_mut().for_each(|queue| queue.generation_min = generation);
+
+        self.record.skipped.forget_after(after);
         self.record.start = self.record.start.min(after);
         self.rewind(after);
     }
 
     fn add_cut(&mut self, cut: StreamCut) {
         let cuts = &mut self.record.cuts;
+        cuts.pop_if(|last| *last == StreamCut::empty(last.generation));
         cuts.push(cut);
 
         // A position that is this old is cut too far, which only repeats messages.
@@ -438,7 +468,7 @@ impl RelayWindow {
 
         // The record has lost a cut. This one cuts nothing, and lets later ones have a higher number.
         if position.generation > self.generation() {
-            self.add_cut(StreamCut { generation: position.generation, after: u64::MAX, before_nanos: 0 });
+            self.add_cut(StreamCut::empty(position.generation));
         }
 
         position.apply(&self.record.cuts);
@@ -502,7 +532,7 @@ impl RelayWindow {
                 None
             } else if queue.epoch < Some(fetch.epoch) || request.relay_epoch != self.epoch {
                 Some(FetchOutcome::SendPosition)
-            } else if fetch.generation != self.generation() {
+            } else if !(queue.generation_min..=self.generation()).contains(&fetch.generation) {
                 response.cuts.clone_from(&self.record.cuts);
                 Some(FetchOutcome::Restart)
             } else if is_paused {

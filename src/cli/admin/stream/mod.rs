@@ -31,7 +31,7 @@ pub(in crate::cli) struct StreamArgs {
 enum StreamCommand {
     /// Show the position, the lag and the blocked keys, also of a stopped ring
     Status(ClientArgs),
-    /// Give up one message, or all before a position, without handling them
+    /// Give up one message, or all before a position, as if handled; a running attempt can still take effect
     Skip(SkipArgs),
     /// Start no further messages until the stream is resumed
     Pause(ClientArgs),

@@ -37,10 +37,12 @@ pub(super) async fn show(client: &ClientArgs) -> CommandResult {
 fn combine(mut stored: StreamStatus, survey: &RingSurvey) -> StreamReport {
     let reports = survey.consumer_reports();
 
-    // The nodes know which messages are selected. The bucket is more recent.
-    if let Some(lag) = StreamLag::new(survey).and_then(|lag| lag.known()).filter(|_| !stored.lag_is_exact) {
+    // The bucket is more recent, but the nodes know which of the messages that they have read are selected.
+    if !stored.lag_is_exact
+        && let Some(lag) = StreamLag::new(survey).and_then(|lag| lag.known())
+    {
         stored.lag = Some(lag);
-        stored.lag_is_exact = true;
+        stored.lag_is_exact = stored.filters.is_empty() || reports.values().all(|report| report.relay_lag == 0);
     }
 
     let reported_keys: u64 = reports.values().map(|report| report.blocked_keys).sum();

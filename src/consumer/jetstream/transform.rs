@@ -1,38 +1,65 @@
-//! Finds the subject to publish to, so that a stream stores a given one. Does no I/O.
-
-use std::collections::BTreeMap;
+//! Applies and reverses a stream's subject transform. Does no I/O.
 
 use serde_json::Value;
 
 use crate::consumer::layout::{arguments, covers};
 
-pub(super) struct SubjectTransform<'a> {
+pub(in crate::consumer) struct SubjectTransform<'a> {
     source: &'a str,
     destination: &'a str,
 }
 
 impl<'a> SubjectTransform<'a> {
     /// `None` if the setting is absent.
-    pub(super) fn of(setting: &'a Value) -> Option<Self> {
+    pub(in crate::consumer) fn of(setting: &'a Value) -> Option<Self> {
         let text = |field: &str| setting[field].as_str().filter(|text| !text.is_empty());
         let source = text("src").unwrap_or(">");
 
         setting.is_object().then(|| Self { source, destination: text("dest").unwrap_or(source) })
     }
 
-    pub(super) fn applies_to(&self, subject: &str) -> bool {
+    pub(in crate::consumer) fn applies_to(&self, subject: &str) -> bool {
         covers(self.source, subject)
+    }
+
+    /// Matches the subject under which a message on `subject` is stored. It is exact up to the first function that is
+    /// not a wildcard.
+    pub(in crate::consumer) fn stored_pattern(&self, subject: &str) -> String {
+        if !self.applies_to(subject) || self.source == self.destination {
+            return subject.to_owned();
+        }
+
+        let source = Vec::from_iter(self.source.split('.'));
+        let matched = source.iter().zip(subject.splitn(source.len(), '.'));
+        let captured = Vec::from_iter(matched.filter(|(token, _)| ["*", ">"].contains(token)).map(|(_, text)| text));
+        let mut stored = Vec::new();
+
+        for token in self.destination.split('.') {
+            let known = match arguments(token, "wildcard").as_deref() {
+                Some(&[index]) if index > 0 => captured.get(index - 1).copied(),
+                _ if token == ">" => captured.last().copied(),
+                _ => (!token.starts_with("{{")).then_some(token),
+            };
+
+            stored.push(known.unwrap_or(">"));
+            if known.is_none() {
+                break;
+            }
+        }
+
+        stored.join(".")
     }
 
     /// The subject that becomes `stored`. `None` if there is none, or the transform has dropped some of it. With
     /// `hides_partition`, `stored` lacks the token of the partition function.
-    pub(super) fn invert(&self, stored: &str, hides_partition: bool) -> Option<String> {
+    #[cfg(any(feature = "cli", test))]
+    pub(in crate::consumer) fn invert(&self, stored: &str, hides_partition: bool) -> Option<String> {
         if self.source == self.destination {
             return self.applies_to(stored).then(|| stored.to_owned());
         }
 
         let mut tokens = stored.split('.');
-        let mut wildcards = BTreeMap::new();
+        let mut wildcards = std::collections::BTreeMap::new();
         let mut tail = None;
 
         for expected in self.destination.split('.') {
@@ -63,6 +90,18 @@ impl<'a> SubjectTransform<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_stored_pattern_is_exact_up_to_the_first_function() {
+        for (source, destination, stored) in [
+            ("p.>", "q.>", "o.a.b"),
+            ("o.>", "o.eu.>", "o.eu.a.b"),
+            ("*.*.>", "$2.{{wildcard(1)}}.>", "a.o.b"),
+            ("o.*.*", "p.$1.{{split(2,-)}}.q", "p.a.>"),
+        ] {
+            assert_eq!(SubjectTransform { source, destination }.stored_pattern("o.a.b"), stored);
+        }
+    }
 
     #[test]
     fn a_transform_is_inverted_exactly_or_not_at_all() {

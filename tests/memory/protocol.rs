@@ -54,7 +54,10 @@ fn tests_that_begin(source: &str, beginning: &str) -> Vec<String> {
     for line in source.lines().map(str::trim) {
         let function = line.strip_prefix("async ").unwrap_or(line).strip_prefix("fn ");
         match function.and_then(|rest| rest.split_once('(')) {
-            Some((name, _)) => {
+            Some((name, parameters)) => {
+                // A macro runs such a function on each server.
+                is_test |= parameters.contains("fn() -> NatsServer");
+
                 if is_test && name.starts_with(beginning) {
                     found.push(name.to_owned());
                 }

@@ -54,6 +54,8 @@ struct FitnessRule {
     remedy: &'static str,
 }
 
+const UNSAFE_FILTERS: &str =
+    "is on a server before 2.15, where purging the subjects of one --filter can delete the messages of the others";
 const STATEFUL_REMEDY: &str = "with --state, use limits retention, file storage and the default persist mode";
 
 /// The impossible settings come first.
@@ -110,14 +112,15 @@ const RULES: &[FitnessRule] = &[
     },
     FitnessRule {
         severity: Harmful,
-        applies: |stream, role| {
-            matches!(role, Relayed { filters: 2.., .. })
-                && !stream.allows_wider_filter()
-                && !stream.supports_several_filters()
-        },
-        problem: "is on a server before 2.15, where purging the subjects of one --filter can delete the \
-                  messages of the others",
-        remedy: "stop the ring for such a purge, or upgrade nats-server",
+        applies: |stream, role| has_unsafe_filters(stream, role) && stream.is_work_queue(),
+        problem: UNSAFE_FILTERS,
+        remedy: "stop the ring and delete its consumer before such a purge, or upgrade nats-server",
+    },
+    FitnessRule {
+        severity: Harmful,
+        applies: |stream, role| has_unsafe_filters(stream, role) && stream.has_interest_retention(),
+        problem: UNSAFE_FILTERS,
+        remedy: "do not purge by subject, or upgrade nats-server",
     },
     FitnessRule {
         severity: Harmful,
@@ -136,6 +139,10 @@ const RULES: &[FitnessRule] = &[
 /// State that has rolled back is rebuilt from the stream, which must therefore outlast it.
 fn rebuilds_state(role: &StreamRole) -> bool {
     matches!(role, Relayed { is_stateful: true, .. })
+}
+
+fn has_unsafe_filters(stream: &StreamInfo, role: &StreamRole) -> bool {
+    matches!(role, Relayed { filters: 2.., .. }) && !stream.supports_several_filters() && !stream.allows_wider_filter()
 }
 
 fn discards_everything(stream: &StreamInfo) -> bool {

@@ -20,6 +20,8 @@ pub(crate) struct StreamStatus {
     pub(crate) message_key: Option<String>,
     pub(crate) filters: Vec<String>,
     pub(crate) paused: bool,
+    /// Whether the stream was recreated or rolled back since the ring reached its position.
+    pub(crate) replaced: bool,
     /// All messages before this sequence are finished.
     pub(crate) position: Option<u64>,
     pub(crate) read_through: Option<u64>,
@@ -58,10 +60,13 @@ impl StreamStatus {
         };
 
         let stream = StreamInfo::find(&StreamClient::new(nats), &record.selection.stream).await.ok().flatten();
-        let lag = stream.as_ref().and_then(|stream| lag_of(&record, stream));
-        notes.blocked.retain(|note| is_waiting(&note.message, &record, stream.as_ref()));
+        let stream = stream.filter(|stream| !stream.is_leaderless());
+        let replaced = stream.as_ref().is_some_and(|stream| is_replaced(&record, stream));
+        let lag = if replaced { None } else { stream.as_ref().map(|stream| lag_of(&record, stream)) };
+        notes.blocked.retain(|note| !replaced && is_waiting(&note.message, &record, stream.as_ref()));
 
         Ok(Some(Self {
+            replaced,
             position: Some(record.position()),
             message_key: Some(record.selection.key),
             filters: record.selection.filters,
@@ -89,31 +94,30 @@ impl StreamStatus {
 /// A note can outlast its message while the ring is paused or stopped.
 fn is_waiting(message: &BlockedMessage, record: &RelayRecord, stream: Option<&StreamInfo>) -> bool {
     let BlockedMessage { sequence, timestamp_nanos, .. } = *message;
-    let is_stored = |stream: &StreamInfo| {
-        (stream.state("first_seq")..=stream.state("last_seq")).contains(&sequence)
-            && stream.state_nanos("first_ts") <= record.newest_nanos
-    };
+    let is_stored = |stream: &StreamInfo| sequence > stream.removed_through();
 
     record.unfinished.contains(sequence)
         && !record.is_replaced(sequence, timestamp_nanos)
         && stream.is_none_or(is_stored)
 }
 
-/// An upper bound, and whether it is exact. `None` if the stream has been replaced, or cannot say.
-fn lag_of(record: &RelayRecord, stream: &StreamInfo) -> Option<(u64, bool)> {
+/// Whether the record's sequences refer to messages that the stream no longer has at those sequences.
+fn is_replaced(record: &RelayRecord, stream: &StreamInfo) -> bool {
     let is_reused =
         |sequence, time| stream.state(sequence) <= record.through && stream.state_nanos(time) > record.newest_nanos;
-    let has_gaps = stream.state("num_deleted") > 0;
 
     // With gaps, the last timestamp may be that of a message that was removed unread.
-    let is_replaced = is_reused("first_seq", "first_ts") || (!has_gaps && is_reused("last_seq", "last_ts"));
-    if (is_replaced && stream.state("messages") > 0) || stream.is_leaderless() {
-        return None;
-    }
+    let has_reused =
+        is_reused("first_seq", "first_ts") || (stream.state("num_deleted") == 0 && is_reused("last_seq", "last_ts"));
 
-    let unread = stream.state("last_seq").checked_sub(record.through.max(stream.removed_through()))?;
+    stream.state("last_seq") < record.through || (has_reused && stream.state("messages") > 0)
+}
+
+/// An upper bound, and whether it is exact.
+fn lag_of(record: &RelayRecord, stream: &StreamInfo) -> (u64, bool) {
+    let unread = stream.state("last_seq").saturating_sub(record.through.max(stream.removed_through()));
     let unfinished = record.unfinished.0.len() as u64 - record.unfinished.count_through(stream.removed_through());
-    let is_exact = unread == 0 || (record.selection.filters.is_empty() && !has_gaps);
+    let is_exact = unread == 0 || (record.selection.filters.is_empty() && stream.state("num_deleted") == 0);
 
-    Some((unfinished + unread.min(stream.state("messages")), is_exact))
+    (unfinished + unread.min(stream.state("messages")), is_exact)
 }

@@ -74,7 +74,9 @@ async fn execute(relay: &RelayContext, json: &[u8]) -> Result<RelayState, Consum
 async fn replay(relay: &RelayContext, position: StartPosition) -> Result<u64, ConsumerError> {
     if relay.stream.consumer.positions.is_some() {
         let problem = "a replay would apply messages to the ring's state a second time";
-        return Err(ConsumerError::unsuitable(problem, "to rebuild the state, start a ring with another --platform"));
+        let remedy = "to build new state from the stream's remaining messages, start a ring with another --platform";
+
+        return Err(ConsumerError::unsuitable(problem, remedy));
     }
 
     let stream = relay.stream.consumer.fetch_stream().await?;

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
+use std::time::{Duration, UNIX_EPOCH};
 
 use super::position::{PositionVersion, StreamCut, StreamPosition};
 use super::queue::{PartitionQueue, ReadMessage};
@@ -355,14 +356,20 @@ impl RelayWindow {
 
     fn on_replaced(&mut self, sequence: u64, timestamp_nanos: u64) {
         let event = format!("the stream was recreated or rolled back, and has new messages from sequence {sequence}");
-        let first_lost = self.oldest_unfinished();
-        self.output.replacement =
-            Some(format!("{event}; any old messages from sequence {first_lost} on are gone unhandled"));
+        self.output.replacement = Some(format!("{event}; {}", self.describe_replaced(sequence)));
         self.halt(event);
 
         self.record.expected_gaps = ExpectedGaps::default();
         self.record.rebuild_through = 0;
         self.cut(sequence - 1, timestamp_nanos);
+    }
+
+    fn describe_replaced(&self, first_new: u64) -> String {
+        let old = format!("any old messages from sequence {} on are gone unhandled", self.oldest_unfinished());
+        let new = format!(", as are any new ones that it has removed among the sequences 1 to {}", first_new - 1);
+        let read_until = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(self.record.newest_nanos));
+
+        format!("{old}{}; the ring had read up to {read_until}", if first_new > 1 { &new } else { "" })
     }
 
     /// Makes the messages after `after` unfinished. The stream lacks up to `deleted` of them.

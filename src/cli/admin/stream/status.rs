@@ -92,6 +92,10 @@ fn describe_position(stored: &StreamStatus) -> String {
         return "one for each partition, in its JetStream consumer".to_owned();
     };
 
+    if stored.replaced {
+        return format!("unknown: it was {position} before the stream was recreated or rolled back");
+    }
+
     let end = stored.last_sequence.map(|last| format!(" of {last}")).unwrap_or_default();
     format!("{position}, read through {read_through}{end}")
 }

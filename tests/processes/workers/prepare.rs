@@ -4,11 +4,16 @@ use serde_json::{Value, json};
 
 use super::consumer_group::{ConsumerGroup, oldest_server, wait_for_stall};
 use super::fake_worker::FakeWorker;
-use super::fixture::{WorkerRing, drain, settled, shows, until};
+use super::fixture::{LIMIT, WorkerRing, drain, settled, shows, until};
 use crate::common::nats_server::{NatsServer, ServerOptions};
 
 fn transform(source: &str, destination: &str) -> Value {
     json!({ "src": source, "dest": destination })
+}
+
+/// The metadata by which `prepare-stream` makes a new ring read by partition.
+fn prepared_mark() -> Value {
+    json!({ "nats-ring.prepared": "true" })
 }
 
 #[tokio::test]
@@ -108,7 +113,7 @@ async fn partitions_beyond_the_servers_default_consumer_limit_are_reported() {
 #[tokio::test]
 async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_it() {
     let good = transform("orders.*", "orders.{{partition(4,1)}}.{{wildcard(1)}}");
-    for (config, stored, problem) in [
+    for (mut config, stored, problem) in [
         (json!({ "subject_transform": good, "max_consumers": 5 }), 2, "must allow 8 consumers"),
         (
             json!({ "subject_transform": good, "consumer_limits": { "inactive_threshold": 60_000_000_000_u64 } }),
@@ -119,7 +124,9 @@ async fn an_unsuitable_stream_is_left_unchanged_and_the_suggested_command_fixes_
         let server = NatsServer::start();
         let billing = WorkerRing::new(server.url()).await;
         let worker = FakeWorker::start().await;
-        billing.add_stream("ORDERS", config.clone()).await;
+
+        config["metadata"] = prepared_mark();
+        billing.add_stream("ORDERS", config).await;
         billing.publish_numbers(1, 0..stored).await;
 
         let sidecar = format!("sidecar --worker {} --consume ORDERS --partitions 4", worker.url);
@@ -139,15 +146,19 @@ async fn messages_from_before_the_transform_are_not_skipped_silently() {
     assert!(billing.run("prepare-stream ORDERS", 2).await.contains("--into ORDERS_BY_KEY"));
 
     let transform = transform("orders.*", "orders.{{partition(64,1)}}.$1");
-    billing
-        .api(
-            "STREAM.UPDATE.ORDERS",
-            json!({ "name": "ORDERS", "subjects": ["orders.*"], "subject_transform": transform }),
-        )
-        .await;
+    let mut config = json!({ "name": "ORDERS", "subjects": ["orders.*"], "subject_transform": transform });
+    config["metadata"] = prepared_mark();
+    billing.api("STREAM.UPDATE.ORDERS", config.clone()).await;
 
     let error = billing.run(&format!("sidecar --worker {} --consume ORDERS", worker.url), 2).await;
     assert!(error.contains("from before its subject transform, such as orders.old"), "{error}");
+
+    // Without the mark, the relay reads them, and finds no key where the transform puts it.
+    config["metadata"] = json!({});
+    billing.api("STREAM.UPDATE.ORDERS", config).await;
+
+    let node = billing.sidecar("w1", &worker.url, "--consume ORDERS");
+    node.wait_log("the message has no key", LIMIT).await;
 }
 
 #[tokio::test]

@@ -5,7 +5,8 @@ set -euo pipefail
 
 SERVER_VERSION=2.15.1   # what is installed where the machine has none
 SERVER_MINIMUM=2.11.0   # what the program accepts
-OLD_VERSIONS="2.11.11 2.10.26 2.12.8"  # newest of the oldest accepted line, of the line before it, and one that loses keys
+# The newest of the oldest accepted line and of the line before it, one that loses keys, and one with unsafe purges.
+OLD_VERSIONS="2.11.11 2.10.26 2.12.8 2.14.6"
 CLI_VERSION=0.3.0       # the `nats` command line
 SERVER_RELEASES=${NATS_SERVER_RELEASES:-https://github.com/nats-io/nats-server/releases/download}
 STEP_LIMIT_SECONDS=1800 # no download or build may take longer, even at low priority beside cargo
@@ -31,7 +32,7 @@ and the nats command line $CLI_VERSION: the one on PATH, else built with Go, els
   --into DIR        another folder than nats/.bin
   --no-cli          the server only
   --old-servers     also servers $OLD_VERSIONS, each as DIR/VERSION/nats-server: tests run the
-                    oldest accepted line, and show that the others are refused
+                    accepted ones, and show that the others are refused
   --help            this text
 
 environment:

@@ -259,12 +259,17 @@ impl NatsCluster {
 
     /// Like `start`, with extra configuration lines for each server.
     pub fn start_with(extra: &str) -> Self {
+        Self::start_program(&nats_server(), extra)
+    }
+
+    /// Like `start_with`, for another version of the server.
+    pub fn start_program(program: &Path, extra: &str) -> Self {
         let ports = free_ports(3);
         let routes = ports.iter().map(|port| format!("\"nats://127.0.0.1:{port}\"")).collect::<Vec<_>>().join(", ");
         Self::launch((0..3).map(|n| {
             let listen = format!("listen: \"127.0.0.1:{}\"", ports[n]);
             let extra = format!("cluster {{ name: test, {listen}, routes: [{routes}] }}\n{extra}");
-            ServerOptions { extra, ..ServerOptions::default() }
+            ServerOptions { extra, program: Some(program.to_owned()), ..ServerOptions::default() }
         }))
     }
 

@@ -26,6 +26,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::stateful::examples::counts_survive_",
     "processes::workers::stateful::failing_handlers::",
     "processes::workers::stateful::wallet::",
+    "processes::workers::streams::status::a_lag_that_may_",
     // These need an optimised library or jemalloc.
     "memory::backing_writes::acknowledged_writes_reach_",
     "memory::busy_handoffs::",
@@ -71,9 +72,18 @@ const CHECKS: &[&str] = &[
     "processes::workers::sidecar::",
     "processes::workers::stateful::backup::",
     "processes::workers::stateful::contract::a_stream_that_could_",
+    "processes::workers::stateful::stream_controls::",
     "processes::workers::stateful::streams::",
     "processes::workers::stateful::supervision::",
     "processes::workers::stream_changes::",
+    "processes::workers::streams::dead_letters::",
+    "processes::workers::streams::intake::",
+    "processes::workers::streams::losses::",
+    "processes::workers::streams::mirrors::",
+    "processes::workers::streams::permissions::",
+    "processes::workers::streams::reading::",
+    "processes::workers::streams::redrive::",
+    "processes::workers::streams::stalls::",
 ];
 
 /// Ends the name of a test that repeats another on the oldest supported server, which `make test` does not install.

@@ -12,13 +12,22 @@ use nats_ring::{BoxError, Grant, NodeBuilder, NodeName, PartitionCount, Ring, Ri
 use nats_ring::{ServiceError, Timing, async_trait};
 use serde_json::{Value, json};
 
-use super::fixture::{LIMIT, WorkerRing};
+use super::fixture::{LIMIT, WorkerRing, until};
 use crate::common::cluster::Cluster;
 use crate::common::eventually::eventually;
 use crate::common::nats_server::{NatsServer, ServerOptions, old_server};
 
 pub fn oldest_server() -> NatsServer {
-    NatsServer::start_with(ServerOptions { program: Some(old_server("2.11.11")), ..Default::default() })
+    server_of("2.11.11")
+}
+
+pub fn server_of(version: &str) -> NatsServer {
+    NatsServer::start_with(ServerOptions { program: Some(old_server(version)), ..Default::default() })
+}
+
+/// The newest server, with these lines in its configuration.
+pub fn server_with(extra: &str) -> NatsServer {
+    NatsServer::start_with(ServerOptions { extra: extra.to_owned(), ..Default::default() })
 }
 
 /// Makes two tests of each function that takes a way to start a server.
@@ -132,9 +141,16 @@ impl ConsumerGroup {
         self.start(name, self.consumer()).await.unwrap()
     }
 
-    pub async fn assert_rejected(&self, consumer: Consumer, cause: &str) {
+    pub async fn join_with_dead_letters(&self, name: &str) -> Ring {
+        self.start(name, self.consumer().dead_letter("dead.x")).await.unwrap()
+    }
+
+    /// Returns the error.
+    pub async fn assert_rejected(&self, consumer: Consumer, cause: &str) -> String {
         let error = self.start("rejected", consumer).await.err().unwrap();
         assert!(matches!(error, ConsumerError::Unsuitable { .. }) && error.to_string().contains(cause), "{error}");
+
+        error.to_string()
     }
 
     /// Runs a node until it has handled the stream's first messages.
@@ -204,6 +220,15 @@ impl ConsumerGroup {
         assert_eq!(handled.len(), count);
     }
 
+    /// Waits until the stream has one consumer, for whose state `holds` is true.
+    pub async fn wait_for_consumer(&self, what: &str, holds: impl Fn(&Value) -> bool) {
+        eventually(LIMIT, what, || async {
+            let consumers = self.consumers(1).await;
+            holds(&consumers[0]).then_some(()).ok_or(consumers)
+        })
+        .await;
+    }
+
     pub async fn consumers(&self, count: u16) -> Value {
         eventually(LIMIT, "the number of consumers", || async {
             let list = self.billing.api("CONSUMER.LIST.ORDERS", Value::Null).await;
@@ -213,12 +238,34 @@ impl ConsumerGroup {
     }
 }
 
-pub async fn wait_for_stall(ring: &Ring, text: &str) {
+/// Returns the reason for the alert `consumer-stalled`, once it contains `text`.
+pub async fn wait_for_stall(ring: &Ring, text: &str) -> String {
     eventually(LIMIT, text, || async {
         let stalled = ring.consumer_report().unwrap().stalled.unwrap_or_default();
-        stalled.contains(text).then_some(()).ok_or(stalled)
+        if stalled.contains(text) { Ok(stalled) } else { Err(stalled) }
+    })
+    .await
+}
+
+/// Returns the warning that contains `text`.
+pub async fn wait_for_warning(ring: &Ring, text: &str) -> String {
+    eventually(LIMIT, text, || async {
+        let warnings = ring.consumer_report().unwrap().warnings;
+        warnings.iter().find(|warning| warning.contains(text)).cloned().ok_or(warnings)
+    })
+    .await
+}
+
+pub async fn wait_for_no_faults(ring: &Ring) {
+    eventually(LIMIT, "no stall and no warning", || async {
+        let report = ring.consumer_report().unwrap();
+        (report.stalled.is_none() && report.warnings.is_empty()).then_some(()).ok_or_else(|| format!("{report:?}"))
     })
     .await;
+}
+
+pub async fn wait_for_dead_letters(ring: &Ring, count: u64) {
+    until(&format!("{count} dead letters"), || ring.consumer_report().unwrap().dead_lettered == count).await;
 }
 
 /// Returns the detail of the alert `consumer-missed`, once it contains `text`.

@@ -9,6 +9,8 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::fixture::until;
+
 #[derive(Debug, Clone)]
 pub struct Received {
     pub path: String,
@@ -43,6 +45,8 @@ pub struct WorkerState {
     pub counts: HashMap<u64, i64>,
     /// Messages take up to this long.
     pub message_ms: u64,
+    /// Requests with this body fail.
+    rejected_body: Option<&'static str>,
 }
 
 /// The requests other than health checks, in order of arrival. Workers may share one.
@@ -58,6 +62,14 @@ pub struct FakeWorker {
 impl FakeWorker {
     pub async fn start() -> Self {
         Self::logging_to(RequestLog::default()).await
+    }
+
+    /// A worker that fails each message with this body.
+    pub async fn rejecting(body: &'static str) -> Self {
+        let worker = Self::start().await;
+        worker.state().rejected_body = Some(body);
+
+        worker
     }
 
     pub async fn logging_to(log: RequestLog) -> Self {
@@ -90,6 +102,15 @@ impl FakeWorker {
         self.log.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
     }
 
+    /// The sequences of the messages that were not rejected, in order of arrival, once there are `count`.
+    pub async fn accepted_sequences(&self, count: usize) -> Vec<u64> {
+        let rejected = self.state().rejected_body;
+        let accepted = || self.received("/message").into_iter().filter(|message| rejected != Some(&*message.body));
+        until(&format!("{count} messages are accepted"), || accepted().count() >= count).await;
+
+        accepted().map(|message| message.number("ring-sequence")).collect()
+    }
+
     /// All grants of `own`, oldest first.
     pub fn grants(&self) -> Vec<Value> {
         self.received("/own").iter().flat_map(|own| own.json()["grants"].as_array().unwrap().clone()).collect()
@@ -100,7 +121,8 @@ fn respond(state: &mut WorkerState, request: &Received) -> (Duration, Response) 
     // This message makes the worker restart.
     state.instance += u32::from(request.body == "fatal");
     let instance = [("ring-instance", state.instance.to_string())];
-    let response = match state.faults.get(&*request.path) {
+    let rejection = (state.rejected_body == Some(&*request.body)).then_some(&Fault::Status(500));
+    let response = match state.faults.get(&*request.path).or(rejection) {
         Some(Fault::Status(status)) => {
             (StatusCode::from_u16(*status).unwrap(), instance, "broken\r\nworker").into_response()
         }

@@ -14,6 +14,8 @@ use crate::common::http::{Answer, Http};
 use crate::common::node::NodeProcess;
 
 pub const LIMIT: Duration = Duration::from_secs(90);
+/// Starting a process is too costly to repeat at the usual rate of polling.
+const COMMAND_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn until(what: &str, holds: impl Fn() -> bool) {
     eventually(LIMIT, what, || async { holds().then_some(()).ok_or("no") }).await;
@@ -92,6 +94,40 @@ impl WorkerRing {
         process.log()
     }
 
+    /// Repeats a command until `find` finds something in its output.
+    async fn poll<T>(&self, arguments: &str, what: &str, find: impl Fn(&str) -> Option<T>) -> T {
+        eventually(LIMIT, what, || async {
+            let process = NodeProcess::spawn_command(arguments, self.command(arguments));
+            process.wait_exit(LIMIT).await;
+
+            let found = find(&process.log());
+            if found.is_none() {
+                tokio::time::sleep(COMMAND_INTERVAL).await;
+            }
+
+            found.ok_or_else(|| process.log())
+        })
+        .await
+    }
+
+    /// Repeats a command until it prints a line with `text`, and returns that line.
+    pub async fn wait_for_line(&self, arguments: &str, text: &str) -> String {
+        self.poll(arguments, text, |output| output.lines().find(|line| line.contains(text)).map(str::to_owned)).await
+    }
+
+    pub async fn stream_status(&self) -> Value {
+        serde_json::from_str(&self.run("stream status --json", 0).await).unwrap()
+    }
+
+    /// Waits until `stream status` has these fields.
+    pub async fn wait_for_stream_status(&self, fields: Value) {
+        let has_fields =
+            |status: &Value| fields.as_object().unwrap().iter().all(|(name, value)| status[name] == *value);
+        let find = |output: &str| serde_json::from_str(output).ok().filter(has_fields);
+
+        self.poll("stream status --json", &fields.to_string(), find).await;
+    }
+
     pub fn sidecar(&self, name: &str, worker: &str, flags: &str) -> NodeProcess {
         NodeProcess::spawn_command(name, self.command(&format!("sidecar --node {name} --worker {worker} {flags}")))
     }
@@ -117,6 +153,20 @@ impl WorkerRing {
     pub async fn add_orders(&self, partitions: u16, config: Value) {
         self.add_stream("ORDERS", config).await;
         self.run(&format!("prepare-stream ORDERS --partitions {partitions}"), 0).await;
+    }
+
+    pub async fn stored_count(&self, stream: &str) -> u64 {
+        self.api(&format!("STREAM.INFO.{stream}"), Value::Null).await["state"]["messages"].as_u64().unwrap()
+    }
+
+    /// Stores copies of a message without headers. It is fast, because only the last one is acknowledged.
+    pub async fn publish_burst(&self, subject: &str, payload: &str, count: usize) {
+        for _ in 1..count {
+            self.client.publish(subject.to_owned(), payload.to_owned().into()).await.unwrap();
+        }
+
+        let last = async_nats::Request::new().payload(payload.to_owned().into()).timeout(Some(LIMIT));
+        self.client.send_request(subject.to_owned(), last).await.unwrap();
     }
 
     /// Stores the message once, even while a server restarts.

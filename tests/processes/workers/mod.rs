@@ -1,6 +1,7 @@
 //! Sidecars and stream consumers, with real NATS servers, processes and workers.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods, clippy::print_stderr)]
 
+mod advice;
 mod any_stream;
 mod consumer;
 mod consumer_group;
@@ -14,5 +15,6 @@ mod rolling_deploy;
 mod sidecar;
 mod stateful;
 mod stream_changes;
+mod streams;
 mod upgrade;
 mod worker_process;

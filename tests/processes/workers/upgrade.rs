@@ -34,7 +34,8 @@ macro_rules! tests_from {
     };
 }
 
-// Declared after the macro, which it uses.
+// Declared after the macro, which they use.
+mod blocked;
 mod stateful;
 
 tests_from!(

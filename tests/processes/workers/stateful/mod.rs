@@ -7,6 +7,7 @@ mod failing_handlers;
 mod faults;
 mod fixture;
 mod operators;
+mod stream_controls;
 mod streams;
 mod supervision;
 mod wallet;

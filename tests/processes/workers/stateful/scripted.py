@@ -39,7 +39,7 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(body.get("status", 200), body["text"].replace("FILLER", "x" * body.get("filler", 0)))
         elif body == "fail once":
             self.respond(500 if turn["attempt"] == 1 else 200, json.dumps({"state": 1000}))
-        elif turn["state"] == "not a number":
+        elif body == "fail" or turn["state"] == "not a number":
             self.respond(500, "{}")
         elif body == "announce":
             self.respond(200, json.dumps({"publish": [{"subject": "seen.x", "body": turn["sequence"]}]}))

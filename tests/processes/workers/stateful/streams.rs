@@ -14,14 +14,14 @@ use crate::common::proxy::{Link, MBIT, Proxy};
 use crate::workers::fixture::{LIMIT, settled, shows};
 
 const CONSUME: &str = "--consume ORDERS --message-key token:2";
-const ONE: &str = r#"{"by":1}"#;
+pub const ONE: &str = r#"{"by":1}"#;
 
-async fn start_one(ring: &mut StatefulRing, flags: &str) {
+pub async fn start_one(ring: &mut StatefulRing, flags: &str) {
     ring.spawn("w1", &format!("--partitions 2 {PATIENT} {CONSUME} {flags}"), SCRIPTED);
     ring.settled().await;
 }
 
-async fn ring_with_orders() -> StatefulRing {
+pub async fn ring_with_orders() -> StatefulRing {
     let ring = StatefulRing::new().await;
     ring.billing.add_stream("ORDERS", json!({})).await;
 
@@ -80,7 +80,7 @@ async fn only_the_message_that_crashes_the_worker_is_dead_lettered() {
     assert_eq!(ring.stored_messages("DEAD", 1).await, [r#""crash""#]);
 }
 
-/// The letter is stored but not acknowledged, which leaves the owner as a crash at that moment would.
+/// Storing the letter fails, which leaves the owner as a crash at that moment would.
 #[tokio::test]
 async fn a_message_has_no_effect_once_its_dead_letter_may_be_stored() {
     let mut ring = ring_with_orders().await;

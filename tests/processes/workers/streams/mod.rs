@@ -1,0 +1,14 @@
+//! Stream consumers with failing messages, unusual stream settings and the commands of operators.
+
+mod dead_letters;
+mod intake;
+mod keys;
+mod leaf;
+mod losses;
+mod mirrors;
+mod permissions;
+mod reading;
+mod redrive;
+mod skip;
+mod stalls;
+mod status;

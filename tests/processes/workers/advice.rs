@@ -28,12 +28,13 @@ impl WorkerRing {
         }
     }
 
-    /// Like `follow`, for a command that opens an editor, in which this gives `setting` a new value.
-    pub async fn follow_in_editor(&self, advice: &str, setting: &str, value: &str) {
+    /// Like `follow`, for a command that opens an editor, in which this gives the settings new values.
+    pub async fn follow_in_editor(&self, advice: &str, settings: &[(&str, &str)]) {
         let folder = tempfile::tempdir().unwrap();
         let editor = folder.path().join("editor.sh");
-        let script =
-            format!(r#"text=$(sed 's/{setting}: .*/{setting}: {value}/' "$1") && printf '%s\n' "$text" >"$1""#);
+
+        let edits = String::from_iter(settings.iter().map(|(name, value)| format!("s/{name}: .*/{name}: {value}/;")));
+        let script = format!(r#"text=$(sed '{edits}' "$1") && printf '%s\n' "$text" >"$1""#);
         std::fs::write(&editor, script).unwrap();
 
         let mut command = self.nats_command(command_in(advice).strip_prefix("nats ").unwrap());

@@ -125,12 +125,10 @@ async fn a_rebuild_of_lost_state_applies_a_redriven_message_once() {
     assert_eq!(ring.state("w1", "a").await, 11);
 }
 
-#[tokio::test]
-async fn a_new_message_with_the_sequence_of_a_blocked_one_is_not_shown_as_blocked() {
-    let mut ring = ring_with_orders().await;
+async fn recreate_stream_with_blocked_message(mut ring: StatefulRing, flags: &str) {
     ring.billing.publish("orders.a", FAIL).await;
 
-    start_one(&mut ring, "--max-attempts 1").await;
+    start_one(&mut ring, flags).await;
     ring.billing.wait_for_line("stream status", "message 1 of key 'a'").await;
     ring.cluster.take("w1").drain(LIMIT).await;
 
@@ -138,6 +136,19 @@ async fn a_new_message_with_the_sequence_of_a_blocked_one_is_not_shown_as_blocke
     ring.billing.add_stream("ORDERS", json!({})).await;
     ring.billing.publish("orders.a", ONE).await;
 
-    start_one(&mut ring, "--max-attempts 1").await;
+    start_one(&mut ring, flags).await;
     ring.billing.wait_for_stream_status(json!({ "paused": true, "read_through": 1, "blocked": [] })).await;
+}
+
+#[tokio::test]
+async fn a_new_message_with_the_sequence_of_a_blocked_one_is_not_shown_as_blocked() {
+    let ring = ring_with_orders().await;
+    let flags = format!("--max-attempts 1 --data-dir {}", ring.folder_of("w1").display());
+
+    recreate_stream_with_blocked_message(ring, &flags).await;
+}
+
+#[tokio::test]
+async fn a_stream_that_is_recreated_while_the_state_is_lost_pauses_the_ring() {
+    recreate_stream_with_blocked_message(ring_with_orders().await, "--max-attempts 1").await;
 }

@@ -93,7 +93,7 @@ async fn the_streams_limit_on_unacknowledged_messages_is_reported_until_it_is_ra
     let alert = wait_for_stall(&ring, "all intake has stopped: the stream allows only 10 unacknowledged").await;
     assert!(group.billing.follow(&alert).await.contains("message 1 of key 'orders.blocked'"));
 
-    group.billing.follow_in_editor("'nats stream edit ORDERS --interactive'", "max_ack_pending", "100").await;
+    group.billing.follow_in_editor("'nats stream edit ORDERS --interactive'", &[("max_ack_pending", "100")]).await;
     assert_eq!(group.handled_keys(1).await, ["orders.other"]);
 }
 

@@ -10,7 +10,6 @@ use crate::workers::fixture::until;
 on_each_server!(
     purging_one_filter_of_an_interest_stream_spares_the_other,
     a_backlog_that_expires_with_its_consumer_is_warned_of_and_reported,
-    the_advised_edit_keeps_the_consumer_from_expiring,
     the_advised_command_keeps_the_consumers_of_a_prepared_stream,
     no_message_that_is_purged_during_a_pause_runs,
 );
@@ -24,7 +23,7 @@ fn expiring_after(seconds: u64) -> Value {
     json!({ "retention": "interest", "consumer_limits": { "inactive_threshold": seconds * 1_000_000_000 } })
 }
 
-async fn purge_one_filter_while_stopped(server: NatsServer, retention: &str, warning: Option<&str>) {
+async fn purge_one_filter_while_stopped(server: NatsServer, retention: &str) {
     let group = ConsumerGroup::unprepared(server, 4, json!({ "retention": retention })).await;
     let consumer = || group.consumer().filter("orders.kept").filter("orders.purged");
 
@@ -32,11 +31,14 @@ async fn purge_one_filter_while_stopped(server: NatsServer, retention: &str, war
     group.billing.publish("orders.kept", "").await;
     group.handled(1).await;
 
-    if let Some(warning) = warning {
-        wait_for_warning(&ring, warning).await;
+    if retention == "workqueue" {
+        wait_for_warning(&ring, "stop the ring and delete its consumer before such a purge").await;
+        ring.shutdown().await.unwrap();
+        group.delete_consumer().await;
+    } else {
+        ring.shutdown().await.unwrap();
     }
 
-    ring.shutdown().await.unwrap();
     group.publish_many("orders.kept", "", 100).await;
     group.publish_many("orders.purged", "", 100).await;
     group.billing.nats("stream purge ORDERS --subject orders.purged --force").await;
@@ -47,7 +49,7 @@ async fn purge_one_filter_while_stopped(server: NatsServer, retention: &str, war
 }
 
 async fn purging_one_filter_of_an_interest_stream_spares_the_other(server: fn() -> NatsServer) {
-    purge_one_filter_while_stopped(server(), "interest", None).await;
+    purge_one_filter_while_stopped(server(), "interest").await;
 }
 
 #[tokio::test]
@@ -56,9 +58,9 @@ async fn purging_one_filter_of_an_interest_stream_spares_the_other_on_2_14() {
 }
 
 #[tokio::test]
-async fn an_old_work_queue_causes_a_warning_and_loses_nothing_to_a_purge_while_the_ring_is_stopped() {
+async fn an_old_work_queue_causes_a_warning_and_loses_nothing_to_a_purge_that_follows_the_advice() {
     for server in [oldest_server, server_2_14] {
-        purge_one_filter_while_stopped(server(), "workqueue", Some("stop the ring for such a purge")).await;
+        purge_one_filter_while_stopped(server(), "workqueue").await;
     }
 }
 
@@ -99,18 +101,32 @@ async fn a_backlog_that_expires_with_its_consumer_is_warned_of_and_reported(serv
     tokio::join!(lose_backlog("orders.k"), lose_backlog("orders.*"));
 }
 
-async fn the_advised_edit_keeps_the_consumer_from_expiring(server: fn() -> NatsServer) {
-    let group = ConsumerGroup::unprepared(server(), 1, expiring_after(600)).await;
+/// `threshold_nanos` is that of the ring's consumer afterwards.
+async fn follow_advice_on_expiry(server: NatsServer, settings: &[(&str, &str)], threshold_nanos: Value) {
+    let group = ConsumerGroup::unprepared(server, 1, expiring_after(600)).await;
     let ring = group.join("a").await;
     group.billing.publish("orders.k", "fail").await;
 
     let warning = wait_for_warning(&ring, "deletes an inactive consumer").await;
-    let value = warning.split_once("inactive_threshold to ").unwrap().1.split(' ').next().unwrap();
-    group.billing.follow_in_editor(&warning, "inactive_threshold", value).await;
+    group.billing.follow_in_editor(&warning, settings).await;
 
-    group.wait_for_consumer("it no longer expires", |info| info["config"]["inactive_threshold"].is_null()).await;
+    group.wait_for_consumer("it is replaced", |info| info["config"]["inactive_threshold"] == threshold_nanos).await;
     assert_eq!(group.billing.stored_count("ORDERS").await, 1);
+
+    assert!(settings.iter().all(|(name, value)| warning.contains(name) && warning.contains(value)), "{warning}");
     until("the warning ends", || ring.consumer_report().unwrap().warnings.is_empty()).await;
+}
+
+#[tokio::test]
+async fn the_advised_edit_keeps_the_consumer_from_expiring() {
+    follow_advice_on_expiry(NatsServer::start(), &[("inactive_threshold", "0s")], Value::Null).await;
+}
+
+/// That server cannot remove the limit while the stream has a consumer.
+#[tokio::test]
+async fn the_advised_edit_for_an_old_server_keeps_the_consumer_for_years() {
+    let settings = [("inactive_threshold", "87600h"), ("max_ack_pending", "65536")];
+    follow_advice_on_expiry(oldest_server(), &settings, json!(87_600 * 3600 * 1_000_000_000_u64)).await;
 }
 
 async fn the_advised_command_keeps_the_consumers_of_a_prepared_stream(server: fn() -> NatsServer) {

@@ -119,24 +119,24 @@ async fn one_consumer_reads_all_letters() {
 #[tokio::test]
 async fn a_letter_is_kept_if_it_would_push_out_an_unfinished_message() {
     for retention in ["limits", "workqueue"] {
-        let config = json!({ "retention": retention, "max_msgs": 5 });
+        let config = json!({ "retention": retention, "max_msgs": 4 });
         let group = ConsumerGroup::unprepared(NatsServer::start(), 1, config).await;
         let billing = &group.billing;
-        group.publish_many("orders.k", "fail", 5).await;
+        group.publish_many("orders.k", "fail", 2).await;
 
-        let ring = fail_and_repair(&group, 5).await;
-        billing.wait_for_stream_status(json!({ "position": 6 })).await;
+        let ring = fail_and_repair(&group, 2).await;
+        billing.wait_for_stream_status(json!({ "position": 3 })).await;
         billing.run("stream pause", 0).await;
-        group.publish_many("orders.waiting", "", 3).await;
+        group.publish_many("orders.waiting", "", 4).await;
 
         billing.run("stream redrive --force", 2).await;
-        assert_eq!(billing.stored_count("DEAD").await, 3);
+        assert_eq!(billing.stored_count("DEAD").await, 2);
 
         billing.run("stream resume", 0).await;
-        billing.wait_for_stream_status(json!({ "position": 11 })).await;
+        billing.wait_for_stream_status(json!({ "position": 7 })).await;
         billing.run("stream redrive", 0).await;
 
-        group.assert_once_in_order(8).await;
+        group.assert_once_in_order(6).await;
         assert_eq!(ring.consumer_report().unwrap().recently_missed, None);
     }
 }

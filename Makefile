@@ -27,7 +27,7 @@ BOTH := --no-print-directory -j2
 
 .DEFAULT_GOAL := help
 .PHONY: help help-all run test test-tools test-install verify checks fix bench bench-check table guards-table large memory rules
-.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-memory sim-guards model deny-version
+.PHONY: features openapi monitoring explore install clients previous faults busy sim sim-state sim-streams sim-memory sim-guards model deny-version
 .PHONY: instructions build-release bench-workers bench-state bench-ui bench-overload lint test-long pgo
 .PHONY: dist test-dist check-platforms build-profiling bench-backup release-check test-upgrades previous-all
 .PHONY: build-program server-beside install-beside
@@ -151,7 +151,7 @@ table: install ## benchmark against baselines and peers, into docs/reference/per
 pgo: install ### build target/pgo/nats-ring with profile-guided optimisation; needs llvm-profdata
 	scripts/pgo.sh
 
-bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput prepared calls failover memory' ROUNDS=5
+bench-workers: install ### benchmark stream consumers and the sidecar; ONLY='throughput retention prepared calls failover memory' ROUNDS=5
 	$(BUILD_BASELINES)
 	go -C benches/table/pcgroups build -o '$(abspath $(TARGET))/tools/bin/pcgroups-member'
 	python3 -B benches/table/workers.py $(ONLY)
@@ -192,6 +192,9 @@ endif
 
 sim-state: ### simulate stateful rings; SEEDS=0..1000
 	SIM_STATE_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+
+sim-streams: ### simulate stream consumers; SEEDS=0..1000
+	SIM_STREAM_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 
 sim-memory: ### simulate caches that are short of memory, with data directories; SEEDS=0..1000
 	SIM_MEMORY_SEEDS='$(or $(SEEDS),0..1000)' $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
@@ -271,8 +274,8 @@ build-checks:
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks --no-run
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
-# 120 that vary how a command reaches its owner, and 40 with unequal memory. Then 60 stateful rings and 120 full caches.
-# Seeds below 501 never read from replicas.
+# 120 that vary how a command reaches its owner, and 40 with unequal memory. Then 60 stateful rings, 140 stream
+# consumers and 120 full caches. Seeds below 501 never read from replicas.
 sim-short: ### run the simulation's seeds of `make checks`
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
@@ -281,6 +284,7 @@ sim-short: ### run the simulation's seeds of `make checks`
 	SIM_SEEDS=6000000000..6000000120 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=7000000000..7000000040 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
+	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture
 
 # Shows that the benchmarks run, for a second or two each. It does not measure.

@@ -8,6 +8,7 @@ import tempfile
 import time
 from pathlib import Path
 from statistics import median
+from typing import NamedTuple
 
 from ground import BARE, PROGRAM, Ground, free_port, number_in, output, wait_for
 
@@ -31,6 +32,13 @@ class Member:
         return int(self.log.read_text().rsplit("\n", 2)[-2])
 
 
+class Turn(NamedTuple):
+    """How one contender did on one backlog."""
+
+    rate: float
+    server_cpu_micros: float
+
+
 def handled(members: list[Member]) -> int:
     return sum(member.count() for member in members)
 
@@ -42,8 +50,9 @@ def wait_for_count(members: list[Member], count: int, seconds: float) -> bool:
     return handled(members) >= count
 
 
-def create_stream(ground: Ground) -> None:
-    output("nats", "-s", ground.nats, "stream", "add", "BENCH", "--subjects", "bench.*", "--defaults")
+def create_stream(ground: Ground, retention: str = "limits") -> None:
+    settings = ["--subjects", "bench.*", "--retention", retention, "--defaults"]
+    output("nats", "-s", ground.nats, "stream", "add", "BENCH", *settings)
 
 
 def wait_for_ring(ground: Ground, ring: str, nodes: int) -> None:
@@ -89,14 +98,37 @@ def wait_until_idle(members: list[Member]) -> None:
         pass
 
 
+def take_turn(ground: Ground, name: str, members: list[Member]) -> Turn:
+    """Resumes a paused contender for one backlog."""
+    before = handled(members)
+    start = time.time() + 1
+    output(BARE, "workers", "pause", ground.nats, name, start)
+
+    cpu_before = server_cpu_seconds(ground)
+    wait_for_count(members, before + BACKLOG, TURN_SECONDS + 1)
+    rate = (handled(members) - before) / (time.time() - start)
+
+    output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
+    wait_until_idle(members)
+
+    return Turn(rate, (server_cpu_seconds(ground) - cpu_before) * 1e6 / (handled(members) - before))
+
+
+def print_turns(turns: dict[str, list[Turn]]) -> None:
+    for name in turns:
+        for field, unit, digits in [("rate", "messages/s", 0), ("server_cpu_micros", "µs of server CPU", 1)]:
+            values = [getattr(turn, field) for turn in turns[name]]
+            ratios = [value / getattr(plain, field) for value, plain in zip(values, turns["plain"], strict=True)]
+            print(f"{name}: {spread(values, digits)} {unit}; / plain: {spread(ratios)}")
+
+
 def compare_with_plain(ground: Ground, contenders: dict[str, list[Member]]) -> None:
     """The contenders take turns on one backlog. The others' JetStream consumers are paused meanwhile."""
     contenders["plain"] = [Member(ground, BARE, "workers", "plain", ground.nats)]
     assert all(wait_for_count(members, 1000, 60) for members in contenders.values())
     output(BARE, "workers", "pause", ground.nats, "", time.time() + 3600)
 
-    rates: dict[str, list[float]] = {name: [] for name in contenders}
-    cpu_micros: dict[str, list[float]] = {name: [] for name in contenders}
+    turns: dict[str, list[Turn]] = {name: [] for name in contenders}
 
     for _ in range(ROUNDS):
         counts = {name: handled(members) for name, members in contenders.items()}
@@ -104,21 +136,9 @@ def compare_with_plain(ground: Ground, contenders: dict[str, list[Member]]) -> N
 
         for name, members in contenders.items():
             assert handled(members) == counts[name], f"{name} ran out of turn"
-            start = time.time() + 1
-            output(BARE, "workers", "pause", ground.nats, name, start)
+            turns[name].append(take_turn(ground, name, members))
 
-            cpu_before = server_cpu_seconds(ground)
-            wait_for_count(members, counts[name] + BACKLOG, TURN_SECONDS + 1)
-            rates[name].append((handled(members) - counts[name]) / (time.time() - start))
-
-            output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
-            wait_until_idle(members)
-            cpu_micros[name].append((server_cpu_seconds(ground) - cpu_before) * 1e6 / (handled(members) - counts[name]))
-
-    for name in contenders:
-        for unit, values, digits in [("messages/s", rates, 0), ("µs of server CPU", cpu_micros, 1)]:
-            ratios = [ours / plain for ours, plain in zip(values[name], values["plain"], strict=True)]
-            print(f"{name}: {spread(values[name], digits)} {unit}; / plain: {spread(ratios)}")
+    print_turns(turns)
 
 
 def throughput() -> None:
@@ -143,6 +163,27 @@ def prepared() -> None:
             contenders[group] = [Member(ground, *command, f"m{n}", pending) for n in (1, 2, 3)]
 
         compare_with_plain(ground, contenders)
+
+
+def retention() -> None:
+    """Each contender has its own server, because a work queue allows one consumer, and only the last one deletes."""
+    for kind in ("limits", "interest", "work"):
+        with Ground() as ours, Ground() as theirs:
+            create_stream(ours, kind)
+            create_stream(theirs, kind)
+
+            plain = [Member(theirs, BARE, "workers", "plain", theirs.nats)]
+            contenders = {"ring": (ours, start_ring(ours)), "plain": (theirs, plain)}
+            turns: dict[str, list[Turn]] = {name: [] for name in contenders}
+
+            for _ in range(ROUNDS):
+                for name, (ground, members) in contenders.items():
+                    output(BARE, "workers", "pause", ground.nats, name, time.time() + 3600)
+                    output(BARE, "workers", "publish", ground.nats, BACKLOG)
+                    turns[name].append(take_turn(ground, name, members))
+
+            print(f"{kind} retention")
+            print_turns(turns)
 
 
 def calls() -> None:
@@ -191,7 +232,7 @@ def memory() -> None:
             print(f"peak resident memory with a backlog of {backlog:,}: {peak_kib / 1024:.1f} MiB")
 
 
-PARTS = {"throughput": throughput, "prepared": prepared, "calls": calls, "failover": failover, "memory": memory}
+PARTS = {part.__name__: part for part in (throughput, retention, prepared, calls, failover, memory)}
 
 if __name__ == "__main__":
     for part in sys.argv[1:] or PARTS:

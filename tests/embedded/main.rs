@@ -32,3 +32,4 @@ mod ring_client;
 mod ring_client_faults;
 mod shared_connections;
 mod store_conformance;
+mod stream_conformance;

@@ -35,13 +35,15 @@ enum Shown {
     ByCopies,
     /// A seed of the stateful service's simulation: see its `CAUGHT`.
     ByState,
+    /// A seed of the stream consumers' simulation: see its `CAUGHT`.
+    ByStreams,
     /// A server unit test, which explains why a whole ring never reaches the case.
     ByServer,
     /// A dedicated test, because no seed reached the case.
     ByTest,
 }
 
-use Shown::{By, ByCopies, ByMachine, ByServer, ByState, ByTest, With};
+use Shown::{By, ByCopies, ByMachine, ByServer, ByState, ByStreams, ByTest, With};
 
 /// Source of the ring model's guard tests.
 const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.rs");
@@ -49,6 +51,8 @@ const MACHINES: &str = include_str!("../../src/ring/machine/tests/world/guards.r
 const COPIES: &str = include_str!("../../src/replica/tests/guards.rs");
 /// Source of the stateful service's guard tests.
 const STATE: &str = include_str!("state/mod.rs");
+/// Source of the stream consumers' guard tests.
+const STREAMS: &str = include_str!("streams/mod.rs");
 /// Source of the server's unit tests.
 const SERVERS: &str = include_str!("../../src/rpc/server/tests.rs");
 
@@ -136,6 +140,8 @@ const SHOWN: &[(Guard, Shown)] = &[
     (Guard::EvictedGainsNothing, ByTest),
     (Guard::SyncSparesOwned, ByTest),
     (Guard::CompleteTakesOver, ByTest),
+    (Guard::FetchExceptions, ByStreams),
+    (Guard::LetterHeld, ByStreams),
 ];
 
 /// A seed that fails without the guards and passes with them.
@@ -223,7 +229,7 @@ fn without_any_one_guard_a_seed_breaks() {
             let (others, seed): (&[Guard], u64) = match *shown {
                 By(seed) => (&[], seed),
                 With(others, seed) => (others, seed),
-                ByMachine | ByCopies | ByServer | ByState | ByTest => continue,
+                ByMachine | ByCopies | ByServer | ByState | ByStreams | ByTest => continue,
             };
 
             match shows_with(*guard, others, seed) {
@@ -263,6 +269,7 @@ fn every_guard_is_in_the_table_and_in_the_document_with_its_seed() {
             ByMachine => in_world(*guard, MACHINES, "ring model"),
             ByCopies => in_world(*guard, COPIES, "replica model"),
             ByState => in_world(*guard, STATE, "stateful ring"),
+            ByStreams => in_world(*guard, STREAMS, "stream consumers"),
             ByServer => {
                 assert!(SERVERS.contains(&format!("without(&[Guard::{guard:?}])")), "{}", guard.name());
                 "| server test: ".to_owned()

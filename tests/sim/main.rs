@@ -7,6 +7,7 @@
 //! - `make sim` resumes the last campaign (`SIM_SEEDS=`).
 //! - `make sim SEED=n` replays one seed and prints its timeline (`SIM_SEED=n`).
 //! - `make sim-state SEEDS=a..b` simulates the stateful service (`SIM_STATE_SEEDS=a..b`).
+//! - `make sim-streams SEEDS=a..b` simulates stream consumers (`SIM_STREAM_SEEDS=a..b`).
 //! - `make sim-memory SEEDS=a..b` simulates caches that are short of memory (`SIM_MEMORY_SEEDS=a..b`).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
@@ -23,6 +24,7 @@ mod generator;
 mod guards;
 mod history;
 mod invariants;
+mod jetstream;
 mod link_faults;
 mod link_model;
 mod load;
@@ -34,10 +36,13 @@ mod panics;
 mod regressions;
 mod run;
 mod schedule;
+mod seeds;
 mod service;
 mod state;
+mod streams;
 mod values;
 mod ways;
+mod workers;
 mod world;
 
 use campaign::Campaign;

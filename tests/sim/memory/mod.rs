@@ -74,16 +74,9 @@ async fn perform_steps(world: &World, ledger: &Ledger) -> Verdict {
     Ok(())
 }
 
-fn selected_seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("SIM_MEMORY_SEEDS") else { return FEW };
-    let (first, end) = text.split_once("..").expect("SIM_MEMORY_SEEDS is a..b");
-
-    first.parse().expect("a seed")..end.parse().expect("a seed")
-}
-
 #[test]
 fn rings_under_memory_pressure_keep_their_invariants() {
-    let seeds = selected_seeds();
+    let seeds = crate::seeds::selected("SIM_MEMORY_SEEDS", FEW);
     let remaining = Mutex::new(seeds.clone());
     let next_seed = || remaining.lock().unwrap().next();
     let failed = Mutex::new(Vec::new());

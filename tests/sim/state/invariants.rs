@@ -6,14 +6,9 @@ use std::time::Duration;
 use nats_ring::types::Time;
 
 use super::history::{CallOutcome, CallRecord, Counter, History, TurnNumber};
+use crate::workers::{Verdict, ensure};
 
 /// `Err` describes the violation.
-pub(super) type Verdict = Result<(), String>;
-
-pub(super) fn ensure(holds: bool, invariant: &str, details: impl FnOnce() -> String) -> Verdict {
-    if holds { Ok(()) } else { Err(format!("{invariant}: {}", details())) }
-}
-
 /// Checks all invariants. The ring must have had time to fire all timers and publish all messages.
 pub(super) fn check(history: &History, key: &str, last: Counter) -> Verdict {
     let mut committed: Vec<_> = std::iter::successors(last.last_turn, |turn| history.turns[*turn].previous).collect();

@@ -8,7 +8,8 @@ use nats_ring::state::request_id;
 use nats_ring::types::Executed;
 
 use super::history::{CallOutcome, CallRecord, Increment};
-use super::world::{Entrance, KEYS, World};
+use super::world::World;
+use crate::workers::{Entrance, KEYS};
 
 pub(super) const TIMER_MAX: Duration = Duration::from_secs(4);
 const THINK_TIME_MAX: Duration = Duration::from_millis(250);
@@ -70,7 +71,7 @@ pub(super) async fn send(world: &World, key: &str, call: Call) -> CallOutcome {
     let outcome = outcome.unwrap_or(CallOutcome::Unknown);
 
     let ended_at = world.ring.clock().now();
-    world.recorder.history().calls.push(CallRecord { key: key.to_owned(), increment, sent_at, ended_at, outcome });
+    world.workload.history().calls.push(CallRecord { key: key.to_owned(), increment, sent_at, ended_at, outcome });
 
     outcome
 }

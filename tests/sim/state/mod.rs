@@ -1,10 +1,9 @@
-//! Simulates the stateful service. In each seed, callers (`load`) use a ring (`world`) through a series of `faults`.
+//! Simulates the stateful service. In each seed, callers (`load`) use a ring (`world`) through a series of faults.
 //! The `invariants` are then checked on the `history`, and each node is killed in turn to compare the replicas. Finally,
 //! the handlers of other keys make `trouble`.
 //!
 //! `SIM_STATE_SEEDS=a..b` selects the seeds.
 
-mod faults;
 mod history;
 mod invariants;
 mod load;
@@ -16,12 +15,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nats_ring::types::guard::{Guard, without};
+use nats_ring::types::guard::Guard;
 
-use history::{CallOutcome, Counter, History};
-use invariants::{Verdict, ensure};
+use history::{CallOutcome, Counter, History, Recorder};
 use load::Call;
-use world::{KEYS, World};
+use world::World;
+
+use crate::seeds;
+use crate::workers::faults::{self, LOSSLESS, RESTARTS};
+use crate::workers::{KEYS, Storage, Verdict, ensure};
 
 /// The seeds that run by default: each kind of storage at both consistency levels.
 const FEW: Range<u64> = 0..6;
@@ -39,8 +41,6 @@ const CAUGHT: [(Guard, u64, &str); 4] = [
     (Guard::PublishAfterCommit, 0, "only committed messages are published"),
     (Guard::TimerRecheck, 0, "a timer never fires early"),
 ];
-/// How many seeds are tried, from the recorded one on, if a change of timing has made that one pass.
-const GUARD_SEEDS_MAX: u64 = 100;
 
 struct Outcome {
     verdict: Verdict,
@@ -51,14 +51,14 @@ fn run_seed(seed: u64) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
 
     let seed_run = async {
-        let world = World::new(seed).await;
+        let world = World::new(seed, Storage::of_seed(seed), |ring| Recorder::new(ring.clock())).await;
         let verdict = tokio::select! {
             biased;
             () = world.run_stream() => unreachable!(),
             verdict = run(&world) => verdict,
         };
 
-        Outcome { verdict, history: world.recorder.history().clone() }
+        Outcome { verdict, history: world.workload.history().clone() }
     };
 
     let (outcome, broken) = crate::panics::watch(|| runtime.block_on(seed_run));
@@ -101,8 +101,11 @@ async fn call_through_faults(world: &World) -> Verdict {
 }
 
 async fn inject_faults(world: &World) -> Verdict {
+    let restarts = if world.storage == Storage::Memory { &[][..] } else { &RESTARTS };
+    let choices = [&LOSSLESS, restarts].concat();
+
     for _ in 0..FAULTS {
-        faults::inject_one(world).await?;
+        faults::inject_one(world, &choices).await?;
     }
 
     Ok(())
@@ -122,7 +125,7 @@ async fn read_all(world: &World) -> Result<Vec<Counter>, String> {
 }
 
 fn check_history(world: &World, states: &[Counter]) -> Verdict {
-    let history = world.recorder.history();
+    let history = world.workload.history();
 
     for (key, state) in KEYS.iter().zip(states) {
         invariants::check(&history, key, *state)?;
@@ -146,16 +149,9 @@ async fn compare_replicas(world: &World, states: &[Counter]) -> Verdict {
     Ok(())
 }
 
-fn selected_seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("SIM_STATE_SEEDS") else { return FEW };
-    let (first, end) = text.split_once("..").expect("SIM_STATE_SEEDS is a..b");
-
-    first.parse().expect("a seed")..end.parse().expect("a seed")
-}
-
 #[test]
 fn stateful_rings_keep_their_invariants() {
-    let seeds = selected_seeds();
+    let seeds = seeds::selected("SIM_STATE_SEEDS", FEW);
     let mut failed = Vec::new();
 
     for seed in seeds.clone() {
@@ -177,16 +173,5 @@ fn the_same_seed_produces_the_same_history() {
 
 #[test]
 fn each_guard_of_the_service_has_a_seed_that_fails_without_it() {
-    for (guard, recorded, invariant) in CAUGHT {
-        let breaks_invariant = |seed: &u64| {
-            let _off = without(&[guard]);
-            run_seed(*seed).verdict.is_err_and(|violation| violation.starts_with(invariant))
-        };
-
-        let seed = (recorded..recorded + GUARD_SEEDS_MAX).find(breaks_invariant);
-        let seed = seed.unwrap_or_else(|| panic!("no seed fails without {}", guard.name()));
-
-        println!("{:24} seed {seed}", guard.name());
-        assert_eq!(run_seed(seed).verdict, Ok(()), "seed {seed} with {}", guard.name());
-    }
+    seeds::assert_guards_are_needed(&CAUGHT, |seed| run_seed(seed).verdict);
 }

@@ -9,9 +9,9 @@ use nats_ring::{Bytes, ServiceError};
 use serde::{Deserialize, Serialize};
 
 use super::history::{CallOutcome, Counter};
-use super::invariants::{Verdict, ensure};
 use super::load;
 use super::world::World;
+use crate::workers::{Verdict, ensure};
 
 /// Starts the names of the keys with trouble. Their timers always fail, some of them slowly.
 pub(super) const TROUBLED: &str = "troubled";
@@ -86,7 +86,7 @@ pub(super) async fn fail_timer(attempt: u32) -> Result<(), ServiceError> {
 
 /// Calls troubled and healthy keys side by side.
 pub(super) async fn run(world: &World) -> Verdict {
-    let first_call = world.recorder.history().calls.len();
+    let first_call = world.workload.history().calls.len();
     let is_over = Cell::new(false);
     let healthy = join_all((0..CALLERS).map(|_| load::run_caller(world, &is_over)));
 
@@ -99,7 +99,7 @@ pub(super) async fn run(world: &World) -> Verdict {
 
     futures::join!(healthy, troubled).1?;
 
-    world.recorder.history().calls[first_call..].iter().try_for_each(|call| {
+    world.workload.history().calls[first_call..].iter().try_for_each(|call| {
         let is_prompt = call.ended_at.since(call.sent_at) <= HEALTHY_CALL_MAX;
         let has_reply = matches!(call.outcome, CallOutcome::Replied(_));
 
@@ -119,7 +119,7 @@ async fn call_troubled_keys(world: &World) -> Verdict {
             format!("{trouble:?}: {result:?}")
         })?;
 
-        let runs = world.recorder.history().troubled_runs.iter().filter(|run| **run == trouble.request).count();
+        let runs = world.workload.history().troubled_runs.iter().filter(|run| **run == trouble.request).count();
         ensure(runs <= 1, "a call in a healthy ring runs once", || format!("{trouble:?} ran {runs} times"))?;
     }
 

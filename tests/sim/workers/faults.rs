@@ -1,19 +1,17 @@
-//! The faults of a run. Each ends by itself, and none may lose an acknowledged turn: a node loses its data only while
-//! other replicas have it.
+//! The faults of a ring of workers. Each ends by itself.
 
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use nats_ring::testing::{BusFaults, Link, LinkShape};
 
-use super::invariants::Verdict;
-use super::world::{KEYS, LEASE, Storage, World};
+use super::{KEYS, LEASE, Verdict, WorkerRing, Workload};
 
 const NODES_MIN: usize = 3;
 const NODES_MAX: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fault {
+pub(crate) enum Fault {
     Crash,
     /// A crash after the node's last changes have reached no replica.
     CrashUnheard,
@@ -30,8 +28,9 @@ enum Fault {
     DrainAll,
 }
 
-/// A fault that is listed several times is more likely.
-const WITH_ANY_STORAGE: [Fault; 16] = [
+/// In these, a node loses its data only while other replicas have it. A fault that is listed several times is
+/// more likely.
+pub(crate) const LOSSLESS: [Fault; 16] = [
     Fault::Crash,
     Fault::CrashUnheard,
     Fault::CrashUnheard,
@@ -49,12 +48,12 @@ const WITH_ANY_STORAGE: [Fault; 16] = [
     Fault::NatsOutage,
     Fault::MetadataLoss,
 ];
-const WITH_DATA_DIRS: [Fault; 3] = [Fault::KillAll, Fault::KillAll, Fault::DrainAll];
+/// These lose any state that is not in a data directory.
+pub(crate) const RESTARTS: [Fault; 3] = [Fault::KillAll, Fault::KillAll, Fault::DrainAll];
 
 /// Injects a random fault, half of the time on an unreliable network, and waits until the ring has recovered.
-pub(super) async fn inject_one(world: &World) -> Verdict {
-    let restarts = if world.storage == Storage::Memory { &[][..] } else { &WITH_DATA_DIRS };
-    let fault = world.choose(&[&WITH_ANY_STORAGE, restarts].concat()).unwrap();
+pub(crate) async fn inject_one(world: &WorkerRing<impl Workload>, choices: &[Fault]) -> Verdict {
+    let fault = world.choose(choices).unwrap();
     let network = if world.rng.hits(0.5) { unreliable_network(world) } else { BusFaults::default() };
 
     world.ring.set_bus_faults(network);
@@ -62,7 +61,7 @@ pub(super) async fn inject_one(world: &World) -> Verdict {
 
     let victim = choose_victim(world);
     let description = format!("{:?}: {fault:?} of {victim} with {network:?}", world.ring.clock().now());
-    world.recorder.history().faults.push(description);
+    world.workload.record_fault(fault, description);
 
     inject(world, fault, &victim).await?;
     world.wait_up_to(LEASE).await;
@@ -71,7 +70,7 @@ pub(super) async fn inject_one(world: &World) -> Verdict {
     world.settle().await
 }
 
-fn unreliable_network(world: &World) -> BusFaults {
+fn unreliable_network(world: &WorkerRing<impl Workload>) -> BusFaults {
     BusFaults {
         delay: Duration::from_millis(world.rng.up_to(60)),
         loss: world.rng.up_to(8) as f64 / 100.0,
@@ -81,7 +80,7 @@ fn unreliable_network(world: &World) -> BusFaults {
 }
 
 /// Usually an owner.
-fn choose_victim(world: &World) -> String {
+fn choose_victim(world: &WorkerRing<impl Workload>) -> String {
     let names = world.names();
     let owner = world.ring.node(&names[0]).node_for(world.choose(&KEYS).unwrap());
 
@@ -91,7 +90,7 @@ fn choose_victim(world: &World) -> String {
     }
 }
 
-async fn inject(world: &World, fault: Fault, victim: &str) -> Verdict {
+async fn inject(world: &WorkerRing<impl Workload>, fault: Fault, victim: &str) -> Verdict {
     let ring = &world.ring;
 
     match fault {
@@ -157,7 +156,7 @@ async fn inject(world: &World, fault: Fault, victim: &str) -> Verdict {
     Ok(())
 }
 
-async fn crash_unheard(world: &World, victim: &str) {
+async fn crash_unheard(world: &WorkerRing<impl Workload>, victim: &str) {
     let mut others = world.names();
     others.retain(|name| name != victim);
 
@@ -170,13 +169,13 @@ async fn crash_unheard(world: &World, victim: &str) {
     replace(world, victim).await;
 }
 
-async fn crash_and_replace(world: &World, victim: &str) {
+async fn crash_and_replace(world: &WorkerRing<impl Workload>, victim: &str) {
     world.crash(victim).await;
     replace(world, victim).await;
 }
 
 /// Restarts a node that has ended, starts another, or leaves it at that if enough remain.
-async fn replace(world: &World, name: &str) {
+async fn replace(world: &WorkerRing<impl Workload>, name: &str) {
     world.wait_up_to(LEASE * 2).await;
 
     if world.rng.hits(0.5) {
@@ -187,7 +186,7 @@ async fn replace(world: &World, name: &str) {
 }
 
 /// Starts the nodes in a random order.
-async fn restart(world: &World, names: &[String]) {
+async fn restart(world: &WorkerRing<impl Workload>, names: &[String]) {
     let start = async |name: &String| {
         world.wait_up_to(LEASE * 2).await;
         world.start(name).await;

@@ -1,0 +1,32 @@
+//! Selects the seeds of the smaller simulations, and finds those that need a guard.
+
+use std::ops::Range;
+
+use nats_ring::types::guard::{Guard, without};
+
+/// How many seeds are tried, from the recorded one on, if a change of timing has made that one pass.
+const GUARD_SEEDS_MAX: u64 = 100;
+
+/// The range `a..b` in this environment variable.
+pub(crate) fn selected(variable: &str, default: Range<u64>) -> Range<u64> {
+    let Ok(text) = std::env::var(variable) else { return default };
+    let (first, end) = text.split_once("..").unwrap_or_else(|| panic!("{variable} is a..b"));
+
+    first.parse().expect("a seed")..end.parse().expect("a seed")
+}
+
+/// `caught` lists, for each guard, a seed that fails without it, and the invariant that it then breaks.
+pub(crate) fn assert_guards_are_needed(caught: &[(Guard, u64, &str)], run_seed: impl Fn(u64) -> Result<(), String>) {
+    for &(guard, recorded, invariant) in caught {
+        let breaks_invariant = |seed: &u64| {
+            let _off = without(&[guard]);
+            run_seed(*seed).is_err_and(|violation| violation.starts_with(invariant))
+        };
+
+        let seed = (recorded..recorded + GUARD_SEEDS_MAX).find(breaks_invariant);
+        let seed = seed.unwrap_or_else(|| panic!("no seed fails without {}", guard.name()));
+
+        println!("{:24} seed {seed}", guard.name());
+        assert_eq!(run_seed(seed), Ok(()), "seed {seed} with {}", guard.name());
+    }
+}

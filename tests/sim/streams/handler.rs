@@ -1,0 +1,120 @@
+//! The handler of every node, with and without state. It fails as each message's fate says.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use nats_ring::consumer::{Consumer, Handler, MessageKey, StreamMessage, StreamOptions};
+use nats_ring::state::{StateHandler, Stateful, Turn};
+use nats_ring::testing::TestRing;
+use nats_ring::types::Clock;
+use nats_ring::{BoxError, Bytes, ErrorCode, Grant, Request, Ring, ServiceError, async_trait, json};
+
+use super::history::{Fate, MessageId, StreamHistory, id_in};
+use super::scenario::{LETTER_SUBJECT, MESSAGE_TIMEOUT, STREAM, StreamScenario};
+use crate::workers::faults::{Fault, RESTARTS};
+use crate::workers::{Storage, Workload};
+
+const SLOW: Duration = Duration::from_millis(150);
+
+#[derive(Clone)]
+pub(super) struct JobHandler {
+    pub(super) scenario: StreamScenario,
+    clock: Arc<dyn Clock>,
+    history: Arc<Mutex<StreamHistory>>,
+}
+
+impl JobHandler {
+    pub(super) fn new(scenario: StreamScenario, clock: Arc<dyn Clock>) -> Self {
+        Self { scenario, clock, history: Arc::default() }
+    }
+
+    pub(super) fn history(&self) -> MutexGuard<'_, StreamHistory> {
+        self.history.lock().unwrap()
+    }
+
+    async fn start_consumer(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
+        let key = MessageKey::Tokens(vec![2]);
+        let filters = self.scenario.filters().iter().copied();
+        let has_letters = self.scenario.letters.is_some();
+
+        if self.scenario.is_stateful {
+            let options = filters.fold(StreamOptions::new(STREAM).message_key(key), StreamOptions::filter);
+            let options = if has_letters { options.dead_letter(LETTER_SUBJECT) } else { options };
+            let service = Stateful::new(self.clone()).reads(["read"]).sync(storage == Storage::SyncedLog);
+
+            return service.consume(options).start_in(ring, name).await.unwrap();
+        }
+
+        let consumer = filters.fold(Consumer::new(STREAM, self.clone()).message_key(key), Consumer::filter);
+        let consumer = if has_letters { consumer.dead_letter(LETTER_SUBJECT) } else { consumer };
+
+        consumer.message_timeout(MESSAGE_TIMEOUT).start_in(ring, name).await.unwrap()
+    }
+
+    async fn run(&self, id: MessageId) -> Result<(), ServiceError> {
+        match self.begin(id) {
+            Fate::Succeeds | Fate::Unselected => {}
+            Fate::Slow => tokio::time::sleep(SLOW).await,
+            Fate::FailsOnce | Fate::Poison => return Err(ServiceError::internal("failed on purpose")),
+            Fate::Unavailable => return Err(ServiceError::new(ErrorCode::Unavailable, "the database is down")),
+            Fate::PanicsOnce => std::panic::resume_unwind(Box::new("panicked on purpose")),
+            Fate::HangsOnce | Fate::Hangs => std::future::pending().await,
+        }
+
+        self.history().messages[id].succeeded_at.push(self.clock.now());
+        Ok(())
+    }
+
+    /// Returns the fate of this attempt.
+    fn begin(&self, id: MessageId) -> Fate {
+        let message = &mut self.history().messages[id];
+        message.started_at.push(self.clock.now());
+
+        match message.fate {
+            Fate::FailsOnce | Fate::PanicsOnce | Fate::HangsOnce if message.started_at.len() > 1 => Fate::Succeeds,
+            fate => fate,
+        }
+    }
+}
+
+#[async_trait]
+impl Handler for JobHandler {
+    async fn handle(&self, _: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+        Ok(self.run(id_in(&message.payload)).await?)
+    }
+}
+
+#[async_trait]
+impl StateHandler for JobHandler {
+    /// The messages that have taken effect, in that order.
+    type State = Vec<MessageId>;
+
+    async fn call(&self, turn: &mut Turn<Self::State>, _: Request) -> Result<Bytes, ServiceError> {
+        json(&turn.state().cloned().unwrap_or_default())
+    }
+
+    async fn message(&self, turn: &mut Turn<Self::State>, message: &StreamMessage) -> Result<(), ServiceError> {
+        let id = id_in(&message.payload);
+        turn.state_or_default().push(id);
+
+        self.run(id).await
+    }
+}
+
+impl Workload for JobHandler {
+    async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring {
+        let node = self.start_consumer(ring, name, storage).await;
+        node.monitor_by(|_| Default::default());
+
+        node
+    }
+
+    fn record_fault(&self, fault: Fault, description: String) {
+        let is_volatile = self.scenario.is_stateful && self.scenario.storage == Storage::Memory;
+        let mut history = self.history();
+
+        history.faults.push(description);
+        history.has_lost_bucket |= fault == Fault::MetadataLoss;
+        history.has_lost_state |= is_volatile && RESTARTS.contains(&fault);
+    }
+}

@@ -1,0 +1,155 @@
+//! A ring of workers under test, and its `faults`. The simulations of state and of streams each give it a workload.
+
+pub(super) mod faults;
+pub(super) mod log;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nats_ring::Ring;
+use nats_ring::coord::{Key, OnLoss, Record, Revision, RingConfig, Store};
+use nats_ring::node::RejoinSettings;
+use nats_ring::testing::TestRing;
+use nats_ring::types::{Consistency, RandomSource};
+use tokio_util::sync::CancellationToken;
+
+use faults::Fault;
+
+pub(super) const LEASE: Duration = Duration::from_secs(2);
+pub(super) const KEYS: [&str; 4] = ["north", "east", "south", "west"];
+const PARTITIONS: u16 = 3;
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(7);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) type Verdict = Result<(), String>;
+
+pub(super) fn ensure(holds: bool, invariant: &str, details: impl FnOnce() -> String) -> Verdict {
+    if holds { Ok(()) } else { Err(format!("{invariant}: {}", details())) }
+}
+
+/// The service that the nodes run, with the history that they share.
+pub(super) trait Workload {
+    async fn start_node(&self, ring: &TestRing, name: &str, storage: Storage) -> Ring;
+    fn record_fault(&self, fault: Fault, description: String);
+}
+
+/// Where the nodes keep their state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Storage {
+    Memory,
+    Log,
+    SyncedLog,
+}
+
+impl Storage {
+    /// Six consecutive seeds cover each kind at both consistency levels.
+    pub(super) fn of_seed(seed: u64) -> Self {
+        [Self::Memory, Self::Log, Self::SyncedLog][(seed % 3) as usize]
+    }
+}
+
+/// A running node, as the callers in its process see it.
+#[derive(Clone)]
+pub(super) struct Entrance {
+    pub(super) node: Ring,
+    /// Cancelled when the process ends.
+    pub(super) exited: CancellationToken,
+}
+
+pub(super) struct WorkerRing<W> {
+    pub(super) ring: TestRing,
+    pub(super) workload: W,
+    pub(super) rng: RandomSource,
+    pub(super) storage: Storage,
+    pub(super) is_stream_silent: Cell<bool>,
+    entrances: RefCell<BTreeMap<String, Entrance>>,
+    names_used: Cell<u32>,
+    _data_dir: tempfile::TempDir,
+}
+
+impl<W: Workload> WorkerRing<W> {
+    /// Creates a ring without nodes.
+    pub(super) async fn new(seed: u64, storage: Storage, workload_in: impl FnOnce(&TestRing) -> W) -> Self {
+        // Prefer tmpfs, because files are synced every simulated second.
+        let data_dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let mut builder = TestRing::builder().seed(seed).partitions(PARTITIONS).lease(LEASE);
+
+        if storage != Storage::Memory {
+            let rejoin = RejoinSettings { keep: Some(data_dir.path().to_owned()), ..RejoinSettings::default() };
+            builder = builder.rejoin_settings(rejoin).keep_every(Some(CHECKPOINT_INTERVAL));
+        }
+
+        let mut config = RingConfig::default();
+        config.consistency = if seed.is_multiple_of(2) { Consistency::Quorum } else { Consistency::Eventual };
+        config.on_loss = if storage == Storage::Memory { OnLoss::Accept } else { OnLoss::Wait };
+
+        let ring = builder.build();
+        let record = Record::Config(Ok(config)).encode();
+        ring.store().cas(&Key::Config.text(), Revision::NONE, record, LEASE).await.unwrap();
+
+        Self {
+            workload: workload_in(&ring),
+            rng: ring.fork_rng(),
+            ring,
+            storage,
+            is_stream_silent: Cell::new(false),
+            entrances: RefCell::default(),
+            names_used: Cell::new(0),
+            _data_dir: data_dir,
+        }
+    }
+
+    pub(super) fn choose<T: Clone>(&self, choices: &[T]) -> Option<T> {
+        let last = choices.len().checked_sub(1)?;
+        Some(choices[self.rng.up_to(last as u64) as usize].clone())
+    }
+
+    /// Lets a random time of up to `max` pass.
+    pub(super) async fn wait_up_to(&self, max: Duration) {
+        self.ring.advance(Duration::from_millis(self.rng.up_to(max.as_millis() as u64))).await;
+    }
+
+    pub(super) fn names(&self) -> Vec<String> {
+        self.entrances.borrow().keys().cloned().collect()
+    }
+
+    pub(super) fn any_entrance(&self) -> Option<Entrance> {
+        let name = self.choose(&self.names())?;
+        Some(self.entrances.borrow()[&name].clone())
+    }
+
+    pub(super) async fn join(&self) {
+        self.names_used.set(self.names_used.get() + 1);
+        self.start(&format!("node-{}", self.names_used.get())).await;
+    }
+
+    pub(super) async fn start(&self, name: &str) {
+        let node = self.workload.start_node(&self.ring, name, self.storage).await;
+
+        self.entrances.borrow_mut().insert(name.to_owned(), Entrance { node, exited: CancellationToken::new() });
+    }
+
+    pub(super) async fn crash(&self, name: &str) {
+        self.end_callers(name);
+        self.ring.crash(name).await;
+    }
+
+    pub(super) async fn drain(&self, name: &str) -> Verdict {
+        let result = self.ring.leave(name).await;
+        self.end_callers(name);
+
+        result.map_err(|error| format!("a drain finishes: {name}: {error}"))
+    }
+
+    fn end_callers(&self, name: &str) {
+        self.entrances.borrow_mut().remove(name).unwrap().exited.cancel();
+    }
+
+    /// Waits until every partition is served and has all its replicas.
+    pub(super) async fn settle(&self) -> Verdict {
+        // A node that has just resumed still reports its old state.
+        self.ring.advance(LEASE / 2).await;
+        self.ring.settles_within(SETTLE_TIMEOUT).await.map_err(|unsettled| format!("the ring recovers: {unsettled}"))
+    }
+}

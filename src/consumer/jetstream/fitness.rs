@@ -105,10 +105,11 @@ const RULES: &[FitnessRule] = &[
     FitnessRule {
         severity: Harmful,
         applies: |stream, role| {
-            matches!(role, Relayed { .. }) && stream.has_interest_retention() && stream.expires_consumers()
+            matches!(role, Relayed { .. }) && stream.has_interest_retention() && expires_consumers_soon(stream)
         },
         problem: "deletes an inactive consumer, and with it the messages that wait for that consumer",
-        remedy: "set consumer_limits.inactive_threshold to 0s with 'nats stream edit {stream} --interactive'",
+        remedy: "set consumer_limits.inactive_threshold to 0s with 'nats stream edit {stream} --interactive'; if \
+                 an old server rejects that, set it to 87600h, and an unset max_ack_pending to 65536",
     },
     FitnessRule {
         severity: Harmful,
@@ -139,6 +140,14 @@ const RULES: &[FitnessRule] = &[
 /// State that has rolled back is rebuilt from the stream, which must therefore outlast it.
 fn rebuilds_state(role: &StreamRole) -> bool {
     matches!(role, Relayed { is_stateful: true, .. })
+}
+
+/// On 2.11, a stream with consumers cannot have its threshold removed, but only raised.
+fn expires_consumers_soon(stream: &StreamInfo) -> bool {
+    const YEAR_NANOS: u64 = 365 * 24 * 3600 * 1_000_000_000;
+
+    let threshold = stream.config()["consumer_limits"]["inactive_threshold"].as_u64();
+    threshold.is_some_and(|nanos| (1..YEAR_NANOS).contains(&nanos))
 }
 
 fn has_unsafe_filters(stream: &StreamInfo, role: &StreamRole) -> bool {

@@ -84,6 +84,10 @@ impl StreamInfo {
         self.info["created"].as_str().unwrap_or_default()
     }
 
+    pub(in crate::consumer) fn created_nanos(&self) -> u64 {
+        unix_nanos(parse_time(&self.info["created"]))
+    }
+
     /// A number of the stream's state, such as `messages`.
     pub(in crate::consumer) fn state(&self, field: &str) -> u64 {
         self.info["state"][field].as_u64().unwrap_or_default()

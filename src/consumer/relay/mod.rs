@@ -9,7 +9,7 @@
 //!   `wire`. The record also lists the `skipped` messages.
 //! - The relay: `task` starts it and stores its record in the `bucket`. `source` reads the stream through `durable`,
 //!   `routing` finds each message's partition, and `intake` says why reading has stopped. `server` responds to owners,
-//!   and `commands` to operators. They have the state in `shared`.
+//!   and `commands` to operators. `identity` notices a recreated stream. They have the state in `shared`.
 //! - Every node: `enrolment` fixes a ring's start, `fetcher` talks to the relay, and `partition` runs one partition.
 //!   With state, its position is in a `position_store`.
 
@@ -19,6 +19,7 @@ mod cursor;
 mod durable;
 pub(super) mod enrolment;
 pub(super) mod fetcher;
+mod identity;
 mod intake;
 pub(super) mod partition;
 pub(super) mod position;

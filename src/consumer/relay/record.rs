@@ -62,6 +62,9 @@ pub(in crate::consumer) struct RelayRecord {
     /// Those of them that are too large to fetch by sequence. Release 0.4 does not record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) oversized: Option<SequenceRuns>,
+    /// The highest `through` before a rebuild or replay. Release 0.4 does not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) rewound_from: Option<u64>,
     /// The latest timestamp of the messages up to `through`.
     pub(in crate::consumer) newest_nanos: u64,
     /// If the server filters and messages expire: its time when the relay last had nothing to read.

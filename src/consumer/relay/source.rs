@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::durable::is_filtered_by_server;
+use super::identity::check_identity;
 use super::intake::IntakeCheck;
 use super::routing::route;
 use super::shared::RelayContext;
@@ -106,7 +107,7 @@ impl<'a> RelaySource<'a> {
 
         let is_filtered = is_filtered_by_server(&relay.stream.initial.selection.filters, &stream);
         let has_lost_consumer = older.is_empty();
-        self.check_identity(&stream, has_lost_consumer);
+        check_identity(relay, &stream, has_lost_consumer);
 
         if is_filtered {
             let purged_through = consumers.purged_through(&older).await?;
@@ -181,29 +182,6 @@ impl<'a> RelaySource<'a> {
         })
     }
 
-    /// Looks for a recreated stream that no reused sequence with a later timestamp would reveal.
-    fn check_identity(&self, stream: &StreamInfo, has_lost_consumer: bool) {
-        let mut window = self.relay.window();
-        let through = window.head().through;
-        let is_recreated = has_lost_consumer && window.head().created != stream.created();
-        let is_all_gone = stream.removed_through() >= through;
-
-        // A mirror keeps the timestamps of its origin.
-        if is_recreated && stream.is_mirror() && !is_all_gone {
-            let can_replay = self.relay.stream.consumer.positions.is_none() && stream.keeps_acked_messages();
-            let replay =
-                format!("; to handle them, run: {}", self.relay.stream.consumer.command("replay --from oldest"));
-
-            window.suspect_replacement(format!(
-                "the mirror was recreated; if its origin was recreated or rolled back before, the new messages among \
-                 the sequences 1 to {through} may not have been handled{}",
-                if can_replay { &replay } else { "" }
-            ));
-        }
-
-        window.set_created(stream.created(), has_lost_consumer && is_all_gone);
-    }
-
     /// An interest stream drops the messages that no consumer wants.
     fn report_dropped_backlog(&self, stream: &StreamInfo) {
         let through = self.relay.window().head().through;
@@ -263,7 +241,9 @@ impl<'a> RelaySource<'a> {
             false => self.relay.window().oldest_unfinished(),
         };
 
-        let wanted = wanted.min(stream.state("last_seq") + 1);
+        // Reading one message again reveals a rollback that happens before the consumer exists.
+        let last_read = self.relay.window().head().through.max(1);
+        let wanted = wanted.min(last_read).min(stream.state("last_seq") + 1);
         if stream.is_work_queue() || stream.state_nanos("last_ts") <= newest_nanos {
             return Ok(wanted);
         }

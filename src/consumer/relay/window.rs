@@ -242,12 +242,17 @@ impl RelayWindow {
         self.record.caught_up_nanos = server_time_nanos;
     }
 
+    /// A rebuild or a replay takes `through` back, but the ring still relies on the later messages that it has read.
+    fn highest_read(&self) -> u64 {
+        self.record.through.max(self.record.rewound_from.unwrap_or_default())
+    }
+
     /// Adds the stream's next message.
     pub(super) fn receive(&mut self, message: ReadMessage) {
         let ReadMessage { sequence, timestamp_nanos, .. } = message;
         let seen = message.partition.map(|partition| &self.queues[partition.index()].seen);
 
-        let is_reused = sequence <= self.record.through && timestamp_nanos > self.record.newest_nanos;
+        let is_reused = sequence <= self.highest_read() && timestamp_nanos > self.record.newest_nanos;
         if is_reused || seen.is_some_and(|seen| seen.contradicts(sequence, timestamp_nanos)) {
             return self.on_replaced(sequence, timestamp_nanos);
         }
@@ -338,14 +343,8 @@ impl RelayWindow {
         }
     }
 
-    /// Records the stream's creation time. `may_be_new` says that nothing is left of the stream that the ring has read,
-    /// so that no reused sequence can reveal a new one.
-    pub(super) fn set_created(&mut self, created: &str, may_be_new: bool) {
-        let previous = std::mem::replace(&mut self.record.created, created.to_owned());
-
-        if may_be_new && previous != created {
-            self.on_replaced(1, u64::MAX);
-        }
+    pub(super) fn set_created(&mut self, created: &str) {
+        created.clone_into(&mut self.record.created);
     }
 
     /// Reports an event after which the stream may have other messages at the sequences that were read.
@@ -354,14 +353,17 @@ impl RelayWindow {
         self.halt(event);
     }
 
-    fn on_replaced(&mut self, sequence: u64, timestamp_nanos: u64) {
+    /// The messages from `sequence` on are new, and none is older than `timestamp_nanos`.
+    pub(super) fn on_replaced(&mut self, sequence: u64, timestamp_nanos: u64) {
         let event = format!("the stream was recreated or rolled back, and has new messages from sequence {sequence}");
         self.output.replacement = Some(format!("{event}; {}", self.describe_replaced(sequence)));
         self.halt(event);
 
         self.record.expected_gaps = ExpectedGaps::default();
         self.record.rebuild_through = 0;
+        self.record.never_handled.0.retain(|old| *old < sequence);
         self.cut(sequence - 1, timestamp_nanos);
+        self.record.rewound_from = self.record.rewound_from.min(Some(sequence - 1));
     }
 
     fn describe_replaced(&self, first_new: u64) -> String {
@@ -424,6 +426,7 @@ impl RelayWindow {
         }
 
         self.unread.retain(|sequence| *sequence <= after);
+        self.record.rewound_from = Some(self.highest_read());
         self.record.through = self.record.through.min(after);
         self.rewinds += 1;
     }

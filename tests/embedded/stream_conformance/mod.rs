@@ -1,7 +1,7 @@
 //! Checks the simulation's model of JetStream against the oldest and the newest supported server. Every step of a
 //! case asserts that the server and the model respond alike, and reach the same state.
 
-#[allow(unused_imports)] // Only the simulation looks at stored messages.
+#[allow(dead_code, unused_imports)] // Only the simulation looks at stored messages.
 #[path = "../../sim/jetstream/mod.rs"]
 mod jetstream;
 mod pair;
@@ -190,6 +190,7 @@ async fn a_rollback_reuses_the_same_sequences(pair: &mut ServerPair) {
 
         pair.roll_back(backup).await;
         pair.publish("b").await;
+        pair.acknowledge(&acks).await;
         pair.pull("c", batch(2)).await;
     }
 }

@@ -153,7 +153,7 @@ impl ServerPair {
 
     pub(super) async fn acknowledge(&mut self, subjects: &[String]) {
         for subject in subjects {
-            self.client.request(subject.clone(), "".into()).await.unwrap();
+            self.client.publish(subject.clone(), "".into()).await.unwrap();
             self.model.receive(SystemTime::now(), &Message { subject: subject.clone(), ..Message::default() });
 
             self.expect_same_state(subject).await;

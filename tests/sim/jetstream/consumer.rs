@@ -24,7 +24,7 @@ pub(super) struct ConsumerModel {
     created: SystemTime,
     used_at: SystemTime,
     /// The last stream sequence that was delivered or purged.
-    passed: u64,
+    pub(super) passed: u64,
     deliveries: u64,
     unacked: BTreeSet<u64>,
     ack_floor: u64,
@@ -71,8 +71,12 @@ impl ConsumerModel {
         selected.map(|(sequence, _)| *sequence).collect()
     }
 
+    pub(super) fn is_durable(&self) -> bool {
+        self.config["durable_name"].is_string()
+    }
+
     pub(super) fn has_expired(&self, now: SystemTime) -> bool {
-        self.config["durable_name"].is_null() && now >= self.used_at + EPHEMERAL_IDLE_MAX
+        !self.is_durable() && now >= self.used_at + EPHEMERAL_IDLE_MAX
     }
 
     pub(super) fn acknowledge(&mut self, sequence: u64) {

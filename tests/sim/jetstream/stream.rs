@@ -99,6 +99,15 @@ impl StreamModel {
         }
     }
 
+    /// Whether the stream will keep its last message until a durable consumer has acknowledged it.
+    pub(crate) fn retains_last(&self) -> bool {
+        let sequence = self.log.last_sequence;
+        let Some(message) = self.log.messages.get(&sequence) else { return false };
+        let mut durable = self.consumers.values().filter(|consumer| consumer.is_durable());
+
+        self.config["retention"] != "interest" || durable.any(|consumer| consumer.wants(sequence, message))
+    }
+
     fn drop_unwanted(&mut self) {
         if self.config["retention"] == "interest" {
             let consumers = self.consumers.values();
@@ -197,7 +206,7 @@ impl StreamModel {
     }
 
     pub(super) fn acknowledge(&mut self, consumer: &str, sequence: u64) {
-        let Ok(consumer) = self.consumer(consumer) else { return };
+        let Some(consumer) = self.consumers.get_mut(consumer).filter(|each| sequence <= each.passed) else { return };
         consumer.acknowledge(sequence);
 
         if self.config["retention"] == "workqueue" {

@@ -37,6 +37,17 @@ pub(super) struct PublishedMessage {
     pub(super) started_at: Vec<Time>,
     pub(super) succeeded_at: Vec<Time>,
     pub(super) removal: Option<Removal>,
+    /// Whether a rollback has taken an earlier message with this sequence.
+    pub(super) reuses_sequence: bool,
+}
+
+impl PublishedMessage {
+    pub(super) fn set_removed(&mut self, at: Time, leaves_gap: bool) {
+        let was_read = !self.started_at.is_empty();
+        let is_detectable = leaves_gap && (was_read || !self.reuses_sequence);
+
+        self.removal = Some(Removal { at, is_detectable, needs_record: false });
+    }
 }
 
 /// The loss of a message through a fault of the stream.
@@ -45,6 +56,8 @@ pub(super) struct Removal {
     pub(super) at: Time,
     /// Whether the manual promises that the ring notices it.
     pub(super) is_detectable: bool,
+    /// Whether its only trace is in the ring's bucket, because its sequence is used again.
+    pub(super) needs_record: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,6 +75,8 @@ pub(super) struct StreamHistory {
     /// Each report of missed messages, as it appeared in the ring's bucket.
     pub(super) reports: Vec<(Time, String)>,
     pub(super) faults: Vec<String>,
+    /// The highest sequence that a rollback has taken.
+    pub(super) rolled_back_through: u64,
     pub(super) has_damaged_stream: bool,
     pub(super) has_lost_bucket: bool,
     pub(super) has_lost_state: bool,

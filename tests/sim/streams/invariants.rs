@@ -56,10 +56,11 @@ impl Ledger<'_> {
 
     /// Whether the stream has lost the message, and the ring has said so if it could.
     fn is_excused(&self, message: &PublishedMessage) -> bool {
+        let Some(removal) = message.removal else { return false };
         let has_lost_effect = self.history.has_lost_state && !message.succeeded_at.is_empty();
-        message
-            .removal
-            .is_some_and(|removal| !removal.is_detectable || has_lost_effect || self.history.is_reported(message))
+        let has_lost_trace = self.history.has_lost_bucket && removal.needs_record;
+
+        !removal.is_detectable || has_lost_effect || has_lost_trace || self.history.is_reported(message)
     }
 
     fn check_order(&self) -> Verdict {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use nats_ring::types::guard::Guard;
 use serde_json::json;
 
-use history::{Fate, MessageId, Removal, StreamHistory};
+use history::{Fate, MessageId, StreamHistory};
 use invariants::Ledger;
 use scenario::{LETTER_STREAM, LetterRetention, STREAM, StreamScenario};
 use world::StreamWorld;
@@ -42,7 +42,18 @@ const RARE_KEYS: u64 = 20;
 
 /// For each guard, a seed that fails without it, and the invariant that it then breaks.
 const CAUGHT: [(Guard, u64, &str); 2] =
-    [(Guard::FetchExceptions, 0, episodes::NO_REREADING), (Guard::LetterHeld, 0, invariants::NONE_IS_LOST)];
+    [(Guard::FetchExceptions, 13, episodes::NO_REREADING), (Guard::LetterHeld, 2, invariants::NONE_IS_LOST)];
+
+/// Seeds that once failed, with their faults.
+const REGRESSIONS: [(u64, &str); 7] = [
+    (3, "a rollback went unnoticed during a rebuild"),
+    (6, "a skipped message was reported as missed"),
+    (16, "the report of a recreation left out the new messages that were already gone"),
+    (18, "a second recreation gave the same report, which was not stored again"),
+    (303, "a rollback went unnoticed during a rebuild that had found a gap"),
+    (1553, "a rollback went unnoticed just before the relay created its consumer"),
+    (1746, "the relay forgot a recreation, and the stream then dropped all messages with reused sequences"),
+];
 
 struct Outcome {
     verdict: Verdict,
@@ -145,11 +156,11 @@ fn publish_any(world: &StreamWorld) {
 /// An interest stream that was recreated discards messages until the ring has a consumer again.
 fn publish_and_note_loss(world: &StreamWorld, key: &str, fate: Fate) {
     let id = world.publish(key, fate);
-    let is_discarded = !world.server.borrow().streams[STREAM].log.messages.contains_key(&world.last_sequence());
+    let is_discarded = !world.server.borrow().streams[STREAM].retains_last();
     let mut history = world.history();
 
     if is_discarded && history.has_damaged_stream {
-        history.messages[id].removal = Some(Removal { at: world.now(), is_detectable: true });
+        history.messages[id].set_removed(world.now(), true);
     }
 }
 
@@ -229,6 +240,11 @@ fn assert_all_pass(seeds: impl IntoIterator<Item = u64>) {
 #[test]
 fn stream_consumers_keep_their_invariants() {
     assert_all_pass(seeds::selected("SIM_STREAM_SEEDS", FEW));
+}
+
+#[test]
+fn regression_seeds_pass() {
+    assert_all_pass(REGRESSIONS.map(|(seed, _)| seed));
 }
 
 #[test]

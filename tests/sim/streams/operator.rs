@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::history::{Fate, Removal, SkipRecord};
+use super::history::{Fate, SkipRecord};
 use super::scenario::STREAM;
 use super::world::{StreamWorld, simulated_time};
 use crate::workers::KEYS;
@@ -101,6 +101,9 @@ async fn roll_back(world: &StreamWorld) {
     world.nodes.is_stream_silent.set(true);
     world.nodes.wait_up_to(DELAY_MAX / 4).await;
 
+    let through = world.history().rolled_back_through.max(world.last_sequence());
+    world.history().rolled_back_through = through;
+
     damage(world, || world.server.borrow_mut().roll_back(copy));
     excuse_unread(world).await;
     world.nodes.is_stream_silent.set(false);
@@ -121,8 +124,11 @@ async fn excuse_unread(world: &StreamWorld) {
     let read_until = simulated_time(UNIX_EPOCH + Duration::from_nanos(newest_nanos));
 
     for message in &mut world.history().messages {
-        if let Some(removal) = &mut message.removal {
-            removal.is_detectable &= message.sequence <= world.last_sequence() || message.published_at < read_until;
+        if let Some(removal) = &mut message.removal
+            && message.sequence > world.last_sequence()
+        {
+            removal.is_detectable &= message.published_at < read_until;
+            removal.needs_record = true;
         }
     }
 }
@@ -137,7 +143,6 @@ fn damage(world: &StreamWorld, change: impl FnOnce()) {
     history.has_damaged_stream = true;
 
     for id in before.keys().filter(|id| !after.contains_key(id)) {
-        let message = &mut history.messages[*id];
-        message.removal = Some(Removal { at: world.now(), is_detectable: !world.scenario.is_filtered_by_server() });
+        history.messages[*id].set_removed(world.now(), !world.scenario.is_filtered_by_server());
     }
 }

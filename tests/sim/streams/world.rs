@@ -89,14 +89,18 @@ impl StreamWorld {
         let event = if fate == Fate::Unselected { "seen" } else { ["paid", "sent"][id % 2] };
         let ack = self.request(format!("jobs.{key}.{event}"), id.into());
 
+        let sequence = ack["seq"].as_u64().unwrap();
+        let reuses_sequence = sequence <= self.history().rolled_back_through;
+
         self.history().messages.push(PublishedMessage {
             key: key.to_owned(),
-            sequence: ack["seq"].as_u64().unwrap(),
+            sequence,
             fate,
             published_at: self.now(),
             started_at: Vec::new(),
             succeeded_at: Vec::new(),
             removal: None,
+            reuses_sequence,
         });
 
         id
@@ -188,6 +192,10 @@ impl StreamWorld {
             && let Some(response) = server.receive(now, &request)
         {
             self.reads.update(|reads| reads + usize::from(response["message"].is_object()));
+
+            if request.subject.contains(".CREATE.") || request.subject.contains(".DELETE.") {
+                tracing::info!(start = %response["config"]["opt_start_seq"], "{}", request.subject);
+            }
 
             let payload = response.to_string().into();
             responses.push(Message { subject: request.reply.unwrap(), payload, ..Message::default() });

@@ -1,0 +1,45 @@
+//! Notices a recreated stream without waiting for a reused sequence, which may be removed before the relay reads it.
+
+use super::shared::RelayContext;
+use crate::consumer::context::ConsumerContext;
+use crate::consumer::jetstream::stream::StreamInfo;
+
+/// A new creation time alone proves nothing, because some servers change it at a restart.
+pub(super) fn check_identity(relay: &RelayContext, stream: &StreamInfo, has_lost_consumer: bool) {
+    let mut window = relay.window();
+    let through = window.head().through;
+    let newest_nanos = window.head().newest_nanos;
+
+    if !has_lost_consumer || window.head().created == stream.created() {
+        return window.set_created(stream.created());
+    }
+
+    // A mirror keeps the timestamps of its origin, so they do not show which messages are new.
+    if stream.is_mirror() && stream.removed_through() >= through {
+        window.on_replaced(1, u64::MAX);
+    } else if stream.is_mirror() {
+        window.suspect_replacement(describe_new_mirror(&relay.stream.consumer, stream, through));
+    } else if stream.state("last_seq") == 0 && through > 0 {
+        // An operator can still restore the old stream, for which the positions must stay as they are.
+        return;
+    } else if stream.removed_through() >= through || !has_message_until(stream, newest_nanos) {
+        window.on_replaced(1, stream.created_nanos().max(newest_nanos + 1));
+    }
+
+    window.set_created(stream.created());
+}
+
+fn has_message_until(stream: &StreamInfo, nanos: u64) -> bool {
+    stream.state("messages") > 0 && stream.state_nanos("first_ts") <= nanos
+}
+
+fn describe_new_mirror(consumer: &ConsumerContext, stream: &StreamInfo, through: u64) -> String {
+    let can_replay = consumer.positions.is_none() && stream.keeps_acked_messages();
+    let replay = format!("; to handle them, run: {}", consumer.command("replay --from oldest"));
+
+    format!(
+        "the mirror was recreated; if its origin was recreated or rolled back before, the new messages among the \
+         sequences 1 to {through} may not have been handled{}",
+        if can_replay { &replay } else { "" }
+    )
+}

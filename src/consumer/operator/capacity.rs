@@ -1,7 +1,10 @@
 //! Keeps a redrive from pushing unhandled messages out of a stream that is at a limit.
 
-use crate::connect::StreamClient;
+use serde_json::json;
+
+use crate::connect::{JetStreamError, StreamClient};
 use crate::consumer::error::ConsumerError;
+use crate::consumer::jetstream::lookup::MessageLookup;
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::relay::bucket::ProgressBucket;
 
@@ -25,8 +28,11 @@ pub(super) async fn check_room(
     let position = record.map_or(at_start.state("last_seq") + 1, |record| record.position());
     let unfinished = (stream.state("last_seq") + 1).saturating_sub(position);
 
-    // The margin allows for messages of different sizes, and for other publishers.
-    if stream.keeps_acked_messages() && unfinished <= stream.state("messages") / 2 {
+    // The margin allows for other publishers.
+    let has_margin = stream.keeps_acked_messages() && unfinished <= stream.state("messages") / 2;
+    let lookup = MessageLookup { client, stream: &stream };
+
+    if has_margin && (!stream.has_limit("max_bytes") || frees_before(&lookup, position, 2 * bytes).await?) {
         return Ok(());
     }
 
@@ -34,4 +40,25 @@ pub(super) async fn check_room(
         format!("stream {} is at its {limit}, and further letters could displace unhandled messages", stream.name),
         "repeat the command when the ring has no lag, or raise that limit",
     ))
+}
+
+/// Whether the stream can free this many bytes without discarding a message from `position` on.
+async fn frees_before(lookup: &MessageLookup<'_>, position: u64, bytes: usize) -> Result<bool, JetStreamError> {
+    let mut reader = lookup.open_reader(1, json!({ "headers_only": true })).await?;
+    let mut freed = 0;
+
+    let is_enough = loop {
+        match reader.next().await? {
+            Some(_) if freed >= bytes => break true,
+            Some(head) if head.sequence >= position => break false,
+            Some(head) => {
+                let body_bytes = head.header("Nats-Msg-Size").and_then(|text| text.parse().ok()).unwrap_or(0);
+                freed += head.subject.len() + body_bytes;
+            }
+            None => break true,
+        }
+    };
+
+    reader.close().await;
+    Ok(is_enough)
 }

@@ -41,6 +41,14 @@ impl LetterSelection {
     }
 }
 
+enum RedrivePass<'a> {
+    /// A message that has failed again after a crash or a replay has several letters. Only its first stays, so that a
+    /// redrive that is interrupted and repeated publishes it once. Holds the IDs of the messages so far.
+    DeleteRepeats(BTreeSet<String>),
+    /// Counts the letters.
+    Move(&'a mut u64),
+}
+
 pub(crate) struct Redrive {
     client: StreamClient,
     bucket: ProgressBucket,
@@ -116,13 +124,18 @@ impl Redrive {
     /// Moves the selected letters that existed at the start, oldest first, and counts them in `moved`. Stops at the
     /// first one that it cannot move.
     pub(crate) async fn run(&self, selection: &LetterSelection, moved: &mut u64) -> Result<(), ConsumerError> {
+        self.run_pass(selection, RedrivePass::DeleteRepeats(BTreeSet::new())).await?;
+        self.run_pass(selection, RedrivePass::Move(moved)).await
+    }
+
+    async fn run_pass(&self, selection: &LetterSelection, pass: RedrivePass<'_>) -> Result<(), ConsumerError> {
         // A consumer would remove the letters of any other kind of stream.
         let mut reader = match self.letters.keeps_acked_messages() {
             true => Some(self.lookup().open_reader(1, json!({ "filter_subject": self.stored_filter() })).await?),
             false => None,
         };
 
-        let result = self.move_all(&mut reader, selection, moved).await;
+        let result = self.visit_all(&mut reader, selection, pass).await;
         if let Some(reader) = reader {
             reader.close().await;
         }
@@ -130,15 +143,14 @@ impl Redrive {
         result
     }
 
-    async fn move_all(
+    async fn visit_all(
         &self,
         reader: &mut Option<MessageReader<'_>>,
         selection: &LetterSelection,
-        moved: &mut u64,
+        mut pass: RedrivePass<'_>,
     ) -> Result<(), ConsumerError> {
         let last = self.letters.state("last_seq");
         let mut first_parts = BTreeMap::new();
-        let mut published = BTreeSet::new();
         let mut read_through = 0;
 
         while let Some(letter) = self.next_letter(reader, read_through).await?.filter(|next| next.sequence <= last) {
@@ -166,13 +178,15 @@ impl Redrive {
                 },
             };
 
-            // A message that has failed again after a crash or a replay can have several letters.
-            if published.insert(message_id.clone()) {
-                self.publish(&message_id, &parts).await?;
+            match &mut pass {
+                RedrivePass::DeleteRepeats(seen) if seen.contains(&message_id) => self.delete(&parts).await?,
+                RedrivePass::DeleteRepeats(seen) => _ = seen.insert(message_id),
+                RedrivePass::Move(moved) => {
+                    self.publish(&message_id, &parts).await?;
+                    self.delete(&parts).await?;
+                    **moved += 1;
+                }
             }
-
-            self.delete(&parts).await?;
-            *moved += 1;
         }
 
         Ok(())

@@ -8,6 +8,7 @@ use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::notes::{BlockedNote, NOTES_KEY, StreamNotes};
 use crate::consumer::prepared::identity::{IDENTITY_KEY, StreamIdentity};
 use crate::consumer::relay::bucket::ProgressBucket;
+use crate::consumer::relay::durable::is_filtered_by_server;
 use crate::consumer::relay::record::RelayRecord;
 use crate::consumer::scheduler::BlockedMessage;
 use crate::service::BoxError;
@@ -110,7 +111,10 @@ fn is_replaced(record: &RelayRecord, stream: &StreamInfo) -> bool {
     let has_reused =
         is_reused("first_seq", "first_ts") || (stream.state("num_deleted") == 0 && is_reused("last_seq", "last_ts"));
 
-    stream.state("last_seq") < record.through || (has_reused && stream.state("messages") > 0)
+    // Where the server filters, the relay passes messages without seeing their timestamps.
+    let can_compare = stream.state("messages") > 0 && !is_filtered_by_server(&record.selection.filters, stream);
+
+    stream.state("last_seq") < record.through || (can_compare && has_reused)
 }
 
 /// An upper bound, and whether it is exact.

@@ -102,7 +102,7 @@ impl RelayConsumers<'_> {
 }
 
 /// Whether the relay sees gaps that are not missed messages.
-pub(super) fn is_filtered_by_server(filters: &[String], stream: &StreamInfo) -> bool {
+pub(in crate::consumer) fn is_filtered_by_server(filters: &[String], stream: &StreamInfo) -> bool {
     needs_consumer_filter(filters, stream) || stream.is_partial_mirror()
 }
 

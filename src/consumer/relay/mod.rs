@@ -8,25 +8,21 @@
 //!   messages in a `queue` for each partition, and `cursor` an owner's side of the exchange, whose messages are in
 //!   `wire`. The record also lists the `skipped` messages.
 //! - The relay: `task` starts it and stores its record in the `bucket`. `source` reads the stream through `durable`,
-//!   `routing` finds each message's partition, and `intake` says why reading has stopped. `server` responds to owners,
-//!   and `commands` to operators. `identity` notices a recreated stream. They have the state in `shared`.
+//!   `server` responds to owners, and `commands` to operators. They have the state in `shared`.
 //! - Every node: `enrolment` fixes a ring's start, `fetcher` talks to the relay, and `partition` runs one partition.
 //!   With state, its position is in a `position_store`.
 
 pub(super) mod bucket;
 mod commands;
 mod cursor;
-mod durable;
+pub(super) mod durable;
 pub(super) mod enrolment;
 pub(super) mod fetcher;
-mod identity;
-mod intake;
 pub(super) mod partition;
 pub(super) mod position;
 pub(super) mod position_store;
 mod queue;
 pub(super) mod record;
-mod routing;
 mod server;
 pub(super) mod shared;
 mod skipped;

@@ -20,6 +20,10 @@ impl SkippedRanges {
         self.0.get(index).is_some_and(|(first, _)| *first <= sequence)
     }
 
+    pub(super) fn count_within(&self, first: u64, last: u64) -> u64 {
+        self.0.iter().map(|(start, end)| (last.min(*end) + 1).saturating_sub(first.max(*start))).sum()
+    }
+
     pub(super) fn add(&mut self, ranges: impl IntoIterator<Item = (u64, u64)>) {
         let mut all = std::mem::take(&mut self.0);
         all.extend(ranges);
@@ -56,6 +60,7 @@ mod tests {
 
         assert_eq!(serde_json::to_string(&skipped).unwrap(), "[[2,3],[7,8]]");
         assert_eq!(Vec::from_iter((0..20).filter(|sequence| skipped.contains(*sequence))), [2, 3, 7, 8]);
+        assert_eq!([skipped.count_within(3, 9), skipped.count_within(4, 6)], [3, 0]);
 
         skipped.add((1..RANGES_MAX as u64).map(|index| (index * 10, index * 10)));
         assert_eq!([3, 7, 10].map(|sequence| skipped.contains(sequence)), [false, true, true]);

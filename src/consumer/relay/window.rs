@@ -212,6 +212,7 @@ impl RelayWindow {
     pub(super) fn supersede(&mut self, sequence: u64, timestamp_nanos: u64) {
         if self.is_stateful && !self.record.is_replaced(sequence, timestamp_nanos) {
             self.record.skipped.add([(sequence, sequence)]);
+            self.give_up(sequence);
         }
     }
 
@@ -310,6 +311,7 @@ impl RelayWindow {
         self.record.through = sequence;
 
         let count = if self.is_filtered { unexpected } else { sequence - through - expected };
+        let count = count.saturating_sub(self.record.skipped.count_within(through + 1, sequence));
         if count > 0 {
             self.add_missed(MissedRange { first: through + 1, last: sequence, count });
         }

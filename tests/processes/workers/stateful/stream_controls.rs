@@ -152,3 +152,47 @@ async fn a_new_message_with_the_sequence_of_a_blocked_one_is_not_shown_as_blocke
 async fn a_stream_that_is_recreated_while_the_state_is_lost_pauses_the_ring() {
     recreate_stream_with_blocked_message(ring_with_orders().await, "--max-attempts 1").await;
 }
+
+#[tokio::test]
+async fn a_rebuild_does_not_miss_a_skipped_message_that_was_deleted() {
+    let mut ring = ring_with_orders().await;
+    for payload in [ONE, FAIL, ONE] {
+        ring.billing.publish("orders.a", payload).await;
+    }
+
+    start_one(&mut ring, "--max-attempts 1").await;
+    ring.billing.wait_for_line("stream status", "message 2 of key 'a'").await;
+    ring.billing.run("stream skip 2", 0).await;
+    ring.wait_for_state("w1", "a", json!(2)).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    ring.billing.api("STREAM.MSG.DELETE.ORDERS", json!({ "seq": 2 })).await;
+    start_one(&mut ring, "").await;
+
+    ring.wait_for_state("w1", "a", json!(2)).await;
+    ring.billing.wait_for_stream_status(json!({ "paused": false, "missed": [] })).await;
+}
+
+#[tokio::test]
+async fn a_redrive_replaces_an_original_that_waits_in_a_rebuild() {
+    const FLAGS: &str = "--dead-letter dead.x --max-attempts 1";
+
+    let mut ring = ring_with_orders().await;
+    ring.billing.add_stream("DEAD", json!({})).await;
+    start_one(&mut ring, FLAGS).await;
+
+    ring.respond("w1", "a", r#"{"state":"not a number"}"#).await;
+    ring.billing.publish("orders.a", ONE).await;
+    ring.billing.wait_for_stream_status(json!({ "position": 2 })).await;
+    ring.billing.run("stream pause", 0).await;
+    ring.cluster.take("w1").drain(LIMIT).await;
+
+    start_one(&mut ring, FLAGS).await;
+    ring.billing.wait_for_stream_status(json!({ "running": true, "position": 1, "read_through": 1 })).await;
+    ring.billing.run("stream redrive", 0).await;
+    ring.billing.wait_for_stream_status(json!({ "position": 2, "read_through": 2 })).await;
+
+    ring.billing.run("stream resume", 0).await;
+    ring.billing.wait_for_stream_status(json!({ "position": 3 })).await;
+    assert_eq!(ring.state("w1", "a").await, 1);
+}

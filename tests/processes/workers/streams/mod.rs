@@ -9,6 +9,7 @@ mod mirrors;
 mod permissions;
 mod reading;
 mod redrive;
+mod restores;
 mod skip;
 mod stalls;
 mod status;

@@ -97,7 +97,7 @@ async fn letters_are_selected_by_subject_and_by_sequence(server: fn() -> NatsSer
 }
 
 #[tokio::test]
-async fn one_consumer_reads_all_letters() {
+async fn one_consumer_for_each_of_two_passes_reads_all_letters() {
     let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({})).await;
     group.publish_many("orders.k", "fail", 20).await;
     let _ring = fail_and_repair(&group, 20).await;
@@ -113,7 +113,7 @@ async fn one_consumer_reads_all_letters() {
     group.billing.api("CONSUMER.CREATE.DEAD.last", last).await;
 
     let of_redrive = creations.take_while(|request| std::future::ready(!request.subject.ends_with(".last")));
-    assert_eq!(tokio::time::timeout(LIMIT, of_redrive.count()).await, Ok(1));
+    assert_eq!(tokio::time::timeout(LIMIT, of_redrive.count()).await, Ok(2));
 }
 
 #[tokio::test]
@@ -208,4 +208,42 @@ async fn a_ring_whose_key_is_a_header_that_letters_replace_is_refused() {
     group.billing.wait_for_stream_status(json!({ "running": true })).await;
 
     assert!(group.billing.run("stream redrive", 2).await.contains("which dead letters do not keep"));
+}
+
+#[tokio::test]
+async fn a_redrive_that_stops_leaves_no_second_letter_of_a_message_that_it_has_published() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({})).await;
+    let billing = &group.billing;
+    let _ring = fail_and_repair(&group, 0).await;
+
+    for (id, subject) in [("1.1", "orders.k"), ("2.2", "elsewhere"), ("1.1.1", "orders.k")] {
+        billing.nats(&format!("req dead.x body -H Nats-Msg-Id:billing.ORDERS.{id} -H Ring-Subject:{subject}")).await;
+    }
+
+    billing.run("stream redrive", 2).await;
+    billing.api("STREAM.MSG.DELETE.DEAD", json!({ "seq": 2 })).await;
+    billing.run("stream redrive", 0).await;
+
+    assert_eq!(billing.stored_count("ORDERS").await, 1);
+    assert_eq!(billing.stored_count("DEAD").await, 0);
+}
+
+#[tokio::test]
+async fn a_large_letter_is_kept_if_the_finished_messages_are_too_small_to_make_room() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({ "max_bytes": 100_000 })).await;
+    let billing = &group.billing;
+    billing.publish_burst("orders.large", &format!("fail{}", " ".repeat(20_000)), 1).await;
+    billing.publish_burst("orders.small", "", 100).await;
+
+    let _ring = fail_and_repair(&group, 1).await;
+    billing.wait_for_stream_status(json!({ "position": 102 })).await;
+    billing.run("stream pause", 0).await;
+    billing.publish_burst("orders.waiting", &" ".repeat(10_000), 9).await;
+    assert!(billing.run("stream redrive", 2).await.contains("max_bytes"));
+
+    billing.run("stream resume", 0).await;
+    billing.wait_for_stream_status(json!({ "position": 111 })).await;
+    billing.run("stream redrive", 0).await;
+
+    group.assert_once_in_order(110).await;
 }

@@ -116,3 +116,16 @@ async fn a_lag_that_may_include_unselected_messages_is_not_shown_as_exact() {
 
     group.billing.wait_for_stream_status(json!({ "running": true, "lag": 40, "lag_is_exact": false })).await;
 }
+
+#[tokio::test]
+async fn later_messages_of_other_consumers_do_not_make_a_work_queue_look_replaced() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({ "retention": "workqueue" })).await;
+    let _ring = group.start("a", group.consumer().filter("orders.a")).await.unwrap();
+
+    group.billing.publish("orders.a", "").await;
+    group.publish_many("orders.other", "", 3).await;
+    group.wait_for_stored(3).await;
+
+    group.billing.api("STREAM.PURGE.ORDERS", json!({ "filter": "orders.a" })).await;
+    group.billing.wait_for_stream_status(json!({ "read_through": 4, "replaced": false })).await;
+}

@@ -1,5 +1,12 @@
 //! Fills the relay's window from one JetStream consumer after another.
+//!
+//! `identity` notices a recreated stream, `routing` finds each message's partition, and `intake` says why reading has
+//! stopped.
 #![allow(clippy::disallowed_methods)] // Real time is fine here: these timers never decide ownership.
+
+mod identity;
+mod intake;
+mod routing;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
@@ -9,9 +16,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::durable::is_filtered_by_server;
-use super::identity::check_identity;
-use super::intake::IntakeCheck;
-use super::routing::route;
 use super::shared::RelayContext;
 use crate::consumer::jetstream::consumers::{TOO_MANY_CONSUMERS, reason_to_keep_predecessor};
 use crate::consumer::jetstream::lookup::MessageLookup;
@@ -21,6 +25,9 @@ use crate::consumer::letters::format::original_of;
 use crate::consumer::pull::{PulledMessage, Puller, inbox_capacity};
 use crate::service::BoxError;
 use crate::types::{Backoff, SharedSort};
+use identity::check_identity;
+use intake::IntakeCheck;
+use routing::route;
 
 const PULL_MESSAGES: u64 = 2048;
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::queue::ReadMessage;
-use super::shared::RelayContext;
-use super::wire::encode_message;
 use crate::consumer::checkpoint::lane_of;
 use crate::consumer::handler::StreamMessage;
 use crate::consumer::key::MessageKey;
 use crate::consumer::layout::{covers, without_token};
+use crate::consumer::relay::queue::ReadMessage;
+use crate::consumer::relay::shared::RelayContext;
+use crate::consumer::relay::wire::encode_message;
 
 /// A message without its key gets the empty key, which its owner dead-letters or reports.
 pub(super) fn route(relay: &RelayContext, mut message: StreamMessage) -> Result<ReadMessage, postcard::Error> {

@@ -1,8 +1,8 @@
 //! Notices a recreated stream without waiting for a reused sequence, which may be removed before the relay reads it.
 
-use super::shared::RelayContext;
 use crate::consumer::context::ConsumerContext;
 use crate::consumer::jetstream::stream::StreamInfo;
+use crate::consumer::relay::shared::RelayContext;
 
 /// A new creation time alone proves nothing, because some servers change it at a restart.
 pub(super) fn check_identity(relay: &RelayContext, stream: &StreamInfo, has_lost_consumer: bool) {
@@ -10,9 +10,24 @@ pub(super) fn check_identity(relay: &RelayContext, stream: &StreamInfo, has_lost
     let through = window.head().through;
     let newest_nanos = window.head().newest_nanos;
 
-    if !has_lost_consumer || window.head().created == stream.created() {
+    if window.head().created == stream.created() {
+        return;
+    }
+
+    let first_nanos = (stream.state("messages") > 0).then(|| stream.state_nanos("first_ts"));
+    if first_nanos.is_some_and(|nanos| window.head().is_replaced(stream.state("first_seq"), nanos)) {
+        window.suspect_replacement(format!(
+            "an earlier stream was restored; its messages among the sequences 1 to {through} may not have been \
+             handled, and later ones can run again"
+        ));
+    }
+
+    if !has_lost_consumer {
         return window.set_created(stream.created());
     }
+
+    // A stream that was restored has messages from before its creation.
+    let new_since_nanos = stream.created_nanos().max(newest_nanos + 1);
 
     // A mirror keeps the timestamps of its origin, so they do not show which messages are new.
     if stream.is_mirror() && stream.removed_through() >= through {
@@ -22,15 +37,11 @@ pub(super) fn check_identity(relay: &RelayContext, stream: &StreamInfo, has_lost
     } else if stream.state("last_seq") == 0 && through > 0 {
         // An operator can still restore the old stream, for which the positions must stay as they are.
         return;
-    } else if stream.removed_through() >= through || !has_message_until(stream, newest_nanos) {
-        window.on_replaced(1, stream.created_nanos().max(newest_nanos + 1));
+    } else if first_nanos.is_none_or(|nanos| nanos >= new_since_nanos) {
+        window.on_replaced(1, new_since_nanos);
     }
 
     window.set_created(stream.created());
-}
-
-fn has_message_until(stream: &StreamInfo, nanos: u64) -> bool {
-    stream.state("messages") > 0 && stream.state_nanos("first_ts") <= nanos
 }
 
 fn describe_new_mirror(consumer: &ConsumerContext, stream: &StreamInfo, through: u64) -> String {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::shared::RelayContext;
 use crate::consumer::jetstream::consumers::describe_pause;
 use crate::consumer::monitor::stall::StallTimer;
+use crate::consumer::relay::shared::RelayContext;
 use crate::consumer::scheduler::BUFFERED_WEIGHT_MAX;
 
 /// A backlog keeps the relay at a limit all the time. That is a stall only if no message finishes for this long.

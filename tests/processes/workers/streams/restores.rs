@@ -1,0 +1,52 @@
+//! A stream that is restored from a backup raises an alert only if the ring may have missed messages.
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::common::nats_server::NatsServer;
+use crate::workers::consumer_group::{ConsumerGroup, wait_for_missed};
+
+async fn back_up(group: &ConsumerGroup) -> TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    let command = format!("stream backup ORDERS {}/backup --no-progress --no-consumers", folder.path().display());
+    group.billing.nats(&command).await;
+
+    folder
+}
+
+async fn restore(group: &ConsumerGroup, folder: &TempDir) {
+    group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.billing.nats(&format!("stream restore {}/backup --no-progress", folder.path().display())).await;
+}
+
+#[tokio::test]
+async fn a_work_queue_that_is_restored_whole_continues_without_an_alert() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({ "retention": "workqueue" })).await;
+    group.handle_and_stop(3).await;
+    group.publish_many("orders.k", "", 2).await;
+
+    restore(&group, &back_up(&group).await).await;
+    let _ring = group.join("a").await;
+
+    group.assert_once_in_order(5).await;
+    group.billing.wait_for_stream_status(json!({ "position": 6, "missed": [] })).await;
+}
+
+#[tokio::test]
+async fn a_restore_is_reported_if_the_ring_has_read_a_recreated_stream_meanwhile() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({})).await;
+    group.handle_and_stop(3).await;
+    group.publish_many("orders.k", "", 3).await;
+    let backup = back_up(&group).await;
+
+    group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.billing.add_stream("ORDERS", json!({})).await;
+    group.publish_many("orders.new", "", 5).await;
+
+    let ring = group.join("a").await;
+    group.handled(8).await;
+    ring.shutdown().await.unwrap();
+
+    restore(&group, &backup).await;
+    wait_for_missed(&group.join("a").await, "was restored; its messages among the sequences 1 to 5").await;
+}

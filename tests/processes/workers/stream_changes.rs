@@ -284,7 +284,8 @@ async fn a_new_relay_skips_the_finished_messages_behind_an_old_blocked_one() {
         ring.shutdown().await.unwrap();
     }
 
-    assert_eq!(group.consumers(1).await[0]["config"]["opt_start_seq"], 25_003);
+    // The relay reads its last message again, to notice a rollback.
+    assert_eq!(group.consumers(1).await[0]["config"]["opt_start_seq"], 25_002);
 }
 
 /// Its body in Base64 would exceed `max_payload`, at which the server closes a leaf connection.

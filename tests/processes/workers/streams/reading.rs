@@ -40,8 +40,10 @@ async fn a_new_relay_reads_none_of_the_finished_messages_between_blocked_ones(se
     group.handled(21).await;
     until("the keys are blocked again", || second.consumer_report().unwrap().blocked_keys == 20).await;
 
+    // The last message that was read, which would reveal a rollback, and the new one.
+    assert_eq!(group.consumers(1).await[0]["delivered"]["consumer_seq"], 2);
+
     // The bytes would also reveal a consumer that has since been replaced. The stream has 20 MB.
-    assert_eq!(group.consumers(1).await[0]["delivered"]["consumer_seq"], 1);
     assert!(proxy.bytes_to_client() < 2_000_000, "{}", proxy.bytes_to_client());
 
     group.recording.is_repaired.store(true, SeqCst);

@@ -16,10 +16,11 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 /// The versions that `nats/install.sh --old-servers` installs: the latest of the oldest supported series, the latest of
-/// the series before it, and one that loses keys.
+/// the series before it, one that loses keys, and one on which the tests of stream consumers purge by subject.
 const OLDEST_ACCEPTED: &str = "2.11.11";
 const TOO_OLD: &str = "2.10.26";
 const LOSES_KEYS: &str = "2.12.8";
+const UNSAFE_PURGES: &str = "2.14.6";
 const LIMIT: Duration = Duration::from_secs(60);
 const KEYS: usize = 48;
 
@@ -198,5 +199,7 @@ async fn a_server_that_loses_keys_is_rejected_for_a_new_ring_and_warned_about_fo
 #[test]
 fn the_tested_versions_match_the_installer() {
     let script = include_str!("../../nats/install.sh");
-    assert!(script.contains(&format!("OLD_VERSIONS=\"{OLDEST_ACCEPTED} {TOO_OLD} {LOSES_KEYS}\"")), "nats/install.sh");
+    let versions = [OLDEST_ACCEPTED, TOO_OLD, LOSES_KEYS, UNSAFE_PURGES].join(" ");
+
+    assert!(script.contains(&format!("OLD_VERSIONS=\"{versions}\"")), "nats/install.sh");
 }

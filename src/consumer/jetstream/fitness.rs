@@ -11,7 +11,7 @@ use crate::types::PartitionCount;
 use Severity::{Harmful, Impossible};
 use StreamRole::{DeadLetters, Partitioned, Published, Relayed};
 
-/// What a ring does with a stream.
+/// A ring's use of a stream.
 pub(crate) enum StreamRole {
     /// The relay reads it.
     Relayed {

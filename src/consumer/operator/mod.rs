@@ -1,5 +1,5 @@
-//! An operator's actions on a ring's stream: a `command` for the relay, its `status`, and the `redrive` of dead letters,
-//! within the stream's `capacity`.
+//! An operator's actions on a ring's stream: a `command` for the relay, its `status`, and the `redrive` of dead
+//! letters, within the stream's `capacity`.
 
 mod capacity;
 mod command;

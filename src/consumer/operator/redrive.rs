@@ -257,7 +257,8 @@ impl Redrive {
 
         Err(ConsumerError::unsuitable(
             format!(
-                "the server has mapped {subject} to another subject, so message {sequence} of {stream} may have the wrong key"
+                "the server has mapped {subject} to another subject, so message {sequence} of {stream} may have \
+                 the wrong key"
             ),
             "its letter is kept; check that message, and publish the dead letters yourself",
         ))

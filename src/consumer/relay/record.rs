@@ -87,7 +87,6 @@ pub(in crate::consumer) struct RelayRecord {
 
 impl RelayRecord {
     /// All messages before this sequence are finished.
-    #[cfg(feature = "cli")]
     pub(in crate::consumer) fn position(&self) -> u64 {
         self.unfinished.0.first().copied().unwrap_or(self.through + 1)
     }

@@ -104,6 +104,7 @@ pub(super) struct LocalRequest {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct StoredState {
     pub(super) rewinds: u64,
+    pub(super) position: u64,
     pub(super) is_paused: bool,
 }
 

@@ -124,7 +124,7 @@ impl RecordWriter<'_> {
         let consumer = &relay.stream.consumer;
         consumer.notes.store_missed(&consumer.bucket).await?;
 
-        let state = StoredState { rewinds, is_paused: record.is_paused };
+        let state = StoredState { rewinds, position: record.position(), is_paused: record.is_paused };
         let written_bytes = self.store(record).await?;
         if relay.stored.send_replace(Some(state)) != Some(state) {
             relay.wake_server.notify_one();

@@ -45,7 +45,7 @@ const CAUGHT: [(Guard, u64, &str); 2] =
     [(Guard::FetchExceptions, 13, episodes::NO_REREADING), (Guard::LetterHeld, 2, invariants::NONE_IS_LOST)];
 
 /// Seeds that once failed, with their faults.
-const REGRESSIONS: [(u64, &str); 7] = [
+const REGRESSIONS: [(u64, &str); 8] = [
     (3, "a rollback went unnoticed during a rebuild"),
     (6, "a skipped message was reported as missed"),
     (16, "the report of a recreation left out the new messages that were already gone"),
@@ -53,6 +53,7 @@ const REGRESSIONS: [(u64, &str); 7] = [
     (303, "a rollback went unnoticed during a rebuild that had found a gap"),
     (1553, "a rollback went unnoticed just before the relay created its consumer"),
     (1746, "the relay forgot a recreation, and the stream then dropped all messages with reused sequences"),
+    (10_991, "an interest stream dropped skipped messages before the relay had recorded the skip"),
 ];
 
 struct Outcome {

@@ -82,10 +82,9 @@ impl<'a> RelaySource<'a> {
     pub(super) async fn run(&mut self) {
         let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
 
-        // Until then, the consumer that this one replaces may have the only record.
-        let _ = self.relay.stored.subscribe().wait_for(Option::is_some).await;
-
         loop {
+            self.wait_for_record().await;
+
             let error = match self.open().await {
                 Ok(consumer) => {
                     backoff.reset();
@@ -100,6 +99,15 @@ impl<'a> RelaySource<'a> {
             self.relay.read_problem.send_replace(Some(error.to_string()));
             sleep(backoff.next_delay()).await;
         }
+    }
+
+    /// Until the record is stored, the consumer that the next one replaces may have the only copy of it.
+    async fn wait_for_record(&self) {
+        let rewinds = self.relay.window().rewinds;
+        self.relay.wake_recorder.notify_one();
+
+        let mut stored = self.relay.stored.subscribe();
+        let _ = stored.wait_for(|stored| stored.is_some_and(|state| state.rewinds >= rewinds)).await;
     }
 
     async fn open(&mut self) -> Result<OpenConsumer<'a>, BoxError> {
@@ -242,10 +250,13 @@ impl<'a> RelaySource<'a> {
     /// found by their time.
     async fn first_sequence(&self, stream: &StreamInfo) -> Result<u64, BoxError> {
         let newest_nanos = self.relay.window().head().newest_nanos;
+        let stored_position = self.relay.stored.borrow().map_or(1, |state| state.position);
+
         let wanted = match stream.keeps_acked_messages() {
             true if self.failed_fetches < FAILED_FETCHES_MAX => self.relay.window().reading_start(),
             true => self.relay.window().next_wanted(),
-            false => self.relay.window().oldest_unfinished(),
+            // An interest stream drops the earlier messages, so a stored record must have them as finished.
+            false => self.relay.window().oldest_unfinished().min(stored_position),
         };
 
         // Reading one message again reveals a rollback that happens before the consumer exists.

@@ -457,7 +457,7 @@ impl Environment {
     fn had_left(&self, eviction: &Eviction) -> bool {
         let last_line =
             std::fs::metadata(self.logs.join(format!("{}.log", eviction.node))).and_then(|log| log.modified());
-        let ended = last_line.ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok()).map(nanos);
+        let ended = last_line.ok().map(|at| self.clock.moment_of(at));
         self.asked_to_leave.contains(&eviction.node) && ended.is_some_and(|ended| ended < eviction.at)
     }
 }

@@ -1,7 +1,7 @@
 //! The client history: one record per operation, with its request and response times.
 //!
-//! Timestamps are wall-clock nanoseconds, read once at the start and then advanced by the monotonic clock. They must be
-//! comparable with the timestamps that NATS, on the same machine, puts on the ring's records.
+//! Timestamps are wall-clock nanoseconds, read once at the start and then advanced by the monotonic clock. The
+//! timestamps that NATS, on the same machine, puts on the ring's records are converted to this clock.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -26,13 +26,33 @@ pub struct Clock {
 
 impl Clock {
     pub fn start() -> Self {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        Self { at_start: nanos(since), start: Instant::now() }
+        Self { at_start: unix_nanos(SystemTime::now()), start: Instant::now() }
     }
 
     pub fn now(&self) -> Moment {
         self.at_start + nanos(self.start.elapsed())
     }
+
+    /// Converts a recent wall-clock time. The wall clock may have jumped since the start, as it does when a virtual
+    /// machine resumes.
+    pub fn moment_of(&self, time: SystemTime) -> Moment {
+        // A pause between the two readings makes the result too early, so take the best of a few.
+        let convert = |_| self.now() + unix_nanos(time) - unix_nanos(SystemTime::now());
+        (0..3).map(convert).max().unwrap()
+    }
+}
+
+fn unix_nanos(time: SystemTime) -> u64 {
+    nanos(time.duration_since(UNIX_EPOCH).unwrap())
+}
+
+#[test]
+fn a_jump_of_the_wall_clock_does_not_shift_later_records() {
+    let mut clock = Clock::start();
+    clock.at_start -= nanos(Duration::from_secs(60));
+
+    let recorded = clock.moment_of(SystemTime::now());
+    assert!(clock.now().abs_diff(recorded) < nanos(Duration::from_secs(10)));
 }
 
 pub fn nanos(duration: Duration) -> u64 {

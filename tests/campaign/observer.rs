@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::checker::ownership::{Change, Ownership, What};
 use crate::common::eventually::eventually;
-use crate::history::Moment;
+use crate::history::Clock;
 use crate::round::PARTITIONS;
 
 /// A watch that is silent for this long is reopened. Leases are renewed more often than this.
@@ -27,8 +27,8 @@ pub struct Observer {
     following: JoinHandle<()>,
 }
 
-#[derive(Default)]
 struct Seen {
+    clock: Clock,
     revision: u64,
     changes: Vec<Change>,
 }
@@ -39,9 +39,9 @@ impl Observer {
     ///
     /// Inject no fault before this returns. An owner evicted before it was observed would lose its entries without the
     /// records showing it.
-    pub async fn start(urls: &str, ring: &str) -> Self {
+    pub async fn start(urls: &str, ring: &str, clock: Clock) -> Self {
         let jetstream = async_nats::jetstream::new(connect(urls).await);
-        let seen = Arc::<Mutex<Seen>>::default();
+        let seen = Arc::new(Mutex::new(Seen { clock, revision: 0, changes: Vec::new() }));
         let bucket = format!("ring-{ring}");
         let following = tokio::spawn(follow(jetstream, bucket, Arc::clone(&seen)));
         let observer = Self { seen, following };
@@ -164,7 +164,7 @@ impl Seen {
             _ => return,
         };
 
-        let at = Moment::try_from(entry.created.unix_timestamp_nanos()).unwrap();
+        let at = self.clock.moment_of(entry.created.into());
         self.changes.push(Change { at, what });
     }
 }

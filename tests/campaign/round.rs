@@ -53,7 +53,8 @@ impl Round {
         let (sink, address) = Sink::listen(hold_up(self.seed)).await;
         let mut environment = Environment::start(self.topology, &address, self.kept.path(), clock).await;
         let urls = environment.cluster.server.urls();
-        let observers = (Observer::start(&urls, CACHE_RING).await, Observer::start(&urls, WRITERS_RING).await);
+        let observers =
+            (Observer::start(&urls, CACHE_RING, clock).await, Observer::start(&urls, WRITERS_RING, clock).await);
         let clients =
             Clients::start(self.seed, &environment.client_urls(), &environment.endpoints, clock, &history).await;
         let now = Now::default();

@@ -29,7 +29,7 @@ impl From<RawMessage> for Pulled {
 
         Self::Delivery(StreamDelivery {
             subject,
-            ack_subject: String::from_utf8_lossy(&reply).into_owned(),
+            ack_subject: decode_text(&reply, "reply subject", &mut None),
             headers,
             // Copied, because a slice would keep the whole read buffer alive.
             payload: Bytes::copy_from_slice(&raw.payload),

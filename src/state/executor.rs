@@ -280,10 +280,13 @@ impl TurnExecutor {
         request: &Request,
     ) -> Result<UncommittedOutcome, ServiceError> {
         let ticket = inspection::decode(&request.payload)?;
-        let message = Arc::clone(self.store.owned(grant)?.offered_message(ticket)?);
-        let (entry, version) = self.current_entry(grant, &key)?;
+        let (message, entry, version, mark) = {
+            let held = self.store.owned(grant)?;
+            let message = held.offered_message(ticket)?;
 
-        let mark = self.store.owned(grant)?.mark_for(&message);
+            (Arc::clone(message), held.data.entry(&key), held.data.version(), held.mark_for(message))
+        };
+
         if mark.is_none() {
             return Ok(UncommittedOutcome { outcome: Ok(Bytes::new()), version });
         }

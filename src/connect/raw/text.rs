@@ -1,7 +1,5 @@
 //! Decodes the subject and headers of a raw message, which may be malformed.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 
 /// Prefix of the first line of a header block.
@@ -9,12 +7,15 @@ const HEADER_VERSION_PREFIX: &str = "NATS/1.0";
 
 /// Decodes UTF-8 lossily, recording a problem if the bytes are invalid.
 pub(crate) fn decode_text(bytes: &Bytes, part: &str, problem: &mut Option<String>) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    if let Cow::Owned(lossy) = &text {
-        problem.get_or_insert_with(|| format!("the {part} '{}' is not UTF-8", lossy.escape_debug()));
+    // Validation alone is several times faster than the lossy conversion.
+    if let Ok(text) = str::from_utf8(bytes) {
+        return text.to_owned();
     }
 
-    text.into_owned()
+    let lossy = String::from_utf8_lossy(bytes);
+    problem.get_or_insert_with(|| format!("the {part} '{}' is not UTF-8", lossy.escape_debug()));
+
+    lossy.into_owned()
 }
 
 /// Parses a header block, trimming names and values. A line that starts with whitespace continues the previous value.

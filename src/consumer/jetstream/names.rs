@@ -83,20 +83,30 @@ impl<'a> AckSubject<'a> {
         let mut dots = memchr::memchr_iter(b'.', subject.as_bytes());
         let prefix_tokens = if dots.clone().count() == 8 { 4 } else { 6 };
         let (prefix, rest) = subject.split_at(dots.nth(prefix_tokens - 1)? + 1);
-        let mut numbers = rest.split('.').map(|number| number.parse().ok());
-        let deliveries = numbers.next()??;
-        let stream_sequence = numbers.next()??;
-        let consumer_sequence = numbers.next()??;
+        let mut rest = rest.bytes();
 
         Some(Self {
             prefix,
-            deliveries,
-            stream_sequence,
-            consumer_sequence,
-            timestamp_nanos: numbers.next()??,
-            pending: numbers.next()??,
+            deliveries: take_number(&mut rest)?,
+            stream_sequence: take_number(&mut rest)?,
+            consumer_sequence: take_number(&mut rest)?,
+            timestamp_nanos: take_number(&mut rest)?,
+            pending: take_number(&mut rest)?,
         })
     }
+}
+
+/// Reads a decimal token and the dot after it. One pass is much faster than `split` and `parse` on such short text.
+fn take_number(bytes: &mut impl Iterator<Item = u8>) -> Option<u64> {
+    let mut number = None;
+
+    for byte in bytes.take_while(|byte| *byte != b'.') {
+        let digit = char::from(byte).to_digit(10)?;
+        let tens = number.unwrap_or(0_u64).checked_mul(10)?;
+        number = Some(tens.checked_add(digit.into())?);
+    }
+
+    number
 }
 
 #[cfg(test)]
@@ -112,6 +122,18 @@ mod tests {
 
         for other in ["a-1-7-3-1-0000beef", "ab-7-3-1-0000beef", "a-7-3-1-2", "a-7", "a", ""] {
             assert_eq!(DurableId::parse(other, &ring), None, "{other}");
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+            ..Default::default()
+        })]
+
+        #[test]
+        fn a_token_is_read_as_the_standard_parser_reads_it(token in "[0-9]{0,21}[x-]?") {
+            assert_eq!(take_number(&mut format!("{token}.1").bytes()), token.parse().ok());
         }
     }
 

@@ -37,6 +37,13 @@ impl<'a> MessageLookup<'a> {
         ConsumerApi { client: self.client, stream: &self.stream.name }
     }
 
+    /// Whether deleting a short-lived consumer would make the server drop messages, as it does in an interest stream
+    /// that was restored without its consumers.
+    fn has_unclaimed_messages(&self) -> bool {
+        let stream = self.stream;
+        stream.has_interest_retention() && stream.state("consumer_count") == 0 && stream.state("messages") > 0
+    }
+
     /// Returns the consumer's name and state. The server deletes it after five idle seconds.
     async fn create_consumer(&self, mut config: Value) -> Result<(String, Value), JetStreamError> {
         let name = format!("{LOOKUP_PREFIX}{:x}", self.client.random_number());
@@ -58,6 +65,10 @@ impl<'a> MessageLookup<'a> {
         time: SystemTime,
         limit: u64,
     ) -> Result<u64, JetStreamError> {
+        if self.has_unclaimed_messages() {
+            return self.search_time(time, limit).await;
+        }
+
         let text = humantime::format_rfc3339_nanos(time.max(UNIX_EPOCH)).to_string();
         let (name, info) =
             self.create_consumer(json!({ "deliver_policy": "by_start_time", "opt_start_time": text })).await?;
@@ -113,8 +124,12 @@ impl<'a> MessageLookup<'a> {
         }
     }
 
-    /// The first message from `sequence` on, without its body.
+    /// The first message from `sequence` on. It may lack its body.
     pub(in crate::consumer) async fn next_head(&self, sequence: u64) -> Result<Option<StreamMessage>, JetStreamError> {
+        if self.has_unclaimed_messages() {
+            return self.get(json!({ "seq": sequence.max(1), "next_by_subj": ">" })).await;
+        }
+
         self.next(sequence, json!({ "headers_only": true })).await
     }
 

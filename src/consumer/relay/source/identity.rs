@@ -15,7 +15,14 @@ pub(super) fn check_identity(relay: &RelayContext, stream: &StreamInfo, has_lost
     }
 
     let first_nanos = (stream.state("messages") > 0).then(|| stream.state_nanos("first_ts"));
-    if first_nanos.is_some_and(|nanos| window.head().is_replaced(stream.state("first_seq"), nanos)) {
+    let is_replaced = |sequence, time| window.head().is_replaced(stream.state(sequence), stream.state_nanos(time));
+
+    if first_nanos.is_some() && (is_replaced("first_seq", "first_ts") || is_replaced("last_seq", "last_ts")) {
+        // Such a stream would delete the messages that the ring takes for finished, so all of them run.
+        if !stream.keeps_acked_messages() {
+            window.on_replaced(stream.state("first_seq"), u64::MAX);
+        }
+
         window.suspect_replacement(format!(
             "an earlier stream was restored; its messages among the sequences 1 to {through} may not have been \
              handled, and later ones can run again"

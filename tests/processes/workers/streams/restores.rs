@@ -50,3 +50,59 @@ async fn a_restore_is_reported_if_the_ring_has_read_a_recreated_stream_meanwhile
     restore(&group, &backup).await;
     wait_for_missed(&group.join("a").await, "was restored; its messages among the sequences 1 to 5").await;
 }
+
+#[tokio::test]
+async fn the_backlog_of_an_interest_stream_that_is_restored_without_consumers_is_handled() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({ "retention": "interest" })).await;
+    group.handle_and_stop(3).await;
+    group.publish_many("orders.k", "", 3).await;
+
+    restore(&group, &back_up(&group).await).await;
+    let _ring = group.join("a").await;
+
+    group.assert_once_in_order(6).await;
+}
+
+#[tokio::test]
+async fn a_restored_work_queue_is_handled_although_the_ring_has_read_a_recreated_one_meanwhile() {
+    let settings = json!({ "retention": "workqueue" });
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, settings.clone()).await;
+    group.handle_and_stop(3).await;
+    group.publish_many("orders.k", "", 3).await;
+    let backup = back_up(&group).await;
+
+    group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.billing.add_stream("ORDERS", settings).await;
+    group.publish_many("orders.new", "", 5).await;
+
+    let ring = group.join("a").await;
+    group.handled(8).await;
+    ring.shutdown().await.unwrap();
+
+    restore(&group, &backup).await;
+    let _ring = group.join("a").await;
+    group.handled(11).await;
+}
+
+#[tokio::test]
+async fn a_restore_that_undoes_a_rollback_is_reported() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({})).await;
+    group.handle_and_stop(2).await;
+    let early = back_up(&group).await;
+    group.publish_many("orders.k", "", 4).await;
+    let late = back_up(&group).await;
+
+    let ring = group.join("a").await;
+    group.handled(6).await;
+    ring.shutdown().await.unwrap();
+
+    restore(&group, &early).await;
+    group.publish_many("orders.new", "", 1).await;
+
+    let ring = group.join("a").await;
+    group.handled(7).await;
+    ring.shutdown().await.unwrap();
+
+    restore(&group, &late).await;
+    wait_for_missed(&group.join("a").await, "an earlier stream was restored").await;
+}

@@ -63,7 +63,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
 /// directly in the layer's folder.
 const SUB_LAYERS: &[(&str, &[&str])] = &[
     ("connect", &["options", "raw", "link", "request", "connection", "listener", "pair", "."]),
-    ("rpc", &["wire", "trace", "transport", "routes", "server", "router", "."]),
+    ("rpc", &["wire", "trace", "transport", "routes", "server", "router", "connectivity", "."]),
     (
         "node",
         &["events", "base", "handoff", "persistence", "replication", "membership", "ingress", "driver", "handle", "."],

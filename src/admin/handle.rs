@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_util::task::AbortOnDropHandle;
+
 use super::bucket::{LeaseObservation, RingBucket};
 use super::config::{ConfigUpdate, update_config};
 use super::error::AdminError;
@@ -10,10 +12,10 @@ use super::node_reports::{self, NodeReports};
 use super::types::{ConfigChange, DrainOptions, DrainSteps, Overview, Preview, RingEvents, Safety};
 use super::{drain, events, forget, overview, preview, safety};
 use crate::connect::Connection;
-use crate::coord::nats::{NatsStore, bucket_name};
+use crate::coord::nats::{NatsStore, bucket_name, bucket_probe};
 use crate::coord::{AnsweringStream, Store};
 use crate::rpc::nats::NatsBus;
-use crate::rpc::{Bus, subject};
+use crate::rpc::{Bus, ConnectivityMonitor, Participant, RouteTable, subject};
 use crate::types::{Consistency, Factor, NodeName, OnLoss, PartitionId, ReadFrom, RingName};
 
 /// Default timeout of a command.
@@ -40,6 +42,16 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Admin {
     bucket: RingBucket,
     bus: Arc<dyn Bus>,
+    _monitor: Option<Arc<AbortOnDropHandle<()>>>,
+}
+
+/// Needs a server that reaches the bucket.
+struct Operator;
+
+impl Participant for Operator {
+    fn table(&self) -> Option<RouteTable> {
+        None
+    }
 }
 
 impl Admin {
@@ -52,7 +64,10 @@ impl Admin {
         let no_ring = || AdminError::NoRing { ring: ring.clone(), bucket: bucket_name(ring), what: "does not exist" };
         let store = Arc::new(found.ok_or_else(no_ring)?);
 
-        Self::over(ring.clone(), store, Arc::new(NatsBus::new(connection.clone()))).await
+        let monitor = ConnectivityMonitor::spawn_for_client(connection, ring, bucket_probe(connection, ring), Operator);
+        let admin = Self::over(ring.clone(), store, Arc::new(NatsBus::new(connection.clone()))).await?;
+
+        Ok(Self { _monitor: monitor.map(Arc::new), ..admin })
     }
 
     /// Like `open`, but over any store and bus.
@@ -63,7 +78,7 @@ impl Admin {
     pub async fn over(ring: RingName, store: Arc<dyn Store>, bus: Arc<dyn Bus>) -> Result<Self, AdminError> {
         let bucket = RingBucket { ring, store, timeout: DEFAULT_TIMEOUT };
         bucket.read().await?;
-        Ok(Self { bucket, bus })
+        Ok(Self { bucket, bus, _monitor: None })
     }
 
     /// Sets the command timeout (default 10 s). Time spent observing leases or watching a drain is not counted.

@@ -12,9 +12,9 @@ use super::error::ClientError;
 use super::parts::ClientParts;
 use super::routing::Routing;
 use crate::connect::{Connection, Nats};
-use crate::coord::nats::NatsStore;
+use crate::coord::nats::{NatsStore, bucket_probe};
 use crate::rpc::nats::NatsBus;
-use crate::rpc::{CallError, CallOptions, Caller, OneCall, Reply, Resend, Route, RoutedCall};
+use crate::rpc::{CallError, CallOptions, Caller, ConnectivityMonitor, OneCall, Reply, Resend, Route, RoutedCall};
 use crate::types::{BootClock, NodeId, PartitionCount, PartitionId, RandomSource, ReadFrom, RingName};
 
 /// Timeout for the initial load of the partition owners.
@@ -71,15 +71,15 @@ impl RingClient {
             .map_err(|error| ClientError::Store { ring: ring.clone(), reason: error.to_string() })?
             .ok_or_else(|| ClientError::no_such_ring(&ring))?;
 
-        let bus = Arc::new(NatsBus::new(connection));
-        Self::start(ClientParts {
+        let parts = ClientParts {
             ring,
             store: Arc::new(store),
-            bus,
+            bus: Arc::new(NatsBus::new(connection.clone())),
             clock: Arc::new(BootClock),
             chance: RandomSource::real(),
-        })
-        .await
+        };
+
+        Self::start_on(parts, Some(&connection)).await
     }
 
     /// Creates a client from its dependencies. Returns once the partition owners are loaded.
@@ -88,6 +88,11 @@ impl RingClient {
     /// As [`RingClient::connect`].
     #[doc(hidden)]
     pub async fn start(parts: ClientParts) -> Result<Self, ClientError> {
+        Self::start_on(parts, None).await
+    }
+
+    /// `connection` is `None` for a client in memory.
+    async fn start_on(parts: ClientParts, connection: Option<&Connection>) -> Result<Self, ClientError> {
         let ring = parts.ring.clone();
         let found = parts.find_ring().await?.ok_or_else(|| ClientError::no_such_ring(&ring))?;
         let routing = Routing::new(parts, &found.meta);
@@ -96,7 +101,19 @@ impl RingClient {
         let follow_ring = Arc::clone(&routing).keep_following(found);
         let task_stop = stop.clone();
 
-        tasks.spawn(async move { task_stop.run_until_cancelled(follow_ring).await });
+        let monitor = connection.and_then(|connection| {
+            ConnectivityMonitor::spawn_for_client(
+                connection,
+                &ring,
+                bucket_probe(connection, &ring),
+                Arc::clone(&routing),
+            )
+        });
+
+        tasks.spawn(async move {
+            task_stop.run_until_cancelled(follow_ring).await;
+            drop(monitor);
+        });
         tasks.close();
 
         let client = Self {

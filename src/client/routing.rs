@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use super::parts::{ClientParts, FoundRing};
 use crate::coord::{Key, Meta, Record, RecordEvent, RecordWatcher, Revision, Update, WatchScope};
-use crate::rpc::{RouteTable, Router, RouterParts};
+use crate::rpc::{Participant, RouteTable, Router, RouterParts};
 use crate::types::{Backoff, Epoch, KeyHash, NodeId, PartitionCount, PartitionId};
 
 /// Initial backoff between attempts to read the ring's metadata. It doubles up to `MAX_BACKOFF`.
@@ -30,6 +30,12 @@ pub(super) struct Routing {
     router: RwLock<ConfiguredRouter>,
     /// Whether the owners have been loaded at least once.
     loaded: watch::Sender<bool>,
+}
+
+impl Participant for Arc<Routing> {
+    fn table(&self) -> Option<RouteTable> {
+        Some(self.router().table().clone())
+    }
 }
 
 /// A router, with the partition count and key hash that it was built for.

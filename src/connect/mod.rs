@@ -12,7 +12,7 @@
 //! 2. `raw`: the NATS protocol without the client library.
 //! 3. `link`: the client's events, whether the connection is up, and its payload limit.
 //! 4. `request`: request-reply, with bundling of small messages and splitting of large ones.
-//! 5. `connection`: one checked connection, and failover from an isolated server.
+//! 5. `connection`: one checked connection, and the means to test and change its server.
 //! 6. `listener`: the separate connection that receives requests from NATS clients that do not use this library.
 //! 7. `pair`: all connections of a process.
 //!
@@ -34,6 +34,7 @@ mod stream_transport;
 /// The NATS client, in the version that [`Connections::from_clients`] takes.
 pub use async_nats;
 pub use connection::Connection;
+pub(crate) use connection::Traffic;
 pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, backlog_time_after};
 pub(crate) use options::ServerVersion;
 #[cfg(feature = "cli")]
@@ -43,6 +44,7 @@ pub(crate) use options::{key_loss_warning, parse_version};
 pub use pair::{Connections, Nats, SUBSCRIPTION_CAPACITY};
 pub(crate) use raw::protocol::RawMessage;
 pub(crate) use raw::text::{decode_text, read_headers};
+pub(crate) use raw::{Probe, ScoutReport, ScoutTask};
 pub(crate) use request::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, NOP_HEADER,
     Outbound, RESPONSE_MARKS, Reassembly, ReplyTo, RequestBundle, SEND_TIMEOUT, add_frame, add_response_marks,

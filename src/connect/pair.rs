@@ -1,12 +1,11 @@
 //! The connection pair of a process: one for data and one only for heartbeats, so that bulk data cannot delay them.
 //!
-//! Any number of nodes and clients, of any number of rings, can share a pair. Both connections leave a server that is
-//! isolated from its cluster (see `connection::failover`). Nodes also use a third connection, for requests from plain
-//! NATS clients, which do not use this library (see `listener`).
+//! Any number of nodes and clients, of any number of rings, can share a pair. Nodes also use a third connection, for
+//! requests from plain NATS clients, which do not use this library (see `listener`).
 
 use std::time::Duration;
 
-use super::connection::{Connection, spawn_failover_monitor};
+use super::connection::{Connection, spawn_heartbeat_watch};
 use super::listener::Listener;
 use super::options::{ConnectError, ConnectOptions};
 
@@ -59,7 +58,7 @@ impl Connections {
         let data = Connection::open(&data_options).await?;
         let heartbeat = Connection::open_for_heartbeats(&options_for("heartbeat")).await?;
 
-        spawn_failover_monitor(&heartbeat, &data, heartbeat_interval.saturating_mul(MISSED_HEARTBEATS_MAX));
+        spawn_heartbeat_watch(&heartbeat, heartbeat_interval.saturating_mul(MISSED_HEARTBEATS_MAX));
         let listener = Listener::beside(&data, name("requests"));
         Ok(Self { data, heartbeat, listener, reconnect_delay_max: options.reconnect_delay_max })
     }
@@ -83,7 +82,7 @@ impl Connections {
         let heartbeat = Connection::from_client(heartbeat, "supplied heartbeat client").await?;
         let reconnect_delay_max = ConnectOptions::new([""]).reconnect_delay_max;
 
-        spawn_failover_monitor(&heartbeat, &data, reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
+        spawn_heartbeat_watch(&heartbeat, reconnect_delay_max.saturating_mul(MISSED_HEARTBEATS_MAX));
         Ok(Self { data, heartbeat, listener: None, reconnect_delay_max })
     }
 

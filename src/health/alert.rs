@@ -80,6 +80,10 @@ pub enum AlertKind {
     TokensInvalid,
     /// Sidecars differ in the statuses and headers that they pass between callers and workers.
     SettingsDiffer,
+    /// A node is connected to NATS, but cannot exchange messages with another node or with the ring's bucket.
+    NetworkFault,
+    /// A node has recently left a NATS server because of a fault of that server or its routes.
+    ServerAvoided,
 }
 
 impl AlertKind {
@@ -109,6 +113,8 @@ impl AlertKind {
         Self::ConsumerMissed,
         Self::TokensInvalid,
         Self::SettingsDiffer,
+        Self::NetworkFault,
+        Self::ServerAvoided,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -138,6 +144,8 @@ impl AlertKind {
             Self::ConsumerMissed => "consumer-missed",
             Self::TokensInvalid => "tokens-invalid",
             Self::SettingsDiffer => "settings-differ",
+            Self::NetworkFault => "network-fault",
+            Self::ServerAvoided => "server-avoided",
         }
     }
 
@@ -154,7 +162,7 @@ impl AlertKind {
             Self::SplitBrainRisk | Self::UnderReplicated | Self::MoveStuck => 60,
             Self::ClusterUnhealthy | Self::MemoryShort | Self::HotKey | Self::DatabaseBehind => 10,
             // These conditions are already measured over a time window.
-            Self::LeaseMarginLow | Self::NodeDegraded => 0,
+            Self::LeaseMarginLow | Self::NodeDegraded | Self::NetworkFault | Self::ServerAvoided => 0,
             Self::KeepFailing | Self::UnusedFiles => 1,
             Self::CrashLoop | Self::LeasesDiffer | Self::SettingsDiffer => 0,
             Self::JournalFailing => 10,
@@ -165,6 +173,14 @@ impl AlertKind {
             // A reload can find a file that is still being written.
             Self::TokensInvalid => 2,
         })
+    }
+
+    const fn resolve_delay(self) -> Duration {
+        match self {
+            // It fails the ring's health check, and ends only with proof that messages pass.
+            Self::NetworkFault => Duration::ZERO,
+            _ => RESOLVE_DELAY,
+        }
     }
 
     const fn hint(self) -> &'static str {
@@ -195,6 +211,8 @@ impl AlertKind {
             Self::SettingsDiffer => "restart sidecars until all have the same flags",
             Self::JournalFailing => "check JetStream, the NATS account's storage quota and this user's permissions",
             Self::SelfProbeFailing => "check the permissions and max_subscriptions of the node's NATS user",
+            Self::NetworkFault => "check the named link or node, and list all NATS servers in --nats",
+            Self::ServerAvoided => "check the named NATS servers and their routes; other clients may still use them",
             Self::HookFailing => "find the error in the node's log; if a deployment caused it, roll the node back",
             Self::ServiceDown => {
                 "read the worker's log and restart it; the node serves again when the worker is healthy"
@@ -274,7 +292,10 @@ impl AlertTracker {
         let mut changes: Vec<_> =
             conditions.iter().filter_map(|(kind, detail)| self.observe(now, *kind, detail)).collect();
         for (kind, alert) in &mut self.raised {
-            if alert.is_active && now.since(alert.last_seen_at) >= RESOLVE_DELAY {
+            if alert.is_active
+                && !conditions.contains_key(kind)
+                && now.since(alert.last_seen_at) >= kind.resolve_delay()
+            {
                 alert.is_active = false;
                 changes.push(AlertChange::Resolved(*kind, alert.last_seen_at.since(alert.raised_at)));
             }

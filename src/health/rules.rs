@@ -99,6 +99,10 @@ pub(crate) struct RingSignals {
     pub(crate) journal_error: Option<String>,
     /// The reason that the node cannot be reached over NATS.
     pub(crate) self_probe_failure: Option<String>,
+    /// The fault of the network that makes this node's requests fail.
+    pub(crate) network_fault: Option<String>,
+    /// The reason that the node has recently changed server.
+    pub(crate) server_departure: Option<String>,
     /// The recent failures of the service's hooks.
     pub(crate) hook_failures: Option<String>,
     /// Describes the node's share of the ring, if that does not fit in its memory.
@@ -164,6 +168,8 @@ impl AlertRules {
             AlertKind::UnusedFiles => ring.unused_files.clone(),
             AlertKind::JournalFailing => ring.journal_error.clone(),
             AlertKind::SelfProbeFailing => ring.self_probe_failure.clone(),
+            AlertKind::NetworkFault => ring.network_fault.clone(),
+            AlertKind::ServerAvoided => ring.server_departure.clone(),
             AlertKind::HookFailing => ring.hook_failures.clone(),
             AlertKind::ServiceDown => ring.withdrawal_reason.clone().or_else(|| vitals.unable_to_serve.clone()),
             AlertKind::ConsumerLag => vitals.consumer.as_ref()?.describe_excessive_lag(),

@@ -127,9 +127,14 @@ impl HealthEvidence<'_> {
         }
         reasons.extend_from_slice(&self.request_failures);
 
-        let mut cut_off = self.active_alerts().remove(AlertKind::SelfProbeFailing.name()).unwrap_or_default();
-        cut_off.retain(|node| self.serving.contains(node));
-        reasons.extend(listed(cut_off).map(|nodes| format!("requests do not reach {nodes}")));
+        for (kind, outage) in [
+            (AlertKind::SelfProbeFailing, "requests do not reach"),
+            (AlertKind::NetworkFault, "a network fault makes requests fail on"),
+        ] {
+            let mut affected = self.active_alerts().remove(kind.name()).unwrap_or_default();
+            affected.retain(|node| self.serving.contains(node));
+            reasons.extend(listed(affected).map(|nodes| format!("{outage} {nodes}")));
+        }
 
         let down = self.active_alerts().remove(AlertKind::ServiceDown.name()).unwrap_or_default();
         if !self.serving.is_empty() && self.serving.iter().all(|node| down.contains(node)) {

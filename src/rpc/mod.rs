@@ -16,8 +16,10 @@
 //! 4. `routes`: the routing table, and the latency, clock and send window of each node.
 //! 5. `server`: executes, parks or forwards the requests that reach a node.
 //! 6. `router`: sends a call to the key's owner or a replica, and retries when that is safe.
+//! 7. `connectivity`: changes server, or makes the node yield, when the network fails in part.
 
 mod compat;
+mod connectivity;
 mod router;
 mod routes;
 pub mod server;
@@ -57,9 +59,11 @@ pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscripti
 #[doc(hidden)]
 pub use wire::{drain, envelope, subject};
 
+pub(crate) use connectivity::{ConnectivityMonitor, NetworkStatus, Participant, RingPeers};
 pub(crate) use server::relayed_response;
 pub(crate) use wire::link_probe::{LINK_PROBE, ProbeReport};
 pub(crate) use wire::memory_report::{MEMORY_QUERY, MemoryReport};
+pub(crate) use wire::peer_probe;
 pub(crate) use wire::reply_relay::{is_no_responders, parse_relay_token};
 pub(crate) use wire::reply_subject::is_allowed_for_relay;
 

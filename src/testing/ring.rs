@@ -169,7 +169,7 @@ impl TestRing {
         let PendingNode { parts, mut controls } = pending;
         let name = parts.node.clone();
 
-        let ring = Ring::start_with_checkpoints(parts, self.settings.checkpoint_interval).await?;
+        let ring = Ring::start_with_checkpoints(parts, self.settings.checkpoint_interval, None).await?;
 
         // An outage may have begun or ended during startup, when the node was not yet in `members`.
         controls.set_outage(self.outage());

@@ -213,6 +213,32 @@ impl Environment {
             Kind::KillAllServers => self.cluster.server.kill_all(),
             Kind::RoutesCut => self.cluster.server.set_routes(fault.server.unwrap_or(0), Link::Cut),
             Kind::RoutesStalled => self.cluster.server.set_routes(fault.server.unwrap_or(0), Link::Swallowing),
+            Kind::LinkLosesLarge => self.set_links(fault, Link::LosingLarge),
+            Kind::OneRouteSilent => self.cluster.server.set_route_opposite(fault.server.unwrap_or(0), Link::Swallowing),
+            Kind::OneRouteLosesLarge => {
+                self.cluster.server.set_route_opposite(fault.server.unwrap_or(0), Link::LosingLarge)
+            }
+            Kind::HostVanishes => self.set_host(self.follower_from(fault.server.unwrap_or(0)).await, Link::Swallowing),
+        }
+    }
+
+    /// The first server from `first` on that leads neither ring's bucket.
+    async fn follower_from(&self, first: usize) -> usize {
+        let streams = [CACHE_RING, WRITERS_RING].map(|ring| format!("KV_ring-{ring}"));
+        let leaders = join_all(streams.iter().map(|stream| self.cluster.server.leader(stream))).await;
+
+        (first..).map(|server| server % 3).find(|server| !leaders.contains(&Some(*server))).unwrap()
+    }
+
+    fn set_host(&self, server: usize, link: Link) {
+        self.cluster.server.set_routes(server, link);
+        self.members.values().chain(&self.clients).for_each(|links| links[server].set(link));
+    }
+
+    /// Records a violation unless writes succeed through every node that the fault does not target.
+    pub async fn check_recovered_during(&mut self, fault: &Fault) {
+        if let Some(failure) = self.failed_write(&fault.nodes).await {
+            self.wrong.push(format!("writes still fail after five leases of {:?}: {failure}", fault.kind));
         }
     }
 
@@ -275,6 +301,9 @@ impl Environment {
             Kind::KillServer | Kind::KillLeader | Kind::KillAllServers => self.cluster.server.start_killed(),
             Kind::RoutesCut | Kind::RoutesStalled => {
                 self.cluster.server.set_routes(fault.server.unwrap_or(0), Link::Open)
+            }
+            Kind::OneRouteSilent | Kind::OneRouteLosesLarge | Kind::HostVanishes => {
+                (0..3).for_each(|server| self.set_host(server, Link::Open));
             }
             _ => self.set_links(&Fault { direction: Direction::Both, ..fault.clone() }, Link::Open),
         }
@@ -370,7 +399,7 @@ impl Environment {
                 ready_since = None;
             } else {
                 let ready_since = *ready_since.get_or_insert_with(Instant::now);
-                let Some(failure) = self.failed_write().await else { return began.elapsed() };
+                let Some(failure) = self.failed_write(&[]).await else { return began.elapsed() };
 
                 if ready_since.elapsed() > READY_BUT_FAILING_LIMIT {
                     self.wrong.push(format!("all nodes are ready, but cannot serve: {failure}"));
@@ -410,10 +439,12 @@ impl Environment {
         None
     }
 
-    /// Writes keys at `quorum` through every node, and describes the first failure.
-    async fn failed_write(&self) -> Option<String> {
+    /// Writes keys at `quorum` through every node but the `excused` ones, and describes the first failure.
+    async fn failed_write(&self, excused: &[String]) -> Option<String> {
         let http = Http::with_limit(Duration::from_secs(2));
-        let endpoints = self.endpoints.read().unwrap().clone();
+        let mut endpoints = self.endpoints.read().unwrap().clone();
+        endpoints.retain(|(name, _)| !excused.contains(name));
+
         let write = async |name: &str, base: &str, number: usize| {
             let entry = json!({ "key": format!("probe-{number}"), "value": number, "consistency": "quorum" });
             match http.post(&format!("{base}/set"), &entry).await {

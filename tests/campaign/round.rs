@@ -147,6 +147,10 @@ impl Round {
             Vec::new()
         };
 
+        if kind.is_partial() {
+            environment.check_recovered_during(&step.fault).await;
+        }
+
         environment.heal(&step.fault).await;
 
         if let Some(stress) = &step.stress {

@@ -1,15 +1,15 @@
 //! Generates the fault schedule from a seed, before anything runs.
 //!
-//! Fault kinds are dealt from a shuffled deck, so that even a short round covers most of them. A fault lasts 0.5 to 9 s
+//! Fault kinds are dealt from a shuffled deck, so that even a short round covers most of them. A fault lasts 0.5 to 10 s
 //! and is then healed. Two steps in three wait for recovery, and every step then pauses for 3 to 5 s. Each fault is
-//! thus followed by at least as much healthy time as the downtime it caused. One fault in 16 or 17 is a total
+//! thus followed by at least as much healthy time as the downtime it caused. One fault in 17 or 21 is a total
 //! NATS outage. Every second fault coincides with a [`Stress`], dealt from a deck of its own.
 //!
 //! Expected downtime, with a 2 s lease:
 //!
 //! - A crash makes one node's partitions (at most a third) unavailable for about 2.5 s. Writes are retried for 5 s and
 //!   reads for 2 s.
-//! - On the cluster, 5 faults in 17 leave JetStream without a leader, which makes everything unavailable for 6 to 9 s.
+//! - On the cluster, 5 faults in 21 leave JetStream without a leader, which makes everything unavailable for 6 to 9 s.
 //!
 //! A client waits half a second after a failure, so it completes at most one operation per second during downtime,
 //! against 10 to 16 otherwise. In a round consisting only of elections, 1 operation in 10 would fail.
@@ -75,12 +75,25 @@ pub enum Kind {
     KillAllServers,
     RoutesCut,
     RoutesStalled,
+    /// One node's connections stall at their first large write.
+    LinkLosesLarge,
+    /// The route between two servers falls silent. Both still reach the third.
+    OneRouteSilent,
+    /// That route stalls at its first large write.
+    OneRouteLosesLarge,
+    /// The routes and the nodes' links of a server that leads no bucket fall silent.
+    HostVanishes,
 }
 
 impl Kind {
     /// Whether the fault is injected alone into a ring at rest, so that nothing else can excuse a violation.
     pub fn is_isolated(self) -> bool {
-        matches!(self, Self::SlowThenLost | Self::LongStall | Self::Saturation)
+        matches!(self, Self::SlowThenLost | Self::LongStall | Self::Saturation) || self.is_partial()
+    }
+
+    /// Whether the ring must recover while the fault lasts.
+    pub fn is_partial(self) -> bool {
+        matches!(self, Self::LinkLosesLarge | Self::OneRouteSilent | Self::OneRouteLosesLarge | Self::HostVanishes)
     }
 }
 
@@ -101,6 +114,7 @@ const SINGLE: &[Kind] = &[
     Kind::Saturation,
     Kind::ClientLink,
     Kind::KillAllServers,
+    Kind::LinkLosesLarge,
 ];
 
 const CLUSTER: &[Kind] = &[
@@ -121,6 +135,10 @@ const CLUSTER: &[Kind] = &[
     Kind::KillAllServers,
     Kind::RoutesCut,
     Kind::RoutesStalled,
+    Kind::LinkLosesLarge,
+    Kind::OneRouteSilent,
+    Kind::OneRouteLosesLarge,
+    Kind::HostVanishes,
 ];
 
 /// The direction in which a link is disrupted.
@@ -290,6 +308,8 @@ impl Maker {
             Kind::ClientLink => 1000..3000,
             Kind::LinkSlow => 3000..6000,
             Kind::LinkDistant | Kind::SlowThenLost | Kind::LongStall => 7000..9000,
+            // Five leases.
+            _ if kind.is_partial() => 10_000..10_001,
             _ => 2500..6000,
         }
     }
@@ -317,9 +337,16 @@ impl Maker {
                 fault.nodes.extend(self.nodes.choose(&mut self.rng).cloned());
                 fault.round_trip = LEASE.mul_f64(self.rng.random_range(0.13..0.16));
             }
-            Kind::LongStall | Kind::LinkThrottled => fault.nodes.extend(self.nodes.choose(&mut self.rng).cloned()),
+            Kind::LongStall | Kind::LinkThrottled | Kind::LinkLosesLarge => {
+                fault.nodes.extend(self.nodes.choose(&mut self.rng).cloned())
+            }
             Kind::Saturation | Kind::ClientLink | Kind::KillLeader | Kind::KillAllServers => {}
-            Kind::KillServer | Kind::RoutesCut | Kind::RoutesStalled => {
+            Kind::KillServer
+            | Kind::RoutesCut
+            | Kind::RoutesStalled
+            | Kind::OneRouteSilent
+            | Kind::OneRouteLosesLarge
+            | Kind::HostVanishes => {
                 fault.server = Some(self.rng.random_range(0..self.topology.servers()));
             }
             Kind::CutOffFromTwo => {
@@ -374,9 +401,9 @@ fn the_schedule_is_determined_by_the_seed() {
 #[test]
 fn schedules_cover_every_fault_kind_with_rare_outages_and_bounded_node_count() {
     for (topology, kinds) in [(Topology::Single, SINGLE), (Topology::Cluster, CLUSTER)] {
-        let steps = steps(3, topology, 120);
+        let steps = steps(3, topology, 7 * kinds.len());
         let outages = steps.iter().filter(|step| step.fault.kind == Kind::KillAllServers).count();
-        assert!((7..9).contains(&outages), "{outages} outages of everything in 120 faults");
+        assert_eq!(outages, 7, "outages of everything in seven decks");
         assert!(kinds.iter().all(|kind| steps.iter().any(|step| step.fault.kind == *kind)), "{topology:?}");
 
         let mut count = *NODES.start() + 1;

@@ -117,6 +117,13 @@ impl Servers {
         }
     }
 
+    /// Sets the state of the route between the two servers other than `spared`.
+    pub fn set_route_opposite(&self, spared: usize, link: Link) {
+        if let Running::Three(_, routes) = &self.running {
+            routes.set_between((spared + 1) % 3, (spared + 2) % 3, link);
+        }
+    }
+
     /// Total number of server-to-server connections that the proxies have carried.
     pub fn routed(&self) -> usize {
         match &self.running {

@@ -17,7 +17,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
-const CONNECTIONS_MAX: usize = 64;
+const CONNECTIONS_MAX: usize = 256;
+const PACKET_BYTES_MAX: usize = 1400;
 const CHUNK_BYTES: usize = 16 * 1024;
 /// High enough that small messages on a slow link wait for the configured delay only.
 const CHUNKS_MAX: usize = 16 * 1024;
@@ -41,6 +42,8 @@ pub enum Link {
     /// Half-open without backpressure: data is read and discarded. A connection that lost data is closed when the link
     /// reopens, because a TCP stream cannot continue after a gap.
     Swallowing,
+    /// As with a wrong MTU: each connection works until its first write of over 1,400 bytes, and then swallows.
+    LosingLarge,
     /// Closes existing connections, and new ones as soon as they are accepted.
     Cut,
 }
@@ -225,7 +228,8 @@ async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<Chunk>, direction:
         let now = *link.borrow();
         let delay = match now {
             Link::Slow(delay) => delay,
-            Link::Swallowing => return swallow(from, &mut buffer, link).await,
+            Link::Swallowing => return swallow(from, &mut buffer, link, now).await,
+            Link::LosingLarge if count > PACKET_BYTES_MAX => return swallow(from, &mut buffer, link, now).await,
             _ => Duration::ZERO,
         };
 
@@ -239,11 +243,11 @@ async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<Chunk>, direction:
 }
 
 /// Discards input until the link state changes. The connection must then close, because later data would follow a gap.
-async fn swallow(mut from: OwnedReadHalf, buffer: &mut [u8], mut link: watch::Receiver<Link>) {
+async fn swallow(mut from: OwnedReadHalf, buffer: &mut [u8], mut link: watch::Receiver<Link>, cause: Link) {
     let taken = async { while let Ok(1..) = from.read(buffer).await {} };
     tokio::select! {
         () = taken => {}
-        _ = link.wait_for(|link| *link != Link::Swallowing) => {}
+        _ = link.wait_for(|link| *link != cause) => {}
     }
 }
 

@@ -16,7 +16,7 @@ use crate::common::routes::Routes;
 use crate::world::{BUCKET, Bucket, DEFAULT_LEASE, SETTLE_LIMIT, STREAM, all, all_read, set, settled, start};
 
 /// Elections were measured at 6 to 8 s. Afterwards the bucket has two of its three replicas.
-const ELECTION_LIMIT: Duration = Duration::from_secs(25);
+pub const ELECTION_LIMIT: Duration = Duration::from_secs(25);
 
 /// Waits for a server other than `not` to lead the bucket's stream, and returns its index.
 async fn leader(url: &str, not: Option<usize>) -> usize {
@@ -185,7 +185,7 @@ fn unadvertised(logs: &Path) -> NatsCluster {
 }
 
 /// Forces elections until server `number` leads the stream.
-async fn lead(cluster: &mut NatsCluster, number: usize) {
+pub async fn lead(cluster: &mut NatsCluster, number: usize) {
     let url = cluster.server(number).url();
     let client = async_nats::connect(&url).await.unwrap();
     while leader(&url, None).await != number {
@@ -207,7 +207,7 @@ async fn a_node_that_knows_only_an_isolated_leader_advises_listing_all_servers()
 }
 
 /// The index of the metadata leader, which creates streams and consumers, according to the latest server log entry.
-fn metadata_leader(logs: &Path) -> Option<usize> {
+pub fn metadata_leader(logs: &Path) -> Option<usize> {
     const SAID: &str = "new metadata leader: server-";
 
     let text = |n| std::fs::read_to_string(logs.join(format!("server-{n}.log"))).unwrap_or_default();

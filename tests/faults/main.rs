@@ -21,6 +21,7 @@ mod links;
 mod metadata_loss;
 mod moves;
 mod outage;
+mod partial_network;
 mod plain_clients;
 mod recreated_ring;
 mod replica_loss;

@@ -12,6 +12,7 @@ const EXCLUSIVE: &[&str] = &[
     "faults::drill::",
     "faults::edited_bucket::",
     "faults::moves::",
+    "faults::partial_network::",
     "faults::rolling_upgrade::",
     "faults::slow_links::",
     "faults::suspended::",

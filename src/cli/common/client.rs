@@ -27,7 +27,7 @@ use crate::admin::Admin;
 use crate::cache::table::find;
 use crate::client::{ClientError, RingClient};
 use crate::config::{ConfigError, NatsConfig, ResolvedSettings, parse, resolve_for_command};
-use crate::connect::{ConnectOptions, Connection};
+use crate::connect::{ConnectOptions, Connection, Probe};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::Suspended;
 use crate::rpc::{
@@ -145,12 +145,50 @@ impl ClientArgs {
 
     /// Opens a core NATS bus.
     pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, CliError> {
-        Ok(Arc::new(NatsBus::new(self.connect_core().await?)))
+        let connection = self.connect_core().await?;
+        self.move_to_ring(&connection).await;
+
+        Ok(Arc::new(NatsBus::new(connection)))
+    }
+
+    /// A query that any node answers.
+    fn ring_probe(&self) -> Probe {
+        Probe::new(subject::entry(&self.platform, "alerts"))
+    }
+
+    /// Changes server if only another one reaches a node, and returns whether it did.
+    async fn move_to_ring(&self, connection: &Connection) -> bool {
+        let probe = self.ring_probe();
+        let Some(other) = connection.better_server(&probe).await else { return false };
+
+        connection.move_for(&probe, &other).await;
+        true
+    }
+
+    /// Runs `send`, whose own retries follow the connection to a better server. Repeats it if it reached nobody.
+    async fn send_on_any_server<F>(&self, connection: &Connection, send: impl Fn() -> F) -> F::Output
+    where
+        F: Future<Output = Result<Message, RequestError>>,
+    {
+        let probe = self.ring_probe();
+        let move_if_slow = async {
+            connection.move_for(&probe, &connection.await_better_server(&probe).await).await;
+            std::future::pending().await
+        };
+
+        let response = tokio::select! {
+            response = send() => response,
+            never = move_if_slow => never,
+        };
+
+        let has_reached_nobody = matches!(response, Err(RequestError::NoResponders(_)));
+        if has_reached_nobody && self.move_to_ring(connection).await { send().await } else { response }
     }
 
     /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.
     pub(in crate::cli) async fn request(&self, operation: &str, body: String) -> Result<Box<RawValue>, CliError> {
-        let bus = NatsBus::new(self.connect_core().await?);
+        let connection = self.connect_core().await?;
+        let bus = NatsBus::new(connection.clone());
         let timeout = self.timeout();
         let node_timeout = timeout.saturating_sub(TIMEOUT_MARGIN).max(timeout / 2);
 
@@ -165,13 +203,14 @@ impl ClientArgs {
 
         // A command on a key is cheap, and should reach the next owner soon. A query can be slow on a healthy ring.
         let backoff_factor = if find(operation).is_ok() { 1 } else { 2 };
-        let mut response = send_with_retries(&bus, request.clone(), timeout, backoff_factor).await;
+        let send = || send_with_retries(&bus, request.clone(), timeout, backoff_factor);
+        let mut response = Box::pin(self.send_on_any_server(&connection, send)).await;
         if is_loading(&response) {
             // The owner waits only briefly for a load, so poll.
             let poll_until_loaded = async {
                 while is_loading(&response) {
                     tokio::time::sleep(LOAD_POLL_INTERVAL).await;
-                    response = send_with_retries(&bus, request.clone(), timeout, backoff_factor).await;
+                    response = send().await;
                 }
             };
 

@@ -1,16 +1,19 @@
 //! One NATS connection, with its inbox, which receives replies, and its link monitor, which tracks whether it is up.
 //!
 //! A `Connection` exists only after the server's version has been checked. Start at `Connection::open`. `startup` waits
-//! for the server, and `failover` later moves a pair of connections off a server that is isolated from its cluster.
+//! for the server. `probing` tests servers, `server_change` moves to one, and `heartbeat_watch` does so for heartbeats.
 //! `payload_query` follows the account's `max_payload`, and `recovery` acts on the server's notices.
 //! `client_thread` keeps the client library's blocking reads off the caller's runtime.
 
 mod client_thread;
-mod failover;
+mod heartbeat_watch;
 mod payload_query;
+mod probing;
 mod recovery;
+mod server_change;
 mod startup;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -20,15 +23,17 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::connect::link::{self, ConnectionEvents, LinkMonitor, PayloadLimit, Resubscribe, ResubscribeRequests};
+use crate::connect::link::{
+    self, ConnectionEvents, LinkMonitor, PayloadLimit, Resubscribe, ResubscribeRequests, ServerChoice,
+};
 use crate::connect::options::{ConnectError, ConnectOptions, ResolvedOptions, check_version, format_addresses};
 use crate::connect::request::Inbox;
 use crate::types::run_catching_panic;
 use client_thread::ClientThread;
-pub(super) use failover::spawn_failover_monitor;
 use futures::FutureExt;
+pub(super) use heartbeat_watch::spawn_heartbeat_watch;
 use payload_query::PayloadQuery;
-use startup::{check_jetstream, connect_with_retry, jetstream_context};
+use startup::{check_jetstream, connect_with_retry, is_account_info, jetstream_context};
 
 /// How long to wait for JetStream on a client supplied by the caller.
 const SUPPLIED_CLIENT_WAIT: Duration = Duration::from_secs(30);
@@ -58,10 +63,23 @@ struct ConnectionInner {
     events: Arc<ConnectionEvents>,
     /// `None` for a supplied client.
     resolved: Option<Arc<ResolvedOptions>>,
+    /// `None` for a supplied client.
+    server_choice: Option<Arc<ServerChoice>>,
+    /// Why the connection last left a faulty server, and when.
+    departure: Mutex<Option<(String, Instant)>>,
+    bucket_failures: AtomicU64,
     payload_limit: PayloadLimit,
     payload_limit_outdated: Arc<Notify>,
     clustered: bool,
     tasks: Mutex<JoinSet<()>>,
+}
+
+/// What a connection has received so far.
+#[derive(Clone, Copy)]
+pub(crate) struct Traffic {
+    pub(crate) bytes: u64,
+    pub(crate) messages: u64,
+    pub(crate) responses: u64,
 }
 
 impl Connection {
@@ -113,27 +131,29 @@ impl Connection {
     async fn connect(options: &ConnectOptions) -> Result<(Self, Arc<ResolvedOptions>), ConnectError> {
         let resolved = Arc::new(ResolvedOptions::new(options).await?);
         let events = ConnectionEvents::new(&options.name, options.inbox_prefix.as_deref());
+        let choice = ServerChoice::new(Arc::clone(&resolved));
         let thread =
             if resolved.client_reads_system_certificates() { Some(ClientThread::start().await?) } else { None };
 
         // The client may outlive this connection, so the client is what keeps its thread running.
-        let client_options = events.install(resolved.client_options()?, Arc::clone(&resolved), thread.clone());
+        let client_options =
+            events.install(resolved.client_options()?, Arc::clone(&resolved), Arc::clone(&choice), thread.clone());
         let max_wait = options.wait;
         let target = Arc::clone(&resolved);
-        let connecting =
-            async move { connect_with_retry(max_wait, &target.credentials, &target.addresses, client_options).await };
+        let first_choice = Arc::clone(&choice);
+        let connecting = async move { connect_with_retry(max_wait, &target, &first_choice, client_options).await };
 
         let client = match thread {
             Some(thread) => thread.run(connecting).await??,
             None => connecting.await?,
         };
 
-        Ok((Self::start(client, events, Some(Arc::clone(&resolved))).await?, resolved))
+        Ok((Self::start(client, events, Some(Arc::clone(&resolved)), Some(choice)).await?, resolved))
     }
 
     /// Wraps a client that the caller created and may continue to use.
     pub(super) async fn from_client(client: Client, name: &str) -> Result<Self, ConnectError> {
-        let connection = Self::start(client, ConnectionEvents::new(name, None), None).await?;
+        let connection = Self::start(client, ConnectionEvents::new(name, None), None, None).await?;
         connection.wait_for_jetstream(Instant::now()).await?;
         Ok(connection)
     }
@@ -143,6 +163,7 @@ impl Connection {
         client: Client,
         events: Arc<ConnectionEvents>,
         resolved: Option<Arc<ResolvedOptions>>,
+        server_choice: Option<Arc<ServerChoice>>,
     ) -> Result<Self, ConnectError> {
         let server = client.server_info();
         check_version(&server.version)?;
@@ -156,6 +177,9 @@ impl Connection {
             client,
             events,
             resolved,
+            server_choice,
+            departure: Mutex::default(),
+            bucket_failures: AtomicU64::new(0),
             payload_limit,
             payload_limit_outdated: Arc::default(),
             tasks: Mutex::default(),
@@ -181,7 +205,9 @@ impl Connection {
 
         let domain = self.configured_domain();
         let max_wait = self.startup_timeout();
-        check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started).await
+        let check = || check_jetstream(self.client(), &self.inner.events, &servers, domain, max_wait, started);
+
+        self.on_server_that_answers(&self.jetstream_probe("INFO", is_account_info), check).await
     }
 
     /// Runs `task` until the connection is dropped.
@@ -232,6 +258,44 @@ impl Connection {
     /// Whether there are several servers: the first one connected to is part of a cluster, or the URLs name a domain.
     pub(crate) fn is_clustered(&self) -> bool {
         self.inner.clustered
+    }
+
+    /// Whether a reconnect may lead to another server.
+    pub(crate) fn has_other_servers(&self) -> bool {
+        self.is_clustered() || self.resolved_options().is_some_and(|resolved| resolved.addresses.len() > 1)
+    }
+
+    pub(crate) fn server_name(&self) -> String {
+        self.inner.client.server_info().server_name
+    }
+
+    pub(crate) fn traffic(&self) -> Traffic {
+        let statistics = self.inner.client.statistics();
+
+        Traffic {
+            bytes: statistics.in_bytes.load(Ordering::Relaxed),
+            messages: statistics.in_messages.load(Ordering::Relaxed),
+            responses: self.inner.inbox.arrivals(),
+        }
+    }
+
+    /// Records that a write or a watch got no response from a ring's bucket, which may be this server's fault.
+    pub(crate) fn record_bucket_failure(&self) {
+        self.inner.bucket_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn bucket_failures(&self) -> u64 {
+        self.inner.bucket_failures.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_departure(&self, description: String) {
+        *self.inner.departure.lock().unwrap_or_else(PoisonError::into_inner) = Some((description, Instant::now()));
+    }
+
+    /// Describes why the connection left a faulty server, if it did so within this time.
+    pub(crate) fn departure_within(&self, max_age: Duration) -> Option<String> {
+        let (description, at) = self.inner.departure.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (at.elapsed() < max_age).then_some(description)
     }
 
     /// Whether messages can be sent right now.

@@ -27,7 +27,7 @@ pub(super) async fn recover(connection: &Weak<ConnectionInner>, events: &Arc<Con
         }
 
         if events.take_lame_duck_notice() {
-            connection.change_server(Some("this server is about to shut down")).await;
+            connection.leave_server(Some("this server is about to shut down")).await;
         }
 
         let due = events.lost_subscriptions().take_due(Instant::now());

@@ -5,11 +5,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use async_nats::jetstream::context::{AccountErrorKind, Context, ContextBuilder};
-use async_nats::{Client, ConnectErrorKind, ServerAddr};
+use async_nats::{Client, ConnectErrorKind};
 use tokio::time::Instant;
 
-use crate::connect::link::ConnectionEvents;
-use crate::connect::options::{ConnectError, Credentials, format_addresses, tls_failure};
+use crate::connect::link::{ConnectionEvents, ServerChoice};
+use crate::connect::options::{ConnectError, ResolvedOptions, format_addresses, tls_failure};
 
 /// Pause between two attempts at the first connection.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -21,8 +21,8 @@ const JETSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Retries until a server accepts the connection, rejects it permanently, or `max_wait` elapses.
 pub(super) async fn connect_with_retry(
     max_wait: Duration,
-    credentials: &Credentials,
-    addresses: &[ServerAddr],
+    ResolvedOptions { credentials, addresses, .. }: &ResolvedOptions,
+    choice: &ServerChoice,
     client_options: async_nats::ConnectOptions,
 ) -> Result<Client, ConnectError> {
     let servers = format_addresses(addresses);
@@ -30,7 +30,7 @@ pub(super) async fn connect_with_retry(
     let mut log = WaitLog::new(format!("waiting for NATS at {servers}"));
 
     loop {
-        let error = match client_options.clone().connect(addresses).await {
+        let error = match client_options.clone().connect(choice.initial_order().await).await {
             Ok(client) => return Ok(client),
             Err(error) => error,
         };
@@ -87,6 +87,11 @@ pub(super) fn jetstream_context(client: &Client, domain: Option<&str>, timeout: 
         Some(domain) => builder.domain(domain).build(client.clone()),
         None => builder.build(client.clone()),
     }
+}
+
+/// Whether a response is from JetStream itself, and not from a server that cannot reach it.
+pub(super) fn is_account_info(response: &[u8]) -> bool {
+    serde_json::from_slice::<serde_json::Value>(response).is_ok_and(|info| info["error"].is_null())
 }
 
 /// Waits for JetStream by requesting the account statistics, the cheapest request that needs it to work.

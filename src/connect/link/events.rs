@@ -10,13 +10,14 @@ use std::time::Duration;
 use async_nats::{ConnectOptions, Event};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::lost_subscriptions::{LostSubscriptions, Resubscribe};
 use super::resubscribe::{ResubscribeRequests, RetryCounts};
-use super::server_rotation::ServerRotation;
+use super::server_choice::ServerChoice;
 use crate::connect::options::ResolvedOptions;
 use crate::connect::raw::protocol::{SubscriptionError, denied_publish};
-use crate::types::{BootClock, Clock, Throttle};
+use crate::types::{BootClock, Clock, Throttle, spawn_boxed};
 
 /// Log throttle for server errors, which the server repeats for every rejected message.
 const SERVER_ERROR_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,7 +37,6 @@ pub(in crate::connect) struct ConnectionEvents {
     slow_consumers: AtomicU64,
     /// Set during a deliberate server change.
     failing_over: AtomicBool,
-    pub(in crate::connect) rotation: ServerRotation,
     changed: Notify,
     /// Signalled when a subscription is lost, or the server enters lame duck mode.
     notice: Notify,
@@ -51,6 +51,15 @@ pub(in crate::connect) struct ConnectionEvents {
     stream_capture_log: Throttle,
 }
 
+/// Marks a deliberate server change until it is dropped.
+pub(in crate::connect) struct Failover<'a>(&'a ConnectionEvents);
+
+impl Drop for Failover<'_> {
+    fn drop(&mut self) {
+        self.0.failing_over.store(false, Ordering::Relaxed);
+    }
+}
+
 impl ConnectionEvents {
     pub(in crate::connect) fn new(connection: &str, inbox_prefix: Option<&str>) -> Arc<Self> {
         Arc::new(Self {
@@ -58,7 +67,6 @@ impl ConnectionEvents {
             inbox_prefix: format!("{}.", inbox_prefix.unwrap_or("_INBOX")),
             slow_consumers: AtomicU64::new(0),
             failing_over: AtomicBool::new(false),
-            rotation: ServerRotation::default(),
             changed: Notify::new(),
             notice: Notify::new(),
             is_lame_duck: AtomicBool::new(false),
@@ -78,17 +86,19 @@ impl ConnectionEvents {
         self: &Arc<Self>,
         options: ConnectOptions,
         resolved: Arc<ResolvedOptions>,
+        choice: Arc<ServerChoice>,
         guard: impl Send + Sync + 'static,
     ) -> ConnectOptions {
         // The client's only hook before a connection attempt. A second call would replace this callback.
-        let events = Arc::clone(self);
         let options = options.reconnect_to_server_callback(move |pool, _| {
-            let server = events.rotation.pick(pool);
+            let choice = Arc::clone(&choice);
             let resolved = Arc::clone(&resolved);
 
             async move {
                 resolved.reload_client_tls().await;
-                server
+
+                // In a task, because the client needs a future that is `Sync`.
+                AbortOnDropHandle::new(spawn_boxed(async move { choice.pick(pool).await })).await.ok()?
             }
         });
 
@@ -206,8 +216,9 @@ impl ConnectionEvents {
         self.failing_over.load(Ordering::Relaxed)
     }
 
-    pub(in crate::connect) fn set_failing_over(&self, failing_over: bool) {
-        self.failing_over.store(failing_over, Ordering::Relaxed);
+    pub(in crate::connect) fn begin_failover(&self) -> Failover<'_> {
+        self.failing_over.store(true, Ordering::Relaxed);
+        Failover(self)
     }
 
     /// Warns that the connection should move off `server`, but knows of no other server.

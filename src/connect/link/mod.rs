@@ -4,14 +4,14 @@
 //! notified of every reconnect, even if the outage itself was too short to be seen. Start at `LinkMonitor`.
 //!
 //! `lost_subscriptions` schedules the retries of subscriptions that the server has rejected, and `resubscribe` passes
-//! them to their readers. `payload_limit` holds the size limit for messages. `server_rotation` chooses the server for a
-//! deliberate change.
+//! them to their readers. `payload_limit` holds the size limit for messages. `server_choice` chooses the server for
+//! each connection attempt.
 
 mod events;
 mod lost_subscriptions;
 mod payload_limit;
 mod resubscribe;
-mod server_rotation;
+mod server_choice;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,6 +29,7 @@ pub(super) use events::ConnectionEvents;
 pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
 pub(super) use payload_limit::PayloadLimit;
 pub(crate) use resubscribe::ResubscribeRequests;
+pub(super) use server_choice::ServerChoice;
 
 /// How often the state is polled, in case an event was dropped.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

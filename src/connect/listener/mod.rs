@@ -61,6 +61,8 @@ struct ListenerShared {
     subscriptions: Mutex<ListenerSubscriptions>,
     /// Signalled when there are bytes to send.
     wake_writer: Notify,
+    /// Signalled when the connection must be replaced.
+    reconnect: Notify,
     /// Number of messages dropped because a subscription's buffer was full.
     dropped: AtomicU64,
     /// Whether the last dial failed while the data connection was up.
@@ -101,6 +103,7 @@ impl Listener {
             data: data.clone(),
             subscriptions,
             wake_writer,
+            reconnect: Notify::new(),
             dropped,
             is_rejected,
             dial_error_log,
@@ -179,6 +182,11 @@ impl Listener {
     /// Watches whether no server accepts the listener although the data connection works, as at `max_connections`.
     pub(crate) fn rejected(&self) -> watch::Receiver<bool> {
         self.shared.is_rejected.subscribe()
+    }
+
+    /// Replaces the connection. Messages in flight are lost.
+    pub(crate) fn reconnect(&self) {
+        self.shared.reconnect.notify_one();
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -268,7 +276,10 @@ async fn run(shared: Arc<ListenerShared>) {
                 shared.subscriptions().connected();
                 shared.is_rejected.send_if_modified(std::mem::take);
 
-                let reason = listen(&shared, dialled, &data_server_id).await;
+                let reason = tokio::select! {
+                    reason = listen(&shared, dialled, &data_server_id) => reason,
+                    () = shared.reconnect.notified() => "the connection may have stalled".to_owned(),
+                };
                 shared.subscriptions().disconnected();
                 tracing::debug!(connection = shared.name, ended = reason, "listener connection closed");
 

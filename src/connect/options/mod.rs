@@ -100,7 +100,8 @@ pub struct ConnectOptions {
     pub connection_timeout: Duration,
     /// Maximum delay between reconnect attempts. The first attempt is immediate.
     pub reconnect_delay_max: Duration,
-    /// Interval between pings to an idle server. The connection is dropped after three unanswered pings.
+    /// Interval between pings to an idle server. The connection is dropped after three unanswered pings. The default of
+    /// 2 s is halved if several servers are given.
     pub ping_interval: Duration,
     /// Maximum number of unread messages buffered per subscription. Further messages are dropped.
     pub subscription_capacity: usize,

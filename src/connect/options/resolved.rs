@@ -1,6 +1,7 @@
 //! Validated options, in the form that every attempt to connect uses.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_nats::{AuthError, ServerAddr};
 
@@ -53,6 +54,15 @@ impl ResolvedOptions {
         settings.is_required() && (self.client_uses_tls_context || settings.ca_file.is_none())
     }
 
+    /// Only pings can close a connection whose socket is full. With another server to go to, they must do so in time
+    /// for requests to be retried.
+    fn ping_interval(&self) -> Duration {
+        let interval = self.options.ping_interval;
+        let is_default = interval == ConnectOptions::new([""]).ping_interval;
+
+        if is_default && self.addresses.len() > 1 { interval / 2 } else { interval }
+    }
+
     /// Builds the `async_nats` options, except those that need per-connection state.
     pub(in crate::connect) fn client_options(&self) -> Result<async_nats::ConnectOptions, ConnectError> {
         let options = &self.options;
@@ -66,7 +76,8 @@ impl ResolvedOptions {
         let mut client_options = async_nats::ConnectOptions::with_auth_callback(authenticate)
             .name(&options.name)
             .connection_timeout(options.connection_timeout)
-            .ping_interval(options.ping_interval)
+            .ping_interval(self.ping_interval())
+            .retain_servers_order()
             .subscription_capacity(options.subscription_capacity)
             .reconnect_delay_callback(move |attempt| reconnect_delay(attempt, reconnect_delay_max));
 
@@ -120,7 +131,7 @@ mod tests {
 
         // Reading the pipe blocks until this thread writes to it.
         let writer = std::thread::spawn(move || {
-            let has_run = wait_for_runtime.recv_timeout(std::time::Duration::from_secs(30)).is_ok();
+            let has_run = wait_for_runtime.recv_timeout(Duration::from_secs(30)).is_ok();
             std::fs::write(pipe, "not a certificate").unwrap();
             has_run
         });

@@ -11,16 +11,19 @@ use super::handshake::{Dialled, handshake};
 use crate::connect::options::ResolvedOptions;
 use crate::types::SharedSort;
 
-/// Timeout for querying the NATS client's server pool.
-const POOL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for querying the NATS client's server pool. It does not respond while its socket is full.
+const POOL_TIMEOUT: Duration = Duration::from_millis(250);
 /// Attempts per address to reach the wanted server, because one address may lead to several servers.
 const ROUNDS: usize = 8;
 const TIMED_OUT: &str = "timed out waiting for the server";
 
 /// The addresses that `client` knows, starting with those at which it last succeeded.
-async fn known_addresses(client: &Client, resolved: &ResolvedOptions) -> Vec<ServerAddr> {
+pub(in crate::connect) async fn known_addresses(
+    client: &Client,
+    resolved: Option<&ResolvedOptions>,
+) -> Vec<ServerAddr> {
     let Ok(Ok(mut pool)) = timeout(POOL_TIMEOUT, client.server_pool()).await else {
-        return resolved.addresses.clone();
+        return resolved.map(|resolved| resolved.addresses.clone()).unwrap_or_default();
     };
 
     pool.shared_sort_by_key(|server| (server.failed_attempts, !server.did_connect));
@@ -36,7 +39,7 @@ pub(in crate::connect) async fn dial_beside(
     resolved: &ResolvedOptions,
     name: &str,
 ) -> Result<Dialled, String> {
-    let addresses = known_addresses(client, resolved).await;
+    let addresses = known_addresses(client, Some(resolved)).await;
     let server_id = client.server_info().server_id;
     resolved.tls.reload().await;
 
@@ -81,7 +84,7 @@ pub(in crate::connect) async fn dial_any(
 ) -> Result<Dialled, String> {
     resolved.tls.reload().await;
     let mut reason = TIMED_OUT.to_owned();
-    for address in known_addresses(client, resolved).await {
+    for address in known_addresses(client, Some(resolved)).await {
         match timeout(resolved.options.connection_timeout, handshake(&address, resolved, name, None)).await {
             Ok(Ok(Some(dialled))) => return Ok(dialled),
             Ok(Err(error)) => reason = error,

@@ -34,8 +34,40 @@ pub(in crate::connect) struct Dialled {
     /// Bytes received after the handshake.
     pub(in crate::connect) buffer: BytesMut,
     pub(in crate::connect) server_id: String,
+    pub(super) server_name: String,
     /// The lowest of the server's, the account's and the user's `max_payload`.
     pub(in crate::connect) max_payload: usize,
+}
+
+/// A socket on which the server has introduced itself.
+struct Greeting {
+    socket: Socket,
+    buffer: BytesMut,
+    server: ServerInfo,
+}
+
+async fn open_socket(address: &ServerAddr, resolved: &ResolvedOptions) -> Result<Greeting, String> {
+    let tcp = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
+    tcp.set_nodelay(true).map_err(|error| error.to_string())?;
+
+    let mut socket: Socket = Box::new(tcp);
+    let mut buffer = BytesMut::new();
+
+    if resolved.tls.settings().first {
+        socket = start_tls(socket, address, resolved).await?;
+    }
+
+    let server = match read_op(&mut socket, &mut buffer).await? {
+        ServerOp::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
+        op => return Err(format!("expected INFO from the server, got {op:?}")),
+    };
+
+    Ok(Greeting { socket, buffer, server })
+}
+
+/// Returns the name of the server that responds at `address`, without logging in.
+pub(in crate::connect) async fn greet(address: &ServerAddr, resolved: &ResolvedOptions) -> Result<String, String> {
+    Ok(open_socket(address, resolved).await?.server.server_name)
 }
 
 /// Connects and performs the handshake. Returns `None` if the server is not the wanted one.
@@ -46,20 +78,7 @@ pub(super) async fn handshake(
     wanted_server_id: Option<&str>,
 ) -> Result<Option<Dialled>, String> {
     let tls = resolved.tls.settings();
-    let tcp = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
-    tcp.set_nodelay(true).map_err(|error| error.to_string())?;
-
-    let mut socket: Socket = Box::new(tcp);
-    let mut buffer = BytesMut::new();
-
-    if tls.first {
-        socket = start_tls(socket, address, resolved).await?;
-    }
-
-    let server = match read_op(&mut socket, &mut buffer).await? {
-        ServerOp::Info(info) => serde_json::from_slice::<ServerInfo>(&info).map_err(|error| error.to_string())?,
-        op => return Err(format!("expected INFO from the server, got {op:?}")),
-    };
+    let Greeting { mut socket, mut buffer, server } = open_socket(address, resolved).await?;
 
     if wanted_server_id.is_some_and(|wanted_server_id| wanted_server_id != server.server_id) {
         return Ok(None);
@@ -88,7 +107,7 @@ pub(super) async fn handshake(
         }
     }
 
-    Ok(Some(Dialled { socket, buffer, server_id: server.server_id, max_payload }))
+    Ok(Some(Dialled { socket, buffer, server_id: server.server_id, server_name: server.server_name, max_payload }))
 }
 
 fn announced_max_payload(info: &[u8]) -> Option<usize> {
@@ -127,7 +146,7 @@ async fn start_tls(socket: Socket, address: &ServerAddr, resolved: &ResolvedOpti
     Ok(Box::new(socket))
 }
 
-async fn read_op(socket: &mut Socket, buffer: &mut BytesMut) -> Result<ServerOp, String> {
+pub(super) async fn read_op(socket: &mut Socket, buffer: &mut BytesMut) -> Result<ServerOp, String> {
     loop {
         if let Some(op) = protocol::next(buffer)? {
             return Ok(op);

@@ -192,24 +192,37 @@ pub(in crate::connect) fn encode_publish_head(
     headers: &[(String, String)],
     payload_bytes: usize,
 ) -> Option<String> {
+    encode_request_head(subject, None, headers, payload_bytes)
+}
+
+/// Like `encode_publish_head`, with a reply subject that this process has generated.
+pub(super) fn encode_request_head(
+    subject: &str,
+    reply: Option<&str>,
+    headers: &[(String, String)],
+    payload_bytes: usize,
+) -> Option<String> {
     let has_line_break = |text: &str| text.contains(['\r', '\n']);
 
     if subject.is_empty()
-        || !fits_control_line(subject, None)
+        || !fits_control_line(subject, reply)
         || subject.contains(char::is_whitespace)
         || headers.iter().any(|(name, value)| has_line_break(name) || has_line_break(value))
     {
         return None;
     }
 
+    let space = if reply.is_some() { " " } else { "" };
+    let reply = reply.unwrap_or_default();
+
     if headers.is_empty() {
         let mut digits = itoa::Buffer::new();
-        return Some(["PUB ", subject, " ", digits.format(payload_bytes), "\r\n"].concat());
+        return Some(["PUB ", subject, space, reply, " ", digits.format(payload_bytes), "\r\n"].concat());
     }
 
     let lines = headers.iter().flat_map(|(name, value)| [name, ": ", value, "\r\n"]);
     let block: String = ["NATS/1.0\r\n"].into_iter().chain(lines).chain(["\r\n"]).collect();
-    Some(format!("HPUB {subject} {} {}\r\n{block}", block.len(), block.len() + payload_bytes))
+    Some(format!("HPUB {subject}{space}{reply} {} {}\r\n{block}", block.len(), block.len() + payload_bytes))
 }
 
 #[cfg(test)]

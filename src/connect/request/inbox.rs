@@ -3,7 +3,6 @@
 //! The NATS client's own `request` leaks an entry for every timeout, and buffers requests while disconnected to send
 //! them after reconnecting. Here, a guard removes each pending request's entry, and requests fail while disconnected.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,7 +18,7 @@ use super::parts::Reassembly;
 use super::pending::{ExpectedResponder, InboxError, InboxResponse, LateRequestSweeper, PendingRequests};
 use super::stream_ack::acknowledging_stream;
 use crate::connect::link::{ConnectionEvents, PayloadLimit, is_connected};
-use crate::types::{lazy_timeout, run_catching_panic, spawn_boxed};
+use crate::types::{run_catching_panic, spawn_boxed};
 
 /// Number of pending requests from which requests to one node are *bundled*: sent together in one NATS message. With
 /// fewer, there is rarely another request to bundle with.
@@ -35,6 +34,7 @@ pub(crate) struct Inbox {
     requests: AtomicU64,
     /// Number of JetStream responses counted by `record_response`.
     responses: AtomicU64,
+    arrivals: Arc<AtomicU64>,
     /// Bundling stays on until `requests` reaches this value.
     busy_until: AtomicU64,
     pending: Arc<PendingRequests>,
@@ -105,12 +105,15 @@ impl Inbox {
         let pending = Arc::new(PendingRequests::default());
         let bundler = Bundler::start(client.clone(), payload_limit, prefix.clone(), Arc::clone(&pending));
 
+        let arrivals = Arc::new(AtomicU64::new(0));
         let reader = spawn_boxed({
+            let arrivals = Arc::clone(&arrivals);
             let pending = Arc::clone(&pending);
             let bundler = bundler.clone();
             async move {
                 let mut parts = Reassembly::default();
                 let mut on_message = |message| {
+                    arrivals.fetch_add(1, Ordering::Relaxed);
                     deliver(message, &pending, &bundler, &mut parts, &events);
                     std::future::ready(())
                 };
@@ -128,6 +131,7 @@ impl Inbox {
             prefix,
             requests,
             responses,
+            arrivals,
             busy_until,
             pending,
             bundler,
@@ -201,7 +205,7 @@ impl Inbox {
     }
 
     /// Records a response from JetStream itself, as opposed to one that a single server produced locally.
-    /// `connection::failover` changes server when requests are sent but this count stands still.
+    /// `connection::heartbeat_watch` changes server when requests are sent but this count stands still.
     pub(crate) fn record_response(&self) {
         self.responses.fetch_add(1, Ordering::Relaxed);
     }
@@ -211,20 +215,20 @@ impl Inbox {
         (self.requests.load(Ordering::Relaxed), self.responses.load(Ordering::Relaxed))
     }
 
-    /// Whether a message published on `other` reaches this inbox within the timeout.
-    pub(in crate::connect) async fn receives_from(&self, other: &Client, timeout: Duration) -> bool {
-        let send = |reply| async {
-            InboxError::from_publish(lazy_timeout(timeout, pin!(other.publish::<String>(reply, Bytes::new()))).await)
-        };
-
-        self.exchange(ExpectedResponder::Server, ReplyTo::Single, timeout, send).await.is_ok()
+    /// Number of messages that have arrived, including late responses and "no responders".
+    pub(in crate::connect) fn arrivals(&self) -> u64 {
+        self.arrivals.load(Ordering::Relaxed)
     }
 
     /// Sends a message to this inbox and waits for it. Success proves that all earlier messages have reached the
     /// server.
     pub(crate) async fn round_trip(&self, timeout: Duration) -> Result<(), InboxError> {
-        let message =
-            |reply: String| Outbound { subject: reply.into(), reply: None, headers: None, payload: Bytes::new() };
+        self.echo(Bytes::new(), timeout).await
+    }
+
+    /// Like `round_trip`, with a payload.
+    pub(in crate::connect) async fn echo(&self, payload: Bytes, timeout: Duration) -> Result<(), InboxError> {
+        let message = |reply: String| Outbound { subject: reply.into(), reply: None, headers: None, payload };
         let send = |reply| self.bundler.send_single(message(reply), Some(timeout));
         self.exchange(ExpectedResponder::Server, ReplyTo::Single, timeout, send).await.map(|_| ())
     }

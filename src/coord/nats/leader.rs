@@ -6,15 +6,37 @@
 
 use std::time::Duration;
 
+use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream::{ClusterInfo, PeerInfo};
+use serde::Deserialize;
 
 /// A follower that has been silent for longer is out of contact. A leader hears from each follower once a second, and
 /// an election needs at least four seconds of silence, so a leader in contact with a majority cannot have been
 /// replaced.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Less than the time that a node takes to change server, so that none moves to a leader that has just been isolated.
+const RECENT_CONTACT: Duration = Duration::from_millis(1200);
 
 /// Returns a reason if the info may be only one server's view.
 pub(super) fn unreliable_reason(cluster: Option<&ClusterInfo>) -> Option<String> {
+    reason_within(cluster, FOLLOWER_SILENCE_MAX)
+}
+
+/// Whether a response to a request for stream info shows that JetStream works. A missing stream does.
+pub(super) fn is_from_working_leader(response: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Info {
+        cluster: Option<ClusterInfo>,
+    }
+
+    match serde_json::from_slice(response) {
+        Ok(Response::Ok(Info { cluster })) => reason_within(cluster.as_ref(), RECENT_CONTACT).is_none(),
+        Ok(Response::Err { error }) => error.code() < 500,
+        Err(_) => false,
+    }
+}
+
+fn reason_within(cluster: Option<&ClusterInfo>, silence_max: Duration) -> Option<String> {
     let cluster = cluster?;
     let Some(leader) = cluster.leader.as_ref().filter(|leader| !leader.is_empty()) else {
         return Some("the bucket has no leader at the moment".to_owned());
@@ -24,8 +46,7 @@ pub(super) fn unreliable_reason(cluster: Option<&ClusterInfo>) -> Option<String>
 
     // `active` is zero both for a follower never seen and for one seen just now.
     let was_seen = |follower: &&PeerInfo| follower.current || !follower.active.is_zero();
-    let in_contact =
-        followers.iter().filter(was_seen).filter(|follower| follower.active <= FOLLOWER_SILENCE_MAX).count();
+    let in_contact = followers.iter().filter(was_seen).filter(|follower| follower.active <= silence_max).count();
     let servers = followers.len() + 1;
     let has_quorum = in_contact + 1 > servers / 2;
 

@@ -40,7 +40,7 @@ use futures::StreamExt;
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
-use crate::connect::{Connection, ExpectedResponder, InboxError, key_loss_warning};
+use crate::connect::{Connection, ExpectedResponder, InboxError, Probe, key_loss_warning};
 use crate::coord::records::Key;
 use crate::coord::store::{
     AnsweringStream, CasError, Entry, Position, Revision, Store, StoreError, StoreIdentity, WatchItem, WatchScope,
@@ -60,6 +60,11 @@ pub(crate) async fn find_capturing_stream(
 ) -> Result<Option<AnsweringStream>, StoreError> {
     let jetstream = jetstream_context(connection);
     capturing_streams::find_capturing(connection, &jetstream, subjects).await
+}
+
+/// A probe that only the leader of the ring's bucket answers.
+pub(crate) fn bucket_probe(connection: &Connection, ring: &RingName) -> Probe {
+    connection.jetstream_probe(&format!("STREAM.INFO.KV_{}", bucket_name(ring)), leader::is_from_working_leader)
 }
 
 /// Timeout for one JetStream API request.
@@ -97,7 +102,10 @@ impl NatsStore {
     /// [`StoreError`] if the bucket cannot be created or has unsafe settings. The message suggests a remedy.
     pub async fn open(connection: &Connection, ring: &RingName, replicas: Option<usize>) -> Result<Self, StoreError> {
         let jetstream = jetstream_context(connection);
-        let bucket = bucket::open(connection, &jetstream, &bucket_name(ring), replicas).await?;
+        let name = bucket_name(ring);
+        let open = || bucket::open(connection, &jetstream, &name, replicas);
+        let bucket = connection.on_server_that_answers(&bucket_probe(connection, ring), open).await?;
+
         let connection = connection.clone();
         let tuning = WatchTuning::default();
         let warnings = warnings::BucketWarnings::default();
@@ -121,7 +129,10 @@ impl NatsStore {
     /// [`StoreError`] if JetStream does not respond.
     pub async fn find(connection: &Connection, ring: &RingName) -> Result<Option<Self>, StoreError> {
         let jetstream = jetstream_context(connection);
-        let bucket = bucket::find_existing(connection, &jetstream, &bucket_name(ring)).await?;
+        let name = bucket_name(ring);
+        let find = || bucket::find_existing(connection, &jetstream, &name);
+        let bucket = connection.on_server_that_answers(&bucket_probe(connection, ring), find).await?;
+
         let store = |bucket| Self {
             connection: connection.clone(),
             jetstream,
@@ -183,7 +194,9 @@ impl NatsStore {
 
         let inbox = self.connection.inbox();
         let subject = self.write_subject(key).into();
-        match inbox.request(ExpectedResponder::Server, subject, Some(headers), value, timeout).await {
+        let result = inbox.request(ExpectedResponder::Server, subject, Some(headers), value, timeout).await;
+
+        match result.inspect_err(|_| self.connection.record_bucket_failure()) {
             Ok(message) => {
                 let response = decode_ack(&message.payload)?;
                 if let Response::Err { error } = &response {

@@ -124,6 +124,10 @@ pub(super) async fn start(
 
 async fn open(source: &FeedSource, silence_max: Duration) -> Result<OpenedFeed, OpenError> {
     let opened = tokio::time::timeout(OPEN_TIMEOUT, source.open(silence_max)).await;
+    if !matches!(opened, Ok(Ok(_))) {
+        source.connection.record_bucket_failure();
+    }
+
     opened.unwrap_or_else(|_| {
         Err(OpenError::Transient(format!("the initial records did not all arrive within {OPEN_TIMEOUT:?}")))
     })
@@ -162,6 +166,7 @@ impl KvWatch {
                     Ok(None) => {}
                     Ok(Some(reason)) => {
                         feed = None;
+                        self.source.connection.record_bucket_failure();
                         if self.send(WatchItem::Gap(reason)).await.is_err() { return }
                         let pause = self.backoff.record_loss(Instant::now());
                         opening = Some(self.open(pause));

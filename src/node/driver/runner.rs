@@ -19,7 +19,7 @@ use crate::node::ingress::LocalQueries;
 use crate::node::membership::{AgreedMeta, IncarnationView, KnownRing, MetaError, RingIdentity, meta};
 use crate::node::persistence::{PersistenceAlert, RetainedCell, RetainedReplicas, RingFile};
 use crate::ring::{Identity, IncarnationOutcome, MetadataBackup, PreviousMembership, Timing};
-use crate::rpc::Router;
+use crate::rpc::{NetworkStatus, Router};
 use crate::service::Gate;
 use crate::types::{Capability, Incarnation, NodeId, Time};
 
@@ -94,6 +94,8 @@ pub(in crate::node) struct NodeRunner {
     pub(in crate::node) withdrawal: Withdrawal,
     /// The last request to withdraw or rejoin that has taken effect.
     pub(in crate::node) withdrawal_in_force: WithdrawalRequest,
+    /// `None` for an in-memory node.
+    pub(in crate::node) network: Option<watch::Receiver<NetworkStatus>>,
     /// The ring identity served to other nodes.
     pub(in crate::node) ring_identity: RingIdentity,
     /// Replicas retained between incarnations.
@@ -411,6 +413,7 @@ impl NodeRunner {
             leave: self.leave.clone(),
             withdrawal: self.withdrawal.clone(),
             withdrawal_in_force: self.withdrawal_in_force.clone(),
+            network: self.network.clone(),
             hooks: Arc::clone(hooks),
             retained: Arc::clone(&self.retained),
             wal: self.persistence.wal(),

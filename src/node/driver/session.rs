@@ -35,7 +35,7 @@ use crate::node::replication::{ReplicaManager, ReplicaReads};
 use crate::ring::{Action, Identity, IncarnationOutcome, Input, Machine, MetadataBackup, Timing};
 use crate::rpc::micro::{EndpointInfo, KEY_SUBJECT, MicroService, ServiceInfo};
 use crate::rpc::server::{Notice, Notices, Server, ServerParts, own_operations};
-use crate::rpc::{Router, subject};
+use crate::rpc::{NetworkStatus, Router, subject};
 use crate::service::Gate;
 use crate::types::{NodeId, Throttle, Time};
 
@@ -76,6 +76,8 @@ pub(super) struct Session {
     pub(super) withdrawal: Withdrawal,
     /// The request under which this incarnation runs.
     pub(super) withdrawal_in_force: WithdrawalRequest,
+    /// `None` for an in-memory node.
+    pub(super) network: Option<watch::Receiver<NetworkStatus>>,
     pub(super) hooks: Arc<Hooks>,
     /// Supplies the initial replicas, and receives those retained at the end.
     pub(super) retained: RetainedCell,
@@ -133,6 +135,8 @@ impl Session {
             supervisor,
             notices: Arc::new(Notices::default()),
             drain_requested: false,
+            is_seeking_lease: false,
+            is_admitted: false,
             gc: GcSchedule::new(now),
             publisher,
         };
@@ -164,14 +168,33 @@ impl Session {
         });
     }
 
+    fn is_yielding(&self) -> bool {
+        self.network.as_ref().is_some_and(|network| network.borrow().is_yielding)
+    }
+
+    /// To the machine, a node that yields is disconnected: it stops renewing its lease, and a healthy node evicts it.
     fn watch_connection(&self, supervisor: &Supervisor, inputs: &mpsc::Sender<Input>) {
         let mut connected = self.parts.connected.clone();
+        let mut network = self.network.clone();
         let inputs = inputs.clone();
+
         supervisor.spawn(async move {
             loop {
-                let is_connected = *connected.borrow_and_update();
-                if inputs.send(Input::Connection(is_connected)).await.is_err() || connected.changed().await.is_err() {
+                let is_yielding = network.as_ref().is_some_and(|network| network.borrow().is_yielding);
+                let is_usable = *connected.borrow_and_update() && !is_yielding;
+                if inputs.send(Input::Connection(is_usable)).await.is_err() {
                     return;
+                }
+
+                let yield_changed = async {
+                    network.as_mut()?.wait_for(|status| status.is_yielding != is_yielding).await.ok().map(drop)
+                };
+
+                tokio::select! {
+                    biased;
+                    Ok(()) = connected.changed() => {}
+                    Some(()) = yield_changed => {}
+                    else => return,
                 }
             }
         });
@@ -226,6 +249,9 @@ struct SessionLoop {
     notices: Arc<Notices>,
     commands: watch::Receiver<NodeCommand>,
     drain_requested: bool,
+    is_seeking_lease: bool,
+    /// Whether this incarnation has been in the plan, or has coordinated.
+    is_admitted: bool,
     /// When `run_maintenance` is next due.
     gc: GcSchedule,
     /// Passes lost partitions to the routing table, and ring-wide settings to the replica manager.
@@ -236,16 +262,12 @@ struct SessionLoop {
 
 impl SessionLoop {
     async fn run(&mut self) -> IncarnationOutcome {
-        // The machine acquires no lease until it has seen the leases, so a withdrawn node only follows the routes.
-        if self.session.withdrawal_in_force.reason.is_none() {
-            let first_scope = self.machine.lock().first_scope();
-            self.watch_leases(first_scope);
-        }
-
         let mut withdrawal_changed =
             pin!(self.session.withdrawal.after(self.session.withdrawal_in_force.number).fuse());
         let mut batch = Vec::with_capacity(MAX_INPUTS_PER_ITERATION);
         loop {
+            self.seek_lease_if_allowed();
+
             let sleep = self.time_to_next_wake();
             let was_draining = self.drain_requested;
             tokio::select! {
@@ -300,6 +322,8 @@ impl SessionLoop {
             for input in batch.drain(..) {
                 self.explain_silence(&input);
                 let actions = self.machine.lock().step(self.session.parts.clock.now(), input);
+                self.update_queue_groups();
+
                 if let Some(outcome) = self.execute(actions) {
                     return outcome;
                 }
@@ -322,6 +346,26 @@ impl SessionLoop {
             // Wake the tasks waiting for readiness.
             self.session.view.send_modify(|_| {});
         }
+    }
+
+    /// The machine acquires no lease until it has seen the leases, so a node that is withdrawn or yields only follows
+    /// the routes.
+    fn seek_lease_if_allowed(&mut self) {
+        if self.is_seeking_lease || self.session.withdrawal_in_force.reason.is_some() || self.session.is_yielding() {
+            return;
+        }
+
+        let first_scope = self.machine.lock().first_scope();
+        self.watch_leases(first_scope);
+        self.is_seeking_lease = true;
+    }
+
+    /// A node that keeps crashing or cannot reach the others would lose its share of the plain clients' requests.
+    fn update_queue_groups(&mut self) {
+        let Some(executor) = &self.executor else { return };
+
+        self.is_admitted = self.is_admitted || !self.machine.lock().awaits_admission();
+        executor.subscriptions.set_held_back(!self.is_admitted || self.session.is_yielding());
     }
 
     /// Keeps handoffs, and a drain, from timing out while they wait for calls in the service. The server bounds that
@@ -563,6 +607,7 @@ impl SessionLoop {
             operations: own_operations(&*parts.service),
             table: session.router.table().clone(),
             me: me.clone(),
+            network: session.network.clone(),
             drain_handler: DrainHandler::new(me.clone(), session.leave.clone(), parts),
             tasks: self.supervisor.clone(),
             micro: self.micro_service(&me),

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::journal::{JournalObserver, write_journal};
+use super::network::NodeNetwork;
 use super::queries::ALERTS_QUERY;
 use super::ring::{NodeJournal, Ring, WeakRing};
 use super::self_probe::SelfProbe;
@@ -352,8 +353,12 @@ impl NodeBuilder {
             observer,
         };
 
-        let ring =
-            retry_until(deadline, || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval)).await?;
+        let network = NodeNetwork::new(nats.clone());
+        let start = || Ring::start_with_checkpoints(parts.clone(), self.checkpoint_interval, Some(network.clone()));
+        let ring = retry_until(deadline, start).await?;
+
+        ring.spawn_background("network", network.run(ring.inner.view.clone(), ring.inner.router.table().clone()));
+
         let self_probe =
             Arc::clone(ring.inner.self_probe.get_or_init(|| SelfProbe::new(nats.clone(), parts.ring.clone())));
         ring.spawn_background("self-probe", self_probe.run(ring.inner.view.clone(), ring.bus()));

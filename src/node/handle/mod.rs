@@ -6,6 +6,7 @@
 mod builder;
 mod journal;
 mod monitor;
+mod network;
 mod queries;
 mod report;
 mod ring;

@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::TryRecvError;
 
+use super::network::NodeNetwork;
 use super::report::phase;
 use super::ring::{Ring, WeakRing};
 use super::share;
@@ -94,7 +95,7 @@ impl Ring {
 
                 let now = ring.inner.parts.clock.now();
                 let message = monitor.check(&ring, now, meter(now));
-                let bus = ring.bus();
+                let bus = spare_bus(&ring).unwrap_or_else(|| ring.bus());
 
                 drop(ring);
 
@@ -105,6 +106,10 @@ impl Ring {
             }
         });
     }
+}
+
+fn spare_bus(ring: &Ring) -> Option<Arc<dyn Bus>> {
+    Some(Arc::new(ring.inner.network.as_ref()?.spare_bus()?))
 }
 
 /// Stores other nodes' reports in the router's table of health reports.
@@ -234,6 +239,13 @@ impl Monitor {
         self.next_report_at = now + report_interval;
         // Omit ring-wide alerts, which each node derives itself.
         report.alerts.retain(|alert| alert.node.is_some());
+
+        // The report of a node that yields may have to fit in one packet.
+        if spare_bus(ring).is_some() {
+            report.alerts.retain(|alert| alert.name == AlertKind::NetworkFault.name());
+            report.activity = None;
+        }
+
         let payload = serde_json::to_vec(&report).ok()?.into();
         Some(Message { subject: subject::health(&ring.inner.parts.ring), payload, ..Message::default() })
     }
@@ -299,6 +311,8 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         unused_files: ring.inner.persistence_alert.unused_files(),
         journal_error: ring.inner.journal.get().and_then(|journal| journal.write_error.borrow().clone()),
         self_probe_failure: ring.inner.self_probe.get().and_then(|self_probe| self_probe.failure()),
+        network_fault: ring.inner.network.as_ref().and_then(NodeNetwork::describe_fault),
+        server_departure: ring.inner.network.as_ref().and_then(NodeNetwork::describe_departure),
         hook_failures,
         excess_share,
         withdrawal_reason: ring.inner.withdrawal.latest().reason,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::network::NodeNetwork;
 use super::ring::Ring;
 use crate::node::base::{
     LearnerStatus, LossWait, MemberStatus, MoveStatus, PartitionState, PartitionStatus, Phase, ReservationStatus,
@@ -99,9 +100,14 @@ impl Ring {
         let is_drain_due = self.inner.shutting_down.is_cancelled() && status.phase == Phase::Active;
         let shutting_down = is_drain_due.then(|| SHUTTING_DOWN.to_owned());
         let reason = self.inner.router.health().reason_for_not_serving(self.name());
+        let network_fault = self.inner.network.as_ref().and_then(NodeNetwork::not_ready);
         let service_down = reason.map(|reason| format!("service down: {reason}"));
 
-        status.not_ready = shutting_down.or(status.not_ready).or(service_down).or_else(|| self.initial_sync_reason());
+        status.not_ready = shutting_down
+            .or(network_fault)
+            .or(status.not_ready)
+            .or(service_down)
+            .or_else(|| self.initial_sync_reason());
         status
     }
 

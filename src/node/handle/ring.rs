@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::network::NodeNetwork;
 use super::queries::{Queries, QueryContext};
 use super::self_probe::SelfProbe;
 use crate::journal::{Journal, JournalPage, JournalQuery};
@@ -100,6 +101,8 @@ pub(super) struct RingInner {
     pub(super) journal: OnceLock<NodeJournal>,
     /// Unset for an in-memory node.
     pub(super) self_probe: OnceLock<Arc<SelfProbe>>,
+    /// `None` for an in-memory node.
+    pub(super) network: Option<NodeNetwork>,
     pub(super) persistence_alert: PersistenceAlert,
     /// Cancelled once a drain has been announced.
     pub(super) shutting_down: CancellationToken,
@@ -123,13 +126,14 @@ impl Ring {
     /// [`NodeError::Meta`] if the ring was created with different settings, or its bucket cannot be used.
     #[doc(hidden)]
     pub async fn start(parts: NodeParts) -> Result<Self, NodeError> {
-        Self::start_with_checkpoints(parts, None).await
+        Self::start_with_checkpoints(parts, None, None).await
     }
 
     /// Like `start`, with a write-ahead log and checkpoints every `checkpoint_interval`, if set.
     pub(crate) async fn start_with_checkpoints(
         parts: NodeParts,
         checkpoint_interval: Option<Duration>,
+        network: Option<NodeNetwork>,
     ) -> Result<Self, NodeError> {
         let parts = Arc::new(parts);
         let persistence_alert = PersistenceAlert::default();
@@ -178,6 +182,7 @@ impl Ring {
             leave: LeaveSignal::default(),
             withdrawal: withdrawal.clone(),
             withdrawal_in_force: withdrawal.latest(),
+            network: network.as_ref().map(NodeNetwork::subscribe),
             retained: RetainedCell::default(),
             persistence,
         };
@@ -214,6 +219,7 @@ impl Ring {
             started,
             journal: OnceLock::new(),
             self_probe: OnceLock::new(),
+            network,
             shutting_down: CancellationToken::new(),
             persistence_alert,
             queries,

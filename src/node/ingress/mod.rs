@@ -10,6 +10,7 @@ mod drain;
 mod lanes;
 mod node_subject;
 mod plain;
+mod probes;
 mod read_failover;
 mod state;
 mod subscriptions;

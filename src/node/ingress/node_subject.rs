@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 
 use super::calls::ReceivedCall;
 use super::lanes::{CallDispatcher, CallHandler, Lanes};
+use super::probes::{handle_link_probe, handle_peer_probe, is_peer_probe};
 use super::read_failover::LIVENESS_PROBE;
 use super::state::{Ingress, is_marked_overloaded};
 use crate::node::handoff::{PendingOffer, seal_verdict, transfer};
@@ -30,8 +31,8 @@ use crate::rpc::envelope::{
 use crate::rpc::server::{CallScratch, Job, Refusal, ResponseTarget, plain_message};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{
-    BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, MEMORY_QUERY, Message, ProbeReport,
-    REPLICA_READ_PREFIX, ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
+    BATCH_OPERATION, DEADLINE_PASSED, LINK_PROBE, LocalReplicaReader, MEMORY_QUERY, Message, REPLICA_READ_PREFIX,
+    ReplicaReadReason, Subscription, is_allowed_for_relay, parse_relay_token, relayed_response,
 };
 use crate::service::{Form, Request, json};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeId, PartitionId, Time, Version};
@@ -70,6 +71,7 @@ impl Ingress {
     async fn handle_node_message(&self, message: Message, calls: &mut CallDispatcher<Self>) {
         match Intent::parse(subject::last_token(&message.subject)) {
             Some(_) if message.payload == LIVENESS_PROBE => self.handle_liveness_probe(message.reply).await,
+            Some(Intent::Call) if is_peer_probe(&message) => Box::pin(handle_peer_probe(self, message)).await,
             Some(Intent::Call | Intent::Again) => calls.dispatch(message).await,
             Some(Intent::Chunk) => self.handle_chunk(message).await,
             Some(Intent::Offer) => self.handle_offer(message).await,
@@ -113,7 +115,7 @@ impl CallHandler for Ingress {
         }
 
         if call.envelope == LINK_PROBE {
-            return Box::pin(self.handle_link_probe(reply)).await;
+            return Box::pin(handle_link_probe(self, reply)).await;
         }
 
         let (TimedCallHead { head, sent_at }, payload) = match open(&call.shared_envelope()) {
@@ -164,13 +166,6 @@ impl CallHandler for Ingress {
 
 // Routed requests.
 impl Ingress {
-    async fn handle_link_probe(&self, reply: Option<String>) {
-        let Some(subject) = reply else { return };
-        let report = ProbeReport { now: self.clock.now(), losses: self.bus.connects() + self.bus.dropped() };
-
-        self.send(Message { subject, payload: report.encode(), ..Message::default() }).await;
-    }
-
     async fn reject_call(&self, reply: Option<String>, head: CallHead, rejection: Refusal) {
         let target = response_target(reply, head.form());
         let is_retry = false;

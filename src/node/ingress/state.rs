@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::drain::DrainHandler;
 use super::read_failover::ReadFailover;
@@ -17,7 +17,7 @@ use crate::ring::Input;
 use crate::rpc::envelope::EnvelopeError;
 use crate::rpc::micro::MicroService;
 use crate::rpc::server::{LARGE_RESPONSE_BYTES, Refusal, Server, respond_plain};
-use crate::rpc::{Bus, MemoryReport, Message, RouteTable};
+use crate::rpc::{Bus, MemoryReport, Message, NetworkStatus, RouteTable};
 use crate::service::{ReadThrough, Request, Service, ServiceError};
 use crate::types::{AdmissionBudget, BudgetShare, Clock, KeyHash, NodeId, OVERLOADED_HEADER, PartitionCount, Throttle};
 
@@ -116,6 +116,8 @@ pub(in crate::node) struct Ingress {
     pub(in crate::node) operations: Vec<&'static str>,
     pub(in crate::node) table: RouteTable,
     pub(in crate::node) me: NodeId,
+    /// `None` for an in-memory node.
+    pub(in crate::node) network: Option<watch::Receiver<NetworkStatus>>,
     pub(in crate::node) drain_handler: Arc<DrainHandler>,
     /// Runs work that must not block a reader.
     pub(in crate::node) tasks: Supervisor,

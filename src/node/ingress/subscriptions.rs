@@ -10,9 +10,9 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
-use tokio::sync::{Notify, Semaphore};
+use futures::{FutureExt, StreamExt};
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -49,6 +49,8 @@ pub(in crate::node) struct Subscriptions {
     partitions: Mutex<BTreeMap<PartitionId, UnsubscribeSignal>>,
     /// Number of active subscriptions per subject, including those that are ending.
     open: Mutex<BTreeMap<String, usize>>,
+    /// Whether the node stays out of all queue groups. `None` for an in-memory node, which never does.
+    held_back: Option<watch::Sender<bool>>,
     nop_permits: Semaphore,
     tracker: TaskTracker,
     process: Process,
@@ -88,6 +90,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Subscriptions {
     pub(in crate::node) fn new(ingress: Arc<Ingress>, process: Process) -> Arc<Self> {
         Arc::new(Self {
+            held_back: ingress.network.as_ref().map(|_| watch::Sender::new(true)),
             ingress,
             plain: Mutex::new(Some(Vec::new())),
             partitions: Mutex::default(),
@@ -97,6 +100,13 @@ impl Subscriptions {
             process,
             stop: CancellationToken::new(),
         })
+    }
+
+    /// Leaves all queue groups at once, which loses the requests in flight, or joins them again.
+    pub(in crate::node) fn set_held_back(&self, is_held_back: bool) {
+        if let Some(held_back) = &self.held_back {
+            held_back.send_if_modified(|held_back| std::mem::replace(held_back, is_held_back) != is_held_back);
+        }
     }
 
     /// Subscribes to the ring's plain subjects: one per service operation, one per query, and one for all requests with
@@ -132,11 +142,7 @@ impl Subscriptions {
         let subscriptions = Arc::clone(self);
         let count_guard = SubscriptionGuard::new(self, &subject);
         self.spawn(async move {
-            while let Err(error) = subscriptions.read(&subject, signal.clone()).await {
-                tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying");
-                tokio::time::sleep(SUBSCRIBE_RETRY).await;
-            }
-
+            subscriptions.read(&subject, None, signal).await;
             drop(count_guard);
         });
     }
@@ -154,10 +160,44 @@ impl Subscriptions {
         });
     }
 
-    async fn read(&self, subject: &str, signal: UnsubscribeSignal) -> Result<(), BusError> {
-        let messages = self.ingress.bus.listen(subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await?;
-        read_plain(Arc::clone(&self.ingress), messages, signal).await;
-        Ok(())
+    /// Reads the subject, except while the node is held back, until `signal` ends it. Starts with `subscribed`, if given.
+    async fn read(&self, subject: &str, mut subscribed: Option<Subscription>, signal: UnsubscribeSignal) {
+        let Some(held_back) = &self.held_back else { return self.read_once(subject, subscribed, &signal).await };
+        let mut held_back = held_back.subscribe();
+
+        loop {
+            tokio::select! {
+                biased;
+                _ = held_back.wait_for(|is_held_back| *is_held_back) => {}
+                () = self.read_once(subject, subscribed.take(), &signal) => return,
+            }
+
+            tokio::select! {
+                biased;
+                () = signal.unsubscribe_requested() => return,
+                _ = held_back.wait_for(|is_held_back| !*is_held_back) => {}
+            }
+        }
+    }
+
+    async fn read_once(&self, subject: &str, subscribed: Option<Subscription>, signal: &UnsubscribeSignal) {
+        let messages = match subscribed {
+            Some(messages) => messages,
+            None => self.subscribe(subject).await,
+        };
+
+        read_plain(&self.ingress, messages, signal).await;
+    }
+
+    async fn subscribe(&self, subject: &str) -> Subscription {
+        loop {
+            match self.ingress.bus.listen(subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
+                Ok(messages) => return messages,
+                Err(error) => tracing::warn!(subject, %error, "cannot subscribe for plain NATS clients; retrying"),
+            }
+
+            tokio::time::sleep(SUBSCRIBE_RETRY).await;
+        }
     }
 
     /// Subscribes to a partition's subject, if not yet subscribed. The server registers the subscription before it
@@ -180,10 +220,10 @@ impl Subscriptions {
         let subject = subject::partition(ring, partition);
         match self.ingress.bus.listen(&subject, Some(subject::QUEUE), SUBSCRIPTION_CAPACITY).await {
             Ok(messages) => {
-                let ingress = Arc::clone(&self.ingress);
+                let subscriptions = Arc::clone(self);
                 let count_guard = SubscriptionGuard::new(self, &subject);
                 self.spawn(async move {
-                    read_plain(ingress, messages, signal).await;
+                    subscriptions.read(&subject, Some(messages), signal).await;
                     drop(count_guard);
                 });
 
@@ -269,9 +309,9 @@ impl Subscriptions {
 }
 
 /// Reads a plain subject until it ends.
-async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, signal: UnsubscribeSignal) {
+async fn read_plain(ingress: &Ingress, mut messages: Subscription, signal: &UnsubscribeSignal) {
     let mut arrival_rate = ArrivalRate::new(ingress.clock.now());
-    let mut unsubscribe = pin!(signal.unsubscribe_requested());
+    let mut unsubscribe = pin!(signal.unsubscribe_requested().fuse());
     loop {
         tokio::select! {
             biased;
@@ -280,7 +320,6 @@ async fn read_plain(ingress: Arc<Ingress>, mut messages: Subscription, signal: U
                     return;
                 }
                 messages.let_go(arrival_rate.max_in_flight());
-                unsubscribe.set(signal.unsubscribe_requested());
             }
             message = messages.next() => match message {
                 Some(message) => {
@@ -308,18 +347,18 @@ async fn send_nops(bus: &dyn Bus, subject: &str, count: u64) {
 /// Handle that tells a subscription's reader to unsubscribe.
 #[derive(Clone, Debug, Default)]
 struct UnsubscribeSignal {
-    unsubscribe: Arc<Notify>,
+    unsubscribe: CancellationToken,
 }
 
 impl UnsubscribeSignal {
     /// Ends the subscription once more messages have arrived than could be in flight, so that none is lost.
     fn unsubscribe(&self) {
-        self.unsubscribe.notify_one();
+        self.unsubscribe.cancel();
     }
 
     /// Waits for an unsubscribe request.
     async fn unsubscribe_requested(&self) {
-        self.unsubscribe.notified().await;
+        self.unsubscribe.cancelled().await;
     }
 }
 

@@ -254,6 +254,16 @@ impl Machine {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)
     }
 
+    /// The other members of the plan that are not known to be gone.
+    pub(crate) fn live_peers(&self) -> impl Iterator<Item = &NodeId> {
+        self.planned_members().filter(|id| id.node != self.state.identity.node && !self.state.view.is_gone(id))
+    }
+
+    /// Whether this node waits for another one to put it in the plan.
+    pub(crate) fn awaits_admission(&self) -> bool {
+        !self.has_joined() && !self.state.coordination.coordinating
+    }
+
     /// The service labels of the other members that have not left, each with one member that announces it. A
     /// member that has failed still counts. `None` until a member record has been seen.
     pub(crate) fn peer_labels(&self) -> Option<BTreeMap<String, NodeName>> {

@@ -136,6 +136,7 @@ impl RemoteCaller<'_> {
                 outcome
             }
             Err(RequestError::NoResponders(_)) => {
+                prepared.link.mark_overdue();
                 call.record_unreachable(route.epoch);
                 AttemptOutcome::Retry(format!("owner {} is not reachable", route.owner))
             }
@@ -147,7 +148,10 @@ impl RemoteCaller<'_> {
                 call.record_unreachable(route.epoch);
                 AttemptOutcome::Retry(error.to_string())
             }
-            Err(RequestError::Timeout(..)) => no_response(format!("owner {} did not respond in time", route.owner)),
+            Err(RequestError::Timeout(..)) => {
+                prepared.link.mark_overdue();
+                no_response(format!("owner {} did not respond in time", route.owner))
+            }
         }
     }
 
@@ -169,6 +173,7 @@ impl RemoteCaller<'_> {
 
         let retry_at = sent_at + response_timeout;
         let mut check_at = retry_at.min(sent_at + POLL_INTERVAL);
+        let mut known_losses = None;
         loop {
             tokio::select! {
                 biased;
@@ -183,8 +188,16 @@ impl RemoteCaller<'_> {
                 call.unreachable = UnreachableCount::OWNER_DOWN;
             }
 
+            route.link.mark_overdue();
+
+            // An owner that changes server loses the request, and takes longer than the regular attempts last.
+            let losses = route.link.losses();
+            let may_be_lost = known_losses.is_some() && known_losses != losses;
+            known_losses = losses;
+
             let demand = call.demand(route);
-            let is_futile = is_owner_silent || now >= call.deadline || self.has_path_changed(call.partition, path);
+            let is_futile =
+                is_owner_silent || may_be_lost || now >= call.deadline || self.has_path_changed(call.partition, path);
             if is_futile || now >= retry_at && route.link.take_resend(self.io, sent_at, demand) {
                 call.earlier_attempts.push(in_flight);
                 return AttemptWait::NoResponse;

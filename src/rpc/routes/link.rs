@@ -4,7 +4,7 @@
 //! `PeerLink::try_admit`.
 
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -52,6 +52,7 @@ pub(in crate::rpc) struct PeerLink {
     /// Held by the first request that waits for the window, so that requests leave in order.
     turn: tokio::sync::Mutex<()>,
     probe_ended: Notify,
+    is_overdue: AtomicBool,
 }
 
 impl PeerLink {
@@ -63,11 +64,30 @@ impl PeerLink {
             response_bytes: AtomicUsize::new(0),
             turn: tokio::sync::Mutex::default(),
             probe_ended: Notify::new(),
+            is_overdue: AtomicBool::new(false),
         })
     }
 
     fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records that a request is late or found nobody, so that the path gets tested.
+    pub(in crate::rpc) fn mark_overdue(&self) {
+        self.is_overdue.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_overdue(&self) -> bool {
+        self.is_overdue.swap(false, Ordering::Relaxed)
+    }
+
+    pub(super) fn record_losses(&self, losses: u64) {
+        self.state().record_losses(losses);
+    }
+
+    /// The node's count of possible losses, such as reconnects, as last reported.
+    pub(in crate::rpc) fn losses(&self) -> Option<u64> {
+        self.state().reported_losses
     }
 
     /// The demand of a request. A read's response is expected to be like the recent ones.
@@ -136,13 +156,16 @@ impl PeerLink {
             let probe_ended = pin!(self.probe_ended.notified());
             let now = io.clock.now();
             if let Some(reason) = self.state().failure(now) {
+                self.mark_overdue();
                 return Err(LinkDenial::Unavailable(reason));
             }
             if let Some(timing) = self.decide(io, now, |state| state.admit(now, demand)) {
                 return Ok(timing);
             }
 
-            let _ = tokio::time::timeout(POLL_INTERVAL, probe_ended).await;
+            if tokio::time::timeout(POLL_INTERVAL, probe_ended).await.is_err() {
+                self.mark_overdue();
+            }
         }
     }
 

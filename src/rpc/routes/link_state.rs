@@ -79,6 +79,8 @@ pub(super) struct LinkState {
     failure: Option<(Time, String)>,
     /// Requests that were sent before this time may have been lost.
     loss_seen_at: Time,
+    /// The highest count of losses in the response to any kind of probe.
+    pub(super) reported_losses: Option<u64>,
     /// When a slow probe was last answered.
     queued_at: Time,
     resend_budget_full_at: Time,
@@ -97,6 +99,7 @@ impl LinkState {
             answered: None,
             failure: None,
             loss_seen_at: Time::ZERO,
+            reported_losses: None,
             queued_at: Time::ZERO,
             resend_budget_full_at: Time::ZERO,
         }
@@ -172,6 +175,8 @@ impl LinkState {
         }
 
         let losses = report.map(|report| report.losses);
+        self.reported_losses = self.reported_losses.max(losses);
+
         if previous.is_some_and(|previous| previous.losses != losses) {
             self.loss_seen_at = now;
         }
@@ -179,6 +184,10 @@ impl LinkState {
         let previous_clock = previous.and_then(|previous| previous.clock);
         let clock = report.map(|report| ClockReading::new(report.now, probe.sent_at, now, previous_clock));
         self.answered = Some(AnsweredProbe { sent_at: probe.sent_at, answered_at: now, clock, losses });
+    }
+
+    pub(super) fn record_losses(&mut self, losses: u64) {
+        self.reported_losses = self.reported_losses.max(Some(losses));
     }
 
     /// Records that a probe could not be sent, or found no subscriber.

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use super::link::PeerLink;
 use crate::rpc::wire::envelope::{ReplyHead, seal};
 use crate::rpc::wire::subject::{self, Intent};
-use crate::types::{Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingName, Time};
+use crate::types::{CollectByInsertion, Epoch, NodeId, PartitionCount, PartitionId, ReadFrom, RingName, Time};
 
 /// Minimum time between two latency samples from the bundled requests to one partition.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -210,6 +210,26 @@ impl RouteTable {
 
     pub(in crate::rpc) fn prepared_route(&self, partition: PartitionId) -> Option<Arc<PreparedRoute>> {
         self.shared.read().rows.get(partition.index())?.clone()
+    }
+
+    /// The nodes that own a partition.
+    pub(in crate::rpc) fn owners(&self) -> Vec<NodeId> {
+        let table = self.shared.read();
+        let owners: BTreeSet<_> = table.rows.iter().flatten().map(|row| &row.route.owner).collect_by_insertion();
+
+        owners.into_iter().cloned().collect()
+    }
+
+    /// The owners that have kept a request waiting since the last call.
+    pub(in crate::rpc) fn take_overdue_owners(&self) -> Vec<NodeId> {
+        self.shared.read().links.iter().filter(|(_, link)| link.take_overdue()).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Records an owner's count of possible losses, from a probe that its link did not send.
+    pub(in crate::rpc) fn record_losses(&self, owner: &NodeId, losses: u64) {
+        if let Some(link) = self.shared.read().links.get(owner) {
+            link.record_losses(losses);
+        }
     }
 
     /// Applies the ownership changes atomically and wakes subscribers.

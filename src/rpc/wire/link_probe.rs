@@ -28,11 +28,16 @@ impl ProbeReport {
 
     /// `None` for the response of an older release.
     pub(crate) fn decode(response: &Bytes) -> Option<Self> {
+        Self::split(response).map(|(report, _)| report)
+    }
+
+    /// The report, and the bytes that follow it.
+    pub(super) fn split(response: &Bytes) -> Option<(Self, Bytes)> {
         let (ReplyHead::NotExecuted(_), mut fields) = open(response).ok()? else { return None };
         let now = Time::from_nanos(fields.try_get_u64_le().ok()?);
         let losses = fields.try_get_u64_le().ok()?;
 
-        Some(Self { now, losses })
+        Some((Self { now, losses }, fields))
     }
 }
 

@@ -11,6 +11,7 @@
 //! - `outgoing_head`: encodes a request in that format from borrowed fields.
 //! - `batch`, `replica_read`: the payloads of batched calls and of reads from replicas.
 //! - `link_probe`: the request with which a sender reads a node's clock and learns what has arrived.
+//! - `peer_probe`: a link probe of real size, which also asks for the node's server.
 //! - `reply_relay`: the subjects for responses to clients that the owner cannot reach.
 //! - `reply_subject`: the reply subjects that get no response.
 //! - `drain`, `status`, `memory_report`: operators' requests, in JSON.
@@ -23,6 +24,7 @@ pub mod envelope;
 pub(super) mod link_probe;
 pub(super) mod memory_report;
 pub(super) mod outgoing_head;
+pub(crate) mod peer_probe;
 mod rejection;
 mod replica_read;
 pub(crate) mod reply_relay;

@@ -1,0 +1,96 @@
+//! Runs the connectivity monitor for a node, and reports its findings.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::connect::Connections;
+use crate::coord::nats::bucket_probe;
+use crate::node::membership::IncarnationView;
+use crate::rpc::nats::NatsBus;
+use crate::rpc::status::UNREACHABLE_PREFIX;
+use crate::rpc::{ConnectivityMonitor, NetworkStatus, Participant, RingPeers, RouteTable};
+
+/// How long a change of server is reported. Nothing tests the server that was left.
+const DEPARTURE_REPORTED_FOR: Duration = Duration::from_secs(120);
+
+/// The network of a node on real NATS.
+#[derive(Clone)]
+pub(crate) struct NodeNetwork {
+    connections: Connections,
+    status: watch::Sender<NetworkStatus>,
+}
+
+impl NodeNetwork {
+    pub(super) fn new(connections: Connections) -> Self {
+        Self { connections, status: watch::Sender::default() }
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<NetworkStatus> {
+        self.status.subscribe()
+    }
+
+    /// Never returns.
+    pub(super) async fn run(self, view: watch::Receiver<IncarnationView>, table: RouteTable) {
+        let ring = table.ring().clone();
+        let probe = bucket_probe(self.connections.data(), &ring);
+        let member = RingMember { view, table };
+        let monitor = ConnectivityMonitor::for_node(&self.connections, &ring, probe, member, self.status.clone());
+
+        tokio::join!(monitor, self.replace_listener_on_yield());
+    }
+
+    /// The listener may have stalled too, and could then neither leave the queue groups nor join them again.
+    async fn replace_listener_on_yield(&self) {
+        let Some(listener) = self.connections.listener() else { return };
+        let mut status = self.subscribe();
+        let mut is_yielding = false;
+
+        while status.wait_for(|status| status.is_yielding != is_yielding).await.is_ok() {
+            is_yielding = !is_yielding;
+            listener.reconnect();
+        }
+    }
+
+    pub(super) fn describe_fault(&self) -> Option<String> {
+        let status = self.status.borrow();
+        let consequence = if status.is_yielding { "; this node stays out of the ring" } else { "" };
+
+        status.fault.as_ref().map(|fault| format!("{fault}{consequence}"))
+    }
+
+    pub(super) fn describe_departure(&self) -> Option<String> {
+        let connections = [self.connections.data(), self.connections.heartbeat()];
+        connections.iter().find_map(|connection| connection.departure_within(DEPARTURE_REPORTED_FOR))
+    }
+
+    pub(super) fn not_ready(&self) -> Option<String> {
+        let status = self.status.borrow();
+        let fault = status.fault.as_ref().filter(|fault| fault.is_local())?;
+
+        self.connections.data().is_connected().then(|| format!("{UNREACHABLE_PREFIX}{fault}"))
+    }
+
+    /// While the node yields, its heartbeat connection is unused, and may be the only one that still works.
+    pub(super) fn spare_bus(&self) -> Option<NatsBus> {
+        self.status.borrow().is_yielding.then(|| NatsBus::new(self.connections.heartbeat().clone()))
+    }
+}
+
+struct RingMember {
+    view: watch::Receiver<IncarnationView>,
+    table: RouteTable,
+}
+
+impl Participant for RingMember {
+    fn table(&self) -> Option<RouteTable> {
+        Some(self.table.clone())
+    }
+
+    fn peers(&self) -> RingPeers {
+        let Some(machine) = self.view.borrow().machine.clone() else { return RingPeers::default() };
+        let machine = machine.lock();
+
+        RingPeers { me: machine.id(), others: machine.live_peers().cloned().collect() }
+    }
+}

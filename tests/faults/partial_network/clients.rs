@@ -1,0 +1,83 @@
+//! Commands and library clients leave a server that responds, but cannot reach the ring.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use nats_ring::admin::Admin;
+use nats_ring::cache::{CacheClient, Limits};
+use nats_ring::connect::Connection;
+use nats_ring::{ConnectOptions, RingClient, RingName};
+
+use super::network::{FIVE_LEASES, Network, command, links_only_to, text_of, urls};
+use crate::common::eventually::eventually;
+use crate::common::proxy::{Link, Proxy};
+use crate::world::{SETTLE_LIMIT, keys, settled};
+
+fn ring() -> RingName {
+    RingName::new("cache-platform").unwrap()
+}
+
+async fn connect(links: &[Proxy]) -> CacheClient {
+    let client = RingClient::connect(ConnectOptions::new([urls(links)]), ring()).await.unwrap();
+    CacheClient::new(Arc::new(client), Limits::default())
+}
+
+async fn read_all(cache: &CacheClient) {
+    try_join_all(keys().iter().map(|key| cache.get(key.clone().into()))).await.unwrap();
+}
+
+/// Runs `work`, and opens all links as soon as it has logged in to `first`.
+async fn starting_on<T>(links: &[Proxy], first: usize, work: impl Future<Output = T>) -> T {
+    let open_links = async {
+        let has_logged_in = || async { (links[first].bytes_to_server() > 0).then_some(()).ok_or("nothing was sent") };
+        eventually(SETTLE_LIMIT, "the client connects", has_logged_in).await;
+        links.iter().for_each(|link| link.set(Link::Open));
+    };
+
+    tokio::join!(work, open_links).0
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_and_clients_work_if_their_first_server_is_isolated() {
+    let mut network = Network::start().await;
+    let isolated = network.followers[0];
+
+    network.routes.set(isolated, Link::Swallowing);
+    network.cluster.nodes[isolated].wait_log("server-avoided", FIVE_LEASES).await;
+    settled(&network.cluster.all_nodes(), SETTLE_LIMIT).await;
+
+    // The server first sends requests into its silent routes, and then finds no responders.
+    for route in [Link::Swallowing, Link::Cut] {
+        network.routes.set(isolated, route);
+
+        for arguments in [&["incr", "counter"][..], &["nodes"], &["cordon", "node-0"], &["uncordon", "node-0"]] {
+            let links = links_only_to(&mut network.cluster.server, isolated).await;
+            let output = starting_on(&links, isolated, command(&urls(&links), arguments)).await;
+
+            assert!(output.status.success(), "{route:?}, {arguments:?}: {}", text_of(&output));
+        }
+    }
+
+    let links = links_only_to(&mut network.cluster.server, isolated).await;
+    read_all(&starting_on(&links, isolated, connect(&links)).await).await;
+
+    assert_eq!(network.cluster.get(0, "/v1/keys/counter").await.unwrap().text(), "2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_clients_leave_a_server_that_becomes_isolated() {
+    let mut network = Network::start().await;
+    let isolated = network.followers[0];
+    let links = links_only_to(&mut network.cluster.server, isolated).await;
+
+    let cache = connect(&links).await;
+    let connection = Connection::open(&ConnectOptions::new([urls(&links)])).await.unwrap();
+    let admin = Admin::open(&connection, &ring()).await.unwrap();
+    links.iter().for_each(|link| link.set(Link::Open));
+
+    network.routes.set(isolated, Link::Swallowing);
+
+    read_all(&cache).await;
+    eventually(FIVE_LEASES, "the operator's handle works", || admin.overview(Duration::ZERO)).await;
+}

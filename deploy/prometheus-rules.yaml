@@ -250,6 +250,22 @@ groups:
         annotations:
           summary: "The nodes have different lease durations"
           description: "Restart nodes until all have the same --lease"
+      - alert: NatsRingNetworkFault
+        expr: "nats_ring_alert_active{alert=\"network-fault\"} == 1"
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The node cannot reach another node or the bucket"
+          description: "Check the link that nats-ring alerts names"
+      - alert: NatsRingServerAvoided
+        expr: "nats_ring_alert_active{alert=\"server-avoided\"} == 1"
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node has left a faulty NATS server"
+          description: "Check the servers that nats-ring alerts names"
       - alert: NatsRingSettingsDiffer
         expr: "nats_ring_alert_active{alert=\"settings-differ\"} == 1"
         for: 15m

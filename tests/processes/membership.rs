@@ -204,6 +204,25 @@ async fn a_long_lease_is_reported_and_does_not_delay_the_failover_of_another_nod
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_command_that_only_shows_a_setting_waits_for_the_ring_if_asked() {
+    let cluster = start_cluster();
+    let _first = start_node(&cluster, "first", &["--lease", "60s"]).await;
+    let frozen = start_node(&cluster, "frozen", &["--lease", "60s"]).await;
+
+    let (code, output) = run(&cluster, &["replicas", "--wait", "30s"]).await;
+    assert!(code == Some(0) && output.contains("3 replicas per partition"), "{code:?} {output}");
+
+    frozen.sigstop();
+    let _joining = NodeProcess::spawn("joining", &cluster.server.url(), &["--lease", "60s"]);
+
+    eventually(LIMIT, "the command waits for the frozen node", || async {
+        let (code, output) = run(&cluster, &["replicas", "--wait", "1s"]).await;
+        if code == Some(14) { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_in_its_drain_delay_does_not_count_as_a_survivor() {
     let cluster = start_cluster();
     let leaving = start_node(&cluster, "leaving", &["--drain-delay", "60s"]).await;

@@ -24,17 +24,18 @@ impl ChangeArgs {
         self.client.admin().await
     }
 
-    /// Prints a current setting.
-    pub(super) fn show(&self, document: &serde_json::Value, text: &str) -> CommandResult {
+    /// Prints a current setting. With `--wait`, first waits until the ring has settled.
+    pub(super) async fn show(&self, admin: &Admin, document: &serde_json::Value, text: &str) -> CommandResult {
+        self.wait_if_asked(admin).await?;
+
         let mut output = self.client.output();
         if output.json { output.document(document) } else { output.line(text) }
     }
 
     /// Prints the result of a change, naming the ring. With `--wait`, first waits until the ring has settled.
     pub(super) async fn report(&self, admin: &Admin, change: &ConfigChange, description: &str) -> CommandResult {
-        if let Some(timeout) = self.wait {
-            admin.wait_for_convergence(timeout).await?;
-        }
+        self.wait_if_asked(admin).await?;
+
         let mut output = self.client.output();
         if output.json {
             return output.document(change);
@@ -46,6 +47,14 @@ impl ChangeArgs {
         for note in &change.notes {
             output.line(&format!("note: {note}"))?;
         }
+        Ok(())
+    }
+
+    async fn wait_if_asked(&self, admin: &Admin) -> CommandResult {
+        if let Some(timeout) = self.wait {
+            admin.wait_for_convergence(timeout).await?;
+        }
+
         Ok(())
     }
 }

@@ -123,10 +123,9 @@ pub(in crate::cli) async fn default_ttl(args: DefaultTtlArgs) -> CommandResult {
             let ttl = admin.default_ttl().await?;
             let sliding = admin.is_ttl_sliding().await?;
             let seconds = ttl.map(|ttl| ttl.as_secs_f64());
+            let document = serde_json::json!({ "default_ttl": seconds, "sliding": sliding });
 
-            return args
-                .change
-                .show(&serde_json::json!({ "default_ttl": seconds, "sliding": sliding }), &describe(ttl, sliding));
+            return args.change.show(&admin, &document, &describe(ttl, sliding)).await;
         }
         Some("none") => None,
         Some(text) => Some(
@@ -148,7 +147,7 @@ pub(in crate::cli) async fn read_from(args: ReadFromArgs) -> CommandResult {
     let admin = args.change.admin().await?;
     let Some(from) = args.from else {
         let from = admin.reads_from().await?;
-        return args.change.show(&serde_json::json!({ "read_from": from }), &describe(from));
+        return args.change.show(&admin, &serde_json::json!({ "read_from": from }), &describe(from)).await;
     };
 
     let change = admin.set_reads_from(from).await?;
@@ -164,7 +163,7 @@ pub(in crate::cli) async fn replicas(args: ReplicasArgs) -> CommandResult {
 
     let Some(replicas) = args.replicas else {
         let current = admin.overview(Duration::ZERO).await?.config.replicas;
-        return args.change.show(&serde_json::json!({ "replicas": current }), &describe(current));
+        return args.change.show(&admin, &serde_json::json!({ "replicas": current }), &describe(current)).await;
     };
 
     let change = admin.set_replicas(replicas).await?;
@@ -177,7 +176,7 @@ pub(in crate::cli) async fn consistency(args: ConsistencyArgs) -> CommandResult 
 
     let Some(consistency) = args.consistency else {
         let current = admin.overview(Duration::ZERO).await?.config.consistency;
-        return args.change.show(&serde_json::json!({ "consistency": current }), &describe(current));
+        return args.change.show(&admin, &serde_json::json!({ "consistency": current }), &describe(current)).await;
     };
 
     let change = admin.set_consistency(consistency).await?;
@@ -197,7 +196,7 @@ pub(in crate::cli) async fn on_loss(args: OnLossArgs) -> CommandResult {
 
     let Some(on_loss) = args.on_loss else {
         let current = admin.overview(Duration::ZERO).await?.config.on_loss;
-        return args.change.show(&serde_json::json!({ "on_loss": current }), &describe(current));
+        return args.change.show(&admin, &serde_json::json!({ "on_loss": current }), &describe(current)).await;
     };
 
     let change = admin.set_on_loss(on_loss).await?;

@@ -16,7 +16,9 @@ use std::time::{Duration, Instant};
 use observed::Observed;
 use worker::Worker;
 
-use crate::common::nats_server::NatsServer;
+use crate::common::http::Http;
+use crate::common::nats_server::{NatsServer, ServerOptions};
+use crate::common::ports::free_ports;
 
 /// Timeout for the ring to become whole.
 const SETTLE_LIMIT: Duration = Duration::from_secs(300);
@@ -66,11 +68,19 @@ fn cpu(pid: u32) -> Duration {
     Duration::from_millis(after_the_name.skip(11).take(2).map(|time| time.parse::<u64>().unwrap_or(0) * 10).sum())
 }
 
+/// The messages that the server has received and sent so far.
+async fn messages(monitoring_port: u16) -> [u64; 2] {
+    let varz = Http::new().get(&format!("http://127.0.0.1:{monitoring_port}/varz")).await.unwrap().json();
+    ["in_msgs", "out_msgs"].map(|field| varz[field].as_u64().unwrap())
+}
+
 async fn measure(size: Size) {
     let Size { nodes, partitions, busy, idle } = size;
     println!("{nodes} nodes, {partitions} partitions, {busy} busy threads; load of the machine before: {}", load());
 
-    let server = NatsServer::start();
+    let monitoring_port = free_ports(1)[0];
+    let extra = format!("http: \"127.0.0.1:{monitoring_port}\"");
+    let server = NatsServer::start_with(ServerOptions { extra, ..ServerOptions::default() });
 
     for _ in 0..busy {
         std::thread::spawn(|| {
@@ -105,6 +115,7 @@ async fn measure(size: Size) {
         let from = Instant::now();
         let server_before = cpu(server.process_id());
         let nodes_before = all();
+        let [received_before, sent_before] = messages(monitoring_port).await;
 
         ring.pass(idle).await;
         let share = |used: Duration| 100.0 * used.as_secs_f64() / from.elapsed().as_secs_f64();
@@ -112,6 +123,13 @@ async fn measure(size: Size) {
         let nodes = share(all() - nodes_before);
 
         println!("at rest: server {server:.0} % of a core, all nodes together {nodes:.0} %");
+
+        let [received, sent] = messages(monitoring_port).await;
+        let rate = |count: u64| count as f64 / from.elapsed().as_secs_f64();
+        let received = rate(received - received_before);
+        let sent = rate(sent - sent_before);
+
+        println!("at rest: the server receives {received:.0} messages a second, and sends {sent:.0}");
     }
 
     let last = workers.pop().unwrap();

@@ -213,7 +213,7 @@ async fn a_command_that_only_shows_a_setting_waits_for_the_ring_if_asked() {
     assert!(code == Some(0) && output.contains("3 replicas per partition"), "{code:?} {output}");
 
     frozen.sigstop();
-    let _joining = NodeProcess::spawn("joining", &cluster.server.url(), &["--lease", "60s"]);
+    let _joining = spawn_node(&cluster, "joining", &["--lease", "60s"]);
 
     eventually(LIMIT, "the command waits for the frozen node", || async {
         let (code, output) = run(&cluster, &["replicas", "--wait", "1s"]).await;

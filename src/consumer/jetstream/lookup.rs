@@ -37,13 +37,6 @@ impl<'a> MessageLookup<'a> {
         ConsumerApi { client: self.client, stream: &self.stream.name }
     }
 
-    /// Whether deleting a short-lived consumer would make the server drop messages, as it does in an interest stream
-    /// that was restored without its consumers.
-    fn has_unclaimed_messages(&self) -> bool {
-        let stream = self.stream;
-        stream.has_interest_retention() && stream.state("consumer_count") == 0 && stream.state("messages") > 0
-    }
-
     /// Returns the consumer's name and state. The server deletes it after five idle seconds.
     async fn create_consumer(&self, mut config: Value) -> Result<(String, Value), JetStreamError> {
         let name = format!("{LOOKUP_PREFIX}{:x}", self.client.random_number());
@@ -65,7 +58,7 @@ impl<'a> MessageLookup<'a> {
         time: SystemTime,
         limit: u64,
     ) -> Result<u64, JetStreamError> {
-        if self.has_unclaimed_messages() {
+        if self.stream.may_have_unclaimed_messages() {
             return self.search_time(time, limit).await;
         }
 
@@ -87,6 +80,10 @@ impl<'a> MessageLookup<'a> {
         let mut low = self.stream.removed_through();
         let mut high = limit;
         let mut middle = limit;
+
+        if unix_nanos(Some(time)) <= self.stream.state_nanos("first_ts") {
+            return Ok(low.min(limit));
+        }
 
         while low < high {
             match self.next_head(middle).await?.filter(is_earlier) {
@@ -126,7 +123,7 @@ impl<'a> MessageLookup<'a> {
 
     /// The first message from `sequence` on. It may lack its body.
     pub(in crate::consumer) async fn next_head(&self, sequence: u64) -> Result<Option<StreamMessage>, JetStreamError> {
-        if self.has_unclaimed_messages() {
+        if self.stream.may_have_unclaimed_messages() {
             return self.get(json!({ "seq": sequence.max(1), "next_by_subj": ">" })).await;
         }
 

@@ -223,6 +223,13 @@ impl StreamInfo {
         self.config()["retention"] == "interest"
     }
 
+    /// Whether deleting any consumer could make the server drop messages that no consumer wants yet. An interest stream
+    /// has those after it was restored without its consumers, and they are older than the stream.
+    pub(in crate::consumer) fn may_have_unclaimed_messages(&self) -> bool {
+        let is_restored = self.state("consumer_count") == 0 || self.state_nanos("first_ts") < self.created_nanos();
+        self.has_interest_retention() && self.state("messages") > 0 && is_restored
+    }
+
     /// Whether the stream would delete the schedules before a consumer's start.
     pub(in crate::consumer) fn drops_unwanted_schedules(&self) -> bool {
         self.has_interest_retention() && self.config()["allow_msg_schedules"] == true

@@ -51,6 +51,7 @@ enum RedrivePass<'a> {
 
 pub(crate) struct Redrive {
     client: StreamClient,
+    ring: RingName,
     bucket: ProgressBucket,
     letters: StreamInfo,
     letter_subject: String,
@@ -111,6 +112,7 @@ impl Redrive {
 
         Ok(Self {
             client,
+            ring: ring.clone(),
             bucket,
             letters,
             letter_subject: letter_subject.to_owned(),
@@ -234,8 +236,28 @@ impl Redrive {
             check_room(&self.client, &self.bucket, stream, bytes).await?;
         }
 
+        self.check_interest().await?;
+
         let ack = self.client.store(&subject, &headers, body.into()).await?;
         self.check_not_mapped(&subject, &ack, bytes).await
+    }
+
+    /// An interest stream acknowledges a message that no consumer wants, and drops it.
+    async fn check_interest(&self) -> Result<(), ConsumerError> {
+        if !self.consumed.has_interest_retention() {
+            return Ok(());
+        }
+
+        let stream = &self.consumed.name;
+        let names = ConsumerApi { client: &self.client, stream }.names().await?;
+        if names.iter().any(|name| is_consumer_of(&self.ring, name)) {
+            return Ok(());
+        }
+
+        Err(ConsumerError::unsuitable(
+            format!("the ring has no consumer on interest stream {stream}, which would drop the letters"),
+            "repeat the command when the ring is reading again",
+        ))
     }
 
     /// The subject mappings of an account show only in the stored message, which may be gone already.
@@ -320,14 +342,17 @@ fn is_lost_in_letter(key: &MessageKey) -> bool {
     }
 }
 
+fn is_consumer_of(ring: &RingName, name: &str) -> bool {
+    DurableId::parse(name, ring).is_some() || DurableId::parse_relay(name, ring).is_some()
+}
+
 async fn check_affects_no_others(
     client: &StreamClient,
     ring: &RingName,
     target: &StreamInfo,
 ) -> Result<(), ConsumerError> {
     let names = ConsumerApi { client, stream: &target.name }.names().await?;
-    let is_own = |name: &str| DurableId::parse(name, ring).is_some() || DurableId::parse_relay(name, ring).is_some();
-    let other = names.iter().find(|name| !is_own(name) && !name.starts_with(LOOKUP_PREFIX));
+    let other = names.iter().find(|name| !is_consumer_of(ring, name) && !name.starts_with(LOOKUP_PREFIX));
 
     let problem = match other {
         _ if target.has_limit("max_msgs_per_subject") => "would replace newer messages of their subjects".to_owned(),

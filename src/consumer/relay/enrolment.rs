@@ -5,12 +5,13 @@
 
 use super::bucket::ProgressBucket;
 use super::durable::RelayConsumers;
+use super::position::StreamCut;
 use super::record::{ExpectedGaps, RelayRecord, StreamSelection};
 use crate::connect::JetStreamError;
 use crate::consumer::error::ConsumerError;
 use crate::consumer::jetstream::consumers::{ConsumerApi, TOO_MANY_CONSUMERS};
 use crate::consumer::jetstream::lookup::MessageLookup;
-use crate::consumer::jetstream::names::DurableId;
+use crate::consumer::jetstream::names::{DurableId, RELAY_LABEL};
 use crate::consumer::jetstream::stream::StreamInfo;
 use crate::consumer::options::StartPosition;
 use crate::types::RingName;
@@ -65,6 +66,7 @@ impl<'a> Enrolment<'a> {
             through: start,
             newest_nanos: stream.state_nanos("last_ts"),
             expected_gaps: gaps_after(start, 0, stream),
+            cuts: Vec::from_iter(cut_at_creation(stream)),
             ..RelayRecord::default()
         };
 
@@ -108,10 +110,25 @@ impl<'a> Enrolment<'a> {
 
     /// Deletes the first consumer after the node has failed to start, unless another node has begun to use it.
     pub(in crate::consumer) async fn withdraw(&self) {
-        if let Ok(None) = self.stored_record().await {
+        let ConsumerApi { client, stream } = self.consumers.api;
+        let Ok(stream) = StreamInfo::fetch(client, stream).await else { return };
+
+        if stream.may_have_unclaimed_messages() {
+            let consumer = FIRST_ID.name(self.consumers.ring, RELAY_LABEL);
+            tracing::warn!(consumer, "keeping the ring's consumer, because its deletion would drop restored messages");
+        } else if let Ok(None) = self.stored_record().await {
             let _ = self.consumers.delete(&[FIRST_ID]).await;
         }
     }
+}
+
+/// Marks all messages that are older than this stream as those of another one, which an operator may restore. It
+/// changes no position. A mirror's messages can be of any age.
+fn cut_at_creation(stream: &StreamInfo) -> Option<StreamCut> {
+    let first_nanos = if stream.state("messages") > 0 { stream.state_nanos("first_ts") } else { u64::MAX };
+    let before_nanos = first_nanos.min(stream.created_nanos());
+
+    (!stream.is_mirror()).then_some(StreamCut { generation: 0, after: 0, before_nanos })
 }
 
 /// An upper bound on the removed messages after `start`, given that at least `present` exist.

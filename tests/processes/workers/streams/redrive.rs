@@ -247,3 +247,32 @@ async fn a_large_letter_is_kept_if_the_finished_messages_are_too_small_to_make_r
 
     group.assert_once_in_order(110).await;
 }
+
+#[tokio::test]
+async fn a_letter_is_kept_while_an_interest_stream_lacks_the_rings_consumer() {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({ "retention": "interest" })).await;
+    group.join("a").await.shutdown().await.unwrap();
+    group.billing.publish("orders.k", "fail").await;
+    let _ring = fail_and_repair(&group, 1).await;
+
+    // The other consumer uses up the limit, so the ring cannot replace its own.
+    group.wait_for_stored(0).await;
+    let own = group.consumers(1).await[0]["name"].as_str().unwrap().to_owned();
+    group.add_other_consumer("orders.other").await;
+
+    let mut config = group.stream_info().await["config"].clone();
+    config["max_consumers"] = 1.into();
+    group.billing.api("STREAM.UPDATE.ORDERS", config.clone()).await;
+    group.billing.api(&format!("CONSUMER.DELETE.ORDERS.{own}"), Value::Null).await;
+
+    let refusal = group.billing.run("stream redrive --force", 2).await;
+    assert!(refusal.contains("has no consumer on interest stream"), "{refusal}");
+    assert_eq!(group.billing.stored_count("DEAD").await, 1);
+
+    config["max_consumers"] = 10.into();
+    group.billing.api("STREAM.UPDATE.ORDERS", config).await;
+    group.consumers(2).await;
+
+    group.billing.run("stream redrive --force", 0).await;
+    group.handled(1).await;
+}

@@ -106,3 +106,55 @@ async fn a_restore_that_undoes_a_rollback_is_reported() {
     restore(&group, &late).await;
     wait_for_missed(&group.join("a").await, "an earlier stream was restored").await;
 }
+
+/// An interest stream with three messages and no consumer.
+async fn restored_backlog() -> ConsumerGroup {
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, json!({ "retention": "interest" })).await;
+    group.add_other_consumer("orders.k").await;
+    group.publish_many("orders.k", "", 3).await;
+
+    restore(&group, &back_up(&group).await).await;
+    group
+}
+
+#[tokio::test]
+async fn a_restored_backlog_survives_a_failed_start() {
+    let group = restored_backlog().await;
+    group.billing.add_stream("BILLING", json!({})).await;
+    group.start("a", group.consumer()).await.err().unwrap();
+
+    group.billing.api("STREAM.DELETE.BILLING", Value::Null).await;
+    let _ring = group.join("a").await;
+
+    group.assert_once_in_order(3).await;
+}
+
+#[tokio::test]
+async fn a_restored_backlog_survives_a_search_by_time_beside_another_consumer() {
+    let group = restored_backlog().await;
+    group.add_other_consumer("orders.other").await;
+
+    let second = group.billing.api("STREAM.MSG.GET.ORDERS", json!({ "seq": 2 })).await;
+    let position = second["message"]["time"].as_str().unwrap().parse().unwrap();
+    let _ring = group.start("a", group.consumer().start_at(position)).await.unwrap();
+
+    assert_eq!(group.handled_sequences(2).await, [2, 3]);
+}
+
+#[tokio::test]
+async fn a_restore_over_the_stream_on_which_the_ring_began_is_reported_and_handled() {
+    let settings = json!({ "retention": "workqueue" });
+    let group = ConsumerGroup::unprepared(NatsServer::start(), 1, settings.clone()).await;
+    group.publish_many("orders.old", "", 5).await;
+    let backup = back_up(&group).await;
+
+    group.billing.api("STREAM.DELETE.ORDERS", Value::Null).await;
+    group.billing.add_stream("ORDERS", settings).await;
+    group.handle_and_stop(3).await;
+
+    restore(&group, &backup).await;
+    let ring = group.join("a").await;
+
+    wait_for_missed(&ring, "an earlier stream was restored").await;
+    group.handled(8).await;
+}

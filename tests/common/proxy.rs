@@ -6,7 +6,7 @@
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods)] // shared by tests
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
 const CONNECTIONS_MAX: usize = 256;
+const HANDSHAKE_CHUNKS: u64 = 3;
 const PACKET_BYTES_MAX: usize = 1400;
 const CHUNK_BYTES: usize = 16 * 1024;
 /// High enough that small messages on a slow link wait for the configured delay only.
@@ -44,6 +45,10 @@ pub enum Link {
     Swallowing,
     /// As with a wrong MTU: each connection works until its first write of over 1,400 bytes, and then swallows.
     LosingLarge,
+    /// Delays the first write of each connection, which towards the server is the login.
+    SlowStart(Duration),
+    /// For a route: swallows on all connections but the one that the servers reserve for the system account.
+    SwallowingPooled,
     /// Closes existing connections, and new ones as soon as they are accepted.
     Cut,
 }
@@ -203,30 +208,46 @@ async fn connection(client: TcpStream, port: u16, links: Links) {
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
 
+    let is_system_route = AtomicBool::new(false);
+
     // When either direction ends, close both.
     tokio::select! {
-        () = direction(from_client, to_server, &links.to_server) => {}
-        () = direction(from_server, to_client, &links.to_client) => {}
+        () = direction(from_client, to_server, &links.to_server, &is_system_route) => {}
+        () = direction(from_server, to_client, &links.to_client, &is_system_route) => {}
     }
 }
 
-async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, direction: &Direction) {
+async fn direction(from: OwnedReadHalf, to: OwnedWriteHalf, direction: &Direction, is_system_route: &AtomicBool) {
     let (queue, chunks) = mpsc::channel(CHUNKS_MAX);
-    tokio::join!(take_in(from, queue, direction), give_out(to, chunks, direction));
+    tokio::join!(take_in(from, queue, direction, is_system_route), give_out(to, chunks, direction));
 }
 
-async fn take_in(mut from: OwnedReadHalf, queue: mpsc::Sender<Chunk>, direction: &Direction) {
+async fn take_in(
+    mut from: OwnedReadHalf,
+    queue: mpsc::Sender<Chunk>,
+    direction: &Direction,
+    is_system_route: &AtomicBool,
+) {
     let mut link = direction.link.subscribe();
     let window = Arc::new(Semaphore::new(WINDOW_BYTES));
     let mut buffer = vec![0; CHUNK_BYTES];
 
-    loop {
+    for number in 0_u64.. {
         if link.wait_for(|link| *link != Link::Stalled).await.is_err() {
             return;
         }
         let Ok(count @ 1..) = from.read(&mut buffer).await else { return };
+
+        if number < HANDSHAKE_CHUNKS && String::from_utf8_lossy(&buffer[..count]).contains("route_account") {
+            is_system_route.store(true, Ordering::Relaxed);
+        }
+
         let now = *link.borrow();
         let delay = match now {
+            Link::SlowStart(delay) if number == 0 => delay,
+            Link::SwallowingPooled if !is_system_route.load(Ordering::Relaxed) => {
+                return swallow(from, &mut buffer, link, now).await;
+            }
             Link::Slow(delay) => delay,
             Link::Swallowing => return swallow(from, &mut buffer, link, now).await,
             Link::LosingLarge if count > PACKET_BYTES_MAX => return swallow(from, &mut buffer, link, now).await,

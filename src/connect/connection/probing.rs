@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::time::{sleep, timeout};
 
 use super::Connection;
-use crate::connect::raw::{LARGE_MESSAGE_BYTES, Probe, ScoutReport, ScoutTask, known_addresses, scout};
+use crate::connect::raw::{LARGE_MESSAGE_BYTES, Probe, ScoutFailure, ScoutReport, ScoutTask, known_addresses, scout};
 use crate::connect::request::ExpectedResponder;
 use crate::types::Backoff;
 
@@ -65,23 +65,30 @@ impl Connection {
     /// Does a scout's task on this connection itself.
     pub(crate) async fn scout_own_server(&self, task: ScoutTask<'_>) -> ScoutReport {
         let server_name = self.server_name();
+        let address = self.inner.server_choice.as_ref().and_then(|choice| choice.current());
         let responses = task.probes.iter().map(|probe| timeout(task.timeout, self.probe(probe)).map(Result::ok));
         let (has_large, responses) = tokio::join!(self.carries_large(task.timeout), join_all(responses));
 
-        ScoutReport { server_name, address: None, has_lost_large: !has_large, responses }
+        ScoutReport { server_name, address, has_lost_large: !has_large, responses }
     }
 
-    /// Sends a scout to every known address. Returns `None` for a supplied client, whose options are not known.
+    /// Sends a scout to every known address. Returns `None` if the servers reject scouts, and for a supplied client,
+    /// whose options are not known.
     pub(crate) async fn scout_servers(&self, task: ScoutTask<'_>) -> Option<Vec<ScoutReport>> {
         let resolved = self.resolved_options()?;
         let addresses = known_addresses(self.client(), Some(resolved)).await;
+        resolved.tls.reload().await;
 
         let is_shared = addresses.len() == 1 && self.is_clustered();
         let count = if is_shared { SCOUTS_PER_SHARED_ADDRESS } else { addresses.len().min(SCOUTS_MAX) };
         let addresses = Vec::from_iter(addresses.iter().cycle().take(count));
         let scouts = addresses.into_iter().map(|address| scout(address, resolved, self.client().new_inbox(), task));
 
-        Some(join_all(scouts).await.into_iter().flatten().collect())
+        let results = join_all(scouts).await;
+        let is_rejected = results.iter().any(|result| matches!(result, Err(ScoutFailure::Rejected)));
+        let reports = Vec::from_iter(results.into_iter().flatten());
+
+        (!reports.is_empty() || !is_rejected).then_some(reports)
     }
 
     /// Runs `work`, which must have a deadline and be safe to repeat. If it is slow and only another server answers

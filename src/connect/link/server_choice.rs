@@ -121,6 +121,8 @@ impl ServerChoice {
             return addresses.pop();
         }
 
+        self.resolved.tls.reload().await;
+
         // A cluster may have advertised any number of addresses that are gone, and must not delay the others.
         let step = HEAD_START.min(4 * HEAD_START / u32::try_from(addresses.len()).unwrap_or(u32::MAX));
         let candidates = FuturesUnordered::new();

@@ -16,6 +16,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use super::protocol::{self, ServerOp};
 use crate::connect::options::ResolvedOptions;
+use crate::types::spawn_boxed;
 
 /// Timeout for one write to the server.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,13 +41,13 @@ pub(in crate::connect) struct Dialled {
 }
 
 /// A socket on which the server has introduced itself.
-struct Greeting {
+pub(super) struct Greeting {
     socket: Socket,
     buffer: BytesMut,
     server: ServerInfo,
 }
 
-async fn open_socket(address: &ServerAddr, resolved: &ResolvedOptions) -> Result<Greeting, String> {
+pub(super) async fn open_socket(address: &ServerAddr, resolved: &ResolvedOptions) -> Result<Greeting, String> {
     let tcp = TcpStream::connect((address.host(), address.port())).await.map_err(|error| error.to_string())?;
     tcp.set_nodelay(true).map_err(|error| error.to_string())?;
 
@@ -66,8 +67,20 @@ async fn open_socket(address: &ServerAddr, resolved: &ResolvedOptions) -> Result
 }
 
 /// Returns the name of the server that responds at `address`, without logging in.
-pub(in crate::connect) async fn greet(address: &ServerAddr, resolved: &ResolvedOptions) -> Result<String, String> {
-    Ok(open_socket(address, resolved).await?.server.server_name)
+pub(in crate::connect) async fn greet(address: &ServerAddr, resolved: &Arc<ResolvedOptions>) -> Result<String, String> {
+    let Greeting { socket, server, .. } = open_socket(address, resolved).await?;
+
+    // The server logs an error for a connection that closes before its TLS handshake.
+    if server.tls_required && !resolved.tls.settings().first {
+        let address = address.clone();
+        let resolved = Arc::clone(resolved);
+
+        spawn_boxed(async move {
+            let _ = timeout(resolved.options.connection_timeout, start_tls(socket, &address, &resolved)).await;
+        });
+    }
+
+    Ok(server.server_name)
 }
 
 /// Connects and performs the handshake. Returns `None` if the server is not the wanted one.
@@ -77,13 +90,23 @@ pub(super) async fn handshake(
     name: &str,
     wanted_server_id: Option<&str>,
 ) -> Result<Option<Dialled>, String> {
-    let tls = resolved.tls.settings();
-    let Greeting { mut socket, mut buffer, server } = open_socket(address, resolved).await?;
+    let greeting = open_socket(address, resolved).await?;
 
-    if wanted_server_id.is_some_and(|wanted_server_id| wanted_server_id != server.server_id) {
+    if wanted_server_id.is_some_and(|wanted_server_id| wanted_server_id != greeting.server.server_id) {
         return Ok(None);
     }
 
+    log_in(greeting, address, resolved, name).await.map(Some)
+}
+
+/// The rest of the handshake: TLS and authentication.
+pub(super) async fn log_in(
+    Greeting { mut socket, mut buffer, server }: Greeting,
+    address: &ServerAddr,
+    resolved: &ResolvedOptions,
+    name: &str,
+) -> Result<Dialled, String> {
+    let tls = resolved.tls.settings();
     let encrypt = server.tls_required || tls.is_required();
     if encrypt && !tls.first {
         // Nothing that arrived unencrypted may pass for part of the encrypted stream.
@@ -107,7 +130,7 @@ pub(super) async fn handshake(
         }
     }
 
-    Ok(Some(Dialled { socket, buffer, server_id: server.server_id, server_name: server.server_name, max_payload }))
+    Ok(Dialled { socket, buffer, server_id: server.server_id, server_name: server.server_name, max_payload })
 }
 
 fn announced_max_payload(info: &[u8]) -> Option<usize> {

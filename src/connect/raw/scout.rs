@@ -9,7 +9,7 @@ use async_nats::ServerAddr;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::handshake::{Dialled, handshake, read_op, send};
+use super::handshake::{Dialled, log_in, open_socket, read_op, send};
 use super::protocol::{ServerOp, denied_publish, encode_request_head};
 use crate::connect::options::ResolvedOptions;
 
@@ -38,7 +38,7 @@ pub(crate) struct ScoutTask<'a> {
     pub(crate) probes: &'a [Probe],
     /// Whether to send a large message to the scout's own inbox. Only nodes have the permission for that.
     pub(crate) sends_large: bool,
-    /// Applies to connecting, and again to the responses.
+    /// Applies to the server's greeting, and again to the responses. The login has the time limit of any connection.
     pub(crate) timeout: Duration,
 }
 
@@ -53,15 +53,27 @@ pub(crate) struct ScoutReport {
     pub(crate) responses: Vec<Option<Bytes>>,
 }
 
-/// Returns `None` if no server accepts the connection in time.
+/// Why a scout has no findings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::connect) enum ScoutFailure {
+    Silent,
+    /// The server responds, but does not admit the scout, as at its connection limit. That is no fault of the network.
+    Rejected,
+}
+
 pub(in crate::connect) async fn scout(
     address: &ServerAddr,
     resolved: &ResolvedOptions,
     inbox: String,
     task: ScoutTask<'_>,
-) -> Option<ScoutReport> {
+) -> Result<ScoutReport, ScoutFailure> {
+    let Ok(Ok(greeting)) = timeout(task.timeout, open_socket(address, resolved)).await else {
+        return Err(ScoutFailure::Silent);
+    };
+
     let name = format!("{} scout", resolved.options.name);
-    let mut dialled = timeout(task.timeout, handshake(address, resolved, &name, None)).await.ok()?.ok()??;
+    let login = timeout(resolved.options.connection_timeout, log_in(greeting, address, resolved, &name)).await;
+    let mut dialled = login.map_err(|_| ScoutFailure::Silent)?.map_err(|_| ScoutFailure::Rejected)?;
 
     let mut report = ScoutReport {
         server_name: dialled.server_name.clone(),
@@ -70,11 +82,10 @@ pub(in crate::connect) async fn scout(
         responses: vec![None; task.probes.len()],
     };
 
-    let requests = encode_requests(task, &inbox, dialled.max_payload)?;
+    let requests = encode_requests(task, &inbox, dialled.max_payload).ok_or(ScoutFailure::Rejected)?;
     match timeout(task.timeout, exchange(&mut dialled, &requests, &inbox, task.probes, &mut report)).await {
-        // A server that closes the connection, or rejects its subscription, has shown nothing about the network.
-        Ok(Err(_)) => None,
-        Ok(Ok(())) | Err(_) => Some(report),
+        Ok(Err(_)) => Err(ScoutFailure::Rejected),
+        Ok(Ok(())) | Err(_) => Ok(report),
     }
 }
 

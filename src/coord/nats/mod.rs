@@ -67,6 +67,22 @@ pub(crate) fn bucket_probe(connection: &Connection, ring: &RingName) -> Probe {
     connection.jetstream_probe(&format!("STREAM.INFO.KV_{}", bucket_name(ring)), leader::is_from_working_leader)
 }
 
+/// A write that the leader of the ring's bucket always rejects. Unlike a request to the JetStream API, it travels on the
+/// same route between servers as the ring's writes and watches.
+pub(crate) fn bucket_write_probe(connection: &Connection, ring: &RingName) -> Probe {
+    let subject = write_subject(connection, format!("$KV.{}.probe", bucket_name(ring)));
+    let headers = vec![("Nats-Expected-Stream".to_owned(), "none".to_owned())];
+
+    Probe { headers, ..Probe::new(subject) }
+}
+
+fn write_subject(connection: &Connection, key_subject: String) -> String {
+    match connection.configured_domain() {
+        Some(domain) => format!("$JS.{domain}.API.{key_subject}"),
+        None => key_subject,
+    }
+}
+
 /// Timeout for one JetStream API request.
 const API_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -176,10 +192,7 @@ impl NatsStore {
 
     /// The subject on which `key` is written. A bucket's own subjects do not cross a leaf connection.
     fn write_subject(&self, key: &str) -> String {
-        match self.connection.configured_domain() {
-            Some(domain) => format!("$JS.{domain}.API.{}", self.subject(key)),
-            None => self.subject(key),
-        }
+        write_subject(&self.connection, self.subject(key))
     }
 
     async fn publish(

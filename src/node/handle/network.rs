@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::connect::Connections;
-use crate::coord::nats::bucket_probe;
+use crate::coord::nats::{bucket_probe, bucket_write_probe};
 use crate::node::membership::IncarnationView;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::UNREACHABLE_PREFIX;
@@ -33,9 +33,10 @@ impl NodeNetwork {
     /// Never returns.
     pub(super) async fn run(self, view: watch::Receiver<IncarnationView>, table: RouteTable) {
         let ring = table.ring().clone();
-        let probe = bucket_probe(self.connections.data(), &ring);
+        let data = self.connections.data();
+        let probes = vec![bucket_probe(data, &ring), bucket_write_probe(data, &ring)];
         let member = RingMember { view, table };
-        let monitor = ConnectivityMonitor::for_node(&self.connections, &ring, probe, member, self.status.clone());
+        let monitor = ConnectivityMonitor::for_node(&self.connections, &ring, probes, member, self.status.clone());
 
         tokio::join!(monitor, self.replace_listener_on_yield());
     }
@@ -87,10 +88,10 @@ impl Participant for RingMember {
         Some(self.table.clone())
     }
 
-    fn peers(&self) -> RingPeers {
-        let Some(machine) = self.view.borrow().machine.clone() else { return RingPeers::default() };
+    fn peers(&self) -> Option<RingPeers> {
+        let machine = self.view.borrow().machine.clone()?;
         let machine = machine.lock();
 
-        RingPeers { me: machine.id(), others: machine.live_peers().cloned().collect() }
+        Some(RingPeers { me: machine.id(), others: machine.live_peers()?.cloned().collect() })
     }
 }

@@ -254,9 +254,10 @@ impl Machine {
         self.state.view.plan.iter().flat_map(|plan| &plan.record.members).map(|member| &member.id)
     }
 
-    /// The other members of the plan that are not known to be gone.
-    pub(crate) fn live_peers(&self) -> impl Iterator<Item = &NodeId> {
-        self.planned_members().filter(|id| id.node != self.state.identity.node && !self.state.view.is_gone(id))
+    /// The other members of the plan that are not known to be gone. `None` until a plan has been seen.
+    pub(crate) fn live_peers(&self) -> Option<impl Iterator<Item = &NodeId>> {
+        let is_live_peer = |id: &&NodeId| id.node != self.state.identity.node && !self.state.view.is_gone(id);
+        self.state.view.plan.is_some().then(|| self.planned_members().filter(is_live_peer))
     }
 
     /// Whether this node waits for another one to put it in the plan.

@@ -15,6 +15,8 @@ const CHANGE_SECOND: Duration = Duration::from_millis(2000);
 const YIELD_FIRST: Duration = Duration::from_millis(4000);
 const YIELD_SECOND: Duration = Duration::from_millis(6500);
 const YIELD_FOR_LINK: Duration = Duration::from_millis(1500);
+/// While a peer is still silent, the witnesses may only have missed a survey.
+const RETURN_IN_DOUBT: Duration = Duration::from_secs(3);
 /// Until the deadline of a request has passed, a connection without responses may only have a backlog.
 const REPLACE_STALLED: Duration = Duration::from_secs(5);
 
@@ -107,7 +109,8 @@ pub(super) fn decide(seen: &Observations, history: History) -> Decision {
     let give_up = yield_delay(seen, history, is_link_down).map(|delay| (Step::Yield, delay));
 
     let chosen = if history.is_stuck && !history.is_yielding { give_up.or(change) } else { change.or(give_up) };
-    let (step, delay) = chosen.unwrap_or_default();
+    let stay = (Step::Stay, if history.is_yielding { RETURN_IN_DOUBT } else { Duration::ZERO });
+    let (step, delay) = chosen.unwrap_or(stay);
 
     Decision { step, delay, fault: Some(fault) }
 }

@@ -75,11 +75,11 @@ impl ConnectivityMonitor {
     pub(crate) fn for_node(
         connections: &Connections,
         ring: &RingName,
-        bucket_probe: Probe,
+        bucket_probes: Vec<Probe>,
         node: impl Participant,
         status: watch::Sender<NetworkStatus>,
     ) -> BoxFuture<'static, ()> {
-        let mut monitor = Self::new(connections.data(), ring, bucket_probe, Box::new(node));
+        let mut monitor = Self::new(connections.data(), ring, bucket_probes, Box::new(node));
         monitor.prober.heartbeat = Some(connections.heartbeat().clone());
         monitor.status = status;
 
@@ -93,17 +93,17 @@ impl ConnectivityMonitor {
         bucket_probe: Probe,
         client: impl Participant,
     ) -> Option<AbortOnDropHandle<()>> {
-        let monitor = Self::new(connection, ring, bucket_probe, Box::new(client));
+        let monitor = Self::new(connection, ring, vec![bucket_probe], Box::new(client));
         connection.has_other_servers().then(|| AbortOnDropHandle::new(spawn_boxed(monitor.run())))
     }
 
-    fn new(data: &Connection, ring: &RingName, bucket_probe: Probe, participant: Box<dyn Participant>) -> Self {
+    fn new(data: &Connection, ring: &RingName, bucket_probes: Vec<Probe>, participant: Box<dyn Participant>) -> Self {
         let now = Instant::now();
         let ring = ring.clone();
         let server_seed = rand::random();
 
         Self {
-            prober: Prober { ring, data: data.clone(), heartbeat: None, bucket_probe, participant, server_seed },
+            prober: Prober { ring, data: data.clone(), heartbeat: None, bucket_probes, participant, server_seed },
             status: watch::Sender::default(),
             book: PeerBook::default(),
             history: History::default(),
@@ -178,11 +178,10 @@ impl ConnectivityMonitor {
 
         let peers = self.take_due_peers();
         let is_bucket_due = self.take_bucket_turn();
-        let Prober { data, bucket_probe, .. } = &self.prober;
 
         let (responses, is_bucket_silent) = tokio::join!(
             join_all(peers.iter().map(|peer| timeout(PROBE_TIMEOUT, self.prober.probe_peer(peer)))),
-            async { is_bucket_due && timeout(PROBE_TIMEOUT, data.probe(bucket_probe)).await.is_err() },
+            async { is_bucket_due && timeout(PROBE_TIMEOUT, self.prober.probe_bucket()).await.is_err() },
         );
 
         self.is_bucket_silent = is_bucket_silent;
@@ -244,8 +243,8 @@ impl ConnectivityMonitor {
             return;
         }
 
-        let has_worked =
-            observations.arrival == Arrival::LargeResponse || scouts.iter().any(|scout| !scout.has_lost_large);
+        let needs_no_scout = observations.arrival == Arrival::LargeResponse && !self.prober.data.has_other_servers();
+        let has_worked = needs_no_scout || scouts.iter().any(|scout| !scout.has_lost_large);
         self.survey_timeout = if has_worked { SURVEY_TIMEOUT } else { SLOW_SURVEY_TIMEOUT };
         self.next_survey_at = Instant::now() + self.survey_pause.next_delay();
         self.is_bucket_silent = !observations.here.jetstream;

@@ -16,13 +16,12 @@ pub(crate) trait Participant: Send + Sync + 'static {
     /// `None` if it routes no requests.
     fn table(&self) -> Option<RouteTable>;
 
-    /// The nodes that it needs to reach.
-    fn peers(&self) -> RingPeers {
-        RingPeers { me: None, others: self.table().map(|table| table.owners()).unwrap_or_default() }
+    /// The nodes that it needs to reach. `None` while they are unknown.
+    fn peers(&self) -> Option<RingPeers> {
+        Some(RingPeers { me: None, others: self.table()?.owners() })
     }
 }
 
-#[derive(Default)]
 pub(crate) struct RingPeers {
     /// `None` for a client, and for a node without a lease.
     pub(crate) me: Option<NodeId>,
@@ -40,7 +39,13 @@ pub(super) struct PeerBook {
 }
 
 impl PeerBook {
-    pub(super) fn update(&mut self, RingPeers { me, others }: RingPeers) {
+    /// A node that has been evicted must not forget its silent peers while it reads the plan again.
+    pub(super) fn update(&mut self, peers: Option<RingPeers>) {
+        let Some(RingPeers { me, others }) = peers else {
+            self.me = None;
+            return;
+        };
+
         let mut known = std::mem::take(&mut self.reports);
         for id in others {
             let report = known.remove(&id).flatten();

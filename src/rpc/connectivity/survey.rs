@@ -26,7 +26,8 @@ pub(super) struct Prober {
     pub(super) data: Connection,
     /// `None` for a client.
     pub(super) heartbeat: Option<Connection>,
-    pub(super) bucket_probe: Probe,
+    /// The bucket counts as reached if all of them are answered.
+    pub(super) bucket_probes: Vec<Probe>,
     pub(super) participant: Box<dyn Participant>,
     /// Orders equally good servers: differently in each process, but alike in each of its surveys.
     pub(super) server_seed: u64,
@@ -50,7 +51,12 @@ impl Prober {
         response
     }
 
-    /// Takes at least `timeout`, and about twice as long at most.
+    /// Returns once the bucket has responded on the data connection. The caller sets the time limit.
+    pub(super) async fn probe_bucket(&self) {
+        join_all(self.bucket_probes.iter().map(|probe| self.data.probe(probe))).await;
+    }
+
+    /// Takes at least `timeout`. At most, it takes twice as long, plus the time limit of a login.
     pub(super) async fn survey(&self, book: &mut PeerBook, timeout: Duration) -> Survey {
         let server = self.data.server_name();
         let silent = book.sample(true, &server);
@@ -58,7 +64,7 @@ impl Prober {
         let peers = [silent.as_slice(), &witnesses].concat();
 
         let nodes = peers.iter().chain(&book.me).map(|id| peer_probe(&self.ring, id, self.data.max_payload()));
-        let probes = Vec::from_iter(nodes.chain([self.bucket_probe.clone()]));
+        let probes = Vec::from_iter(nodes.chain(self.bucket_probes.iter().cloned()));
         let task = ScoutTask { probes: &probes, sends_large: self.heartbeat.is_some(), timeout };
 
         let before = self.data.traffic();
@@ -73,7 +79,7 @@ impl Prober {
         let (has_large, responses, bucket_response, testimonies, has_heartbeats, mut scouts) = tokio::join!(
             async { task.sends_large && self.data.carries_large(timeout).await },
             join_all(peers.iter().map(|peer| end.run_until_cancelled(self.probe_peer(peer)))),
-            end.run_until_cancelled(self.data.probe(&self.bucket_probe)),
+            end.run_until_cancelled(self.probe_bucket()),
             join_all(silent.iter().map(|peer| self.ask_witnesses(peer, &witnesses, timeout))),
             self.has_heartbeats(timeout),
             scouting,
@@ -90,7 +96,7 @@ impl Prober {
         }
 
         scouts.shared_sort_by_key(|scout| self.rank(&scout.server_name));
-        let scouted = Vec::from_iter(scouts.iter().map(|scout| reach_of(scout, peers.len())));
+        let scouted = Vec::from_iter(scouts.iter().map(|scout| self.reach_of(scout, peers.len())));
 
         let answers = responses.iter().map(Option::is_some).collect();
         let own = Reach { server, jetstream: bucket_response.is_some(), peers: answers, ..Reach::default() };
@@ -98,6 +104,15 @@ impl Prober {
         let arrival = if has_large { Arrival::LargeResponse } else { arrival_between(before, self.data.traffic()) };
 
         Survey { observations: Observations { arrival, here, scouted, peers: observed_peers, has_heartbeats }, scouts }
+    }
+
+    /// The responses are those of the peers, of this node if it was probed, and of the bucket.
+    fn reach_of(&self, scout: &ScoutReport, peer_count: usize) -> Reach {
+        let mut peers = Vec::from_iter(scout.responses.iter().map(Option::is_some));
+        let jetstream = !peers.split_off(peers.len() - self.bucket_probes.len()).contains(&false);
+        let me = peers.split_off(peer_count) == [true];
+
+        Reach { server: scout.server_name.clone(), has_lost_large: scout.has_lost_large, jetstream, me, peers }
     }
 
     fn rank(&self, server: &str) -> u64 {
@@ -111,7 +126,7 @@ impl Prober {
 
         match (self.data.scout_servers(task).await, &self.heartbeat) {
             (Some(reports), _) => reports,
-            // Supplied clients cannot be copied, but the one for heartbeats finds a working server by itself.
+            // The heartbeat connection has logged in already, and finds a working server by itself.
             (None, Some(heartbeat)) if self.has_heartbeats(task.timeout).await => {
                 vec![heartbeat.scout_own_server(task).await]
             }
@@ -149,15 +164,6 @@ fn observe_peer(book: &mut PeerBook, peer: &NodeId, report: Option<PeerReport>, 
         is_cut_off: latest.is_some_and(|report| report.is_cut_off),
         witnesses,
     }
-}
-
-/// The responses are those of the peers, of this node if it was probed, and of the bucket.
-fn reach_of(scout: &ScoutReport, peer_count: usize) -> Reach {
-    let mut answers = Vec::from_iter(scout.responses.iter().map(Option::is_some));
-    let jetstream = answers.pop() == Some(true);
-    let me = answers.split_off(peer_count) == [true];
-
-    Reach { server: scout.server_name.clone(), has_lost_large: scout.has_lost_large, jetstream, me, peers: answers }
 }
 
 fn merge_if_same_server(mut here: Reach, scout: &Reach) -> Reach {

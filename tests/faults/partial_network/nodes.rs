@@ -1,6 +1,6 @@
 //! Nodes change server or yield, and say why.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::network::{FIVE_LEASES, Load, Network, assert_plain_requests_succeed};
 use crate::cluster::{ELECTION_LIMIT, lead};
@@ -40,6 +40,39 @@ async fn nodes_route_around_a_closed_route_to_the_buckets_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_logins_are_slow_leaves_an_isolated_server() {
+    let network = Network::start().await;
+    let isolated = network.followers[0];
+    let load = Load::start(&network.cluster.all_nodes(), 100).await;
+
+    let slow_login = Link::SlowStart(Duration::from_millis(900));
+    network.links[isolated].iter().for_each(|link| link.set_each(slow_login, Link::Open));
+
+    let failed_at = Instant::now();
+    network.routes.set(isolated, Link::Swallowing);
+
+    load.assert_recovers_within_five_leases(failed_at).await;
+    settled(&network.cluster.all_nodes(), ELECTION_LIMIT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_leaves_a_server_that_reaches_the_jetstream_api_but_not_the_bucket() {
+    let mut network = Network::start().await;
+    let faulty = network.followers[0];
+
+    // No peer that falls silent reveals the fault.
+    let on_leader = network.cluster.take(&format!("node-{}", network.leader));
+    on_leader.sigterm();
+    settled(&network.cluster.all_nodes(), SETTLE_LIMIT).await;
+
+    network.routes.set_between(faulty, network.leader, Link::SwallowingPooled);
+
+    let node = network.cluster.node(&format!("node-{faulty}"));
+    node.wait_log(&format!("server-{faulty} cannot reach the ring's bucket: trying another"), FIVE_LEASES).await;
+    settled(&network.cluster.all_nodes(), ELECTION_LIMIT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_nodes_yields_if_neither_can_leave_a_cut_route() {
     let network = Network::start_pinned().await;
     let [staying, yielding] = network.followers;
@@ -71,6 +104,7 @@ async fn assert_stays_out(network: &Network, node: usize) {
 
     let log = network.cluster.nodes[node].log();
     assert_eq!(log.matches("giving up this node's partitions").count(), 1, "{log}");
+    assert!(!log.contains("the network fault has ended"), "{log}");
     assert_eq!(network.status_of(node, "/ready").await, 503);
 }
 

@@ -5,18 +5,22 @@ use futures::StreamExt;
 
 use crate::admin::{NodeOverview, NodeState, Overview};
 use crate::cli::common::client::ClientArgs;
+use crate::connect::{Connection, Probe};
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::{StatusAnswer, UNREACHABLE_PREFIX};
 use crate::rpc::subject::{self, Intent};
 use crate::rpc::{Bus, RequestError};
+use crate::types::RingName;
 
 const MAX_CONCURRENT_QUERIES: usize = 256;
 
 /// Describes each active owner that has no subscription, does not respond within `--timeout`, or reports that its
 /// self-probe fails. Returns none if this user may not query nodes.
-pub(super) async fn unreachable_nodes(client: &ClientArgs, overview: &Overview) -> Vec<String> {
-    let Ok(connection) = client.connect().await else { return Vec::new() };
-
+pub(super) async fn unreachable_nodes(
+    connection: &Connection,
+    client: &ClientArgs,
+    overview: &Overview,
+) -> Vec<String> {
     let bus = NatsBus::new(connection.clone());
     let owners = overview.nodes.iter().filter(|node| node.state == NodeState::Active && node.owned > 0);
     let queries: Vec<_> = owners.map(|node| describe_if_unreachable(&bus, client, node)).collect();
@@ -29,8 +33,17 @@ pub(super) async fn unreachable_nodes(client: &ClientArgs, overview: &Overview) 
     }
 }
 
+/// Changes server if only another one reaches the node, and returns whether it did.
+pub(super) async fn move_to_node(connection: &Connection, ring: &RingName, node: &NodeOverview) -> bool {
+    connection.move_if_unanswered(&Probe::new(status_subject(ring, node))).await
+}
+
+fn status_subject(ring: &RingName, node: &NodeOverview) -> String {
+    Intent::Status.at(&subject::node_with_token(ring, &node.node, &node.incarnation))
+}
+
 async fn describe_if_unreachable(bus: &NatsBus, client: &ClientArgs, node: &NodeOverview) -> Option<String> {
-    let subject = Intent::Status.at(&subject::node_with_token(&client.platform, &node.node, &node.incarnation));
+    let subject = status_subject(&client.platform, node);
     let reason = match bus.request(&subject, Vec::new(), Bytes::new(), client.timeout()).await {
         Ok(response) => {
             StatusAnswer::decode(&response.payload).ok()?.not_ready?.strip_prefix(UNREACHABLE_PREFIX)?.to_owned()

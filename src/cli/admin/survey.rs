@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::alerts;
-use super::reachability::unreachable_nodes;
+use super::reachability::{move_to_node, unreachable_nodes};
 use crate::admin::{Admin, NodeOverview, NodeReports, NodeState, Overview, OwnershipState, PartitionOverview};
 use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
@@ -50,13 +50,20 @@ impl RingSurvey {
 
     async fn query(connection: &Connection, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
         let admin = Admin::open(connection, &client.platform).await?.with_timeout(client.timeout());
-        let mut survey = Self::query_once(&admin, client, observe).await?;
+        let mut survey = Self::query_once(&admin, connection, client, observe).await?;
+
+        // The fault may lie with this command's own server.
+        if let Some(silent) = survey.overview.nodes.iter().find(|node| survey.reports.silent.contains(&node.node))
+            && move_to_node(connection, &client.platform, silent).await
+        {
+            survey = Self::query_once(&admin, connection, client, observe).await?;
+        }
 
         // Waiting for an unresponsive owner takes longer than its failover.
         if !survey.request_failures.is_empty()
             && admin.overview(Duration::ZERO).await?.plan_version != survey.overview.plan_version
         {
-            survey = Self::query_once(&admin, client, observe).await?;
+            survey = Self::query_once(&admin, connection, client, observe).await?;
         }
 
         if survey.health.load.is_empty() {
@@ -66,14 +73,19 @@ impl RingSurvey {
         Ok(survey)
     }
 
-    async fn query_once(admin: &Admin, client: &ClientArgs, observe: Duration) -> Result<Self, CliError> {
+    async fn query_once(
+        admin: &Admin,
+        connection: &Connection,
+        client: &ClientArgs,
+        observe: Duration,
+    ) -> Result<Self, CliError> {
         let mut overview = admin.overview(observe).await?;
 
         let operations: Vec<&str> = CacheService::commands().into_iter().chain(queries()).collect();
         let (reports, capturing_stream, unreachable, health) = tokio::join!(
             admin.query_nodes(&overview),
             admin.answering_stream(&operations),
-            unreachable_nodes(client, &overview),
+            unreachable_nodes(connection, client, &overview),
             alerts::health_or_default(client)
         );
 

@@ -146,7 +146,7 @@ impl ClientArgs {
     /// Opens a core NATS bus.
     pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, CliError> {
         let connection = self.connect_core().await?;
-        self.move_to_ring(&connection).await;
+        connection.move_if_unanswered(&self.ring_probe()).await;
 
         Ok(Arc::new(NatsBus::new(connection)))
     }
@@ -154,15 +154,6 @@ impl ClientArgs {
     /// A query that any node answers.
     fn ring_probe(&self) -> Probe {
         Probe::new(subject::entry(&self.platform, "alerts"))
-    }
-
-    /// Changes server if only another one reaches a node, and returns whether it did.
-    async fn move_to_ring(&self, connection: &Connection) -> bool {
-        let probe = self.ring_probe();
-        let Some(other) = connection.better_server(&probe).await else { return false };
-
-        connection.move_for(&probe, &other).await;
-        true
     }
 
     /// Runs `send`, whose own retries follow the connection to a better server. Repeats it if it reached nobody.
@@ -182,7 +173,7 @@ impl ClientArgs {
         };
 
         let has_reached_nobody = matches!(response, Err(RequestError::NoResponders(_)));
-        if has_reached_nobody && self.move_to_ring(connection).await { send().await } else { response }
+        if has_reached_nobody && connection.move_if_unanswered(&probe).await { send().await } else { response }
     }
 
     /// Sends one request to `<ring>.<operation>` and returns the response's raw JSON.

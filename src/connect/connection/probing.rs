@@ -117,8 +117,16 @@ impl Connection {
         }
     }
 
+    /// Changes server if the probe is answered only through another one, and returns whether it did.
+    pub(crate) async fn move_if_unanswered(&self, probe: &Probe) -> bool {
+        let Some(other) = self.better_server(probe).await else { return false };
+
+        self.move_for(probe, &other).await;
+        true
+    }
+
     /// A server through which the probe is answered, unless the present one is such a server.
-    pub(crate) async fn better_server(&self, probe: &Probe) -> Option<ScoutReport> {
+    async fn better_server(&self, probe: &Probe) -> Option<ScoutReport> {
         if !self.has_other_servers() {
             return None;
         }

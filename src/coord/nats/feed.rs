@@ -20,7 +20,7 @@ use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{Message, StatusCode, Subscriber};
 use futures::StreamExt;
 use futures::future::{try_join, try_join_all};
-use futures::stream::{BoxStream, SelectAll};
+use futures::stream::{BoxStream, FuturesUnordered, SelectAll};
 use tokio::time::Instant;
 
 use super::listing::{ExpectedKeys, FeedListing};
@@ -31,6 +31,8 @@ use crate::coord::store::{Entry, Revision, WatchScope};
 
 /// The server deletes a consumer that has had no subscriber for this long.
 const INACTIVE_THRESHOLD: Duration = Duration::from_secs(10);
+/// The repeats end when the first attempt times out.
+const CREATION_REPEAT_DELAY: Duration = Duration::from_millis(300);
 /// Maximum number of leases watched with one consumer each. Above it, one consumer receives all leases and the client
 /// filters them.
 const SINGLE_LEASES_MAX: usize = 4;
@@ -54,6 +56,9 @@ pub(super) struct FeedSource {
     /// Whether this is a node that has not yet tried to lift the default limit on the bucket's consumers. The need can
     /// arise at any time, through an upgrade of the server.
     pub(super) may_lift_limit: Arc<AtomicBool>,
+    /// Whether a second consumer is requested while the first is slow to appear. A command has no time to start again,
+    /// but the nodes of a large ring would add to an overload.
+    pub(super) repeats_creation: bool,
 }
 
 /// Why a feed could not be opened.
@@ -197,7 +202,22 @@ impl FeedSource {
         }
     }
 
+    /// A cluster puts each consumer on a random server, which this one may be unable to reach.
     async fn create_consumer(&self, filter: &str) -> Result<CreatedConsumer, OpenError> {
+        let mut attempts = FuturesUnordered::new();
+
+        loop {
+            attempts.push(self.create_consumer_once(filter));
+
+            tokio::select! {
+                biased;
+                Some(result) = attempts.next() => return result,
+                () = tokio::time::sleep(CREATION_REPEAT_DELAY), if self.repeats_creation => {}
+            }
+        }
+    }
+
+    async fn create_consumer_once(&self, filter: &str) -> Result<CreatedConsumer, OpenError> {
         let client = self.connection.client();
         let transient = |error: String| OpenError::Transient(error);
         let deliver_subject = client.new_inbox();

@@ -183,6 +183,7 @@ impl NatsStore {
             warnings: self.warnings.clone(),
             is_large_ring: Arc::clone(&self.is_large_ring),
             may_lift_limit: Arc::clone(&self.may_lift_limit),
+            repeats_creation: !self.for_node && self.connection.is_clustered(),
         }
     }
 

@@ -6,6 +6,7 @@ use super::bodies;
 use super::view::NodeView;
 use crate::health::{HealthEvidence, HealthReport, HealthVerdict, expected_replicas};
 use crate::node::{Phase, Ring, Status};
+use crate::rpc::status::UNREACHABLE_PREFIX;
 use crate::types::NodeName;
 
 const NATS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -54,6 +55,11 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
     let serving = nodes_in(status, &["active", "draining"]);
     let suspended = serving.iter().copied().filter(|node| is_suspended(status, node, report(*node).as_ref())).collect();
 
+    // The alert for a network fault counts only for a node that serves.
+    let is_outside = !serving.contains(&&status.node);
+    let own_fault = status.not_ready.iter().filter(|reason| is_outside && reason.starts_with(UNREACHABLE_PREFIX));
+    let request_failures = own_fault.map(|reason| format!("{} is {reason}", status.node)).collect();
+
     let evidence = HealthEvidence {
         partitions: status.partitions.len(),
         unserved: bodies::unserved(status).count(),
@@ -68,7 +74,7 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
         suspended,
         awaited: status.places_kept.iter().map(|reservation| &reservation.node).collect(),
         alerts: &view.health().alerts,
-        request_failures: Vec::new(),
+        request_failures,
     };
 
     evidence.verdict()

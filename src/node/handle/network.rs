@@ -10,6 +10,7 @@ use crate::node::membership::IncarnationView;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::UNREACHABLE_PREFIX;
 use crate::rpc::{ConnectivityMonitor, NetworkStatus, Participant, RingPeers, RouteTable};
+use crate::types::NodeId;
 
 /// How long a change of server is reported. Nothing tests the server that was left.
 const DEPARTURE_REPORTED_FOR: Duration = Duration::from_secs(120);
@@ -93,5 +94,10 @@ impl Participant for RingMember {
         let machine = machine.lock();
 
         Some(RingPeers { me: machine.id(), others: machine.live_peers()?.cloned().collect() })
+    }
+
+    fn fellow_replicas(&self) -> Vec<Vec<NodeId>> {
+        let machine = self.view.borrow().machine.clone();
+        machine.map(|machine| machine.lock().fellow_replicas()).unwrap_or_default()
     }
 }

@@ -260,6 +260,20 @@ impl Machine {
         self.state.view.plan.is_some().then(|| self.planned_members().filter(is_live_peer))
     }
 
+    /// For each in-sync set that includes this node, its other members. Empty unless the ring keeps several replicas.
+    pub(crate) fn fellow_replicas(&self) -> Vec<Vec<NodeId>> {
+        let view = &self.state.view;
+        let has_several = view.plan.as_ref().is_some_and(|plan| plan.record.config.factor().get() > 1);
+        if !has_several || !self.state.identity.replicates {
+            return Vec::new();
+        }
+
+        let sets = view.claims.values().map(|seen| &seen.record.replicas);
+        let own_sets = sets.filter(|set| set.iter().any(|id| self.state.is_me(id)));
+
+        own_sets.map(|set| set.iter().filter(|id| !self.state.is_me(id)).cloned().collect()).collect()
+    }
+
     /// Whether this node waits for another one to put it in the plan.
     pub(crate) fn awaits_admission(&self) -> bool {
         !self.has_joined() && !self.state.coordination.coordinating

@@ -66,6 +66,9 @@ pub(super) struct Observations {
     pub(super) peers: Vec<PeerObservation>,
     /// Whether the heartbeat connection works, so that the node would keep its lease. False for a client.
     pub(super) has_heartbeats: bool,
+    /// Whether a partition of this node has no other replica on a node that works. It is checked from the second of the
+    /// surveys that call for a yield.
+    pub(super) has_last_replica: bool,
 }
 
 /// The results of earlier surveys that still matter.
@@ -182,14 +185,14 @@ fn change_delay(seen: &Observations, fault: &NetworkFault, target: &Reach) -> Du
     }
 }
 
-/// `None` if the ring would gain nothing by losing this node.
+/// `None` if the ring would gain nothing by losing this node, or would lose data.
 fn yield_delay(seen: &Observations, history: History, is_link_down: bool) -> Option<Duration> {
     if history.is_yielding {
         let has_cause = is_link_down || silent_peers(seen).any(|(_, peer)| peer.witnesses > 0 && !peer.is_cut_off);
         return has_cause.then_some(Duration::ZERO);
     }
 
-    if !seen.has_heartbeats || seen.peers.is_empty() {
+    if !seen.has_heartbeats || seen.peers.is_empty() || seen.has_last_replica {
         return None;
     }
 
@@ -197,7 +200,7 @@ fn yield_delay(seen: &Observations, history: History, is_link_down: bool) -> Opt
         return Some(YIELD_FOR_LINK);
     }
 
-    // Only a node that is alone with its fault yields. Several at once could take all replicas of a partition along.
+    // Only a node that is alone with its fault yields, because otherwise the fault would remain.
     let witnesses_needed = answers(&seen.here).max(1);
     let peers = silent_peers(seen).filter(|(_, peer)| peer.witnesses >= witnesses_needed && !peer.is_cut_off);
     let servers = peers.filter_map(|(_, peer)| peer.server.as_ref()).filter(|server| **server != seen.here.server);

@@ -55,6 +55,8 @@ pub(crate) struct ConnectivityMonitor {
     book: PeerBook,
     history: History,
     is_bucket_silent: bool,
+    /// Whether the last survey has kept the node from yielding.
+    has_last_replica: bool,
     ticks: u64,
     /// The connection's counts at the last tick.
     messages: u64,
@@ -108,6 +110,7 @@ impl ConnectivityMonitor {
             book: PeerBook::default(),
             history: History::default(),
             is_bucket_silent: false,
+            has_last_replica: false,
             ticks: 0,
             messages: 0,
             bucket_failures: 0,
@@ -168,6 +171,7 @@ impl ConnectivityMonitor {
     fn reset(&mut self) {
         self.decision = Decision::default();
         self.history = History::default();
+        self.has_last_replica = false;
         self.surveyed = Silence::default();
         self.survey_timeout = SURVEY_TIMEOUT;
         self.survey_pause.reset();
@@ -238,7 +242,8 @@ impl ConnectivityMonitor {
     async fn survey_and_act(&mut self) {
         self.book.update(self.prober.participant.peers());
 
-        let Survey { observations, scouts } = self.prober.survey(&mut self.book, self.survey_timeout).await;
+        let may_yield = !self.history.is_yielding && (self.decision.step == Step::Yield || self.has_last_replica);
+        let Survey { observations, scouts } = self.prober.survey(&mut self.book, self.survey_timeout, may_yield).await;
         if observations.here.server != self.prober.data.server_name() || !self.prober.data.is_connected() {
             return;
         }
@@ -253,6 +258,7 @@ impl ConnectivityMonitor {
         let decision = decide(&observations, self.history);
         tracing::debug!(?observations, ?decision, "surveyed the network");
         self.record(decision);
+        self.has_last_replica = observations.has_last_replica && self.decision.fault.is_some();
 
         if self.step_since.elapsed() >= self.decision.delay {
             self.act(&scouts).await;

@@ -20,6 +20,11 @@ pub(crate) trait Participant: Send + Sync + 'static {
     fn peers(&self) -> Option<RingPeers> {
         Some(RingPeers { me: None, others: self.table()?.owners() })
     }
+
+    /// For each partition of which it has a replica, the other nodes that have one.
+    fn fellow_replicas(&self) -> Vec<Vec<NodeId>> {
+        Vec::new()
+    }
 }
 
 pub(crate) struct RingPeers {

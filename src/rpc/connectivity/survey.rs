@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::decision::{Arrival, Observations, PeerObservation, Reach};
 use super::peers::{Participant, PeerBook};
+use super::succession::has_successors;
 use crate::connect::{Connection, Probe, ScoutReport, ScoutTask, Traffic};
 use crate::rpc::wire::link_probe::ProbeReport;
 use crate::rpc::wire::peer_probe::{PeerReport, peer_probe, witness_probe};
@@ -56,8 +57,9 @@ impl Prober {
         join_all(self.bucket_probes.iter().map(|probe| self.data.probe(probe))).await;
     }
 
-    /// Takes at least `timeout`. At most, it takes twice as long, plus the time limit of a login.
-    pub(super) async fn survey(&self, book: &mut PeerBook, timeout: Duration) -> Survey {
+    /// Takes at least `timeout`. At most, it takes twice as long, plus the time limit of a login. Looks for
+    /// successors only if the node `may_yield`.
+    pub(super) async fn survey(&self, book: &mut PeerBook, timeout: Duration, may_yield: bool) -> Survey {
         let server = self.data.server_name();
         let silent = book.sample(true, &server);
         let witnesses = book.sample(false, &server);
@@ -76,12 +78,13 @@ impl Prober {
             scouts
         };
 
-        let (has_large, responses, bucket_response, testimonies, has_heartbeats, mut scouts) = tokio::join!(
+        let (has_large, responses, bucket_response, testimonies, has_heartbeats, has_last_replica, mut scouts) = tokio::join!(
             async { task.sends_large && self.data.carries_large(timeout).await },
             join_all(peers.iter().map(|peer| end.run_until_cancelled(self.probe_peer(peer)))),
             end.run_until_cancelled(self.probe_bucket()),
             join_all(silent.iter().map(|peer| self.ask_witnesses(peer, &witnesses, timeout))),
             self.has_heartbeats(timeout),
+            async { may_yield && !self.has_successors(2 * timeout).await },
             scouting,
         );
 
@@ -103,7 +106,10 @@ impl Prober {
         let here = scouted.iter().fold(own, merge_if_same_server);
         let arrival = if has_large { Arrival::LargeResponse } else { arrival_between(before, self.data.traffic()) };
 
-        Survey { observations: Observations { arrival, here, scouted, peers: observed_peers, has_heartbeats }, scouts }
+        let observations =
+            Observations { arrival, here, scouted, peers: observed_peers, has_heartbeats, has_last_replica };
+
+        Survey { observations, scouts }
     }
 
     /// The responses are those of the peers, of this node if it was probed, and of the bucket.
@@ -137,6 +143,13 @@ impl Prober {
     async fn has_heartbeats(&self, timeout: Duration) -> bool {
         let Some(heartbeat) = &self.heartbeat else { return false };
         heartbeat.inbox().round_trip(timeout).await.is_ok()
+    }
+
+    async fn has_successors(&self, timeout: Duration) -> bool {
+        let Some(heartbeat) = &self.heartbeat else { return false };
+        let check = has_successors(heartbeat, &self.ring, self.participant.fellow_replicas());
+
+        tokio::time::timeout(timeout, check).await == Ok(true)
     }
 
     /// Returns the responses that the witnesses got from `peer`. On one server, they can add nothing.

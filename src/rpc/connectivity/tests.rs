@@ -135,6 +135,12 @@ impl Network {
                 .count(),
         };
 
+        // Every node has a replica of every partition.
+        let works = |peer: &usize| {
+            let Node { server, history, .. } = &self.nodes[*peer];
+            self.answers(*peer, *server) && self.has_jetstream(*server) && !history.is_yielding
+        };
+
         // Each node has its own order of preference.
         let servers = (0..self.servers).map(|place| (place + me) % self.servers);
 
@@ -143,6 +149,7 @@ impl Network {
             scouted: servers.filter(|server| node.access[*server] != Access::None).map(reach).collect(),
             peers: peers.iter().map(observe_peer).collect(),
             has_heartbeats: node.access.iter().any(|access| *access != Access::None),
+            has_last_replica: !peers.iter().any(works),
             here,
         }
     }
@@ -229,6 +236,21 @@ fn a_node_that_loses_large_messages_on_all_links_yields_once_and_alone() {
         network.run(RECOVERY);
         assert!(network.is_whole(), "seed {seed}");
         assert_eq!((network.steps, Vec::from_iter(network.have_yielded)), (1, vec![0]), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_last_replica_stays_however_the_nodes_come_to_lose_large_messages() {
+    for seed in 0..SEEDS {
+        let mut network = Network::healthy(seed);
+
+        for node in 0..network.nodes.len() {
+            network.nodes[node].access.fill(Access::SmallOnly);
+            network.run(SURVEY * network.below(8) as u32);
+        }
+
+        network.run(RECOVERY);
+        assert!(network.have_yielded.len() < network.nodes.len(), "seed {seed}: {network:?}");
     }
 }
 

@@ -10,6 +10,7 @@ use nats_ring::connect::Connection;
 use nats_ring::{ConnectOptions, RingClient, RingName};
 
 use super::network::{FIVE_LEASES, Network, command, links_only_to, text_of, urls};
+use crate::cluster::ELECTION_LIMIT;
 use crate::common::eventually::eventually;
 use crate::common::proxy::{Link, Proxy};
 use crate::world::{SETTLE_LIMIT, keys, settled};
@@ -80,4 +81,21 @@ async fn running_clients_leave_a_server_that_becomes_isolated() {
 
     read_all(&cache).await;
     eventually(FIVE_LEASES, "the operator's handle works", || admin.overview(Duration::ZERO)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_a_working_ring_from_either_end_of_a_cut_route() {
+    let mut network = Network::start().await;
+    let [one, other] = network.followers;
+
+    network.routes.set_between(one, other, Link::Cut);
+    network.cluster.nodes[other].wait_log("server-avoided", FIVE_LEASES).await;
+    settled(&network.cluster.all_nodes(), ELECTION_LIMIT).await;
+
+    for first in [one, other].repeat(3) {
+        let links = links_only_to(&mut network.cluster.server, first).await;
+        let output = starting_on(&links, first, command(&urls(&links), &["status"])).await;
+
+        assert!(text_of(&output).contains("degraded: alert server-avoided"), "server {first}: {}", text_of(&output));
+    }
 }

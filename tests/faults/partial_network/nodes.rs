@@ -7,7 +7,7 @@ use crate::cluster::{ELECTION_LIMIT, lead};
 use crate::common::eventually::eventually;
 use crate::common::node::NodeProcess;
 use crate::common::proxy::Link;
-use crate::world::{DEFAULT_LEASE, SETTLE_LIMIT, all, all_read, settled, start_number, taken_over, three};
+use crate::world::{DEFAULT_LEASE, SETTLE_LIMIT, all, all_read, set, settled, start_number, taken_over, three};
 
 async fn assert_nodes_route_around(network: Network, [one, other]: [usize; 2], fault: Link) {
     let nodes = network.cluster.all_nodes();
@@ -106,6 +106,7 @@ async fn assert_stays_out(network: &Network, node: usize) {
     assert_eq!(log.matches("giving up this node's partitions").count(), 1, "{log}");
     assert!(!log.contains("the network fault has ended"), "{log}");
     assert_eq!(network.status_of(node, "/ready").await, 503);
+    assert_eq!(network.status_of(node, "/health?scope=ring").await, 503);
 }
 
 async fn assert_returns(network: &Network) {
@@ -138,6 +139,28 @@ async fn a_node_that_cannot_send_large_packets_yields_until_it_can() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_cannot_receive_large_packets_yields_until_it_can() {
     assert_yields_until_large_messages_pass(Link::Open, Link::LosingLarge).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_replicas_do_not_yield_to_a_node_without_data() {
+    let mut network = Network::start().await;
+    set(&network.cluster.nodes[0], &all(), "kept").await.unwrap();
+
+    network.links.iter().flatten().for_each(|link| link.set(Link::LosingLarge));
+    for node in &network.cluster.nodes {
+        node.wait_log("large ones are lost", FIVE_LEASES).await;
+    }
+
+    // It would evict every node that yields.
+    network.cluster.spawn("empty", &[]);
+    tokio::time::sleep(FIVE_LEASES).await;
+
+    let logs: String = network.cluster.nodes.iter().map(NodeProcess::log).collect();
+    assert!(!logs.contains("giving up this node's partitions"), "{logs}");
+
+    network.links.iter().flatten().for_each(|link| link.set(Link::Open));
+    settled(&network.cluster.all_nodes(), ELECTION_LIMIT).await;
+    all_read(&network.cluster.all_nodes(), &all(), "kept", DEFAULT_LEASE).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -64,7 +64,11 @@ pub(crate) async fn find_capturing_stream(
 
 /// A probe that only the leader of the ring's bucket answers.
 pub(crate) fn bucket_probe(connection: &Connection, ring: &RingName) -> Probe {
-    connection.jetstream_probe(&format!("STREAM.INFO.KV_{}", bucket_name(ring)), leader::is_from_working_leader)
+    leader_probe(connection, &format!("KV_{}", bucket_name(ring)))
+}
+
+fn leader_probe(connection: &Connection, stream: &str) -> Probe {
+    connection.jetstream_probe(&format!("STREAM.INFO.{stream}"), leader::is_from_working_leader)
 }
 
 /// A write that the leader of the ring's bucket always rejects. Unlike a request to the JetStream API, it travels on the
@@ -185,6 +189,17 @@ impl NatsStore {
             may_lift_limit: Arc::clone(&self.may_lift_limit),
             repeats_creation: !self.for_node && self.connection.is_clustered(),
         }
+    }
+
+    /// A node retries by itself. A command would end with the error of a server that has lost the bucket's leader.
+    async fn start_watch(&self, source: feed::FeedSource, position: Position) -> Result<WatchStream, StoreError> {
+        let start = || Box::pin(watch::start(source.clone(), self.tuning, position.clone()));
+        let started = start().await;
+
+        let probe = leader_probe(&self.connection, &self.bucket.stream_name);
+        let has_moved = started.is_err() && !self.for_node && self.connection.move_if_unanswered(&probe).await;
+
+        if has_moved { start().await } else { started }
     }
 
     fn subject(&self, key: &str) -> String {
@@ -357,13 +372,13 @@ impl Store for NatsStore {
 
     async fn watch_from(&self, scope: WatchScope, position: Position) -> Result<WatchStream, StoreError> {
         let filters = feed::filters(&scope);
-        watch::start(self.source(scope, filters), self.tuning, position).await
+        self.start_watch(self.source(scope, filters), position).await
     }
 
     async fn meta(&self) -> Result<Option<Entry>, StoreError> {
         // Filter on `meta` alone, or every node start would list all claims of a large ring.
         let source = self.source(WatchScope::Routes, vec![Key::Meta.text()]);
-        let mut items = watch::start(source, self.tuning, Position::default()).await?;
+        let mut items = self.start_watch(source, Position::default()).await?;
         match items.next().await {
             Some(WatchItem::Snapshot(entries)) => Ok(entries.into_iter().next()),
             other => Err(StoreError(format!("the watch began with an unexpected item: {other:?}"))),

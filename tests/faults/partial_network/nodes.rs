@@ -63,6 +63,7 @@ async fn a_node_leaves_a_server_that_reaches_the_jetstream_api_but_not_the_bucke
     // No peer that falls silent reveals the fault.
     let on_leader = network.cluster.take(&format!("node-{}", network.leader));
     on_leader.sigterm();
+    assert_eq!(on_leader.wait_exit(ELECTION_LIMIT).await, Some(0));
     settled(&network.cluster.all_nodes(), SETTLE_LIMIT).await;
 
     network.routes.set_between(faulty, network.leader, Link::SwallowingPooled);

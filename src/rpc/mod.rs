@@ -59,7 +59,7 @@ pub use wire::{Headers, Message, QueuedRequest, RequestError, Source, Subscripti
 #[doc(hidden)]
 pub use wire::{drain, envelope, subject};
 
-pub(crate) use connectivity::{ConnectivityMonitor, NetworkStatus, Participant, RingPeers};
+pub(crate) use connectivity::{ConnectivityMonitor, NetworkFault, NetworkStatus, Participant, RingPeers};
 pub(crate) use server::relayed_response;
 pub(crate) use wire::link_probe::{LINK_PROBE, ProbeReport};
 pub(crate) use wire::memory_report::{MEMORY_QUERY, MemoryReport};

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use super::bodies;
 use super::view::NodeView;
-use crate::health::{HealthEvidence, HealthReport, HealthVerdict, expected_replicas};
+use crate::health::{AlertKind, HealthEvidence, HealthReport, HealthVerdict, expected_replicas};
 use crate::node::{Phase, Ring, Status};
-use crate::rpc::status::UNREACHABLE_PREFIX;
 use crate::types::NodeName;
 
 const NATS_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,10 +54,12 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
     let serving = nodes_in(status, &["active", "draining"]);
     let suspended = serving.iter().copied().filter(|node| is_suspended(status, node, report(*node).as_ref())).collect();
 
-    // The alert for a network fault counts only for a node that serves.
+    // The verdict counts the network faults only of nodes that serve, but requests through this one fail too.
+    let alerts = view.health().alerts;
     let is_outside = !serving.contains(&&status.node);
-    let own_fault = status.not_ready.iter().filter(|reason| is_outside && reason.starts_with(UNREACHABLE_PREFIX));
-    let request_failures = own_fault.map(|reason| format!("{} is {reason}", status.node)).collect();
+    let faults = alerts.iter().filter(|alert| alert.is_active() && alert.name == AlertKind::NetworkFault.name());
+    let own_fault = faults.filter(|alert| is_outside && alert.node.as_ref() == Some(&status.node));
+    let request_failures = own_fault.map(|alert| format!("{}: {}", status.node, alert.detail)).collect();
 
     let evidence = HealthEvidence {
         partitions: status.partitions.len(),
@@ -73,7 +74,7 @@ fn judge(view: &dyn NodeView, status: &Status) -> HealthVerdict {
         failed: nodes_in(status, &["unreachable"]),
         suspended,
         awaited: status.places_kept.iter().map(|reservation| &reservation.node).collect(),
-        alerts: &view.health().alerts,
+        alerts: &alerts,
         request_failures,
     };
 

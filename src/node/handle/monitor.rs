@@ -240,7 +240,7 @@ impl Monitor {
         // Omit ring-wide alerts, which each node derives itself.
         report.alerts.retain(|alert| alert.node.is_some());
 
-        // The report of a node that yields may have to fit in one packet.
+        // A report on the spare bus may have to fit in one packet.
         if spare_bus(ring).is_some() {
             report.alerts.retain(|alert| alert.name == AlertKind::NetworkFault.name());
             report.activity = None;

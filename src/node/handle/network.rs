@@ -9,7 +9,7 @@ use crate::coord::nats::{bucket_probe, bucket_write_probe};
 use crate::node::membership::IncarnationView;
 use crate::rpc::nats::NatsBus;
 use crate::rpc::status::UNREACHABLE_PREFIX;
-use crate::rpc::{ConnectivityMonitor, NetworkStatus, Participant, RingPeers, RouteTable};
+use crate::rpc::{ConnectivityMonitor, NetworkFault, NetworkStatus, Participant, RingPeers, RouteTable};
 use crate::types::NodeId;
 
 /// How long a change of server is reported. Nothing tests the server that was left.
@@ -73,9 +73,12 @@ impl NodeNetwork {
         self.connections.data().is_connected().then(|| format!("{UNREACHABLE_PREFIX}{fault}"))
     }
 
-    /// While the node yields, its heartbeat connection is unused, and may be the only one that still works.
+    /// The heartbeat connection, if it may be the only one that still works.
     pub(super) fn spare_bus(&self) -> Option<NatsBus> {
-        self.status.borrow().is_yielding.then(|| NatsBus::new(self.connections.heartbeat().clone()))
+        let status = self.status.borrow();
+        let is_needed = status.is_yielding || matches!(status.fault, Some(NetworkFault::LargeMessagesLost { .. }));
+
+        is_needed.then(|| NatsBus::new(self.connections.heartbeat().clone()))
     }
 }
 

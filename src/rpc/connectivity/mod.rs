@@ -17,5 +17,6 @@ mod survey;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use fault::NetworkFault;
 pub(crate) use monitor::{ConnectivityMonitor, NetworkStatus};
 pub(crate) use peers::{Participant, RingPeers};

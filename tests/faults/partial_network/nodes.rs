@@ -158,6 +158,7 @@ async fn the_last_replicas_do_not_yield_to_a_node_without_data() {
 
     let logs: String = network.cluster.nodes.iter().map(NodeProcess::log).collect();
     assert!(!logs.contains("giving up this node's partitions"), "{logs}");
+    assert_eq!(network.status_of(3, "/health?scope=ring").await, 503);
 
     network.links.iter().flatten().for_each(|link| link.set(Link::Open));
     settled(&network.cluster.all_nodes(), ELECTION_LIMIT).await;

@@ -66,6 +66,8 @@ pub struct Environment {
     held_connections: Vec<TcpStream>,
     /// The proxies of the node with misbehaving hooks that the current stress has started.
     faulty_links: Option<Vec<Proxy>>,
+    /// While `max_payload` is lowered, and until they are restarted: the nodes that have started under it.
+    started_under_low_limit: Option<Vec<String>>,
     data_dirs: tempfile::TempDir,
     pub endpoints: Endpoints,
     sink: String,
@@ -106,6 +108,7 @@ impl Environment {
             clients,
             held_connections: Vec::new(),
             faulty_links: None,
+            started_under_low_limit: None,
             data_dirs: tempfile::tempdir().unwrap(),
             endpoints,
             sink,
@@ -157,6 +160,20 @@ impl Environment {
         let process = NodeProcess::spawn_logging(name, command, Some(&self.logs.join(format!("{name}.log"))));
         self.cluster.add(process);
         self.members.insert(name.to_owned(), links);
+        self.started_under_low_limit.iter_mut().for_each(|names| names.push(name.to_owned()));
+    }
+
+    /// A node keeps the value limit that it has started with, so the manual says to restart it after a raise.
+    pub async fn restart_nodes_with_low_limit(&mut self) {
+        for name in self.started_under_low_limit.take().unwrap_or_default().iter().filter(|name| !is_writer(name)) {
+            self.wait_settled().await;
+
+            self.cluster.node(name).sigterm();
+            self.cluster.node(name).wait_exit(LEAVE_LIMIT).await;
+            self.join(name).await;
+
+            self.wait_settled().await;
+        }
     }
 
     /// Publishes the nodes' current HTTP addresses to the clients. A node that is not listening yet is added by a later
@@ -321,7 +338,10 @@ impl Environment {
             #[cfg(target_os = "linux")]
             StressKind::DiskFull => exhaustion::set_disk_full(self.cluster.node(node), true),
             StressKind::PermissionRevoked => self.cluster.server.set_may_subscribe(node, false),
-            StressKind::MaxPayloadLowered => self.cluster.server.set_max_payload_lowered(true),
+            StressKind::MaxPayloadLowered => {
+                self.cluster.server.set_max_payload_lowered(true);
+                self.started_under_low_limit = Some(Vec::new());
+            }
             StressKind::FailingHooks => self.start_faulty_node(node, Hooks::Fail, lasts).await,
             StressKind::SlowHooks => self.start_faulty_node(node, Hooks::Slow, lasts).await,
         }

@@ -20,7 +20,7 @@ use crate::types::{Backoff, BootClock, NodeId, RingName, run_catching_panic, spa
 
 const TICK: Duration = Duration::from_millis(200);
 /// Ticks between a node's probes of its next peer. A client probes only the owners that keep it waiting.
-const PEER_TICKS: u64 = 6;
+const PEER_TICKS: u64 = 8;
 /// Ticks between probes of the bucket. A failed write or watch causes one at once.
 const BUCKET_TICKS: u64 = 50;
 /// A connection that receives this many messages in a tick has requests at stake, and probes in every tick.

@@ -276,6 +276,15 @@ impl Leader {
         }
     }
 
+    /// The queued followers whose messages must not wait for further writes: all if `is_awaited`, and otherwise those
+    /// that are joining the in-sync set or whose position is unknown.
+    pub(crate) fn urgent_peers(&self, is_awaited: bool) -> impl Iterator<Item = &NodeId> {
+        let is_urgent = move |peer: &Peer| is_awaited || !peer.in_sync || peer.acknowledged().is_none();
+        let queued = self.peers.iter().filter(|(_, peer)| peer.in_flight == Some(InFlightRequest::Queued));
+
+        queued.filter(move |(_, peer)| is_urgent(peer)).map(|(node, _)| node)
+    }
+
     /// Returns the number and the work for a queued follower, with all writes up to now.
     pub(crate) fn take_queued(&mut self, now: Time, to: &NodeId) -> Option<(u64, SendKind)> {
         if self.replaced {
@@ -491,6 +500,11 @@ impl Leader {
     /// Whether a new write makes a message due, because some follower is neither queued nor awaited.
     pub(crate) fn has_idle_peer(&self) -> bool {
         self.peers.values().any(|peer| peer.in_flight.is_none() && peer.acknowledged().is_some())
+    }
+
+    /// The followers and learners.
+    pub(crate) fn peer_ids(&self) -> impl Iterator<Item = &NodeId> {
+        self.peers.keys()
     }
 
     pub(crate) fn bounds(&self) -> &Bounds {

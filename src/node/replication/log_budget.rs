@@ -242,7 +242,7 @@ mod tests {
             Arc::default(),
         );
 
-        handle.step(Time::ZERO + Duration::from_millis(started_ms), &Default::default(), |_| {});
+        handle.step(Time::ZERO + Duration::from_millis(started_ms), &Default::default(), &mut Default::default());
         handle
     }
 

@@ -102,6 +102,7 @@ impl Replicator {
             }
 
             self.schedule_overdue(now);
+            self.end_intervals(now);
 
             for leader in context.steps.take() {
                 self.step(leader, now);
@@ -114,7 +115,7 @@ impl Replicator {
                 let _ = context.inputs.send(input).await;
             }
 
-            let wake_at = self.links.values().filter_map(Link::sends_at).chain(self.earliest_step).min();
+            let wake_at = self.links.values().filter_map(Link::wake_at).chain(self.earliest_step).min();
 
             // Setting a timer may wake another thread, so one that is too early is left to fire.
             if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|timer_at| *at < timer_at)) {
@@ -133,7 +134,7 @@ impl Replicator {
                     }
                 }
                 // Tokio runs a newly woken task next. Yield, so that the requests that are ready write first.
-                () = context.steps.added() => tokio::task::yield_now().await,
+                () = context.steps.woken() => tokio::task::yield_now().await,
                 // The timer may run ahead of the node's clock.
                 () = &mut timer, if timer_at.is_some() => timer_at = timer_at.filter(|at| *at <= context.clock.now()),
             }
@@ -152,16 +153,21 @@ impl Replicator {
         }
     }
 
+    fn end_intervals(&mut self, now: Time) {
+        for (peer, link) in &mut self.links {
+            if link.end_interval(now) {
+                self.context.steps.set_idle(peer);
+            }
+        }
+    }
+
     /// Queues the leader on the links that it has something for, and collects its reports.
     fn step(&mut self, leader: Arc<LeaderHandle>, now: Time) {
         let partition = leader.partition();
         let epoch = leader.epoch();
-        let queue = |peer: &NodeId| self.links.entry(peer.clone()).or_default().queue(Arc::clone(&leader));
 
-        let Some(LeaderStep { reports, wake_at, has_log_changed }) = leader.step(now, &self.context.peers, queue)
-        else {
-            return self.forget(&leader);
-        };
+        let step = leader.step(now, &self.context.peers, &mut self.links);
+        let Some(LeaderStep { reports, wake_at, has_log_changed }) = step else { return self.forget(&leader) };
 
         if has_log_changed {
             self.context.log_budget.update(&leader, self.context.service.as_ref());
@@ -194,6 +200,11 @@ impl Replicator {
     /// Starts a round on each link that may send.
     fn send_due(&mut self, now: Time) {
         let Self { context, supervisor, links, .. } = self;
+
+        if context.backlog.is_urgent() {
+            links.values_mut().for_each(Link::mark_urgent);
+        }
+
         for (peer, link) in &mut *links {
             let mut due = link.take_due(now).into_iter();
             if due.as_slice().is_empty() {
@@ -224,6 +235,10 @@ impl Replicator {
 
             if round.is_empty() {
                 continue;
+            }
+
+            if !link.is_busy() {
+                context.steps.set_busy(peer);
             }
 
             link.on_sent(now);

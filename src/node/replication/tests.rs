@@ -196,16 +196,16 @@ fn full_sync_empty(node: &ReplicaManager, epoch: u64, at: Version) {
 }
 
 /// Steps the leader, and takes the messages that are due.
-fn due(leader: &LeaderHandle) -> Vec<ScheduledSend> {
-    let mut peers = Vec::new();
-    leader.step(Time::ZERO, &Default::default(), |peer| peers.push(peer.clone())).unwrap();
+fn due(leader: &Arc<LeaderHandle>) -> Vec<ScheduledSend> {
+    let mut links = std::collections::BTreeMap::new();
+    leader.step(Time::ZERO, &Default::default(), &mut links).unwrap();
 
     let take = |to| {
         let (number, send) = leader.take_queued(Time::ZERO, &to, &AtomicU64::new(0))?;
         Some(ScheduledSend { to, number, send })
     };
 
-    peers.into_iter().filter_map(take).collect()
+    links.into_keys().filter_map(take).collect()
 }
 
 fn replica_version(node: &ReplicaManager) -> Option<Version> {
@@ -467,7 +467,7 @@ async fn caught_up_report_refers_to_the_set_in_which_it_was_made() {
     leader.set_replicas(second, &set(&[]), &id("me"));
     leader.set_replicas(third, &set(std::slice::from_ref(&other)), &id("me"));
 
-    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO, &Default::default(), |_| {}) else {
+    let Some(LeaderStep { reports, .. }) = leader.step(Time::ZERO, &Default::default(), &mut Default::default()) else {
         panic!("the node should be the leader")
     };
 
@@ -788,8 +788,8 @@ async fn the_log_budget_learns_that_a_follower_has_caught_up_however_little_it_l
 
     let ScheduledSend { to, number, .. } = due(&leader).remove(0);
     leader.on_response(Time::ZERO, &to, number, Ok(ReplicationResponse::At(version(1, 1))));
-    assert!(leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);
-    assert!(!leader.step(Time::ZERO, &Default::default(), |_| {}).unwrap().has_log_changed);
+    assert!(leader.step(Time::ZERO, &Default::default(), &mut Default::default()).unwrap().has_log_changed);
+    assert!(!leader.step(Time::ZERO, &Default::default(), &mut Default::default()).unwrap().has_log_changed);
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,6 +27,8 @@ const TO_EXECUTE: BacklogLimit =
     BacklogLimit { duration: Duration::from_millis(750), min_bytes: 384 * 1024, max_bytes: 32 * 1024 * 1024 };
 /// A slow link has been measured, and would need seconds for the usual minimum.
 const TO_EXECUTE_ON_SLOW_LINKS: BacklogLimit = BacklogLimit { min_bytes: 64 * 1024, ..TO_EXECUTE };
+/// From this size on, accumulating further writes saves little, and would bring the backlog close to its limits.
+const ACCUMULATION_MAX_BYTES: usize = TO_ACKNOWLEDGE.min_bytes / 4;
 /// A peak in lag decays over this many times its length.
 const PEAK_LAG_DECAY: u64 = 8;
 /// Low enough that a new write with the default timeout is never too late.
@@ -120,6 +122,11 @@ impl ReplicationBacklog {
 
     pub(in crate::node::replication) fn set_links_slow(&self, are_slow: bool) {
         self.are_links_slow.store(are_slow, Ordering::Relaxed);
+    }
+
+    /// Whether the backlog is too large for its writes to wait for further ones.
+    pub(in crate::node::replication) fn is_urgent(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= ACCUMULATION_MAX_BYTES
     }
 
     pub(in crate::node::replication) fn delays_acknowledgement(&self) -> bool {

@@ -7,8 +7,9 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join, ready};
 
-use super::LeaderHandle;
+use super::{LeaderHandle, LeaderState};
 use crate::node::replication::disk_sync::NO_LOG;
+use crate::node::replication::step_queue::StepSchedule;
 use crate::replica::ReplicatedChange;
 use crate::service::{ChangeLog, NotCommitted, ReplicationState};
 use crate::types::{Capability, NodeName, Version};
@@ -32,13 +33,37 @@ impl LeaderChangeLog {
         }
     }
 
+    /// Schedules the step that a new write needs, if any. `begins_lag` says that it is the only unreplicated write.
+    fn schedule_for_write(&self, state: &mut LeaderState, begins_lag: bool) {
+        let handle = &self.0;
+        if state.unreported_bytes >= handle.log_change_bytes {
+            return handle.schedule(state);
+        }
+
+        // A peer that is queued or awaited gets the write with its next message anyway.
+        let is_absent = state.schedule == StepSchedule::Absent;
+        let Some(leader) = state.leader.as_ref().filter(|leader| is_absent && (begins_lag || leader.has_idle_peer()))
+        else {
+            return;
+        };
+
+        if state.has_waiters() || handle.backlog.is_urgent() {
+            return handle.schedule(state);
+        }
+
+        state.schedule = handle.steps.push_write(Arc::clone(handle), leader.peer_ids());
+    }
+
     /// Waits until all writes so far are replicated. See `ReplicaLag`.
     fn replicated(&self) -> BoxFuture<'static, Result<(), NotCommitted>> {
         let state = &mut *self.0.state();
 
         match &state.leader {
             Some(leader) if !state.is_stopped && state.lag.bytes > 0 => {
-                state.replication_waiters.add(leader.tail()).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
+                let tail = leader.tail();
+
+                self.0.prepare_wait(state);
+                state.replication_waiters.add(tail).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
             }
             _ if state.is_stopped => ready(Err(NotCommitted)).boxed(),
             _ => ready(Ok(())).boxed(),
@@ -66,12 +91,6 @@ impl ChangeLog for LeaderChangeLog {
 
         let has_followers = state.settled_replicas > 1 && !state.is_stopped;
         let begins_lag = has_followers && state.lag.bytes == 0;
-        // A peer that is queued or awaited gets the write with its next message anyway.
-        if !state.is_scheduled
-            && (begins_lag || state.unreported_bytes >= self.0.log_change_bytes || leader.has_idle_peer())
-        {
-            self.0.schedule(state);
-        }
 
         // Counted at once, because a burst of writes can execute before the leader's next step.
         if has_followers {
@@ -79,6 +98,8 @@ impl ChangeLog for LeaderChangeLog {
             state.lag.bytes += bytes;
             self.0.backlog.replace(old_bytes, state.backlog_bytes());
         }
+
+        self.schedule_for_write(state, begins_lag);
 
         if !state.commit_waiters.is_empty() {
             state.release_waiters();

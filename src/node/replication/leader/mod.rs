@@ -23,10 +23,11 @@ use tokio_util::sync::CancellationToken;
 use super::context::DISK_SYNC_TIMEOUT;
 use super::disk_sync::DurableLog;
 use super::flow::backlog::ReplicationBacklog;
+use super::flow::link::Link;
 use super::flow::peers::ReplicationLinks;
 use super::progress::{FullSyncProgress, MemoryShortage};
 use super::ring_facts::RingFacts;
-use super::step_queue::StepQueue;
+use super::step_queue::{StepQueue, StepSchedule};
 use super::traces::WriteTraces;
 use super::waiters::Waiters;
 use crate::node::persistence::Wal;
@@ -107,8 +108,7 @@ struct LeaderState {
     is_stopped: bool,
     /// The last committed version when the leader was stopped.
     committed_at_stop: Option<Version>,
-    /// Whether the leader is in the step queue.
-    is_scheduled: bool,
+    schedule: StepSchedule,
     /// The usage that the log budget knows, and the weight of the writes since.
     reported_usage: LogUsage,
     unreported_bytes: usize,
@@ -137,6 +137,11 @@ impl LeaderState {
     /// The partition's share of the node's backlog. A stalled partition has none, or it would delay all others.
     fn backlog_bytes(&self) -> usize {
         if self.lag.is_stalled { 0 } else { self.lag.bytes }
+    }
+
+    /// Whether a request, a handoff or a takeover waits for the followers.
+    fn has_waiters(&self) -> bool {
+        !(self.commit_waiters.is_empty() && self.replication_waiters.is_empty() && self.confirm_waiters.is_empty())
     }
 
     /// Adds a report for each member that is still silent, if that is due.
@@ -235,7 +240,7 @@ impl LeaderHandle {
                 awaiting_catch_up: BTreeSet::new(),
                 is_stopped: false,
                 committed_at_stop: None,
-                is_scheduled: false,
+                schedule: StepSchedule::Absent,
                 reported_usage: LogUsage::default(),
                 unreported_bytes: log_change_bytes,
                 lag: ReplicaLag::default(),
@@ -389,10 +394,18 @@ impl LeaderHandle {
     }
 
     fn schedule(&self, state: &mut LeaderState) {
-        if !std::mem::replace(&mut state.is_scheduled, true)
-            && let Some(this) = self.this.upgrade()
-        {
-            self.steps.push(this);
+        match std::mem::replace(&mut state.schedule, StepSchedule::Immediate) {
+            StepSchedule::Absent => self.steps.push_and_wake(self.this.upgrade()),
+            StepSchedule::Deferred => self.steps.push_and_wake(None),
+            StepSchedule::Immediate => {}
+        }
+    }
+
+    /// Must precede the addition of a waiter. The step for the first one makes the queued messages urgent, and all later
+    /// steps see that there are waiters.
+    fn prepare_wait(&self, state: &mut LeaderState) {
+        if !state.has_waiters() {
+            self.schedule(state);
         }
     }
 
@@ -447,17 +460,28 @@ impl LeaderHandle {
         self.members_changed.notify_waiters();
     }
 
-    /// Passes each peer that has become due a message to `queue`. Returns `None` once ownership has ended.
-    pub(super) fn step(&self, now: Time, peers: &ReplicationLinks, queue: impl FnMut(&NodeId)) -> Option<LeaderStep> {
+    /// Queues this leader on the link of each peer that has become due a message. Returns `None` once ownership has
+    /// ended.
+    pub(super) fn step(
+        self: &Arc<Self>,
+        now: Time,
+        peers: &ReplicationLinks,
+        links: &mut BTreeMap<NodeId, Link<Arc<Self>>>,
+    ) -> Option<LeaderStep> {
         let state = &mut *self.state();
-        state.is_scheduled = false;
+        state.schedule = StepSchedule::Absent;
         if state.is_stopped {
             return None;
         }
 
+        let has_waiters = state.has_waiters();
         let leader = state.leader.as_mut()?;
         leader.check_overdue(now, |peer, since| peers.silence_begins_at(peer, since));
-        leader.queue_due(now, queue);
+        leader.queue_due(now, |peer| links.entry(peer.clone()).or_default().queue(Arc::clone(self)));
+
+        for peer in leader.urgent_peers(has_waiters) {
+            links.get_mut(peer).into_iter().for_each(Link::mark_urgent);
+        }
 
         let mut reports = std::mem::take(&mut state.pending_reports);
         reports.extend(leader.reports().into_iter().map(|report| (report, state.set_op)));
@@ -702,7 +726,10 @@ impl LeaderHandle {
         match state.running_leader() {
             None => ready(Err(NotCommitted)).boxed(),
             Some(leader) if leader.committed() >= version => ready(Ok(state.committed_replicas())).boxed(),
-            Some(_) => state.commit_waiters.add(version).map(|sent| sent.map_err(|_| NotCommitted)).boxed(),
+            Some(_) => {
+                self.prepare_wait(state);
+                state.commit_waiters.add(version).map(|sent| sent.map_err(|_| NotCommitted)).boxed()
+            }
         }
     }
 

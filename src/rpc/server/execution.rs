@@ -9,10 +9,11 @@
 //! A handoff waits until no request of its partition is running.
 
 use std::borrow::Borrow;
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -128,8 +129,9 @@ impl<'a> Execution<&'a Arc<Server>> {
     #[inline(always)]
     pub(crate) fn conclude_local(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Option<Conclusion> {
         let logged = if wait.is_none() { self.logged() } else { None };
-        if wait.is_none() && logged.is_none() && self.is_owner_at(now) {
-            return None;
+        if wait.is_none() && self.is_owner_at(now) {
+            // The commands ran within the grant, so the execution ends here and no handoff waits for the caller.
+            return logged.map(|logged| conclude_after_log(logged, (deadline + LOCAL_TIMEOUT_MARGIN).since(now)));
         }
 
         Some(self.conclude_in_lane(wait, logged, now, deadline))
@@ -244,6 +246,16 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
 
         Ok(())
     }
+}
+
+/// Awaits the log in the caller's own task, which saves the switches to a lane and back.
+fn conclude_after_log(logged: LogWait, timeout: Duration) -> Conclusion {
+    // A conclusion must be `Sync`. The mutex is never locked.
+    let mut logged = Mutex::new(logged);
+    let logged = poll_fn(move |context| logged.get_mut().unwrap_or_else(PoisonError::into_inner).poll_unpin(context));
+
+    let timed_out = || Refusal::Unknown("the write-ahead log was not written in time".to_owned());
+    Box::pin(async move { lazy_timeout(timeout, logged).await.ok_or_else(timed_out) })
 }
 
 /// A suspended owner runs a request if its followers can confirm it afterwards. An unconfirmed write has an unknown

@@ -4,11 +4,11 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-PYTHON_CLIENT=nats-py==2.16.0
+PYTHON_CLIENT="nats-py==2.16.0 xxhash==4.1.0"
 OPENAPI_CHECKER=schemathesis==4.32.5
 KUBERNETES_CHECKER=kubernetes-validate==1.37.0
-GO_CLIENT=github.com/nats-io/nats.go@v1.55.0
-JAVASCRIPT_CLIENT=@nats-io/transport-node@3.4.0
+GO_CLIENT="github.com/nats-io/nats.go@v1.55.0 github.com/zeebo/xxh3@v1.1.0"
+JAVASCRIPT_CLIENT="@nats-io/transport-node@3.4.0 @node-rs/xxhash@1.7.8"
 PYTHON_FRAMEWORKS="flask==3.1.3 gunicorn==27.0.1 fastapi==0.168.5 uvicorn==0.58.0"
 EXPRESS="express@5.3.0 @types/express@5.0.6"
 STEP_LIMIT_SECONDS=600 # no download may take longer
@@ -35,10 +35,11 @@ python() {
 go_module() {
     (
         cd "$1"
+        shift
         export GOTOOLCHAIN=local
-        quietly go mod init clients.local && quietly go get "$GO_CLIENT" &&
+        quietly go mod init clients.local && quietly go get "$@" &&
             # Compiled once here, so that the first program does not wait for it.
-            quietly go build "${GO_CLIENT%@*}"
+            quietly go build "${@%@*}"
     )
 }
 

@@ -2,149 +2,217 @@
 package main
 
 import (
+	"cmp"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"hash/fnv"
 	"log"
+	"maps"
 	"os"
-	"regexp"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/nats-io/nats.go"
+	"github.com/zeebo/xxh3"
 )
 
 const (
-	ring       = "cache-platform"
-	partitions = 64
-	timeout    = 6 * time.Second // longer than the node's own 5 s deadline
+	attemptMs    = "2000"                  // the node's deadline for one attempt
+	responseTime = 2500 * time.Millisecond // longer, so that the node can say whether it executed the request
+	retryTime    = 15 * time.Second        // long enough for a failover
+	pause        = 200 * time.Millisecond
 )
 
-type response struct {
-	Found  bool   `json:"found"`
-	Value  any    `json:"value"`
-	Permit string `json:"permit"`
-	Error  *struct {
-		Code    string `json:"code"`
-		Message string `json:"message"`
-	} `json:"error"`
+type Fields map[string]any
+
+type Response struct {
+	Found      bool            `json:"found"`
+	Value      json.RawMessage `json:"value"`
+	Version    string          `json:"version"`
+	Permit     string          `json:"permit"`
+	Partitions int             `json:"partitions"`
+	KeyHash    string          `json:"key_hash"`
+	Error      *CacheError     `json:"error"`
 }
 
-type rejected struct{ status, code, message string }
+// After the status 500 or 504, a write may have been executed.
+type CacheError struct {
+	Status  int    `json:"-"`
+	Code    string `json:"code"`
+	Message string `json:"message"`
+}
 
-func (r rejected) Error() string { return r.message }
+func (e *CacheError) Error() string { return e.Message }
 
-func request(nc *nats.Conn, subject, payload string, headers nats.Header) (response, error) {
-	var got response
-	reply, err := nc.RequestMsg(&nats.Msg{Subject: subject, Data: []byte(payload), Header: headers}, timeout)
-	if err != nil {
+// The partition of the key, or of its {tag}.
+func partition(key string, partitions int, keyHash string) int {
+	_, rest, _ := strings.Cut(key, "{")
+	if tag, _, isClosed := strings.Cut(rest, "}"); isClosed && tag != "" {
+		key = tag
+	}
+
+	if keyHash == "nats" {
+		hash := fnv.New32a()
+		hash.Write([]byte(key))
+		return int(hash.Sum32() % uint32(partitions))
+	}
+
+	// Jump consistent hash.
+	state := xxh3.HashString(key)
+	var chosen, candidate int64
+	for candidate < int64(partitions) {
+		chosen = candidate
+		state = state*2862933555777941757 + 1
+		candidate = int64(float64(chosen+1) * (float64(1<<31) / float64(state>>33+1)))
+	}
+	return int(chosen)
+}
+
+func attempt(nc *nats.Conn, subject string, payload []byte, headers nats.Header) (Response, error) {
+	var got Response
+	reply, err := nc.RequestMsg(&nats.Msg{Subject: subject, Data: payload, Header: headers}, responseTime)
+	switch {
+	case errors.Is(err, nats.ErrNoResponders):
+		return got, &CacheError{503, "unavailable", "not executed: no responders on " + subject}
+	case errors.Is(err, nats.ErrTimeout), errors.Is(err, nats.ErrDisconnected):
+		return got, &CacheError{504, "unknown", "outcome unknown: no response on " + subject}
+	case err != nil:
 		return got, err
 	}
+
 	if err := json.Unmarshal(reply.Data, &got); err != nil {
 		return got, err
 	}
-	if status := reply.Header.Get("Nats-Service-Error-Code"); status != "" && got.Error != nil {
-		return got, rejected{status, got.Error.Code, got.Error.Message}
+	if got.Error != nil {
+		got.Error.Status, _ = strconv.Atoi(reply.Header.Get("Nats-Service-Error-Code"))
+		return got, got.Error
 	}
 	return got, nil
 }
 
-func must(got response, err error) response {
+type Cache struct {
+	nc         *nats.Conn
+	ring       string
+	partitions int // 0 if the node's release is older than 0.5
+	keyHash    string
+}
+
+// Reads the ring's partition count and hash function, which never change.
+func OpenCache(nc *nats.Conn, ring string) (*Cache, error) {
+	got, err := attempt(nc, ring+".owner", []byte(`{"key":"any"}`), nil)
+	if err != nil {
+		return nil, err
+	}
+	return &Cache{nc, ring, got.Partitions, got.KeyHash}, nil
+}
+
+// Sends a command to the key's owner. Retries share a request ID, so a write is executed at most once.
+func (c *Cache) Request(command, key string, fields Fields) (Response, error) {
+	body := Fields{"key": key}
+	maps.Copy(body, fields)
+	payload, err := json.Marshal(body)
+	if err != nil {
+		return Response{}, err
+	}
+	headers := nats.Header{"Nats-Ring-Request-Id": {rand.Text()}, "Nats-Ring-Timeout-Ms": {attemptMs}}
+
+	anyNode := c.ring + "." + command
+	subject := anyNode
+	if c.partitions > 0 {
+		subject = c.ring + ".p." + strconv.Itoa(partition(key, c.partitions, c.keyHash)) + "." + command
+	}
+
+	began := time.Now()
+	var unknown, failure *CacheError
+	for {
+		got, err := attempt(c.nc, subject, payload, headers)
+		if err == nil {
+			return got, nil
+		}
+		if !errors.As(err, &failure) {
+			if unknown != nil {
+				return got, errors.Join(unknown, err)
+			}
+			return got, err
+		}
+		if failure.Status != 429 && failure.Status != 503 && failure.Status != 504 {
+			return got, failure
+		}
+		if failure.Status == 504 {
+			unknown = failure
+		}
+		if time.Since(began) > retryTime {
+			// A rejected retry says nothing about an earlier attempt.
+			return got, cmp.Or(unknown, failure)
+		}
+
+		// If the owner has failed, another node finds a replica or the next owner.
+		subject = anyNode
+		time.Sleep(pause)
+
+		if unknown != nil {
+			headers.Set("Nats-Ring-Retry-Age-Ms", strconv.FormatInt(time.Since(began).Milliseconds(), 10))
+		}
+	}
+}
+
+// Returns the value as JSON. On a miss, one caller in the whole ring loads it while the others retry.
+func (c *Cache) GetOrLoad(key string, load func() (json.RawMessage, error)) (json.RawMessage, error) {
+	got, err := c.Request("get-or-load", key, nil)
+	if err != nil || got.Permit == "" {
+		return got.Value, err // nil if the key is cached as not found
+	}
+
+	value, err := load()
+	if err != nil {
+		c.Request("give-up", key, Fields{"if_version": got.Permit}) // if this fails, the permit expires by itself
+		return nil, err
+	}
+
+	_, err = c.Request("set", key, Fields{"value": value, "ttl": 60, "if_version": got.Permit})
+	var failure *CacheError
+	if errors.As(err, &failure) && failure.Code == "precondition_failed" {
+		err = nil // the key was written during the load
+	}
+	return value, err
+}
+
+func must[T any](value T, err error) T {
 	if err != nil {
 		log.Fatal(err)
 	}
-	return got
-}
-
-// Returns the value. On a miss, one caller in the whole ring loads it while the others wait.
-func getOrLoad(nc *nats.Conn, key string, load func() (any, error)) (any, error) {
-	query, _ := json.Marshal(map[string]any{"key": key})
-	for {
-		got, err := request(nc, ring+".get-or-load", string(query), nil)
-		var failure rejected
-		if errors.As(err, &failure) && failure.code == "loading" {
-			continue // another caller is loading the value
-		}
-		if err != nil || got.Permit == "" {
-			return got.Value, err // nil if the key is cached as not found
-		}
-		value, err := load()
-		if err != nil {
-			permit, _ := json.Marshal(map[string]any{"key": key, "if_version": got.Permit})
-			request(nc, ring+".give-up", string(permit), nil) // if this fails, the permit expires by itself
-			return nil, err
-		}
-		loaded, _ := json.Marshal(map[string]any{"key": key, "value": value, "ttl": 60, "if_version": got.Permit})
-		_, err = request(nc, ring+".set", string(loaded), nil)
-		if errors.As(err, &failure) && failure.code == "precondition_failed" {
-			err = nil // the key was written during the load
-		}
-		return value, err
-	}
-}
-
-var tag = regexp.MustCompile(`^[^{]*\{([^}]+)\}`)
-
-// FNV-1a (32 bit) of the key, or of its {tag}, modulo the number of partitions.
-func partition(key string) uint32 {
-	if found := tag.FindStringSubmatch(key); found != nil {
-		key = found[1]
-	}
-	hash := fnv.New32a()
-	hash.Write([]byte(key))
-	return hash.Sum32() % partitions
+	return value
 }
 
 func main() {
-	url := os.Getenv("NATS_URL")
-	if url == "" {
-		url = nats.DefaultURL
-	}
-	nc, err := nats.Connect(url)
-	if err != nil {
-		log.Fatal(err)
-	}
+	nc := must(nats.Connect(cmp.Or(os.Getenv("NATS_URL"), nats.DefaultURL)))
 	defer nc.Close()
+	cache := must(OpenCache(nc, "cache-platform"))
 
-	// Through any node, with the key in the JSON.
-	must(request(nc, ring+".set", `{"key":"user:1","value":"Alice","ttl":60}`, nil))
-	fmt.Println("any node:", must(request(nc, ring+".get", `{"key":"user:1"}`, nil)).Value)
-
-	// Key in the subject: one hop if the server has the subject mapping.
-	must(request(nc, ring+".key.set.user:2", "Bob", nats.Header{"Nats-Ring-Ttl": {"60"}}))
-	value := must(request(nc, ring+".key.get.user:2", "", nil)).Value
-	must(request(nc, ring+".key.delete.user:2", "", nil))
-	then := "nothing"
-	if must(request(nc, ring+".key.get.user:2", "", nil)).Found {
-		then = "still there"
-	}
-	fmt.Printf("key in the subject: %v, then %s\n", value, then)
-
-	// Partition computed by the client: one hop without a mapping.
-	number := partition("user:1")
-	got := must(request(nc, fmt.Sprintf("%s.p.%d.get.user:1", ring, number), "", nil))
-	fmt.Printf("partition %d: %v\n", number, got.Value)
-
-	slowQuery := func() (any, error) { return 42, nil }
-	first, err := getOrLoad(nc, "report", slowQuery)
-	if err != nil {
+	must(cache.Request("set", "user:1", Fields{"value": "Alice", "ttl": 60}))
+	var name string
+	if err := json.Unmarshal(must(cache.Request("get", "user:1", nil)).Value, &name); err != nil {
 		log.Fatal(err)
 	}
-	second, err := getOrLoad(nc, "report", slowQuery)
-	if err != nil {
-		log.Fatal(err)
-	}
-	must(request(nc, ring+".key.delete.report", "", nil))
-	fmt.Printf("loaded once: %v, then %v\n", first, second)
+	fmt.Println("stored:", name)
 
-	var failure rejected
-	_, err = request(nc, ring+".key.set.user:3", "Carol", nats.Header{"Nats-Ring-Ttl": {"-1"}})
+	must(cache.Request("delete", "user:1", nil))
+	if !must(cache.Request("get", "user:1", nil)).Found {
+		fmt.Println("deleted: not found")
+	}
+
+	slowQuery := func() (json.RawMessage, error) { return json.Marshal(42) }
+	first := must(cache.GetOrLoad("report", slowQuery))
+	second := must(cache.GetOrLoad("report", slowQuery))
+	must(cache.Request("delete", "report", nil))
+	fmt.Printf("loaded once: %s, then %s\n", first, second)
+
+	_, err := cache.Request("set", "user:2", Fields{"value": "Bob", "ttl": -1})
+	var failure *CacheError
 	if errors.As(err, &failure) {
-		fmt.Println("rejected:", failure.status, failure.code)
-	}
-
-	_, err = request(nc, "no-such-ring.key.get.user:1", "", nil)
-	if errors.Is(err, nats.ErrNoResponders) {
-		fmt.Println("no responders: not executed") // nats.ErrTimeout: possibly executed
+		fmt.Println("rejected:", failure.Status, failure.Code)
 	}
 }

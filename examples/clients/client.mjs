@@ -1,21 +1,22 @@
 // Uses the cache with the standard NATS client. Start a ring, then:
-// npm install @nats-io/transport-node && node client.mjs
-import { connect, headers, RequestError } from "@nats-io/transport-node";
+// npm install @nats-io/transport-node @node-rs/xxhash && node client.mjs
+import { randomUUID } from "node:crypto";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect, headers, RequestError, TimeoutError } from "@nats-io/transport-node";
+import { xxh3 } from "@node-rs/xxhash";
 
-/** @import { NatsConnection } from "@nats-io/transport-node" */
-/** @typedef {{ code: string, message: string }} ErrorBody */
-/** @typedef {{ found?: boolean, value?: unknown, permit?: string, error?: ErrorBody }} CacheResponse */
+/** @import { MsgHdrs, NatsConnection } from "@nats-io/transport-node" */
+/** @typedef {Record<string, any>} CacheResponse */
 
-const ring = "cache-platform";
-const partitions = 64;
-const timeout = 6000; // milliseconds: longer than the node's own 5 s deadline
+const attemptMs = 2000; // the node's deadline for one attempt
+const responseMs = 2500; // longer, so that the node can say whether it executed the request
+const retryMs = 15000; // long enough for a failover
+const pauseMs = 200;
 
-class Rejected extends Error {
-  /**
-   * @param {number} status
-   * @param {ErrorBody} error
-   */
-  constructor(status, { code, message }) {
+/** After the status 500 or 504, a write may have been executed. */
+class CacheError extends Error {
+  /** @param {{ status: number, code: string, message: string }} error */
+  constructor({ status, code, message }) {
     super(message);
     this.status = status;
     this.code = code;
@@ -23,108 +24,157 @@ class Rejected extends Error {
 }
 
 /**
- * @param {NatsConnection} nc
- * @param {string} subject
- * @param {string} payload
- * @param {Record<string, string>} fields
- * @returns {Promise<CacheResponse>}
+ * The partition of the key, or of its {tag}.
+ * @type {(key: string, partitions: number, keyHash: string) => number}
  */
-async function request(nc, subject, payload = "", fields = {}) {
-  const sent = headers();
-  for (const [name, value] of Object.entries(fields)) sent.set(name, value);
-  const reply = await nc.request(subject, payload, { timeout, headers: sent });
+const partition = (key, partitions, keyHash) => {
+  const data = Buffer.from(/^[^{]*\{([^}]+)\}/.exec(key)?.[1] ?? key);
+
+  if (keyHash === "nats") {
+    return data.reduce((fnv, byte) => Math.imul(fnv ^ byte, 0x01000193) >>> 0, 0x811c9dc5) % partitions;
+  }
+
+  // Jump consistent hash.
+  let state = xxh3.xxh64(data);
+  let chosen = 0;
+  let candidate = 0;
+  while (candidate < partitions) {
+    chosen = candidate;
+    state = BigInt.asUintN(64, state * 2862933555777941757n + 1n);
+    candidate = Math.floor((chosen + 1) * (2 ** 31 / (Number(state >> 33n) + 1)));
+  }
+  return chosen;
+};
+
+/** @type {(nc: NatsConnection, subject: string, payload: string, sent?: MsgHdrs) => Promise<CacheResponse>} */
+const attempt = async (nc, subject, payload, sent) => {
+  const reply = await nc.request(subject, payload, { timeout: responseMs, headers: sent }).catch((error) => {
+    if (error instanceof RequestError && error.isNoResponders()) {
+      throw new CacheError({ status: 503, code: "unavailable", message: `not executed: no responders on ${subject}` });
+    }
+    // The client also gives up its requests when it loses the connection.
+    if (error instanceof TimeoutError || error instanceof RequestError) {
+      throw new CacheError({ status: 504, code: "unknown", message: `outcome unknown: ${error.message}` });
+    }
+    throw error;
+  });
+
   /** @type {CacheResponse} */
   const response = reply.json();
   const status = reply.headers?.get("Nats-Service-Error-Code");
-  if (status && response.error) throw new Rejected(Number(status), response.error);
+  if (status) throw new CacheError({ status: Number(status), ...response.error });
   return response;
-}
+};
 
-/**
- * FNV-1a (32 bit) of the key, or of its {tag}, modulo the number of partitions.
- * @param {string} key
- * @returns {number}
- */
-function partition(key) {
-  const tag = /^[^{]*\{([^}]+)\}/.exec(key);
-  let hash = 0x811c9dc5;
-  for (const byte of new TextEncoder().encode(tag ? tag[1] : key)) {
-    hash = Math.imul(hash ^ byte, 0x01000193) >>> 0;
+class Cache {
+  /**
+   * @param {NatsConnection} nc
+   * @param {string} ring
+   * @param {CacheResponse} shape has no fields if the node's release is older than 0.5
+   */
+  constructor(nc, ring, { partitions, key_hash }) {
+    this.nc = nc;
+    this.ring = ring;
+    this.partitions = Number(partitions ?? 0);
+    this.keyHash = String(key_hash);
   }
-  return hash % partitions;
-}
 
-/**
- * Returns the value. On a miss, one caller in the whole ring loads it while the others wait.
- * @param {NatsConnection} nc
- * @param {string} key
- * @param {() => Promise<unknown>} load
- * @returns {Promise<unknown>}
- */
-async function getOrLoad(nc, key, load) {
-  for (;;) {
-    let got;
-    try {
-      got = await request(nc, `${ring}.get-or-load`, JSON.stringify({ key }));
-    } catch (error) {
-      if (!(error instanceof Rejected && error.code === "loading")) throw error;
-      continue; // another caller is loading the value
+  /**
+   * Reads the ring's partition count and hash function, which never change.
+   * @param {NatsConnection} nc
+   * @param {string} ring
+   * @returns {Promise<Cache>}
+   */
+  static async open(nc, ring) {
+    return new Cache(nc, ring, await attempt(nc, `${ring}.owner`, '{"key":"any"}'));
+  }
+
+  /**
+   * Sends a command to the key's owner. Retries share a request ID, so a write is executed at most once.
+   * @param {string} command
+   * @param {string} key
+   * @param {Record<string, unknown>} fields
+   * @returns {Promise<CacheResponse>}
+   */
+  async request(command, key, fields = {}) {
+    const payload = JSON.stringify({ key, ...fields });
+    const sent = headers();
+    sent.set("Nats-Ring-Request-Id", randomUUID());
+    sent.set("Nats-Ring-Timeout-Ms", String(attemptMs));
+
+    const anyNode = `${this.ring}.${command}`;
+    let subject = anyNode;
+    if (this.partitions) subject = `${this.ring}.p.${partition(key, this.partitions, this.keyHash)}.${command}`;
+
+    const began = performance.now();
+    let unknown;
+    for (;;) {
+      try {
+        return await attempt(this.nc, subject, payload, sent);
+      } catch (error) {
+        if (!(error instanceof CacheError)) throw unknown ?? error; // such as a closed connection
+        if (![429, 503, 504].includes(error.status)) throw error;
+        if (error.status === 504) unknown = error;
+        // A rejected retry says nothing about an earlier attempt.
+        if (performance.now() - began > retryMs) throw unknown ?? error;
+      }
+
+      // If the owner has failed, another node finds a replica or the next owner.
+      subject = anyNode;
+      await sleep(pauseMs);
+
+      if (unknown) sent.set("Nats-Ring-Retry-Age-Ms", String(Math.round(performance.now() - began)));
     }
+  }
+
+  /**
+   * Returns the value. On a miss, one caller in the whole ring loads it while the others retry.
+   * @param {string} key
+   * @param {() => Promise<unknown>} load
+   * @returns {Promise<unknown>}
+   */
+  async getOrLoad(key, load) {
+    const got = await this.request("get-or-load", key);
     if (!got.permit) return got.value; // undefined if the key is cached as not found
+
     let value;
     try {
       value = await load();
     } catch (error) {
       // If this fails, the permit expires by itself.
-      await request(nc, `${ring}.give-up`, JSON.stringify({ key, if_version: got.permit })).catch(() => {});
+      await this.request("give-up", key, { if_version: got.permit }).catch(() => {});
       throw error;
     }
-    const loaded = { key, value, ttl: 60, if_version: got.permit };
+
     try {
-      await request(nc, `${ring}.set`, JSON.stringify(loaded));
+      await this.request("set", key, { value, ttl: 60, if_version: got.permit });
     } catch (error) {
       // A failed condition means that the key was written during the load.
-      if (!(error instanceof Rejected && error.code === "precondition_failed")) throw error;
+      if (!(error instanceof CacheError && error.code === "precondition_failed")) throw error;
     }
     return value;
   }
 }
 
-const nc = await connect({ servers: process.env.NATS_URL ?? "localhost:4222" });
+const nc = await connect({ servers: (process.env.NATS_URL ?? "localhost:4222").split(",") });
+const cache = await Cache.open(nc, "cache-platform");
 
-// Through any node, with the key in the JSON.
-await request(nc, `${ring}.set`, JSON.stringify({ key: "user:1", value: "Alice", ttl: 60 }));
-console.log("any node:", (await request(nc, `${ring}.get`, JSON.stringify({ key: "user:1" }))).value);
+await cache.request("set", "user:1", { value: "Alice", ttl: 60 });
+console.log("stored:", (await cache.request("get", "user:1")).value);
 
-// Key in the subject: one hop if the server has the subject mapping.
-await request(nc, `${ring}.key.set.user:2`, "Bob", { "Nats-Ring-Ttl": "60" });
-const { value } = await request(nc, `${ring}.key.get.user:2`);
-await request(nc, `${ring}.key.delete.user:2`);
-const { found } = await request(nc, `${ring}.key.get.user:2`);
-console.log(`key in the subject: ${value}, then ${found ? "still there" : "nothing"}`);
-
-// Partition computed by the client: one hop without a mapping.
-const number = partition("user:1");
-const response = await request(nc, `${ring}.p.${number}.get.user:1`);
-console.log(`partition ${number}: ${response.value}`);
+await cache.request("delete", "user:1");
+console.log("deleted:", (await cache.request("get", "user:1")).found ? "still there" : "not found");
 
 const slowQuery = async () => 42;
-const values = [await getOrLoad(nc, "report", slowQuery), await getOrLoad(nc, "report", slowQuery)];
-await request(nc, `${ring}.key.delete.report`);
+const values = [await cache.getOrLoad("report", slowQuery), await cache.getOrLoad("report", slowQuery)];
+await cache.request("delete", "report");
 console.log(`loaded once: ${values[0]}, then ${values[1]}`);
 
 try {
-  await request(nc, `${ring}.key.set.user:3`, "Carol", { "Nats-Ring-Ttl": "-1" });
+  await cache.request("set", "user:2", { value: "Bob", ttl: -1 });
 } catch (error) {
-  if (!(error instanceof Rejected)) throw error;
+  if (!(error instanceof CacheError)) throw error;
   console.log(`rejected: ${error.status} ${error.code}`);
-}
-
-try {
-  await request(nc, "no-such-ring.key.get.user:1");
-} catch (error) {
-  if (!(error instanceof RequestError && error.isNoResponders())) throw error;
-  console.log("no responders: not executed"); // TimeoutError: possibly executed
 }
 
 await nc.drain();

@@ -1,111 +1,158 @@
-"""Uses the cache with the standard NATS client. Start a ring, then: pip install nats-py && python3 client.py"""
+"""Uses the cache with the standard NATS client. Start a ring, then: pip install nats-py xxhash && python3 client.py"""
 
 import asyncio
 import contextlib
 import json
 import os
 import re
+import time
+import uuid
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Any
 
 import nats
+import xxhash
 from nats.aio.client import Client
 from nats.errors import NoRespondersError
 
-RING = "cache-platform"
-PARTITIONS = 64
-TIMEOUT = 6  # seconds: longer than the node's own 5 s deadline
+ATTEMPT_SECONDS = 2  # the node's deadline for one attempt
+RESPONSE_SECONDS = 2.5  # longer, so that the node can say whether it executed the request
+RETRY_SECONDS = 15  # long enough for a failover
+PAUSE_SECONDS = 0.2
 
 
-class Rejected(Exception):
+class CacheError(Exception):
+    """After the status 500 or 504, a write may have been executed."""
+
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(message)
         self.status = status
         self.code = code
 
 
-async def request(
-    nc: Client, subject: str, payload: bytes = b"", headers: dict[str, str] | None = None
-) -> dict[str, Any]:
-    reply = await nc.request(subject, payload, timeout=TIMEOUT, headers=headers)
+def partition(key: str, partitions: int, key_hash: str) -> int:
+    """The partition of the key, or of its {tag}."""
+    tag = re.match(r"[^{]*\{([^}]+)\}", key)
+    data = (tag[1] if tag else key).encode()
+
+    if key_hash == "nats":
+        fnv = 0x811C9DC5
+        for byte in data:
+            fnv = (fnv ^ byte) * 0x01000193 % 2**32
+        return fnv % partitions
+
+    # Jump consistent hash.
+    state = xxhash.xxh3_64_intdigest(data)
+    chosen = candidate = 0
+    while candidate < partitions:
+        chosen = candidate
+        state = (state * 2862933555777941757 + 1) % 2**64
+        candidate = int((chosen + 1) * (2**31 / ((state >> 33) + 1)))
+    return chosen
+
+
+async def attempt(nc: Client, subject: str, payload: bytes, headers: dict[str, str] | None = None) -> dict[str, Any]:
+    try:
+        reply = await nc.request(subject, payload, timeout=RESPONSE_SECONDS, headers=headers)
+    except NoRespondersError:
+        raise CacheError(503, "unavailable", f"not executed: no responders on {subject}") from None
+    except nats.errors.TimeoutError:
+        raise CacheError(504, "unknown", f"outcome unknown: no response on {subject}") from None
+
     response: dict[str, Any] = json.loads(reply.data)
     if status := (reply.headers or {}).get("Nats-Service-Error-Code"):
-        raise Rejected(int(status), response["error"]["code"], response["error"]["message"])
+        raise CacheError(int(status), response["error"]["code"], response["error"]["message"])
     return response
 
 
-def partition(key: str) -> int:
-    """FNV-1a (32 bit) of the key, or of its {tag}, modulo the number of partitions."""
-    tag = re.match(r"[^{]*\{([^}]+)\}", key)
-    hashed = 0x811C9DC5
-    for byte in (tag[1] if tag else key).encode():
-        hashed = (hashed ^ byte) * 0x01000193 & 0xFFFFFFFF
-    return hashed % PARTITIONS
+@dataclass
+class Cache:
+    nc: Client
+    ring: str
+    partitions: int | None  # None if the node's release is older than 0.5
+    key_hash: str
 
+    @classmethod
+    async def open(cls, nc: Client, ring: str) -> "Cache":
+        """Reads the ring's partition count and hash function, which never change."""
+        response = await attempt(nc, f"{ring}.owner", b'{"key":"any"}')
+        return cls(nc, ring, response.get("partitions"), response.get("key_hash", ""))
 
-async def get_or_load(nc: Client, key: str, load: Callable[[], Awaitable[object]]) -> object:
-    """Returns the value. On a miss, one caller in the whole ring loads it while the others wait."""
-    while True:
-        try:
-            got = await request(nc, f"{RING}.get-or-load", json.dumps({"key": key}).encode())
-        except Rejected as rejected:
-            if rejected.code != "loading":
-                raise
-            continue  # another caller is loading the value
+    async def request(self, command: str, key: str, **fields: object) -> dict[str, Any]:
+        """Sends a command to the key's owner. Retries share a request ID, so a write is executed at most once."""
+        payload = json.dumps({"key": key, **fields}).encode()
+        headers = {"Nats-Ring-Request-Id": uuid.uuid4().hex, "Nats-Ring-Timeout-Ms": str(ATTEMPT_SECONDS * 1000)}
+
+        subject = any_node = f"{self.ring}.{command}"
+        if self.partitions:
+            subject = f"{self.ring}.p.{partition(key, self.partitions, self.key_hash)}.{command}"
+
+        began = time.monotonic()
+        unknown = None
+        while True:
+            try:
+                return await attempt(self.nc, subject, payload, headers)
+            except CacheError as error:
+                if error.status not in (429, 503, 504):
+                    raise
+                if error.status == 504:
+                    unknown = error
+                if time.monotonic() - began > RETRY_SECONDS:
+                    # A rejected retry says nothing about an earlier attempt.
+                    raise unknown or error from None
+            except nats.errors.Error as error:  # such as a closed connection
+                raise unknown or error from None
+
+            # If the owner has failed, another node finds a replica or the next owner.
+            subject = any_node
+            await asyncio.sleep(PAUSE_SECONDS)
+
+            if unknown:
+                headers["Nats-Ring-Retry-Age-Ms"] = str(int((time.monotonic() - began) * 1000))
+
+    async def get_or_load(self, key: str, load: Callable[[], Awaitable[object]]) -> object:
+        """Returns the value. On a miss, one caller in the whole ring loads it while the others retry."""
+        got = await self.request("get-or-load", key)
         if "permit" not in got:
             return got.get("value")  # None if the key is cached as not found
+
         try:
             value = await load()
         except BaseException:
-            permit = {"key": key, "if_version": got["permit"]}
             with contextlib.suppress(Exception):  # the permit then expires by itself
-                await request(nc, f"{RING}.give-up", json.dumps(permit).encode())
+                await self.request("give-up", key, if_version=got["permit"])
             raise
-        loaded = {"key": key, "value": value, "ttl": 60, "if_version": got["permit"]}
+
         try:
-            await request(nc, f"{RING}.set", json.dumps(loaded).encode())
-        except Rejected as rejected:
-            if rejected.code != "precondition_failed":  # the key was written during the load
+            await self.request("set", key, value=value, ttl=60, if_version=got["permit"])
+        except CacheError as error:
+            if error.code != "precondition_failed":  # the key was written during the load
                 raise
         return value
 
 
 async def main() -> None:
-    nc = await nats.connect(os.environ.get("NATS_URL", "nats://localhost:4222"))
+    nc = await nats.connect(os.environ.get("NATS_URL", "nats://localhost:4222").split(","))
+    cache = await Cache.open(nc, "cache-platform")
 
-    # Through any node, with the key in the JSON.
-    await request(nc, f"{RING}.set", json.dumps({"key": "user:1", "value": "Alice", "ttl": 60}).encode())
-    response = await request(nc, f"{RING}.get", json.dumps({"key": "user:1"}).encode())
-    print("any node:", response["value"])
+    await cache.request("set", "user:1", value="Alice", ttl=60)
+    print("stored:", (await cache.request("get", "user:1"))["value"])
 
-    # Key in the subject: one hop if the server has the subject mapping.
-    await request(nc, f"{RING}.key.set.user:2", b"Bob", {"Nats-Ring-Ttl": "60"})
-    value = (await request(nc, f"{RING}.key.get.user:2"))["value"]
-    await request(nc, f"{RING}.key.delete.user:2")
-    found = (await request(nc, f"{RING}.key.get.user:2"))["found"]
-    print(f"key in the subject: {value}, then {'still there' if found else 'nothing'}")
-
-    # Partition computed by the client: one hop without a mapping.
-    number = partition("user:1")
-    response = await request(nc, f"{RING}.p.{number}.get.user:1")
-    print(f"partition {number}: {response['value']}")
+    await cache.request("delete", "user:1")
+    print("deleted:", "still there" if (await cache.request("get", "user:1"))["found"] else "not found")
 
     async def slow_query() -> int:
         return 42
 
-    values = [await get_or_load(nc, "report", slow_query) for _ in range(2)]
-    await request(nc, f"{RING}.key.delete.report")
+    values = [await cache.get_or_load("report", slow_query) for _ in range(2)]
+    await cache.request("delete", "report")
     print(f"loaded once: {values[0]}, then {values[1]}")
 
     try:
-        await request(nc, f"{RING}.key.set.user:3", b"Carol", {"Nats-Ring-Ttl": "-1"})
-    except Rejected as rejected:
-        print(f"rejected: {rejected.status} {rejected.code}")
-
-    try:
-        await request(nc, "no-such-ring.key.get.user:1")
-    except NoRespondersError:
-        print("no responders: not executed")  # nats.errors.TimeoutError: possibly executed
+        await cache.request("set", "user:2", value="Bob", ttl=-1)
+    except CacheError as error:
+        print(f"rejected: {error.status} {error.code}")
 
     await nc.drain()
 

@@ -1,5 +1,5 @@
-//! Runs the programs in `examples/clients` against a real server and two nodes, with and without
-//! `nats/mapping.conf`, and checks that each prints the output shown in `docs/guides/clients.md`.
+//! Runs the programs in `examples/clients`. Each prints the output shown in `docs/guides/clients.md`, finds the
+//! partition of a key, and retries safely.
 //!
 //! `scripts/client_deps.sh` installs their NATS clients. The tests of a missing language are skipped.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
@@ -14,8 +14,12 @@ use std::time::Duration;
 
 use common::eventually::eventually;
 use common::http::Http;
-use common::nats_server::{NatsServer, ServerOptions};
+use common::nats_server::NatsServer;
 use common::node::NodeProcess;
+use futures::StreamExt;
+use nats_ring::types::{KeyHash, PartitionCount};
+use serde_json::json;
+use tokio::time::timeout;
 
 const READY: Duration = Duration::from_secs(30);
 /// A Go program is compiled first, and the machine may be busy with other tests.
@@ -27,12 +31,73 @@ struct Language {
     /// Relative to `examples/clients`.
     file: &'static str,
     run: &'static [&'static str],
+    /// The text from which on a test may replace the program.
+    main_start: &'static str,
+    /// A main part that prints the partition of each item in the JSON text `CASES`.
+    print_partitions: &'static str,
+    /// A main part that increments `user:1`, and prints the value or the error code.
+    increment: &'static str,
 }
 
 const LANGUAGES: [Language; 3] = [
-    Language { folder: "python", file: "client.py", run: &["python3", "client.py"] },
-    Language { folder: "go", file: "client.go", run: &["go", "run", "."] },
-    Language { folder: "javascript", file: "client.mjs", run: &["node", "client.mjs"] },
+    Language {
+        folder: "python",
+        file: "client.py",
+        run: &["python3", "client.py"],
+        main_start: "async def main",
+        print_partitions: r#"
+for case in json.loads(CASES):
+    print(partition(case["Key"], case["Count"], case["Hash"]))
+"#,
+        increment: r#"
+async def main():
+    cache = await Cache.open(await nats.connect(os.environ["NATS_URL"]), "cache-platform")
+    try:
+        print((await cache.request("incr", "user:1"))["value"])
+    except CacheError as error:
+        print(error.code)
+
+asyncio.run(main())
+"#,
+    },
+    Language {
+        folder: "go",
+        file: "client.go",
+        run: &["go", "run", "."],
+        main_start: "func main",
+        print_partitions: r#"
+func main() {
+    var cases []struct{ Key, Hash string; Count int }
+    json.Unmarshal([]byte(CASES), &cases)
+    for _, c := range cases {
+        fmt.Fprintln(os.Stdout, partition(c.Key, c.Count, c.Hash))
+    }
+}
+"#,
+        increment: r#"
+func main() {
+    cache := must(OpenCache(must(nats.Connect(os.Getenv("NATS_URL"))), "cache-platform"))
+    if got, err := cache.Request("incr", "user:1", nil); err != nil {
+        fmt.Println(err.(*CacheError).Code)
+    } else {
+        fmt.Println(string(got.Value))
+    }
+}
+"#,
+    },
+    Language {
+        folder: "javascript",
+        file: "client.mjs",
+        run: &["node", "client.mjs"],
+        main_start: "const nc = await connect",
+        print_partitions: "for (const c of JSON.parse(CASES)) console.log(`${partition(c.Key, c.Count, c.Hash)}`);",
+        increment: r#"
+const nc = await connect({ servers: process.env.NATS_URL });
+const cache = await Cache.open(nc, "cache-platform");
+console.log(await cache.request("incr", "user:1").then((got) => `${got.value}`, (error) => error.code));
+await nc.close();
+"#,
+    },
 ];
 
 fn page() -> String {
@@ -90,10 +155,9 @@ impl Drop for Running {
     }
 }
 
-async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
-    let clients = clients(language);
-    let server = NatsServer::start_with(ServerOptions { extra: conf.to_owned(), ..ServerOptions::default() });
-    let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), &["--key-hash", "nats"]));
+/// Starts two nodes, and waits until they serve all partitions.
+async fn start_ring(server: &NatsServer, flags: &[&str]) -> [NodeProcess; 2] {
+    let nodes = ["node-1", "node-2"].map(|name| NodeProcess::spawn(name, &server.url(), flags));
 
     for node in &nodes {
         node.wait_ready(READY).await;
@@ -107,35 +171,176 @@ async fn assert_prints_what_the_page_shows(language: &Language, conf: &str) {
     })
     .await;
 
+    nodes
+}
+
+/// The program with another main part.
+fn with_main(language: &Language, main: &str) -> String {
+    program(language).split_once(language.main_start).unwrap().0.to_owned() + main
+}
+
+async fn prints_what_the_page_shows_and_sends_to_the_partitions(language: &Language) {
+    let clients = clients(language);
     let page = page();
     let expected = page.split_once("```text\n").unwrap().1.split_once("```").unwrap().0;
-    assert_eq!(expected.lines().count(), 6);
-    assert_eq!(output(language, &clients, &program(language), &server.url()).await, expected);
+    assert_eq!(expected.lines().count(), 4);
+
+    for (key_hash, partitions) in [(KeyHash::Xxh3, 64), (KeyHash::Nats, 10)] {
+        let server = NatsServer::start();
+        let flags = ["--key-hash", &key_hash.to_string(), "--partitions", &partitions.to_string()];
+        let _nodes = start_ring(&server, &flags).await;
+
+        let observer = async_nats::connect(server.url()).await.unwrap();
+        let mut writes = observer.subscribe("cache-platform.p.*.set").await.unwrap();
+        observer.request("cache-platform.stats", "".into()).await.unwrap();
+
+        assert_eq!(output(language, &clients, &program(language), &server.url()).await, expected);
+
+        let first = timeout(READY, writes.next()).await.unwrap().unwrap();
+        let partition = key_hash.partition(b"user:1", PartitionCount::new(partitions).unwrap());
+        assert_eq!(first.subject.as_str(), format!("cache-platform.p.{partition}.set"));
+    }
 }
 
-async fn assert_works_with_and_without_a_subject_mapping(language: &Language) {
-    assert_prints_what_the_page_shows(language, include_str!("../../nats/mapping.conf")).await;
-    assert_prints_what_the_page_shows(language, "").await;
+async fn computes_the_partitions_that_the_nodes_compute(language: &Language) {
+    let odd_keys = ["{a}b", "b{a}", "{}a", "a{}{b}", "}{", "{{a}}", "{open", "a b.c", "a\n{b\n}", "ключ", "キー🔑"];
+    let lengths = [1, 3, 4, 8, 9, 16, 17, 128, 129, 240, 241, 1024];
+    let keys = odd_keys.map(str::to_owned).into_iter().chain(lengths.map(|length| "k".repeat(length)));
+
+    let mut cases = Vec::new();
+    let mut expected = String::new();
+    for key in keys {
+        for (key_hash, count) in KeyHash::ALL.into_iter().flat_map(|hash| [1, 64, 100, 4096].map(|n| (hash, n))) {
+            cases.push(json!({"Key": key, "Count": count, "Hash": key_hash}));
+            expected += &format!("{}\n", key_hash.partition(key.as_bytes(), PartitionCount::new(count).unwrap()));
+        }
+    }
+
+    // A JSON string is a string literal in each of the languages.
+    let literal = json!(json!(cases).to_string()).to_string();
+    let program = with_main(language, &language.print_partitions.replace("CASES", &literal));
+    assert_eq!(output(language, &clients(language), &program, "").await, expected);
 }
 
-#[tokio::test]
-async fn the_python_program_prints_what_the_page_shows() {
-    assert_works_with_and_without_a_subject_mapping(&LANGUAGES[0]).await;
+/// What a stand-in for the ring does with one attempt.
+#[derive(Clone, Copy)]
+enum Script {
+    Ignore,
+    Fail(&'static str, &'static str),
+    Succeed,
 }
 
-/// Replaces the `main` of the Python program.
+/// Runs one `incr` against the script. Returns the program's output and its attempts.
+async fn run_script(language: &Language, script: impl Iterator<Item = Script>) -> (String, Vec<async_nats::Message>) {
+    let server = NatsServer::start();
+    let ring = async_nats::connect(server.url()).await.unwrap();
+    let mut requests = ring.subscribe("cache-platform.>").await.unwrap();
+    ring.request("nobody", "".into()).await.unwrap_err();
+
+    let mut attempts = Vec::new();
+    let respond = async {
+        let shape = requests.next().await.unwrap().reply.unwrap();
+        ring.publish(shape, r#"{"partitions":64,"key_hash":"xxh3"}"#.into()).await.unwrap();
+
+        for step in script {
+            let attempt = requests.next().await.unwrap();
+            let reply = attempt.reply.clone().unwrap();
+            attempts.push(attempt);
+
+            match step {
+                Script::Ignore => {}
+                Script::Succeed => ring.publish(reply, r#"{"value":1}"#.into()).await.unwrap(),
+                Script::Fail(status, code) => {
+                    let mut headers = async_nats::HeaderMap::new();
+                    headers.insert("Nats-Service-Error-Code", status);
+
+                    let body = json!({"error": {"code": code, "message": code}}).to_string();
+                    ring.publish_with_headers(reply, headers, body.into()).await.unwrap();
+                }
+            }
+        }
+
+        std::future::pending().await
+    };
+
+    let (clients, program, url) = (clients(language), with_main(language, language.increment), server.url());
+    let printed = tokio::select! {
+        printed = output(language, &clients, &program, &url) => printed,
+        never = respond => never,
+    };
+
+    (printed, attempts)
+}
+
+async fn retries_through_any_node_with_the_same_request_id(language: &Language) {
+    let script =
+        [Script::Fail("429", "overloaded"), Script::Ignore, Script::Fail("503", "unavailable"), Script::Succeed];
+    let (printed, attempts) = run_script(language, script.into_iter()).await;
+    assert_eq!(printed, "1\n");
+
+    let header =
+        |attempt: &async_nats::Message, name: &str| attempt.headers.as_ref()?.get(name).map(ToString::to_string);
+    let id = header(&attempts[0], "Nats-Ring-Request-Id").unwrap();
+    assert_eq!(attempts[0].subject.as_str(), "cache-platform.p.61.incr");
+
+    for retry in &attempts[1..] {
+        assert_eq!(retry.subject.as_str(), "cache-platform.incr");
+        assert_eq!((&retry.payload, header(retry, "Nats-Ring-Request-Id")), (&attempts[0].payload, Some(id.clone())));
+    }
+
+    // The age follows only an attempt that may have been executed.
+    let ages_ms: Vec<u64> = attempts
+        .iter()
+        .map(|attempt| header(attempt, "Nats-Ring-Retry-Age-Ms").map_or(0, |age| age.parse().unwrap()))
+        .collect();
+    assert!(ages_ms[..2] == [0, 0] && ages_ms[2] >= 2500 && ages_ms[3] > ages_ms[2], "{ages_ms:?}");
+}
+
+async fn reports_an_unknown_outcome_although_the_retries_were_rejected(language: &Language) {
+    let rejections = std::iter::repeat(Script::Fail("503", "unavailable"));
+    let (printed, _) = run_script(language, [Script::Ignore].into_iter().chain(rejections)).await;
+
+    assert_eq!(printed, "unknown\n");
+}
+
+macro_rules! tests_in {
+    ($module:ident, $language:expr) => {
+        tests_in!($module, $language, [
+            prints_what_the_page_shows_and_sends_to_the_partitions,
+            computes_the_partitions_that_the_nodes_compute,
+            retries_through_any_node_with_the_same_request_id,
+            reports_an_unknown_outcome_although_the_retries_were_rejected
+        ]);
+    };
+    ($module:ident, $language:expr, [$($test:ident),*]) => {
+        mod $module {
+            $(
+                #[tokio::test]
+                async fn $test() {
+                    super::$test(&super::LANGUAGES[$language]).await;
+                }
+            )*
+        }
+    };
+}
+
+tests_in!(python, 0);
+tests_in!(go, 1);
+tests_in!(javascript, 2);
+
 const FAILING_LOADER: &str = r#"
 async def check():
     nc = await nats.connect(os.environ["NATS_URL"])
+    cache = await Cache.open(nc, "cache-platform")
 
     async def failing():
         raise OSError
 
     with contextlib.suppress(OSError):
-        await get_or_load(nc, "k", failing)
-    permit = (await request(nc, f"{RING}.key.get-or-load.k"))["permit"]
-    await request(nc, f"{RING}.key.give-up.k", json.dumps({"if_version": permit, "ttl": 60}).encode())
-    print(await get_or_load(nc, "k", failing))
+        await cache.get_or_load("k", failing)
+    permit = (await attempt(nc, "cache-platform.key.get-or-load.k", b""))["permit"]
+    await cache.request("give-up", "k", if_version=permit, ttl=60)
+    print(await cache.get_or_load("k", failing))
     await nc.drain()
 
 asyncio.run(check())
@@ -148,18 +353,7 @@ async fn the_python_loader_returns_its_permit_on_failure_and_accepts_a_cached_ab
     let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
 
     node.wait_ready(READY).await;
-    let program = program(python).split_once("if __name__").unwrap().0.to_owned() + FAILING_LOADER;
-    assert_eq!(output(python, &clients(python), &program, &server.url()).await, "None\n");
-}
-
-#[tokio::test]
-async fn the_go_program_prints_what_the_page_shows() {
-    assert_works_with_and_without_a_subject_mapping(&LANGUAGES[1]).await;
-}
-
-#[tokio::test]
-async fn the_javascript_program_prints_what_the_page_shows() {
-    assert_works_with_and_without_a_subject_mapping(&LANGUAGES[2]).await;
+    assert_eq!(output(python, &clients(python), &with_main(python, FAILING_LOADER), &server.url()).await, "None\n");
 }
 
 #[test]

@@ -254,7 +254,9 @@ async fn the_users_with_roles_may_send_exactly_the_commands_of_their_role() {
     for command in commands(&admin.client).await {
         let is_read = ["get", "exists", "inspect"].contains(&&*command);
 
-        for operation in [command.clone(), format!("key.{command}.other.1"), format!("p.0.{command}.other.1")] {
+        let keyed = ["key", "p.0"].map(|route| format!("{route}.{command}.other.1"));
+
+        for operation in [command.clone(), format!("p.0.{command}")].into_iter().chain(keyed) {
             assert_eq!(allowed(&operation).await, [is_read, true, true, false], "{operation}");
         }
     }

@@ -9,13 +9,20 @@ use serde_json::{Value, json};
 use super::metrics::members_by_state;
 use super::view::{NodeView, OwnerView};
 use crate::health::NodeLoad;
-use crate::node::{LossWait, MemberStatus, MoveStatus, PartitionStatus, Phase, ReservationStatus, Status, Suspended};
-use crate::types::{Epoch, NodeName, PartitionId, ReplicationSettings};
+use crate::node::{
+    LossWait, MemberStatus, MoveStatus, PartitionStatus, Phase, ReservationStatus, Ring, Status, Suspended,
+};
+use crate::types::{Epoch, KeyHash, NodeName, PartitionCount, PartitionId, ReplicationSettings};
 
 #[derive(Serialize)]
 struct OwnerBody<'a> {
     key: &'a str,
     partition: PartitionId,
+    /// With these two, a client can compute the partition of any key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partitions: Option<PartitionCount>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hash: Option<KeyHash>,
     owner: Option<NodeName>,
     is_local: bool,
     epoch: Epoch,
@@ -109,17 +116,20 @@ fn partition_body(status: &PartitionStatus) -> PartitionBody<'_> {
     PartitionBody { status, in_sync: &status.replicas }
 }
 
-/// `{"key","partition","owner","is_local","epoch","in_sync","waits","suspended","node"}`.
+/// `{"key","partition","partitions","key_hash","owner","is_local","epoch","in_sync","waits","suspended","node"}`.
 pub fn owner(view: &dyn NodeView, key: &str) -> String {
     let OwnerView { partition, owner, epoch, replicas, waits, suspended } = view.owner(key.as_bytes());
     let node = view.node();
     let in_sync = replicas.clone();
     let is_local = owner.as_ref() == Some(&node);
     let this_node = node.clone();
+    let shape = view.ring_handle().map(Ring::shape);
 
     to_json(&OwnerBody {
         key,
         partition,
+        partitions: shape.map(|shape| shape.partitions),
+        key_hash: shape.map(|shape| shape.key_hash),
         owner,
         is_local,
         epoch,

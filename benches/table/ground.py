@@ -79,12 +79,17 @@ class Ground(contextlib.ExitStack):
 
     def __enter__(self) -> "Ground":
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.monitor_ports: list[int] = []
         self.nats = ",".join(f"nats://127.0.0.1:{port}" for port in self.start_nats())
         return self
 
     def start_nats(self) -> list[int]:
-        port, _ = self.listening("nats-server", "-js", "-sd", self.folder, "-a", "127.0.0.1", "-p")
-        return [port]
+        return [self.start_server("-sd", self.folder)]
+
+    def start_server(self, *flags: object) -> int:
+        self.monitor_ports.append(free_port())
+        port, _ = self.listening("nats-server", "-js", *flags, "-m", self.monitor_ports[-1], "-a", "127.0.0.1", "-p")
+        return port
 
     def bucket(self, replicas: int) -> str:
         """Creates a NATS KV bucket in memory, and returns its name."""
@@ -143,8 +148,7 @@ class ClusteredGround(Ground):
         for number, route in enumerate(routes):
             name = f"server-{number}"
             cluster = ["-n", name, "--cluster_name", "bench", "--cluster", route, "--routes", ",".join(routes)]
-            port, _ = self.listening("nats-server", "-js", "-sd", self.folder / name, *cluster, "-a", "127.0.0.1", "-p")
-            ports.append(port)
+            ports.append(self.start_server("-sd", self.folder / name, *cluster))
 
         return ports
 
@@ -286,14 +290,15 @@ class CountedNode(Ring):
 
 
 def plain_load(ground: Ground, *flags: object) -> dict[str, float]:
-    """One run of plain/main.go, which is built on first use."""
-    return json.loads(output(plain_load_program(), "-nats", ground.nats, "-duration", f"{SECONDS}s", *flags))
+    """One run of plain/load_test.go, which is built on first use."""
+    monitors = ",".join(f"http://127.0.0.1:{port}" for port in ground.monitor_ports)
+    return json.loads(output(plain_load_program(), "-nats", ground.nats, "-monitors", monitors, "-duration", f"{SECONDS}s", *flags))
 
 
 @functools.cache
 def plain_load_program() -> Path:
     program = BUILT.parent.resolve() / "tools/bin/plain-load"
-    output("go", "-C", HERE / "plain", "build", "-buildvcs=false", "-o", program)
+    output("go", "-C", HERE / "plain", "test", "-c", "-buildvcs=false", "-o", program)
     return program
 
 

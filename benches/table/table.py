@@ -186,22 +186,65 @@ def beside_bucket(ground: Ground, ring: Ring, bucket: str, *load: object) -> lis
     return in_turns(lambda: plain_load(ground, "-ring", ring.name, *load), lambda: plain_load(ground, "-bucket", bucket, *load))
 
 
-def plain(ground: Ground) -> Iterator[str]:
-    bucket = ground.bucket(replicas=1)
-    ring = Ring(ground, 3)
+def plain_row(what: str, ours: Runs, beside: str, theirs: Runs, aim: str = "") -> str:
+    """A row with the number of messages per request after each rate."""
+    cells = row(what, ours, beside, theirs, aim).split(" | ")
+    for index, runs in [(3, theirs), (1, ours)]:
+        cells.insert(index + 1, f"{median(run['messages'] for run in runs):.1f}")
+    return " | ".join(cells)
 
-    yield head()
-    ours, theirs = beside_bucket(ground, ring, bucket, "-in-flight", 8)
-    yield row("Plain NATS read, 8 in flight", ours, "NATS KV get, 1 server", theirs, "≥ 0.75")
-    ours, theirs = beside_bucket(ground, ring, bucket, "-in-flight", 8, "-writes")
-    yield row("Plain NATS write, 8 in flight", ours, "NATS KV put, 1 server", theirs, "≥ 0.4")
+
+def plain(ground: Ground) -> Iterator[str]:
+    for number in range(3):
+        ground.start(BARE, "respond", ground.nats, number)
+    bucket = ground.bucket(replicas=1)
+    ring, single = Ring(ground, 3), Ring(ground, 3, "--replicas", 1)
+
+    def load(*flags: object) -> Callable[[], Figures]:
+        return lambda: plain_load(ground, *flags)
+
+    echo, reads, example_reads, kv_gets, writes, unreplicated, example_writes, kv_puts = in_turns(
+        load("-echo", "bare"),
+        load("-ring", ring.name),
+        load("-ring", ring.name, "-example"),
+        load("-bucket", bucket),
+        load("-ring", ring.name, "-writes"),
+        load("-ring", single.name, "-writes"),
+        load("-ring", ring.name, "-example", "-writes"),
+        load("-bucket", bucket, "-writes"),
+    )
+    one_echo, one_write = in_turns(load("-echo", "bare", "-in-flight", 1), load("-ring", ring.name, "-writes", "-in-flight", 1))
     ground.close()
 
     with ClusteredGround() as cluster:
         bucket = cluster.bucket(replicas=3)
         ring = Ring(cluster, 3, "--consistency", "quorum")
-        ours, theirs = beside_bucket(cluster, ring, bucket, "-in-flight", 64, "-writes")
-    yield row("Plain NATS `quorum` write, 64 in flight", ours, "NATS KV put, 3 replicas", theirs, "≥ 1")
+        quorum, replicated_puts = beside_bucket(cluster, ring, bucket, "-in-flight", 64, "-writes")
+
+    yield f"| Measurement | Result | Messages | Baseline | Baseline result | Messages | Ratio (rounds: {ROUNDS}) | Target |\n{'|---' * 8}|"
+    yield plain_row("Go example client, read", example_reads, "Echo", echo)
+    yield plain_row("Go example client, write", example_writes, "Echo", echo, "≥ 0.75")
+    yield plain_row("Plain NATS read", reads, "NATS KV get, 1 server", kv_gets)
+    yield plain_row("Plain NATS write", writes, "NATS KV put, 1 server", kv_puts)
+    yield plain_row("Plain NATS write", writes, "The same with 1 replica", unreplicated, "≥ 0.85")
+    yield plain_row("Plain NATS write, 1 in flight", one_write, "Echo", one_echo)
+    yield plain_row("Plain NATS `quorum` write, 64 in flight", quorum, "NATS KV put, 3 replicas", replicated_puts, "≥ 0.5")
+
+
+def crashes(_: Ground) -> Iterator[str]:
+    def crash(in_flight: int) -> Figures:
+        with Ground() as ground:
+            ring = Ring(ground, 3)
+            return plain_load(ground, "-ring", ring.name, "-example", "-in-flight", in_flight, "-kill", ring.pids[1])
+
+    def spread(runs: Runs, figure: str, digits: int) -> str:
+        values = [run[figure] for run in runs]
+        return f"{median(values):.{digits}f} (at most {max(values):.{digits}f})"
+
+    yield f"| In flight | Writes per second | Writes lost (crashes: {ROUNDS}) | Age of the oldest, in ms |\n{'|--:' * 4}|"
+    for in_flight, runs in zip([1, 8], in_turns(lambda: crash(1), lambda: crash(8))):
+        rate = median(run["per_second"] for run in runs)
+        yield f"| {in_flight} | {rate:,.0f} | {spread(runs, 'lost', 0)} | {spread(runs, 'oldest_ms', 1)} |"
 
 
 def pgo(ground: Ground) -> Iterator[str]:
@@ -447,7 +490,7 @@ def write_machine() -> None:
 
 def write_peers_plot() -> None:
     """Draws the rates that the page's tables show, so that the plot agrees with groups that were measured separately."""
-    rates = re.findall(r"(?m)^\| ([^|]+) \| ([\d,]+)/s \| ((Redis|Olric|NATS KV)[^|]*) \| ([\d,]+)/s \|", PAGE.read_text().replace("`", ""))
+    rates = re.findall(r"(?m)^\| ([^|]+) \| ([\d,]+)/s \|(?: [\d.]+ \|)? ((Redis|Olric|NATS KV)[^|]*) \| ([\d,]+)/s \|", PAGE.read_text().replace("`", ""))
     pipelined, others = "Pipelined: requests per second", "Not pipelined: requests per second, on a separate scale"
     panels: dict[str, list[list[tuple[str, int]]]] = {pipelined: [], others: []}
     for what, ours, beside, peer, theirs in rates:
@@ -487,7 +530,7 @@ def main() -> None:
     if sys.argv[1:2] == ["--check"]:
         check(sys.argv[2:] or list(SETTINGS))
         return
-    tables = [redis, plain, sizes, log, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
+    tables = [redis, plain, crashes, sizes, log, writes, http, routed, olric, kv, memory, growth, batches, invalidation, databases, instructions, cores, hits]
     groups = {group.__name__: group for group in tables}
     names = sys.argv[1:] or [*groups, "plots"]
     # Only on request, because it needs a further build.

@@ -274,8 +274,8 @@ build-checks:
 	$(TEST_CARGO) test --locked --test runner -- --tier=checks --no-run
 
 # Every regression seed and guard seed, 500 others, 90 with withdrawals, 150 with slow links
-# 120 that vary how a command reaches its owner, and 40 with unequal memory. Then 60 stateful rings, 140 stream
-# consumers and 120 full caches. Seeds below 501 never read from replicas.
+# 120 that vary how a command reaches its owner, 40 with unequal memory and 60 with bursts. Then 60 stateful rings,
+# 140 stream consumers and 120 full caches. Seeds below 501 never read from replicas.
 sim-short: ### run the simulation's seeds of `make checks`
 	SIM_KNOWN=all $(TEST_CARGO) test --locked --test sim
 	SIM_SEEDS=501..1001 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
@@ -283,6 +283,7 @@ sim-short: ### run the simulation's seeds of `make checks`
 	SIM_SEEDS=5000000000..5000000150 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=6000000000..6000000120 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_SEEDS=7000000000..7000000040 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
+	SIM_SEEDS=8000000000..8000000060 $(TEST_CARGO) test --locked --test sim campaign -- --exact --nocapture
 	SIM_STATE_SEEDS=6..66 $(TEST_CARGO) test --locked --test sim stateful_rings -- --nocapture
 	SIM_STREAM_SEEDS=10..150 $(TEST_CARGO) test --locked --test sim stream_consumers -- --nocapture
 	SIM_MEMORY_SEEDS=6..126 $(TEST_CARGO) test --locked --test sim memory_pressure -- --nocapture

@@ -48,7 +48,7 @@ pub(crate) use raw::{Probe, ScoutReport, ScoutTask};
 pub(crate) use request::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, ExpectedResponder, InboxError, NOP_HEADER,
     Outbound, RESPONSE_MARKS, Reassembly, ReplyTo, RequestBundle, SEND_TIMEOUT, add_frame, add_response_marks,
-    is_standard_inbox, split_into_parts, subject_of_response_parts,
+    is_reply_to_node_request, is_standard_inbox, split_into_parts, subject_of_response_parts,
 };
 pub(crate) use stream_client::{PublishAck, StreamClient};
 pub(crate) use stream_transport::{JetStreamError, PullInbox, Pulled, Silence, StreamDelivery};

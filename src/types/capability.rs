@@ -23,11 +23,13 @@ pub enum Capability {
     Refills,
     /// Takes over a partition in place of a survivor that comes first in the plan but has an incomplete replica.
     CompleteFirst,
+    /// Responds to a forwarded plain request at the inbox of the node that relays the response, from its data connection.
+    InboxRelay,
 }
 
 impl Capability {
     /// The capabilities of this build.
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Tags,
         Self::DatabaseWrites,
         Self::Renewals,
@@ -36,6 +38,7 @@ impl Capability {
         Self::UseReports,
         Self::Refills,
         Self::CompleteFirst,
+        Self::InboxRelay,
     ];
 
     /// The announced name, of letters, digits and hyphens. It must never change.
@@ -49,6 +52,7 @@ impl Capability {
             Self::UseReports => "use-reports",
             Self::Refills => "refills",
             Self::CompleteFirst => "complete-first",
+            Self::InboxRelay => "inbox-relay",
         }
     }
 }

@@ -7,7 +7,7 @@
 //! - `schedule` generates the faults from a seed. `environment` applies them, using `servers`, `exhaustion` and
 //!   `faulty_node`.
 //! - `clients` and `history` send requests and record responses. `observer` reads the rings' records, bypassing the
-//!   nodes. `large_values` fills throttled links.
+//!   nodes. `large_values` fills throttled links, and `bursts` makes links busy with small requests.
 //! - `checker` finds violations, and `planted_violations` injects violations that it must detect.
 //! - `report` prints statistics and saves the evidence of a failed run.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods, clippy::print_stderr)]
@@ -15,6 +15,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod bursts;
 mod busy;
 mod checker;
 mod clients;

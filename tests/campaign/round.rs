@@ -10,6 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 
+use crate::bursts::Bursts;
 use crate::checker::ownership::Ownership;
 use crate::checker::{Evidence, judge};
 use crate::clients::{CACHE_RING, Clients, WRITERS_RING, read_all};
@@ -57,6 +58,7 @@ impl Round {
             (Observer::start(&urls, CACHE_RING, clock).await, Observer::start(&urls, WRITERS_RING, clock).await);
         let clients =
             Clients::start(self.seed, &environment.client_urls(), &environment.endpoints, clock, &history).await;
+        let bursts = Bursts::start(&environment.client_urls()[0]).await;
         let now = Now::default();
         let telling = tell(began, history.clone(), Arc::clone(&now));
         let mut figures = Figures::new(self.topology, clock.now());
@@ -99,6 +101,9 @@ impl Round {
         tokio::time::sleep(LEASE * 2).await;
         clients.stop().await;
         figures.ended = clock.now();
+
+        let cluster_urls = (self.topology == Topology::Cluster).then_some(urls.as_str());
+        environment.wrong.extend(bursts.finish(&environment.endpoints, cluster_urls).await);
 
         let endpoints = environment.endpoints.read().unwrap().clone();
         for (name, base) in &endpoints {

@@ -16,6 +16,7 @@ pub mod proxy;
 pub mod recorder;
 pub mod release;
 pub mod routes;
+pub mod scripted;
 pub mod sink;
 pub mod skip;
 pub mod traffic;

@@ -28,6 +28,7 @@ mod hooks;
 mod install;
 mod lanes;
 mod micro;
+mod relays;
 mod ring_client;
 mod ring_client_faults;
 mod shared_connections;

@@ -30,6 +30,7 @@ mod recording_service;
 #[allow(dead_code, unreachable_pub)]
 mod schedule;
 
+mod accumulation;
 mod anti_entropy;
 mod appending;
 mod backing;
@@ -60,6 +61,7 @@ mod oversized_response;
 mod planner;
 mod protocol;
 mod refused_snapshot;
+mod relays;
 mod replica_reads;
 mod request_fields;
 mod rest;

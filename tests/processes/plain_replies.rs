@@ -147,3 +147,73 @@ async fn one_shot_clients_across_a_gateway_all_get_responses() {
 
     stream::iter(0..500).for_each_concurrent(4, &ask).await;
 }
+
+mod from_0_4 {
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+    use futures::future::{join, join_all};
+
+    use super::*;
+    use crate::common::cli::PROGRAM;
+    use crate::common::eventually::eventually;
+    use crate::common::release::Release;
+
+    /// Increments one key, and checks that each response has the next count.
+    async fn count_until(stop: &AtomicBool, answered: &AtomicU64, client: &async_nats::Client, number: usize) {
+        let body = json!({"key": format!("count-{number}")}).to_string();
+
+        for count in (1..).take_while(|_| !stop.load(Ordering::SeqCst)) {
+            let response = client.request("cache-platform.incr", body.clone().into()).await.unwrap();
+            let response: Value = serde_json::from_slice(&response.payload).unwrap();
+            assert_eq!(response["value"], json!(count), "{response}");
+
+            answered.fetch_add(1, Ordering::SeqCst);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// The ring changes between relay subjects and bundles when its last old node leaves, and when one returns.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
+        let previous = Release::V0_4.program();
+        let mut cluster = NatsCluster::start();
+        cluster.connect().await;
+
+        let urls = [0, 1, 2].map(|n| cluster.server(n).url());
+        let start = async |program: &std::path::Path, n: usize| {
+            let name = format!("node-{n}");
+            let mut command = NodeProcess::command(program, &name, &urls[n]);
+            command.args(["--lease", "10s", "--partitions", "12"]);
+
+            let node = NodeProcess::spawn_command(&name, command);
+            node.wait_ready(LIMIT).await;
+            node
+        };
+
+        let _current = [start(PROGRAM.as_ref(), 0).await, start(PROGRAM.as_ref(), 1).await];
+        let mut replaced = start(&previous, 2).await;
+
+        let clients = join_all(urls.iter().map(async |url| async_nats::connect(url).await.unwrap())).await;
+        let (stop, answered) = (AtomicBool::new(false), AtomicU64::new(0));
+        let callers = join_all((0..24).map(|number| count_until(&stop, &answered, &clients[number % 3], number)));
+
+        let serve_for_a_while = async || {
+            let goal = answered.load(Ordering::SeqCst) + 1500;
+            let is_reached = || async { (answered.load(Ordering::SeqCst) >= goal).then_some(()).ok_or("too few") };
+            eventually(LIMIT, "requests are served", is_reached).await;
+        };
+
+        let replace = async {
+            for program in [PROGRAM.as_ref(), previous.as_path()] {
+                serve_for_a_while().await;
+                replaced.drain(LIMIT).await;
+                replaced = start(program, 2).await;
+            }
+
+            serve_for_a_while().await;
+            stop.store(true, Ordering::SeqCst);
+        };
+
+        join(callers, replace).await;
+    }
+}

@@ -9,6 +9,7 @@ use nats_ring::types::{Consistency, Factor, OnLoss, ReplicationSettings};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::bursts;
 use crate::ways::{self, Way};
 use crate::{ballast, link_faults, schedule};
 
@@ -170,7 +171,11 @@ impl Scenario {
     }
 
     pub(crate) fn may_evict(&self) -> bool {
-        self.seed >= ballast::FIRST_SEED
+        (ballast::FIRST_SEED..bursts::FIRST_SEED).contains(&self.seed)
+    }
+
+    pub(crate) fn has_bursts(&self) -> bool {
+        self.seed >= bursts::FIRST_SEED
     }
 
     /// Whether the ring has all its replicas when the faults begin, and at most one node is faulty.
@@ -221,6 +226,10 @@ impl Scenario {
 
         if scenario.has_link_faults() {
             link_faults::add(&mut rng, &mut scenario);
+        }
+
+        if scenario.has_bursts() {
+            bursts::adapt(&mut scenario);
         }
 
         if !scenario.ways.is_empty() {

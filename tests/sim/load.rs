@@ -16,6 +16,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use crate::availability::Promise;
+use crate::bursts;
 use crate::change_log::expires;
 use crate::fault_counts::Kind;
 use crate::generator::{Load, Scenario, one_of, percent};
@@ -88,8 +89,12 @@ pub(crate) async fn client(world: Arc<World>, number: usize, think: Duration) {
     let plain = percent(&mut rng, world.scenario.load.plain_percent);
     let most = u64::try_from(think.as_millis()).unwrap_or(0) * 2;
 
-    while !world.figures.stop.load(Ordering::Relaxed) {
-        tokio::time::sleep(Duration::from_millis(rng.random_range(0..=most))).await;
+    for count in (0..).take_while(|_| !world.figures.stop.load(Ordering::Relaxed)) {
+        let pause = match world.scenario.has_bursts() {
+            true => bursts::pause_before(count, world.witness.now(), think),
+            false => Duration::from_millis(rng.random_range(0..=most)),
+        };
+        tokio::time::sleep(pause).await;
 
         if !plain
             && world.scenario.ways.contains(&Way::LocalBatch)

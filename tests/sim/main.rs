@@ -13,6 +13,7 @@
 
 mod availability;
 mod ballast;
+mod bursts;
 mod campaign;
 mod change_log;
 mod convergence;
@@ -81,7 +82,7 @@ fn regression_seeds_pass() {
 
 #[test]
 fn the_same_seed_produces_the_same_history() {
-    for seed in [2, 3, 5, link_faults::FIRST_SEED, ways::FIRST_SEED + 5, ballast::FIRST_SEED] {
+    for seed in [2, 3, 5, link_faults::FIRST_SEED, ways::FIRST_SEED + 5, ballast::FIRST_SEED, bursts::FIRST_SEED] {
         let [first, second] = [replay(seed, Timeline::Kept), replay(seed, Timeline::Kept)];
         let text = |outcome: &run::Outcome| outcome.timeline.iter().map(ToString::to_string).collect::<Vec<_>>();
         let first = text(&first);

@@ -170,6 +170,10 @@ fn make(scenario: Scenario, timeline: Timeline) -> Arc<World> {
         ring.switch().enable_bundles();
     }
 
+    if scenario.has_bursts() {
+        ring.switch().simulate_cluster();
+    }
+
     witness.begin(ring.clock());
     World::new(ring, scenario, witness, keys)
 }

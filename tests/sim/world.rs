@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
+use crate::bursts::Reached;
 use crate::fault_counts::{Fired, Kind};
 use crate::generator::{NodeSpec, Scenario};
 use crate::history::{ProcessId, What, Witness};
@@ -539,7 +540,9 @@ impl World {
     }
 
     pub(crate) fn collect(&self) {
-        let reached = self.witness.ask(|judge| std::mem::take(&mut judge.reached));
+        let mut reached = self.witness.ask(|judge| std::mem::take(&mut judge.reached));
+        reached.add(Reached::RelayedResponse, self.witness.ask(|judge| judge.gates.relayed));
+        reached.add(Reached::BundledPlainRequest, self.ring.switch().bundled_plain_requests());
         self.fired.lock().unwrap_or_else(PoisonError::into_inner).merge(&reached);
 
         self.witness.ask(|judge| {

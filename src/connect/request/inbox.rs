@@ -10,6 +10,7 @@ use std::time::Duration;
 use async_nats::{Client, HeaderMap, Message, StatusCode, Subject};
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -80,7 +81,7 @@ fn deliver(
             // subject.
             acknowledging_stream(&message.payload).iter().for_each(|name| events.log_stream_capture(name))
         }
-        ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Bundled(token) => {
+        ReplyTo::Single(token) | ReplyTo::Offer(token) | ReplyTo::Relay(token) | ReplyTo::Bundled(token) => {
             let is_for_subscriber = pending.responder(token) == Some(ExpectedResponder::Subscriber);
             let capturing_stream = if is_for_subscriber { acknowledging_stream(&message.payload) } else { None };
 
@@ -161,9 +162,44 @@ impl Inbox {
 
     /// Queues a request to a node in a bundle. Returns `None`, and sends nothing, if it cannot be bundled now.
     pub(crate) fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<BundledRequest> {
-        let request = self.bundler.queue_request(subject, payload, || self.is_busy())?;
+        self.queue_request_for(ExpectedResponder::Subscriber, subject, payload)
+    }
+
+    fn queue_request_for(&self, responder: ExpectedResponder, subject: &str, payload: &[u8]) -> Option<BundledRequest> {
+        let request = self.bundler.queue_request(responder, subject, payload, || self.is_busy())?;
         self.requests.fetch_add(1, Ordering::Relaxed);
         Some(request)
+    }
+
+    /// Forwards a plain client's request to a node, in a bundle if the connection is busy and `may_bundle` holds.
+    /// Returns as soon as the request has its place among the connection's messages, with the wait for its response.
+    pub(crate) async fn forward(
+        &self,
+        subject: String,
+        may_bundle: bool,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<BoxFuture<'static, Result<Message, InboxError>>, InboxError> {
+        if let Some(mut request) = self.queue_request_for(ExpectedResponder::Service, &subject, &payload) {
+            return Ok(Box::pin(async move {
+                request.wait_until_late().await;
+                request.response(&subject, Duration::ZERO, timeout).await
+            }));
+        }
+
+        let offers = may_bundle && self.is_busy() && self.bundler.is_offer_due(&subject);
+        let reply_to = if offers { ReplyTo::Offer } else { ReplyTo::Relay };
+        self.requests.fetch_add(1, Ordering::Relaxed);
+
+        let deadline = Instant::now() + timeout;
+        let token = self.pending.reserve();
+        let mut request = self.pending.add(token, ExpectedResponder::Service);
+
+        let reply = Some(reply_to(token).at(&self.prefix));
+        let message = Outbound { subject: subject.into(), reply, headers: None, payload };
+        Box::pin(self.bundler.send_single(message, None)).await?;
+
+        Ok(Box::pin(async move { request.response(deadline).await }))
     }
 
     /// Sends a request to a node, in a bundle if the connection is busy.

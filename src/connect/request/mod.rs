@@ -19,7 +19,7 @@ mod stream_ack;
 
 pub(crate) use bundle::{
     BUNDLED_PAYLOAD_MAX_BYTES, BundledReply, BundledRequest, Bundler, Outbound, ReplyTo, RequestBundle, SEND_TIMEOUT,
-    add_frame, subject_of_response_parts,
+    add_frame, is_reply_to_node_request, subject_of_response_parts,
 };
 pub(crate) use inbox::Inbox;
 pub(crate) use parts::{Reassembly, split_into_parts};

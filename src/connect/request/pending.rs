@@ -31,6 +31,8 @@ const SWEEPS_UNTIL_LATE: u8 = 4;
 pub(crate) enum ExpectedResponder {
     /// A node or other subscriber. Acknowledgements from a stream that also captures the subject are ignored.
     Subscriber,
+    /// A node that responds in a service's own format, which may look like a stream's acknowledgement.
+    Service,
     /// JetStream, or this connection itself.
     Server,
 }
@@ -183,11 +185,11 @@ impl PendingRequests {
         PendingRequest { requests: Arc::clone(self), token, has_entry: true }
     }
 
-    /// Adds a request to a subscriber that can wait with [`PendingRequest::poll_until_late`].
-    pub(super) fn add_swept(self: &Arc<Self>, token: u64) -> PendingRequest {
+    /// Adds a request that can wait with [`PendingRequest::poll_until_late`].
+    pub(super) fn add_swept(self: &Arc<Self>, token: u64, responder: ExpectedResponder) -> PendingRequest {
         let mut table = self.table();
         let sweeps_left = if table.sweep == SweepState::Stopped { 0 } else { SWEEPS_UNTIL_LATE };
-        let entry = RequestEntry { responder: ExpectedResponder::Subscriber, sweeps_left, result: None, waker: None };
+        let entry = RequestEntry { responder, sweeps_left, result: None, waker: None };
 
         table.entries.insert(token, entry);
 
@@ -293,6 +295,12 @@ impl PendingRequest {
         self.poll_result(context, gives_up).map(|result| Some(result?.ok()?.into_payload()))
     }
 
+    /// Waits without a timer until the request has its result or is late.
+    pub(super) async fn wait_until_late(&mut self) {
+        let is_over = |entry: &RequestEntry| entry.result.is_some() || entry.sweeps_left == 0;
+        poll_fn(|context| self.poll_result(context, is_over)).await;
+    }
+
     pub(super) async fn response(&mut self, deadline: Instant) -> Result<Message, InboxError> {
         let result = tokio::time::timeout_at(deadline, poll_fn(|context| self.poll_result(context, |_| false))).await;
         result.ok().flatten().unwrap_or(Err(InboxError::Timeout)).map(InboxResponse::into_message)
@@ -356,7 +364,7 @@ mod tests {
     async fn an_unanswered_request_becomes_late_and_still_gets_its_response() {
         let (requests, _sweeper) = swept_table();
         for token in 0..2 {
-            let mut request = requests.add_swept(token);
+            let mut request = requests.add_swept(token, ExpectedResponder::Subscriber);
             assert_eq!(until_late(&mut request).await, (None, 40));
             assert!(requests.table().sweep == SweepState::Idle);
 
@@ -370,8 +378,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_keeps_its_first_result() {
         let (requests, _sweeper) = swept_table();
-        let mut answered = requests.add_swept(0);
-        let mut failed = requests.add_swept(1);
+        let mut answered = requests.add_swept(0, ExpectedResponder::Subscriber);
+        let mut failed = requests.add_swept(1, ExpectedResponder::Subscriber);
 
         respond(&requests, 0, "first");
         requests.fail(0..2, &InboxError::NoResponders);
@@ -384,10 +392,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn every_request_is_late_once_the_sweeper_has_stopped() {
         let (requests, sweeper) = swept_table();
-        let mut earlier = requests.add_swept(0);
+        let mut earlier = requests.add_swept(0, ExpectedResponder::Subscriber);
         sweeper.abort();
         assert_eq!(until_late(&mut earlier).await, (None, 0));
-        assert_eq!(until_late(&mut requests.add_swept(1)).await, (None, 0));
+        assert_eq!(until_late(&mut requests.add_swept(1, ExpectedResponder::Subscriber)).await, (None, 0));
         assert_eq!(requests.len(), 1);
     }
 
@@ -397,11 +405,11 @@ mod tests {
         let first = requests.reserve();
         let other_block = requests.reserve();
 
-        drop(requests.add_swept(first));
+        drop(requests.add_swept(first, ExpectedResponder::Subscriber));
         assert!(requests.table().entries.blocks.is_empty());
 
-        let mut second = requests.add_swept(first + 1);
-        let mut other = requests.add_swept(other_block);
+        let mut second = requests.add_swept(first + 1, ExpectedResponder::Subscriber);
+        let mut other = requests.add_swept(other_block, ExpectedResponder::Subscriber);
         for (token, payload) in
             [(first, "abandoned"), (first + 2, "unused"), (first + 1, "second"), (other_block, "other")]
         {

@@ -555,7 +555,7 @@ impl Executor {
     }
 
     /// The last step of a drain: ends the subscriptions, and waits until `peers` no longer route to this node and
-    /// accepted queries have their responses. The state machine limits the wait.
+    /// accepted requests have their responses. The state machine limits the wait.
     fn disconnect(&self, peers: Vec<NodeId>) {
         let subscriptions = Arc::clone(&self.subscriptions);
         let parts = Arc::clone(&self.parts);
@@ -569,7 +569,7 @@ impl Executor {
                 peers.iter().map(|peer| transfer::notify_leave(&*parts.bus, subject::node(&parts.ring, peer), &epochs));
 
             futures::future::join_all(notifications).await;
-            ingress.finish_queries().await;
+            futures::future::join(ingress.finish_queries(), ingress.server.finish_relays()).await;
             Input::LetGone
         });
     }

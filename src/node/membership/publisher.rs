@@ -20,7 +20,7 @@ use crate::ring::{Wait, WaitReport};
 use crate::rpc::{Loss, RouteTable};
 use crate::service::Gate;
 use crate::service::Service;
-use crate::types::{CollectByInsertion, NodeName, Time};
+use crate::types::{Capability, CollectByInsertion, NodeName, Time};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -75,6 +75,7 @@ impl StatePublisher {
             if let Some(replicas) = replicas {
                 replicas.prune_restored(&machine);
                 replicas.facts().refresh(&machine);
+                table.set_inbox_relay(replicas.facts().member_without(Capability::InboxRelay).is_none());
             }
 
             self.gates.borrow().set_suspension_limit(machine.max_suspension());

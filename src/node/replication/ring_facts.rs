@@ -100,7 +100,7 @@ impl RingFacts {
     }
 
     /// A member that lacks `capability`, if any.
-    pub(super) fn member_without(&self, capability: Capability) -> Option<NodeName> {
+    pub(in crate::node) fn member_without(&self, capability: Capability) -> Option<NodeName> {
         self.lacking.lock().unwrap_or_else(PoisonError::into_inner).get(&capability).cloned()
     }
 

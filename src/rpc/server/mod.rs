@@ -4,9 +4,9 @@
 //! Requests come from the network or from this process. Each gets exactly one response, from the node that executes or
 //! rejects it. `execution` has the ownership rules that all of them obey.
 //!
-//! Start at `Server::dispatch`, which takes a request as a `Job`. An admitted request continues in `execute`. A call
-//! that arrived in a bundle starts at `Server::try_call`, and a typed command of this process at
-//! `Execution::admit_local`. They become jobs only if they cannot be executed at once.
+//! Start at `Server::dispatch`, which takes a request as a `Job`. An admitted request continues in `execute`, and one
+//! for another node in `forward`. A call that arrived in a bundle starts at `Server::try_call`, and a typed command of
+//! this process at `Execution::admit_local`. They become jobs only if they cannot be executed at once.
 //!
 //! An application needs only [`RequestObserver`], to collect its own metrics, and [`ServerLimits`].
 
@@ -15,6 +15,7 @@ mod confirm;
 mod delay;
 mod execute;
 mod execution;
+mod forward;
 mod held;
 mod job;
 mod key_queue;
@@ -43,11 +44,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::rpc::routes::{PreparedRoute, Route};
+use crate::rpc::routes::PreparedRoute;
 use crate::rpc::transport::micro::MicroService;
-use crate::rpc::wire::envelope::{CallTiming, MAX_HOPS};
-use crate::rpc::wire::subject::Intent;
-use crate::rpc::wire::{Message, Reply, reply_relay};
+use crate::rpc::wire::Reply;
+use crate::rpc::wire::envelope::CallTiming;
 use crate::service::{Grant, Service};
 use crate::types::guard::{self, Guard};
 use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeName, PartitionId, Time, split_operation};
@@ -55,6 +55,7 @@ use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeName, PartitionId, T
 pub(crate) use execute::CallScratch;
 pub(crate) use execution::{BorrowedExecution, Conclusion};
 use execution::{Denial, Execution, KeyPermit, RoutedRequest};
+use forward::Relays;
 use held::{HoldOutcome, Obstacle};
 pub use job::Job;
 use job::ParkedJob;
@@ -145,6 +146,7 @@ pub struct Server {
     running: AtomicUsize,
     /// The responses that wait, for each lane. The limit on running requests bounds them.
     waiting: Vec<Arc<WorkQueue<WaitingResponse>>>,
+    relays: Relays,
     /// See [`Service::calls_per_key`].
     calls_per_key: Option<NonZeroUsize>,
     /// See [`Service::is_builtin`].
@@ -176,6 +178,7 @@ impl Server {
             slots,
             running: AtomicUsize::new(0),
             waiting: (0..lanes).map(|_| WorkQueue::new()).collect(),
+            relays: Relays::new(),
             calls_per_key,
             is_builtin,
             closed: AtomicBool::new(false),
@@ -285,7 +288,7 @@ impl Server {
     }
 
     /// Holds the first write of a `resuming` queue. Then forwards it, rejects it or returns it to the queue.
-    async fn hold(&self, job: Job, obstacle: Obstacle) {
+    async fn hold(self: &Arc<Self>, job: Job, obstacle: Obstacle) {
         let followers_reached_at = match held::hold(&self.parts, &job, obstacle).await {
             Ok(HoldOutcome::Forward(route, timing)) => return self.forward(job, &route.route, timing).await,
             Err(rejection) => return self.reject(job, rejection).await,
@@ -515,48 +518,6 @@ impl Server {
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection), || false).await;
     }
 
-    /// Forwards a request to the owner, which responds directly to the caller. A local request is rejected as not
-    /// executed instead, so that its router resends it.
-    async fn forward(&self, job: Job, route: &Route, timing: CallTiming) {
-        let reply = match &job.answer {
-            ResponseTarget::Here(_) => {
-                return self.reject(job, Refusal::NotExecuted("the partition is owned by another node".into())).await;
-            }
-            ResponseTarget::Nobody => None,
-            ResponseTarget::Plain(reply) if job.hops == 0 && self.needs_reply_relay(reply, job.partition) => {
-                Some(reply_relay::relay_subject(&self.parts.me, &route.subject, job.partition, reply))
-            }
-            ResponseTarget::Native(reply) | ResponseTarget::Plain(reply) => Some(reply.clone()),
-        };
-
-        if guard::holds(Guard::HopLimit) && job.hops >= MAX_HOPS {
-            let reason = format!("the request was forwarded {MAX_HOPS} times without reaching the owner");
-            return self.reject(job, Refusal::NotExecuted(reason)).await;
-        }
-
-        let sent = match job.encode_forwarded(route, self.parts.clock.now(), timing) {
-            Ok(payload) => {
-                let intent =
-                    if job.request.once.is_some_and(|dedup| dedup.again) { Intent::Again } else { Intent::Call };
-                let subject = intent.at(&route.subject);
-                self.parts.bus.publish(Message { subject, reply, headers: Vec::new(), payload }).await
-            }
-            Err(error) => return self.reject(job, Refusal::NotExecuted(error.to_string())).await,
-        };
-
-        if let Err(error) = sent {
-            self.reject(job, Refusal::NotExecuted(error.to_string())).await;
-        }
-    }
-
-    /// Whether the response to a plain client must be relayed through this node: because the owner could not reach the
-    /// client, or because the partition is lost and this node must turn "no responders" into an error that says so.
-    fn needs_reply_relay(&self, reply: &str, partition: PartitionId) -> bool {
-        // With a deadline of zero, any loss is reported.
-        let is_lost = || self.parts.table.loss_reason(partition, Time::ZERO, Time::ZERO).is_some();
-        reply_relay::is_needed(&*self.parts.bus, reply) || is_lost()
-    }
-
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.
     pub fn park_partition(self: &Arc<Self>, partition: PartitionId, epoch: Epoch) {
         let Some(mut slot) = self.slot(partition) else { return };
@@ -773,6 +734,7 @@ impl Server {
             }
         }
 
+        self.relays.close();
         self.tasks.close();
         let _ = tokio::time::timeout(timeout, self.tasks.wait()).await;
 

@@ -219,11 +219,16 @@ pub(crate) fn relayed_response(
     loss_reason: impl FnOnce() -> Option<String>,
 ) -> Message {
     if reply_relay::is_no_responders(&message) {
-        let reason = loss_reason().unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
-        return plain_message(client, Err(Refusal::NotExecuted(reason)));
+        return unreachable_owner(client, loss_reason());
     }
 
     Message { subject: client, reply: None, ..message }
+}
+
+/// The error for a plain client whose forwarded request got "no responders".
+pub(super) fn unreachable_owner(client: String, loss_reason: Option<String>) -> Message {
+    let reason = loss_reason.unwrap_or_else(|| "the partition's owner is not reachable".to_owned());
+    plain_message(client, Err(Refusal::NotExecuted(reason)))
 }
 
 fn error_headers(rejection: &Refusal) -> Headers {

@@ -97,6 +97,9 @@ pub trait QueuedRequest: Send + Sync {
     ) -> BoxFuture<'static, Result<Message, RequestError>>;
 }
 
+/// The wait for the response to a request that [`Bus::forward`] has sent.
+pub(in crate::rpc) type OwnerResponse = BoxFuture<'static, Result<Message, RequestError>>;
+
 /// Core NATS, as the ring uses it. Embedders only pass on the one from [`Ring::bus`](crate::Ring::bus).
 #[async_trait]
 pub trait Bus: Send + Sync + 'static {
@@ -124,6 +127,14 @@ pub trait Bus: Send + Sync + 'static {
     fn queue_request(&self, subject: &str, payload: &[u8]) -> Option<Box<dyn QueuedRequest>> {
         let _ = (subject, payload);
         None
+    }
+
+    /// Sends a plain client's request to its owner, in order with published messages, and in a bundle if there are
+    /// enough others. Returns the wait for the response, which lasts at most `timeout`.
+    #[doc(hidden)]
+    async fn forward(&self, subject: String, payload: Bytes, timeout: Duration) -> Result<OwnerResponse, BusError> {
+        let _ = (subject, payload, timeout);
+        Err(BusError::Client("this bus cannot relay responses".to_owned()))
     }
 
     /// Subscribes, optionally in a queue group. At most `capacity` unread messages are buffered; the excess is dropped

@@ -33,6 +33,7 @@ pub mod status;
 pub mod subject;
 
 pub(crate) use batch::BATCH_OPERATION;
+pub(super) use bus::OwnerResponse;
 pub use bus::{Bus, BusError, Headers, Message, QueuedRequest, RequestError, Source, Subscription, UNREADABLE_HEADER};
 pub(crate) use call::REQUEST_ID_HEADER;
 pub(super) use call::may_write;

@@ -2,8 +2,11 @@
 //!
 //! An owner normally replies to the client directly, which fails in two cases. If the client is in another account, the
 //! NATS server forbids forwarding its reply subject. In a cluster, a reply through a third server can arrive before the
-//! client's new subscription has propagated, and is lost. In both cases the owner replies instead to a *relay subject*
-//! of the node that received the request. The client's reply subject is encoded in the relay subject.
+//! client's new subscription has propagated, and is lost. In both cases the owner replies instead to the node that
+//! received the request.
+//!
+//! That node usually awaits the response in its inbox (`server::forward`). If a member of the ring is too old for that,
+//! or too many responses are awaited, it uses a *relay subject*, in which the client's reply subject is encoded.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;

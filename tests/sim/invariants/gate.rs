@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use nats_ring::rpc::Message;
 use nats_ring::rpc::envelope::{CallHead, MAX_HOPS, ReplyHead, open};
 use nats_ring::testing::{NodeProcess, ObservedWrite};
@@ -37,6 +38,8 @@ struct Call {
     is_plain_read: bool,
     /// A batch. Each response passes the gate individually; waiting for the rest is equivalent to network delay.
     is_together: bool,
+    /// The node that awaits the response, to relay it to a plain client.
+    relayed_by: Option<NodeProcess>,
     /// The request ID.
     named: Option<RequestId>,
     /// The target epoch at each hop count.
@@ -56,6 +59,10 @@ pub(crate) struct Gates {
     replaced: HashSet<(NodeProcess, RequestId)>,
     /// The first attempts that each process has executed while suspended, since it last published a message.
     unconfirmed: HashMap<NodeProcess, Vec<(RequestId, Way)>>,
+    /// The results that have passed an owner's gate, with the node that may relay each.
+    relayable: HashSet<(NodeProcess, Bytes)>,
+    /// Results that were relayed.
+    pub(crate) relayed: u64,
     /// The first violation that is due to a missing ownership check.
     first_missed_check: Option<(Broken, Way, Guard)>,
     /// Requests that were executed by suspended nodes.
@@ -74,6 +81,8 @@ impl Gates {
             calls: HashMap::default(),
             replaced: HashSet::default(),
             unconfirmed: HashMap::default(),
+            relayable: HashSet::default(),
+            relayed: 0,
             first_missed_check: None,
             executed_suspended: 0,
             duplicates: false,
@@ -199,7 +208,8 @@ impl Gates {
             && is_call(&message.subject)
         {
             let is_plain_read = message.subject.ends_with(".get");
-            self.calls.entry(reply.clone()).or_default().is_plain_read |= is_plain_read;
+            let new_call = || Call { relayed_by: by.filter(|_| is_plain_call(message)).cloned(), ..Call::default() };
+            self.calls.entry(reply.clone()).or_insert_with(new_call).is_plain_read |= is_plain_read;
         }
 
         self.goes_onwards(message)?;
@@ -212,11 +222,18 @@ impl Gates {
         }
 
         let is_together = self.calls.get(&message.subject).is_some_and(|call| call.is_together);
-        ensure(is_together || self.may_go_on(by, local), ANSWERS, || {
+        let is_relayed = !self.relayable.is_empty() && self.relayable.contains(&(by.clone(), message.payload.clone()));
+        self.relayed += u64::from(is_relayed);
+
+        ensure(is_together || is_relayed || self.may_go_on(by, local), ANSWERS, || {
             format!("{by} at {local:?} of its clock, its last heartbeat was sent at {:?}", self.beats.get(by))
         })?;
 
         let Some(call) = self.calls.get_mut(&message.subject) else { return Ok(()) };
+
+        if let Some(relay) = &call.relayed_by {
+            self.relayable.insert((relay.clone(), message.payload.clone()));
+        }
 
         let replaced = call.named.filter(|id| self.replaced.contains(&(by.clone(), *id)));
         ensure(replaced.is_none(), REPLACED, || format!("{by} at {local:?} of its clock: {replaced:?}"))?;
@@ -241,6 +258,11 @@ fn is_call(subject: &str) -> bool {
         Some("node") => subject.ends_with(".call"),
         _ => true,
     }
+}
+
+/// Whether the message is a plain client's request on its way from one node to another.
+fn is_plain_call(message: &Message) -> bool {
+    open::<CallHead>(&message.payload).is_ok_and(|(head, _)| head.plain)
 }
 
 /// Whether the message is a result rather than a rejection.

@@ -27,6 +27,7 @@ use nats_ring::rpc::envelope::{OfferHead, open};
 use nats_ring::testing::{NodeProcess, Observed, ObservedWrite, StoreChange};
 use nats_ring::types::{DedupInfo, Epoch, FencingToken, NodeId, NodeName, PartitionId, Time};
 
+use crate::bursts::{Reached, Rounds};
 use crate::fault_counts::Fired;
 use crate::generator::{FaultClass, Scenario};
 use crate::history::{ProcessId, Term};
@@ -101,6 +102,8 @@ pub(crate) struct Judge {
     pub(crate) deadlines: Deadlines,
     /// Counts of executions, by their way into the engine.
     pub(crate) reached: Fired,
+    /// `Some` in a run with bursts.
+    rounds: Option<Rounds>,
     /// Present while saturated links are the only trouble.
     pub(crate) saturation: Option<Saturation>,
     /// See [`Scenario::keeps_quorum_writes`].
@@ -160,6 +163,7 @@ impl Judge {
             sizes: SetSizes::new(partitions, scenario.sets_known_after()),
             deadlines: Deadlines::default(),
             reached: Fired::default(),
+            rounds: scenario.has_bursts().then(Rounds::default),
             saturation: None,
             keeps_quorum_writes: scenario.keeps_quorum_writes(),
             parked: scenario.parked,
@@ -263,6 +267,13 @@ impl Judge {
             Observed::Published { by, local, message } => {
                 self.note_offer(message);
                 self.saturation.iter_mut().for_each(|saturation| saturation.published(message));
+
+                if let (Some(rounds), Some(by)) = (&mut self.rounds, by)
+                    && rounds.is_accumulated(at, by, message)
+                {
+                    self.reached.add(Reached::AccumulatedRound, 1);
+                }
+
                 self.gates.published(*by, *local, message)
             }
             Observed::Store(StoreChange::Removed { key }) => {

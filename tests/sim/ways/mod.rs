@@ -31,7 +31,8 @@ pub(crate) enum Way {
     AsynchronousJob,
 }
 
-const WAYS: &[Way] = &[Way::LocalCommand, Way::LocalBatch, Way::BundledCall, Way::SynchronousJob, Way::AsynchronousJob];
+pub(crate) const WAYS: &[Way] =
+    &[Way::LocalCommand, Way::LocalBatch, Way::BundledCall, Way::SynchronousJob, Way::AsynchronousJob];
 
 /// Seeds select each way in turn, and then all of them. A request that cannot take a selected way becomes a job.
 pub(crate) fn selected_by(seed: u64) -> &'static [Way] {

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::pending::{InboxError, PendingRequest, PendingRequests};
+use super::pending::{ExpectedResponder, InboxError, PendingRequest, PendingRequests};
 use super::response_marks::{RESPONSE_MARKS, RESPONSE_MARKS_MAX_BYTES, is_standard_inbox, shares_inbox_prefix};
 use crate::connect::link::{PayloadLimit, is_connected};
 use crate::connect::raw::protocol::fits_control_line;
@@ -35,7 +35,7 @@ pub(super) use queue::FRAMES_MAX;
 use queue::{Bundle, BundleSupport, PeerSupport, Queued, SendQueue};
 pub(crate) use received::{BundledReply, RequestBundle};
 pub(super) use wire::{ACCEPTANCE, frames};
-pub(crate) use wire::{ReplyTo, add_frame, subject_of_response_parts};
+pub(crate) use wire::{ReplyTo, add_frame, is_reply_to_node_request, subject_of_response_parts};
 
 /// Maximum wait for space in the NATS client's send queue, which stays full only if the server is stuck.
 pub(crate) const SEND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,6 +65,11 @@ impl BundledRequest {
     /// after about 40 ms. [`Self::response`] then gives its result.
     pub(crate) fn poll_until_late(&mut self, context: &Context<'_>) -> Poll<Option<Bytes>> {
         self.request.poll_until_late(context)
+    }
+
+    /// Like `poll_until_late`, but leaves any result to [`Self::response`].
+    pub(super) async fn wait_until_late(&mut self) {
+        self.request.wait_until_late().await;
     }
 
     /// Waits for the response until `timeout` after the request was queued, which was `waited` ago.
@@ -131,6 +136,7 @@ impl Bundler {
     /// Queues a request in a bundle. A new bundle is started only if `is_busy` and the subject accepts bundles.
     pub(super) fn queue_request(
         &self,
+        responder: ExpectedResponder,
         subject: &str,
         payload: &[u8],
         is_busy: impl FnOnce() -> bool,
@@ -144,7 +150,7 @@ impl Bundler {
         let token = bundle.next_token(|| pending.reserve());
 
         bundle.add(token, payload);
-        let request = pending.add_swept(token);
+        let request = pending.add_swept(token, responder);
         self.wake_sender();
 
         Some(BundledRequest { request, sender: Arc::clone(&self.sender) })

@@ -23,6 +23,8 @@ pub(crate) enum ReplyTo {
     Single(u64),
     /// An unbundled request whose sender offers to send bundles.
     Offer(u64),
+    /// An unbundled request of a plain client, whose response the sender relays.
+    Relay(u64),
     /// A bundle of requests, identified by its first token. Nodes never reply here; the server does if there are no
     /// responders.
     Bundle(u64),
@@ -43,6 +45,7 @@ impl ReplyTo {
         let reply_to = match kind {
             "" => Self::Single(digits.parse().ok()?),
             "offer-" => Self::Offer(digits.parse().ok()?),
+            "relay-" => Self::Relay(digits.parse().ok()?),
             "bundle-" => Self::Bundle(digits.parse().ok()?),
             "bundled-" => Self::Bundled(digits.parse().ok()?),
             "part-" => Self::Part(digits.parse().ok()?),
@@ -58,6 +61,7 @@ impl ReplyTo {
         let (kind, token) = match self {
             Self::Single(token) => ("", token),
             Self::Offer(token) => ("offer-", token),
+            Self::Relay(token) => ("relay-", token),
             Self::Bundle(token) => ("bundle-", token),
             Self::Bundled(token) => ("bundled-", token),
             Self::Part(token) => ("part-", token),
@@ -86,6 +90,11 @@ pub(crate) fn subject_of_response_parts(reply: &str) -> Option<String> {
     // Other subjects end with a number too.
     let has_inbox_id = inbox.rsplit('.').nth(1).is_some_and(|id| id.len() == INBOX_ID_CHARS);
     has_inbox_id.then(|| ReplyTo::Part(token).at(inbox))
+}
+
+/// Whether `reply` is of a kind that is used only for requests to a node's own subject.
+pub(crate) fn is_reply_to_node_request(reply: &str) -> bool {
+    matches!(ReplyTo::parse(reply), Some((_, ReplyTo::Offer(_) | ReplyTo::Relay(_) | ReplyTo::Bundled(_))))
 }
 
 pub(crate) fn add_frame(bundle: &mut Vec<u8>, token: u64, payload: &[u8]) {
@@ -118,6 +127,7 @@ mod tests {
         for (reply_to, subject) in [
             (ReplyTo::Single(7), "in.x.7"),
             (ReplyTo::Offer(7), "in.x.offer-7"),
+            (ReplyTo::Relay(7), "in.x.relay-7"),
             (ReplyTo::Bundle(7), "in.x.bundle-7"),
             (ReplyTo::Bundled(7), "in.x.bundled-7"),
             (ReplyTo::Part(7), "in.x.part-7"),

@@ -5,40 +5,49 @@
 
 use tokio::sync::mpsc;
 
+use super::MemSwitch;
 use super::routed::{INBOX_PREFIX, Routed, inbox_of};
 use crate::connect::{BUNDLED_PAYLOAD_MAX_BYTES, ReplyTo, add_frame};
 use crate::rpc::wire::Message;
 use crate::rpc::wire::envelope::{CallHead, open};
 use crate::rpc::wire::subject::{Intent, last_token};
 
-/// The token of a message that a real connection could have bundled: a small first attempt, sent by its caller.
-fn token_of(message: &Message) -> Option<u64> {
+/// The token and head of a message that a real connection could have bundled: a small first attempt, sent by the bus
+/// that awaits its response. In a cluster, that includes the first hop of a plain request.
+fn bundled_call(message: &Message, is_clustered: bool) -> Option<(u64, CallHead)> {
     let is_first_attempt = last_token(&message.subject) == Intent::Call.token();
     if !is_first_attempt || !message.headers.is_empty() || message.payload.len() > BUNDLED_PAYLOAD_MAX_BYTES {
         return None;
     }
 
     let (head, _) = open::<CallHead>(&message.payload).ok()?;
-    if head.plain || head.hops > 0 {
+    let is_awaited_by_sender = if head.plain { is_clustered && head.hops == 1 } else { head.hops == 0 };
+    if !is_awaited_by_sender {
         return None;
     }
 
-    inbox_of(message.reply.as_ref()?)
+    Some((inbox_of(message.reply.as_ref()?)?, head))
 }
 
 /// If `first` can be bundled, replaces it by a bundle that also has the calls directly behind it. Returns the message
 /// that ended the bundle, which must be read next.
-pub(super) fn bundle_waiting(first: &mut Message, waiting: &mut mpsc::Receiver<Routed>) -> Option<Routed> {
-    let first_token = token_of(first)?;
+pub(super) fn bundle_waiting(
+    first: &mut Message,
+    waiting: &mut mpsc::Receiver<Routed>,
+    switch: &MemSwitch,
+) -> Option<Routed> {
+    let is_clustered = switch.state().is_clustered;
+    let (first_token, _) = bundled_call(first, is_clustered)?;
     let mut frames = Vec::new();
     add_frame(&mut frames, first_token, &first.payload);
 
     let next = loop {
         let Ok(routed) = waiting.try_recv() else { break None };
 
-        match token_of(&routed.message) {
-            Some(token) if routed.message.subject == first.subject => {
-                add_frame(&mut frames, token, &routed.message.payload)
+        match bundled_call(&routed.message, is_clustered) {
+            Some((token, head)) if routed.message.subject == first.subject => {
+                add_frame(&mut frames, token, &routed.message.payload);
+                switch.state().bundled_plain_requests += u64::from(head.plain);
             }
             _ => break Some(routed),
         }

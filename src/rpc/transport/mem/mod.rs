@@ -24,7 +24,7 @@ use futures::Stream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::rpc::wire::{Bus, BusError, Headers, Message, RequestError, Source, Subscription};
+use crate::rpc::wire::{Bus, BusError, Headers, Message, OwnerResponse, RequestError, Source, Subscription};
 use crate::types::{Process, RandomSource};
 
 use delivery::DeliveryQueue;
@@ -68,6 +68,9 @@ struct SwitchState {
     fault_counts: BusFaultCounts,
     rng: RandomSource,
     has_bundles: bool,
+    is_clustered: bool,
+    /// Forwarded plain requests that joined the bundle of an earlier call.
+    bundled_plain_requests: u64,
 }
 
 /// Observes the messages published on a bus.
@@ -139,6 +142,8 @@ impl MemSwitch {
             fault_counts: BusFaultCounts::default(),
             rng: RandomSource::seeded(seed),
             has_bundles: false,
+            is_clustered: false,
+            bundled_plain_requests: 0,
         };
 
         let wake_delivery = tokio::sync::Notify::new();
@@ -180,6 +185,18 @@ impl MemSwitch {
     #[doc(hidden)]
     pub fn enable_bundles(&self) {
         self.state().has_bundles = true;
+    }
+
+    /// Makes the buses report a cluster, in which nodes relay the responses to the plain requests that they forward.
+    #[doc(hidden)]
+    pub fn simulate_cluster(&self) {
+        self.state().is_clustered = true;
+    }
+
+    /// The number of forwarded plain requests that have joined the bundle of an earlier call.
+    #[doc(hidden)]
+    pub fn bundled_plain_requests(&self) -> u64 {
+        self.state().bundled_plain_requests
     }
 
     /// Sets the faults for future messages. Delays already assigned are unchanged.
@@ -247,6 +264,40 @@ impl MemBus {
         if size > limit { Err(BusError::TooLarge { size, limit }) } else { Ok(()) }
     }
 
+    /// Sends a request, and returns the wait for its response.
+    fn send_request(
+        &self,
+        subject: String,
+        headers: Headers,
+        payload: Bytes,
+        timeout: Duration,
+    ) -> Result<impl Future<Output = Result<Message, RequestError>> + use<>, BusError> {
+        self.check(&subject, &headers, &payload)?;
+        let (tx, rx) = oneshot::channel();
+        let inbox = {
+            let mut state = self.switch.state();
+            state.last_inbox += 1;
+
+            let inbox = state.last_inbox;
+            state.requesters.insert(inbox, (tx, Arc::clone(&self.port)));
+            inbox
+        };
+
+        let inbox_guard = InboxGuard::new(self.clone(), inbox);
+        let reply = [INBOX_PREFIX, &inbox.to_string()].concat();
+        self.send_to_switch(Message { subject: subject.clone(), reply: Some(reply), headers, payload });
+
+        Ok(async move {
+            let _inbox_guard = inbox_guard;
+
+            match tokio::time::timeout(timeout, rx).await {
+                Ok(Ok(Some(response))) => Ok(response),
+                Ok(Ok(None)) => Err(RequestError::NoResponders(subject)),
+                _ => Err(RequestError::Timeout(subject, timeout)),
+            }
+        })
+    }
+
     fn send_to_switch(&self, mut message: Message) {
         bundles::restore_inboxes(&mut message);
 
@@ -275,26 +326,11 @@ impl Bus for MemBus {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Message, RequestError> {
-        self.check(subject, &headers, &payload)?;
-        let (tx, rx) = oneshot::channel();
-        let inbox = {
-            let mut state = self.switch.state();
-            state.last_inbox += 1;
+        self.send_request(subject.to_owned(), headers, payload, timeout)?.await
+    }
 
-            let inbox = state.last_inbox;
-            state.requesters.insert(inbox, (tx, Arc::clone(&self.port)));
-            inbox
-        };
-
-        let _inbox_guard = InboxGuard::new(self.clone(), inbox);
-        let reply = [INBOX_PREFIX, &inbox.to_string()].concat();
-        self.send_to_switch(Message { subject: subject.to_owned(), reply: Some(reply), headers, payload });
-
-        match tokio::time::timeout(timeout, rx).await {
-            Ok(Ok(Some(response))) => Ok(response),
-            Ok(Ok(None)) => Err(RequestError::NoResponders(subject.to_owned())),
-            _ => Err(RequestError::Timeout(subject.to_owned(), timeout)),
-        }
+    async fn forward(&self, subject: String, payload: Bytes, timeout: Duration) -> Result<OwnerResponse, BusError> {
+        Ok(Box::pin(self.send_request(subject, Headers::new(), payload, timeout)?))
     }
 
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
@@ -343,6 +379,10 @@ impl Bus for MemBus {
 
     fn is_connected(&self) -> bool {
         self.port.is_connected()
+    }
+
+    fn is_clustered(&self) -> bool {
+        self.switch.state().is_clustered
     }
 
     fn max_payload(&self) -> usize {
@@ -412,7 +452,8 @@ impl Stream for MemSubscription {
         let Some(mut routed) = next else { return Poll::Ready(None) };
 
         if self.yields_bundles {
-            self.after_bundle = bundles::bundle_waiting(&mut routed.message, &mut self.messages);
+            let Self { messages, switch, after_bundle, .. } = &mut *self;
+            *after_bundle = bundles::bundle_waiting(&mut routed.message, messages, switch);
         }
 
         self.last_routed_at = Some(routed.at);

@@ -25,10 +25,11 @@ use futures::future::BoxFuture;
 
 use crate::connect::{
     BundledRequest, Bundler, Connection, Connections, ExpectedResponder, InboxError, Listener, Outbound,
-    RESPONSE_MARKS, SEND_TIMEOUT, add_response_marks, split_into_parts, subject_of_response_parts,
+    RESPONSE_MARKS, SEND_TIMEOUT, add_response_marks, is_reply_to_node_request, split_into_parts,
+    subject_of_response_parts,
 };
 use crate::rpc::wire::{
-    Bus, BusError, Headers, Message, QueuedRequest, RequestError, Subscription, reply_relay, subject,
+    Bus, BusError, Headers, Message, OwnerResponse, QueuedRequest, RequestError, Subscription, reply_relay, subject,
 };
 use crate::types::{AdmissionBudget, BudgetShare};
 use listener_source::ListenerSource;
@@ -112,10 +113,7 @@ impl NatsBus {
 
     async fn publish_single(&self, message: Message) -> Result<(), BusError> {
         let Message { subject, reply, headers, payload } = message;
-        let payload = match payload.len() {
-            ..COUNTED_PAYLOAD_MIN_BYTES => payload,
-            bytes => AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes).attach(payload),
-        };
+        let payload = charge_outgoing(payload);
 
         let message = Outbound { subject: subject.into(), reply, headers: header_map(&headers)?, payload };
         self.bundler().send_single(message, None).await.map_err(|error| self.to_bus_error(error))
@@ -174,6 +172,14 @@ impl From<&Connections> for NatsBus {
     }
 }
 
+/// Counts a payload against the admission budget until it has been sent.
+fn charge_outgoing(payload: Bytes) -> Bytes {
+    match payload.len() {
+        ..COUNTED_PAYLOAD_MIN_BYTES => payload,
+        bytes => AdmissionBudget::process().charge(BudgetShare::Outgoing, bytes).attach(payload),
+    }
+}
+
 /// The size that the server counts against `max_payload`: the header block and the payload.
 fn message_size(headers: &Headers, payload: &Bytes) -> usize {
     if headers.is_empty() {
@@ -220,6 +226,12 @@ fn from_nats(message: async_nats::Message) -> Message {
         headers: headers.into_iter().chain(no_responders).collect(),
         payload: message.payload,
     }
+}
+
+/// Removes the marks of a response that was addressed to this node. They would mean nothing to a client's inbox.
+fn without_marks(mut response: Message) -> Message {
+    response.headers.retain(|(name, _)| RESPONSE_MARKS.iter().all(|(mark, _)| name != mark));
+    response
 }
 
 fn request_error(error: InboxError, subject: &str, timeout: Duration) -> RequestError {
@@ -305,6 +317,20 @@ impl Bus for NatsBus {
         Some(Box::new(NatsQueuedRequest(self.connection.inbox().queue_request(subject, payload)?)))
     }
 
+    async fn forward(&self, subject: String, payload: Bytes, timeout: Duration) -> Result<OwnerResponse, BusError> {
+        self.check_sendable(&Headers::new(), &payload)?;
+
+        let may_bundle = subject::takes_bundles(&subject);
+        let sent =
+            self.connection.inbox().forward(subject.clone(), may_bundle, charge_outgoing(payload), timeout).await;
+        let response = sent.map_err(|error| self.to_bus_error(error))?;
+
+        Ok(Box::pin(async move {
+            let response = response.await.map_err(|error| request_error(error, &subject, timeout))?;
+            Ok(without_marks(from_nats(response)))
+        }))
+    }
+
     async fn subscribe(&self, subject: &str, queue: Option<&str>, capacity: usize) -> Result<Subscription, BusError> {
         let messages = self.interest(subject, queue, capacity).subscribe().await?;
         Ok(if subject::is_single_node_pattern(subject) { Box::new(JoiningSource::new(messages)) } else { messages })
@@ -337,9 +363,10 @@ impl Bus for NatsBus {
         // Checked here, because `publish` might split the response, and a plain client cannot join the parts.
         self.check_sendable(headers, payload)?;
 
-        // A response relayed through another node must stay ordered with other messages to that node.
+        // A response that another node relays leaves on the data connection, where its request arrived.
         if let Some(listener) = self.response_listener()
             && !reply_relay::is_relay_subject(subject)
+            && !is_reply_to_node_request(subject)
             && listener.publish(subject, headers, payload)
         {
             return Ok(());

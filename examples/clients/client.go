@@ -22,7 +22,7 @@ import (
 const (
 	attemptMs    = "2000"                  // the node's deadline for one attempt
 	responseTime = 2500 * time.Millisecond // longer, so that the node can say whether it executed the request
-	retryTime    = 15 * time.Second        // long enough for a failover
+	retryTime    = 30 * time.Second        // longer than a failover, and shorter than the life of a request ID
 	pause        = 200 * time.Millisecond
 )
 
@@ -93,6 +93,10 @@ func attempt(nc *nats.Conn, subject string, payload []byte, headers nats.Header)
 	return got, nil
 }
 
+func queryRing(nc *nats.Conn, ring string) (Response, error) {
+	return attempt(nc, ring+".owner", []byte(`{"key":"any"}`), nil)
+}
+
 type Cache struct {
 	nc         *nats.Conn
 	ring       string
@@ -102,14 +106,14 @@ type Cache struct {
 
 // Reads the ring's partition count and hash function, which never change.
 func OpenCache(nc *nats.Conn, ring string) (*Cache, error) {
-	got, err := attempt(nc, ring+".owner", []byte(`{"key":"any"}`), nil)
+	got, err := queryRing(nc, ring)
 	if err != nil {
 		return nil, err
 	}
 	return &Cache{nc, ring, got.Partitions, got.KeyHash}, nil
 }
 
-// Sends a command to the key's owner. Retries share a request ID, so a write is executed at most once.
+// Sends a command to the key's owner. Retries share a request ID, so they do not repeat a write.
 func (c *Cache) Request(command, key string, fields Fields) (Response, error) {
 	body := Fields{"key": key}
 	maps.Copy(body, fields)
@@ -127,8 +131,19 @@ func (c *Cache) Request(command, key string, fields Fields) (Response, error) {
 
 	began := time.Now()
 	var unknown, failure *CacheError
+	send := func() (Response, error) {
+		if unknown != nil {
+			// On a broken link, a retry could wait in a buffer until the owner has forgotten the ID.
+			if _, err := queryRing(c.nc, c.ring); err != nil {
+				return Response{}, err
+			}
+			headers.Set("Nats-Ring-Retry-Age-Ms", strconv.FormatInt(time.Since(began).Milliseconds(), 10))
+		}
+		return attempt(c.nc, subject, payload, headers)
+	}
+
 	for {
-		got, err := attempt(c.nc, subject, payload, headers)
+		got, err := send()
 		if err == nil {
 			return got, nil
 		}
@@ -152,10 +167,6 @@ func (c *Cache) Request(command, key string, fields Fields) (Response, error) {
 		// If the owner has failed, another node finds a replica or the next owner.
 		subject = anyNode
 		time.Sleep(pause)
-
-		if unknown != nil {
-			headers.Set("Nats-Ring-Retry-Age-Ms", strconv.FormatInt(time.Since(began).Milliseconds(), 10))
-		}
 	}
 }
 
@@ -167,17 +178,23 @@ func (c *Cache) GetOrLoad(key string, load func() (json.RawMessage, error)) (jso
 	}
 
 	value, err := load()
+	if err == nil {
+		err = c.storeLoaded(key, value, got.Permit)
+	}
 	if err != nil {
 		c.Request("give-up", key, Fields{"if_version": got.Permit}) // if this fails, the permit expires by itself
 		return nil, err
 	}
+	return value, nil
+}
 
-	_, err = c.Request("set", key, Fields{"value": value, "ttl": 60, "if_version": got.Permit})
+func (c *Cache) storeLoaded(key string, value json.RawMessage, permit string) error {
+	_, err := c.Request("set", key, Fields{"value": value, "ttl": 60, "if_version": permit})
 	var failure *CacheError
 	if errors.As(err, &failure) && failure.Code == "precondition_failed" {
-		err = nil // the key was written during the load
+		return nil // the key was written during the load
 	}
-	return value, err
+	return err
 }
 
 func must[T any](value T, err error) T {

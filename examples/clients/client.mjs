@@ -10,7 +10,7 @@ import { xxh3 } from "@node-rs/xxhash";
 
 const attemptMs = 2000; // the node's deadline for one attempt
 const responseMs = 2500; // longer, so that the node can say whether it executed the request
-const retryMs = 15000; // long enough for a failover
+const retryMs = 30000; // longer than a failover, and shorter than the life of a request ID
 const pauseMs = 200;
 
 /** After the status 500 or 504, a write may have been executed. */
@@ -66,6 +66,9 @@ const attempt = async (nc, subject, payload, sent) => {
   return response;
 };
 
+/** @type {(nc: NatsConnection, ring: string) => Promise<CacheResponse>} */
+const queryRing = (nc, ring) => attempt(nc, `${ring}.owner`, '{"key":"any"}');
+
 class Cache {
   /**
    * @param {NatsConnection} nc
@@ -86,11 +89,11 @@ class Cache {
    * @returns {Promise<Cache>}
    */
   static async open(nc, ring) {
-    return new Cache(nc, ring, await attempt(nc, `${ring}.owner`, '{"key":"any"}'));
+    return new Cache(nc, ring, await queryRing(nc, ring));
   }
 
   /**
-   * Sends a command to the key's owner. Retries share a request ID, so a write is executed at most once.
+   * Sends a command to the key's owner. Retries share a request ID, so they do not repeat a write.
    * @param {string} command
    * @param {string} key
    * @param {Record<string, unknown>} fields
@@ -110,6 +113,12 @@ class Cache {
     let unknown;
     for (;;) {
       try {
+        if (unknown) {
+          // On a broken link, a retry could wait in a buffer until the owner has forgotten the ID.
+          await queryRing(this.nc, this.ring);
+          sent.set("Nats-Ring-Retry-Age-Ms", String(Math.round(performance.now() - began)));
+        }
+
         return await attempt(this.nc, subject, payload, sent);
       } catch (error) {
         if (!(error instanceof CacheError)) throw unknown ?? error; // such as a closed connection
@@ -122,8 +131,6 @@ class Cache {
       // If the owner has failed, another node finds a replica or the next owner.
       subject = anyNode;
       await sleep(pauseMs);
-
-      if (unknown) sent.set("Nats-Ring-Retry-Age-Ms", String(Math.round(performance.now() - began)));
     }
   }
 
@@ -137,22 +144,18 @@ class Cache {
     const got = await this.request("get-or-load", key);
     if (!got.permit) return got.value; // undefined if the key is cached as not found
 
-    let value;
     try {
-      value = await load();
+      const value = await load();
+      await this.request("set", key, { value, ttl: 60, if_version: got.permit }).catch((error) => {
+        // A failed condition means that the key was written during the load.
+        if (error.code !== "precondition_failed") throw error;
+      });
+      return value;
     } catch (error) {
       // If this fails, the permit expires by itself.
       await this.request("give-up", key, { if_version: got.permit }).catch(() => {});
       throw error;
     }
-
-    try {
-      await this.request("set", key, { value, ttl: 60, if_version: got.permit });
-    } catch (error) {
-      // A failed condition means that the key was written during the load.
-      if (!(error instanceof CacheError && error.code === "precondition_failed")) throw error;
-    }
-    return value;
   }
 }
 

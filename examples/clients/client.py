@@ -18,8 +18,9 @@ from nats.errors import NoRespondersError
 
 ATTEMPT_SECONDS = 2  # the node's deadline for one attempt
 RESPONSE_SECONDS = 2.5  # longer, so that the node can say whether it executed the request
-RETRY_SECONDS = 15  # long enough for a failover
+RETRY_SECONDS = 30  # longer than a failover, and shorter than the life of a request ID
 PAUSE_SECONDS = 0.2
+HEADER_BYTES = 256
 
 
 class CacheError(Exception):
@@ -53,6 +54,10 @@ def partition(key: str, partitions: int, key_hash: str) -> int:
 
 
 async def attempt(nc: Client, subject: str, payload: bytes, headers: dict[str, str] | None = None) -> dict[str, Any]:
+    # nats-py does not count the headers, and the server closes a connection that exceeds the limit.
+    if len(payload) + HEADER_BYTES > nc.max_payload:
+        raise CacheError(413, "too_large", f"a request of {len(payload)} bytes exceeds the NATS max_payload")
+
     try:
         reply = await nc.request(subject, payload, timeout=RESPONSE_SECONDS, headers=headers)
     except NoRespondersError:
@@ -66,6 +71,10 @@ async def attempt(nc: Client, subject: str, payload: bytes, headers: dict[str, s
     return response
 
 
+async def query_ring(nc: Client, ring: str) -> dict[str, Any]:
+    return await attempt(nc, f"{ring}.owner", b'{"key":"any"}')
+
+
 @dataclass
 class Cache:
     nc: Client
@@ -76,12 +85,12 @@ class Cache:
     @classmethod
     async def open(cls, nc: Client, ring: str) -> "Cache":
         """Reads the ring's partition count and hash function, which never change."""
-        response = await attempt(nc, f"{ring}.owner", b'{"key":"any"}')
+        response = await query_ring(nc, ring)
         return cls(nc, ring, response.get("partitions"), response.get("key_hash", ""))
 
     async def request(self, command: str, key: str, **fields: object) -> dict[str, Any]:
-        """Sends a command to the key's owner. Retries share a request ID, so a write is executed at most once."""
-        payload = json.dumps({"key": key, **fields}).encode()
+        """Sends a command to the key's owner. Retries share a request ID, so they do not repeat a write."""
+        payload = json.dumps({"key": key, **fields}, ensure_ascii=False).encode()
         headers = {"Nats-Ring-Request-Id": uuid.uuid4().hex, "Nats-Ring-Timeout-Ms": str(ATTEMPT_SECONDS * 1000)}
 
         subject = any_node = f"{self.ring}.{command}"
@@ -92,6 +101,11 @@ class Cache:
         unknown = None
         while True:
             try:
+                if unknown:
+                    # On a broken link, a retry could wait in a buffer until the owner has forgotten the ID.
+                    await query_ring(self.nc, self.ring)
+                    headers["Nats-Ring-Retry-Age-Ms"] = str(int((time.monotonic() - began) * 1000))
+
                 return await attempt(self.nc, subject, payload, headers)
             except CacheError as error:
                 if error.status not in (429, 503, 504):
@@ -108,9 +122,6 @@ class Cache:
             subject = any_node
             await asyncio.sleep(PAUSE_SECONDS)
 
-            if unknown:
-                headers["Nats-Ring-Retry-Age-Ms"] = str(int((time.monotonic() - began) * 1000))
-
     async def get_or_load(self, key: str, load: Callable[[], Awaitable[object]]) -> object:
         """Returns the value. On a miss, one caller in the whole ring loads it while the others retry."""
         got = await self.request("get-or-load", key)
@@ -119,17 +130,19 @@ class Cache:
 
         try:
             value = await load()
+            await self.store_loaded(key, value, got["permit"])
         except BaseException:
             with contextlib.suppress(Exception):  # the permit then expires by itself
                 await self.request("give-up", key, if_version=got["permit"])
             raise
+        return value
 
+    async def store_loaded(self, key: str, value: object, permit: str) -> None:
         try:
-            await self.request("set", key, value=value, ttl=60, if_version=got["permit"])
+            await self.request("set", key, value=value, ttl=60, if_version=permit)
         except CacheError as error:
             if error.code != "precondition_failed":  # the key was written during the load
                 raise
-        return value
 
 
 async def main() -> None:

@@ -1,6 +1,7 @@
 //! In a cluster, the node that forwards a plain request also relays its response.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,4 +87,18 @@ async fn a_request_for_an_owner_that_has_gone_is_rejected_at_once_as_not_execute
 
     assert_eq!(response["error"]["code"], "unavailable", "{response}");
     assert!(ring.elapsed() - began < Duration::from_millis(100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_is_too_large_to_forward_is_not_reported_as_a_temporary_error() {
+    let (ring, _, requests) = clustered_ring(1).await;
+    let request = requests[0].clone() + &" ".repeat((1 << 20) - requests[0].len());
+
+    let mut codes = BTreeSet::new();
+    for _ in 0..20 {
+        let response: Value = serde_json::from_slice(&ring.plain("echo", request.clone()).await.unwrap()).unwrap();
+        codes.insert(response["error"]["code"].as_str().unwrap_or("ok").to_owned());
+    }
+
+    assert_eq!(codes, ["ok", "too_large"].map(str::to_owned).into());
 }

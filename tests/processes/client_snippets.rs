@@ -33,6 +33,8 @@ struct Language {
     run: &'static [&'static str],
     /// The text from which on a test may replace the program.
     main_start: &'static str,
+    /// Text that ends with the time for retries, 30 s, in the program.
+    retry_time: &'static str,
     /// A main part that prints the partition of each item in the JSON text `CASES`.
     print_partitions: &'static str,
     /// A main part that increments `user:1`, and prints the value or the error code.
@@ -45,6 +47,7 @@ const LANGUAGES: [Language; 3] = [
         file: "client.py",
         run: &["python3", "client.py"],
         main_start: "async def main",
+        retry_time: "RETRY_SECONDS = 30",
         print_partitions: r#"
 for case in json.loads(CASES):
     print(partition(case["Key"], case["Count"], case["Hash"]))
@@ -65,6 +68,7 @@ asyncio.run(main())
         file: "client.go",
         run: &["go", "run", "."],
         main_start: "func main",
+        retry_time: "retryTime    = 30",
         print_partitions: r#"
 func main() {
     var cases []struct{ Key, Hash string; Count int }
@@ -90,6 +94,7 @@ func main() {
         file: "client.mjs",
         run: &["node", "client.mjs"],
         main_start: "const nc = await connect",
+        retry_time: "retryMs = 30",
         print_partitions: "for (const c of JSON.parse(CASES)) console.log(`${partition(c.Key, c.Count, c.Hash)}`);",
         increment: r#"
 const nc = await connect({ servers: process.env.NATS_URL });
@@ -226,12 +231,17 @@ async fn computes_the_partitions_that_the_nodes_compute(language: &Language) {
 #[derive(Clone, Copy)]
 enum Script {
     Ignore,
+    /// Ignores this message and all later ones, like a broken link.
+    Disconnect,
     Fail(&'static str, &'static str),
     Succeed,
 }
 
 /// Runs one `incr` against the script. Returns the program's output and its attempts.
-async fn run_script(language: &Language, script: impl Iterator<Item = Script>) -> (String, Vec<async_nats::Message>) {
+async fn run_script(
+    language: &Language,
+    mut script: impl Iterator<Item = Script>,
+) -> (String, Vec<async_nats::Message>) {
     let server = NatsServer::start();
     let ring = async_nats::connect(server.url()).await.unwrap();
     let mut requests = ring.subscribe("cache-platform.>").await.unwrap();
@@ -239,16 +249,23 @@ async fn run_script(language: &Language, script: impl Iterator<Item = Script>) -
 
     let mut attempts = Vec::new();
     let respond = async {
-        let shape = requests.next().await.unwrap().reply.unwrap();
-        ring.publish(shape, r#"{"partitions":64,"key_hash":"xxh3"}"#.into()).await.unwrap();
+        let mut is_connected = true;
+        loop {
+            let request = requests.next().await.unwrap();
+            let reply = request.reply.clone().unwrap();
 
-        for step in script {
-            let attempt = requests.next().await.unwrap();
-            let reply = attempt.reply.clone().unwrap();
-            attempts.push(attempt);
+            if request.subject.ends_with(".owner") {
+                if is_connected {
+                    ring.publish(reply, r#"{"partitions":64,"key_hash":"xxh3"}"#.into()).await.unwrap();
+                }
 
-            match step {
+                continue;
+            }
+
+            attempts.push(request);
+            match script.next().unwrap_or(Script::Ignore) {
                 Script::Ignore => {}
+                Script::Disconnect => is_connected = false,
                 Script::Succeed => ring.publish(reply, r#"{"value":1}"#.into()).await.unwrap(),
                 Script::Fail(status, code) => {
                     let mut headers = async_nats::HeaderMap::new();
@@ -259,11 +276,13 @@ async fn run_script(language: &Language, script: impl Iterator<Item = Script>) -
                 }
             }
         }
-
-        std::future::pending().await
     };
 
-    let (clients, program, url) = (clients(language), with_main(language, language.increment), server.url());
+    let program = with_main(language, language.increment);
+    assert!(program.contains(language.retry_time));
+
+    let program = program.replace(language.retry_time, &language.retry_time.replace("30", "8"));
+    let (clients, url) = (clients(language), server.url());
     let printed = tokio::select! {
         printed = output(language, &clients, &program, &url) => printed,
         never = respond => never,
@@ -303,13 +322,21 @@ async fn reports_an_unknown_outcome_although_the_retries_were_rejected(language:
     assert_eq!(printed, "unknown\n");
 }
 
+/// The NATS client would buffer the retries, and send them after the owner has forgotten the ID.
+async fn sends_no_retry_into_a_broken_link(language: &Language) {
+    let (printed, attempts) = run_script(language, [Script::Disconnect].into_iter()).await;
+
+    assert_eq!((printed.as_str(), attempts.len()), ("unknown\n", 1));
+}
+
 macro_rules! tests_in {
     ($module:ident, $language:expr) => {
         tests_in!($module, $language, [
             prints_what_the_page_shows_and_sends_to_the_partitions,
             computes_the_partitions_that_the_nodes_compute,
             retries_through_any_node_with_the_same_request_id,
-            reports_an_unknown_outcome_although_the_retries_were_rejected
+            reports_an_unknown_outcome_although_the_retries_were_rejected,
+            sends_no_retry_into_a_broken_link
         ]);
     };
     ($module:ident, $language:expr, [$($test:ident),*]) => {
@@ -336,8 +363,12 @@ async def check():
     async def failing():
         raise OSError
 
-    with contextlib.suppress(OSError):
-        await cache.get_or_load("k", failing)
+    async def too_large():
+        return "v" * 800_000
+
+    for loader in (failing, too_large):
+        with contextlib.suppress(OSError, CacheError):
+            await cache.get_or_load("k", loader)
     permit = (await attempt(nc, "cache-platform.key.get-or-load.k", b""))["permit"]
     await cache.request("give-up", "k", if_version=permit, ttl=60)
     print(await cache.get_or_load("k", failing))
@@ -354,6 +385,30 @@ async fn the_python_loader_returns_its_permit_on_failure_and_accepts_a_cached_ab
 
     node.wait_ready(READY).await;
     assert_eq!(output(python, &clients(python), &with_main(python, FAILING_LOADER), &server.url()).await, "None\n");
+}
+
+const NEARLY_TOO_LARGE: &str = r#"
+async def check():
+    nc = await nats.connect(os.environ["NATS_URL"])
+    cache = await Cache.open(nc, "cache-platform")
+
+    try:
+        await cache.request("set", "k", value="v" * (nc.max_payload - 40))
+    except CacheError as error:
+        print(error.code, (await cache.request("get", "k"))["found"])
+
+asyncio.run(check())
+"#;
+
+#[tokio::test]
+async fn the_python_client_keeps_its_connection_if_only_the_headers_exceed_max_payload() {
+    let python = &LANGUAGES[0];
+    let server = NatsServer::start();
+    let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
+
+    node.wait_ready(READY).await;
+    let printed = output(python, &clients(python), &with_main(python, NEARLY_TOO_LARGE), &server.url()).await;
+    assert_eq!(printed, "too_large False\n");
 }
 
 #[test]

@@ -19,8 +19,9 @@ use crate::rpc::routes::Route;
 use crate::rpc::wire::envelope::{CallTiming, MAX_HOPS};
 use crate::rpc::wire::subject::Intent;
 use crate::rpc::wire::{BusError, Message, OwnerResponse, RequestError, reply_relay};
+use crate::service::{Form, ServiceError};
 use crate::types::guard::{self, Guard};
-use crate::types::{PartitionId, Time};
+use crate::types::{ErrorCode, PartitionId, Time};
 
 /// Maximum number of responses that are awaited in the inbox. Each takes about 1 KiB. Further requests use a relay
 /// subject, so that an owner that does not respond cannot make this node reject the requests for others.
@@ -62,14 +63,22 @@ impl Server {
             return self.reject(job, Refusal::NotExecuted(reason)).await;
         }
 
-        let sent = match job.encode_forwarded(route, self.now(), timing) {
-            Ok(payload) => self.send_to_owner(&job, route, payload).await.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
+        let payload = match job.encode_forwarded(route, self.now(), timing) {
+            Ok(payload) => payload,
+            Err(error) => return self.reject(job, Refusal::NotExecuted(error.to_string())).await,
         };
 
-        if let Err(reason) = sent {
-            self.reject(job, Refusal::NotExecuted(reason)).await;
-        }
+        let rejection = match self.send_to_owner(&job, route, payload).await {
+            Ok(()) => return,
+            // A router's retry goes to the owner itself, but a plain client's would be forwarded again.
+            Err(error @ BusError::TooLarge { .. }) if job.request.form == Form::Plain => {
+                let message = format!("the request cannot be forwarded to its owner: {error}");
+                Refusal::Service(ServiceError::new(ErrorCode::TooLarge, message))
+            }
+            Err(error) => Refusal::NotExecuted(error.to_string()),
+        };
+
+        self.reject(job, rejection).await;
     }
 
     async fn send_to_owner(self: &Arc<Self>, job: &Job, route: &Route, payload: Bytes) -> Result<(), BusError> {

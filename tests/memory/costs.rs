@@ -252,7 +252,7 @@ async fn a_new_ring_starts_no_task_for_the_partitions_of_other_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_of_writes_reaches_each_peer_in_one_message_without_a_delay() {
+async fn bursts_of_writes_reach_each_peer_in_one_message_every_four_milliseconds() {
     let (ring, counter, node) = ring_of(3).await;
     // The nodes learn of each other's capabilities.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -269,7 +269,7 @@ async fn a_burst_of_writes_reaches_each_peer_in_one_message_without_a_delay() {
         // The paused clock advances only once every task is idle.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    assert_eq!(counter.messages()["copy"], 2 * 100, "100 bursts over four partitions, to two peers");
+    assert_eq!(counter.messages()["copy"], 2 * 25, "100 bursts over four partitions, to two peers");
 
     cache.clone().with_consistency(Consistency::Quorum).increment(own_keys[0].clone(), 0, None).await.unwrap();
     assert_eq!(ring.elapsed() - began, Duration::from_millis(100), "a quorum write waits for no timer");

@@ -649,12 +649,12 @@ impl LinkFixture {
         fixture
     }
 
+    /// Writes as for a `quorum` request, so that no round waits for its interval.
     fn write(&self, partition: usize, sequence: u64) {
-        self.logs[partition].append(ReplicatedChange {
-            version: version(1, sequence),
-            made: Time::ZERO,
-            body: Bytes::new(),
-        });
+        let version = version(1, sequence);
+        self.logs[partition].append(ReplicatedChange { version, made: Time::ZERO, body: Bytes::new() });
+
+        drop(self.logs[partition].committed(version));
     }
 
     fn is_committed(&self, partition: usize, sequence: u64) -> bool {

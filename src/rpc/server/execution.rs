@@ -130,11 +130,35 @@ impl<'a> Execution<&'a Arc<Server>> {
     pub(crate) fn conclude_local(self, wait: Option<Preparation>, now: Time, deadline: Time) -> Option<Conclusion> {
         let logged = if wait.is_none() { self.logged() } else { None };
         if wait.is_none() && self.is_owner_at(now) {
-            // The commands ran within the grant, so the execution ends here and no handoff waits for the caller.
-            return logged.map(|logged| conclude_after_log(logged, (deadline + LOCAL_TIMEOUT_MARGIN).since(now)));
+            return logged.map(|logged| self.conclude_after_log(logged, now, deadline));
         }
 
         Some(self.conclude_in_lane(wait, logged, now, deadline))
+    }
+
+    /// Ends the execution, and leaves the wait for the log to the caller, which saves the switches to a lane and back.
+    /// The commands ran within the grant, so a handoff during that wait takes their writes along.
+    #[inline(never)]
+    fn conclude_after_log(self, logged: LogWait, now: Time, deadline: Time) -> Conclusion {
+        let server = Arc::clone(self.running.server);
+        let grant = self.grant;
+
+        let steps = async move {
+            let timed_out = || "the write-ahead log was not written in time".to_owned();
+            lazy_timeout((deadline + LOCAL_TIMEOUT_MARGIN).since(now), logged).await.ok_or_else(timed_out)?;
+
+            if server.parts.gate.is_open() || !guard::holds(Guard::GateAfter) {
+                return Ok(());
+            }
+
+            Box::pin(await_confirmation(&server.parts, &grant, None, deadline)).await
+        };
+
+        // A conclusion must be `Sync`. The mutex is never locked.
+        let mut steps = Mutex::new(steps.boxed());
+        Box::pin(poll_fn(move |context| {
+            steps.get_mut().unwrap_or_else(PoisonError::into_inner).poll_unpin(context).map_err(Refusal::Unknown)
+        }))
     }
 
     /// The server drives the wait, because a caller that stopped polling it would delay a handoff.
@@ -246,16 +270,6 @@ impl<S: Borrow<Arc<Server>>> Execution<S> {
 
         Ok(())
     }
-}
-
-/// Awaits the log in the caller's own task, which saves the switches to a lane and back.
-fn conclude_after_log(logged: LogWait, timeout: Duration) -> Conclusion {
-    // A conclusion must be `Sync`. The mutex is never locked.
-    let mut logged = Mutex::new(logged);
-    let logged = poll_fn(move |context| logged.get_mut().unwrap_or_else(PoisonError::into_inner).poll_unpin(context));
-
-    let timed_out = || Refusal::Unknown("the write-ahead log was not written in time".to_owned());
-    Box::pin(async move { lazy_timeout(timeout, logged).await.ok_or_else(timed_out) })
 }
 
 /// A suspended owner runs a request if its followers can confirm it afterwards. An unconfirmed write has an unknown

@@ -44,7 +44,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::rpc::routes::PreparedRoute;
+use crate::rpc::routes::{PreparedRoute, Route};
 use crate::rpc::transport::micro::MicroService;
 use crate::rpc::wire::Reply;
 use crate::rpc::wire::envelope::CallTiming;
@@ -55,7 +55,7 @@ use crate::types::{AdmissionBudget, BudgetShare, Epoch, NodeName, PartitionId, T
 pub(crate) use execute::CallScratch;
 pub(crate) use execution::{BorrowedExecution, Conclusion};
 use execution::{Denial, Execution, KeyPermit, RoutedRequest};
-use forward::Relays;
+use forward::{Relays, send_to_owner};
 use held::{HoldOutcome, Obstacle};
 pub use job::Job;
 use job::ParkedJob;
@@ -146,7 +146,7 @@ pub struct Server {
     running: AtomicUsize,
     /// The responses that wait, for each lane. The limit on running requests bounds them.
     waiting: Vec<Arc<WorkQueue<WaitingResponse>>>,
-    relays: Relays,
+    relays: Arc<Relays>,
     /// See [`Service::calls_per_key`].
     calls_per_key: Option<NonZeroUsize>,
     /// See [`Service::is_builtin`].
@@ -172,13 +172,14 @@ impl Server {
         let runtime = Handle::try_current().ok();
         let threads = runtime.as_ref().map_or(1, |runtime| runtime.metrics().num_workers());
         let lanes = if threads < MIN_THREADS_FOR_LANES { 1 } else { threads.min(LANES_MAX) };
+        let relays = Relays::new(&parts);
 
         Arc::new(Self {
             parts,
             slots,
             running: AtomicUsize::new(0),
             waiting: (0..lanes).map(|_| WorkQueue::new()).collect(),
-            relays: Relays::new(),
+            relays,
             calls_per_key,
             is_builtin,
             closed: AtomicBool::new(false),
@@ -288,7 +289,7 @@ impl Server {
     }
 
     /// Holds the first write of a `resuming` queue. Then forwards it, rejects it or returns it to the queue.
-    async fn hold(self: &Arc<Self>, job: Job, obstacle: Obstacle) {
+    async fn hold(&self, job: Job, obstacle: Obstacle) {
         let followers_reached_at = match held::hold(&self.parts, &job, obstacle).await {
             Ok(HoldOutcome::Forward(route, timing)) => return self.forward(job, &route.route, timing).await,
             Err(rejection) => return self.reject(job, rejection).await,
@@ -516,6 +517,19 @@ impl Server {
     pub(crate) async fn reject(&self, job: Job, rejection: Refusal) {
         self.observe_error(&job.answer, &job.request.operation, job.partition, &rejection, Duration::ZERO);
         job.answer.send(&*self.parts.bus, &self.parts.me, job.partition, job.epoch, Err(rejection), || false).await;
+    }
+
+    async fn forward(&self, job: Job, route: &Route, timing: CallTiming) {
+        match send_to_owner(&self.parts, &self.relays, &job, route, timing).await {
+            Ok(None) => {}
+            Ok(Some(relay_task)) => self.spawn(relay_task),
+            Err(rejection) => self.reject(job, rejection).await,
+        }
+    }
+
+    /// See `Relays::finish`.
+    pub(crate) async fn finish_relays(&self) {
+        self.relays.finish().await;
     }
 
     /// Parks the partition's new requests. [`Notice::Idle`] follows once none is running.

@@ -5,7 +5,6 @@
 
 use tokio::sync::mpsc;
 
-use super::MemSwitch;
 use super::routed::{INBOX_PREFIX, Routed, inbox_of};
 use crate::connect::{BUNDLED_PAYLOAD_MAX_BYTES, ReplyTo, add_frame};
 use crate::rpc::wire::Message;
@@ -30,13 +29,13 @@ fn bundled_call(message: &Message, is_clustered: bool) -> Option<(u64, CallHead)
 }
 
 /// If `first` can be bundled, replaces it by a bundle that also has the calls directly behind it. Returns the message
-/// that ended the bundle, which must be read next.
+/// that ended the bundle, which must be read next. Counts the plain requests that join in `plain_requests`.
 pub(super) fn bundle_waiting(
     first: &mut Message,
     waiting: &mut mpsc::Receiver<Routed>,
-    switch: &MemSwitch,
+    is_clustered: bool,
+    plain_requests: &mut u64,
 ) -> Option<Routed> {
-    let is_clustered = switch.state().is_clustered;
     let (first_token, _) = bundled_call(first, is_clustered)?;
     let mut frames = Vec::new();
     add_frame(&mut frames, first_token, &first.payload);
@@ -47,7 +46,7 @@ pub(super) fn bundle_waiting(
         match bundled_call(&routed.message, is_clustered) {
             Some((token, head)) if routed.message.subject == first.subject => {
                 add_frame(&mut frames, token, &routed.message.payload);
-                switch.state().bundled_plain_requests += u64::from(head.plain);
+                *plain_requests += u64::from(head.plain);
             }
             _ => break Some(routed),
         }

@@ -453,7 +453,9 @@ impl Stream for MemSubscription {
 
         if self.yields_bundles {
             let Self { messages, switch, after_bundle, .. } = &mut *self;
-            *after_bundle = bundles::bundle_waiting(&mut routed.message, messages, switch);
+            let SwitchState { is_clustered, bundled_plain_requests, .. } = &mut *switch.state();
+            *after_bundle =
+                bundles::bundle_waiting(&mut routed.message, messages, *is_clustered, bundled_plain_requests);
         }
 
         self.last_routed_at = Some(routed.at);

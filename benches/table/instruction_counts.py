@@ -59,6 +59,7 @@ COMMANDS = {
     "http-get": Command("HTTP `GET`", 16_000, 1.15),
     "batch-set": Command("Batch `set`", 6_000, 1.5),
     "http-put": Command("HTTP `PUT`", 22_000, 1.5),
+    "http-put-alone": Command("HTTP `PUT`, one at a time", 28_000, 1.5),
 }
 SETTINGS = {
     "defaults": Setting("Defaults"),
@@ -80,11 +81,16 @@ def loads(node: CountedNode) -> dict[str, tuple[int, Callable[[], None]]]:
     def send_singly(method: str) -> None:
         node.send_in_waves(method, [next(keys) for _ in range(REQUESTS_PER_PASS)])
 
+    def put_one_at_a_time() -> None:
+        for _ in range(REQUESTS_PER_PASS):
+            node.ask("PUT", f"/v1/keys/{next(keys)}", f'"{VALUE}"'.encode())
+
     return {
         "batch-get": (len(KEYS), lambda: node.send_batches(gets)),
         "http-get": (REQUESTS_PER_PASS, lambda: send_singly("GET")),
         "batch-set": (len(KEYS), lambda: node.send_batches(sets)),
         "http-put": (REQUESTS_PER_PASS, lambda: send_singly("PUT")),
+        "http-put-alone": (REQUESTS_PER_PASS, put_one_at_a_time),
     }
 
 

@@ -1,33 +1,100 @@
-//! A partitioned ring on NATS: exactly one owner per partition, hooks as ownership moves, requests routed to the owner.
+//! A replicated cache, stateful workers and ordered stream consumers on NATS JetStream. The nodes of a *ring* share
+//! partitions, so that each key has one owner while nodes join, leave or crash.
 //!
-//! Implement [`Service`], start it as a node with [`NodeBuilder`], and send requests through the returned [`Ring`]. A
-//! process that is not a node reaches the same owners with [`RingClient`]. [`CacheNode`] starts the built-in cache. The
-//! crate root re-exports everything that these tasks need.
+//! Each use starts from a [`NodeBuilder`]. Run the same program on several machines, with a different node name on each:
+//!
+//! ```no_run
+//! use nats_ring::{ConnectOptions, NodeBuilder, NodeName, RingName};
+//!
+//! # fn example() -> Result<(), nats_ring::BoxError> {
+//! let nats = ConnectOptions::new(["nats://localhost:4222"]);
+//! let node = NodeBuilder::new(nats, RingName::new("shop")?, NodeName::new("node-1")?);
+//! # Ok(()) }
+//! ```
+//!
+//! # A replicated cache
+//! [`CacheNode`] holds a share of the entries, and reaches all of them.
+//!
+//! ```no_run
+//! # async fn example(node: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
+//! let memory_bytes = 64 << 20;
+//! let cache = nats_ring::CacheNode::start(node, memory_bytes).await?;
+//!
+//! let stock = cache.map::<u32>("stock");
+//! stock.insert("tea", &12).await?;
+//! assert_eq!(stock.get("tea").await?, Some(12));
+//! # Ok(()) }
+//! ```
+//!
+//! # State per key
+//! [`Stateful`](state::Stateful) runs the calls of a key one at a time, and replicates its state before each reply.
+//!
+//! ```no_run
+//! use nats_ring::state::{StateHandler, Stateful, Turn};
+//! use nats_ring::{Bytes, Request, ServiceError, async_trait};
+//!
+//! struct Visits;
+//!
+//! #[async_trait]
+//! impl StateHandler for Visits {
+//!     type State = u64;
+//!
+//!     async fn call(&self, turn: &mut Turn<u64>, _: Request) -> Result<Bytes, ServiceError> {
+//!         let count = turn.state().unwrap_or(&0) + 1;
+//!         turn.set(count);
+//!
+//!         Ok(count.to_string().into())
+//!     }
+//! }
+//!
+//! # async fn example(node: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
+//! let ring = Stateful::new(Visits).operations(["visit"]).start(node).await?;
+//! let reply = ring.call("home", "visit", "").await?;
+//! # Ok(()) }
+//! ```
+//!
+//! # A stream consumer
+//! [`Consumer`](consumer::Consumer) handles a JetStream stream on all nodes, in order per key.
+//!
+//! ```no_run
+//! use nats_ring::consumer::{Consumer, Handler, StreamMessage};
+//! use nats_ring::{BoxError, Grant, async_trait};
+//!
+//! struct Billing;
+//!
+//! #[async_trait]
+//! impl Handler for Billing {
+//!     async fn handle(&self, _: &Grant, message: &StreamMessage) -> Result<(), BoxError> {
+//!         println!("message {} for {}", message.sequence, message.key);
+//!         Ok(())
+//!     }
+//! }
+//!
+//! # async fn example(node: nats_ring::NodeBuilder) -> Result<(), BoxError> {
+//! let ring = Consumer::new("ORDERS", Billing).start(node).await?;
+//! ring.wait().await?;
+//! # Ok(()) }
+//! ```
+//!
+//! # Your own service
+//! A [`Service`] runs each request on the owner of its key. It keeps its own state, and can implement hooks that are
+//! called when ownership moves. A process that is not a node reaches the owners with [`RingClient`].
 //!
 //! ```no_run
 //! use std::sync::Arc;
 //!
-//! use nats_ring::{BoxError, Bytes, ConnectOptions, Grant, NodeBuilder, NodeName, Release, Request, RingName};
-//! use nats_ring::{Service, ServiceError, async_trait};
+//! use nats_ring::{Bytes, Grant, Request, Service, ServiceError, async_trait};
 //!
 //! struct Echo;
 //!
 //! #[async_trait]
 //! impl Service for Echo {
-//!     async fn on_own(&self, _: &[Grant]) -> Result<(), BoxError> {
-//!         Ok(()) // load the state of these partitions
-//!     }
-//!     async fn on_release(&self, _: &[Grant], _: Release) -> Result<(), BoxError> {
-//!         Ok(()) // flush or drop their state
-//!     }
 //!     async fn handle(&self, _: &Grant, request: Request) -> Result<Bytes, ServiceError> {
-//!         Ok(request.payload) // runs on the key's owner
+//!         Ok(request.payload)
 //!     }
 //! }
 //!
-//! # async fn example() -> Result<(), BoxError> {
-//! let nats = ConnectOptions::new(["nats://localhost:4222"]);
-//! let node = NodeBuilder::new(nats, RingName::new("echoes")?, NodeName::new("node-1")?);
+//! # async fn example(node: nats_ring::NodeBuilder) -> Result<(), nats_ring::BoxError> {
 //! let ring = node.start(Arc::new(Echo)).await?;
 //! let reply = ring.call("user:1", "echo", "hello").await?;
 //! ring.shutdown().await?;
@@ -36,6 +103,17 @@
 //!
 //! `examples/` has one program per idea, such as state that follows its partition (`counter`), a fencing token that a
 //! database checks (`external_store`), and background work on a partition's owner (`sharded_worker`).
+//!
+//! # Cargo features
+//! The examples above need none. The default features build the `nats-ring` program, so a library should turn them off.
+//!
+//! | Feature | Adds |
+//! |---|---|
+//! | `http` | The cache's HTTP API and Prometheus metrics |
+//! | `sqlite`, `postgres` | Databases behind the cache |
+//! | `nkeys` | NATS logins by `.creds` files and nkeys |
+//! | `opentelemetry` | Spans for your own tracer |
+//! | `testing` | In-memory rings on a simulated clock |
 //!
 //! # Modules
 //! - [`service`]: the trait that a service implements, and the grant that permits it to act.
@@ -53,32 +131,6 @@
 //! - [`health`] and [`journal`]: load and alerts, and the ring's event history.
 //! - [`types`]: identifiers, time and the key hash.
 //! - `testing` (with the feature of that name): in-memory rings on a simulated clock.
-//!
-//! # Internals
-//! These modules are not part of this documentation. Code that uses items which an earlier release exported from them
-//! still compiles.
-//! - `replica`: replication of one partition, as pure state machines for the leader and its followers.
-//! - `coord`: the coordination store (JetStream KV) behind a trait, its records and its watches.
-//! - `cli` and `config`: the `nats-ring` program and its settings.
-//! - `sidecar`: the service behind `nats-ring sidecar`, which calls a worker over HTTP.
-//! - `host`: the container's resource limits, and PEM and text files.
-//!
-//! `docs/internals/architecture.md` shows how the modules are layered.
-//!
-//! ## The path of a request
-//! 1. The request arrives over [`http`], as a plain NATS message, or from [`Ring::call`] or [`RingClient::call`].
-//! 2. The key's hash selects the partition. The `RouteTable`, built from the claims, gives its owner and epoch.
-//! 3. The `Router` passes the request to the owner's `Server`: directly if that is in this process, otherwise on the
-//!    owner's subject.
-//! 4. The server checks the gate, which is open only while the node may act as owner. It calls [`Service::handle`],
-//!    and checks the gate again.
-//! 5. The response goes directly to the caller.
-//!
-//! ## The path of a partition
-//! 1. `ring::plan` computes which node should own the partition, and the coordinator writes that plan to the store.
-//! 2. On each node, `ring::Machine` moves the claims towards the plan, and `node` executes its actions: it parks
-//!    requests, calls the hooks, transfers the state and writes the claim by compare-and-set.
-//! 3. Every node and client sees the new claim in its watch (`coord::RecordWatcher`) and updates its routes.
 
 pub mod admin;
 pub mod cache;

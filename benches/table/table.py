@@ -25,6 +25,9 @@ from plot import bars, plot
 
 PAGE = ROOT / "docs/reference/performance.md"
 BENCHMARKS_PAGE = ROOT / "benches/README.md"
+README = ROOT / "README.md"
+# The rows of PAGE that the README repeats.
+HEADLINE_ROWS = ["Library get, 1,024 in flight", "HTTP GET at any node", "Plain NATS read"]
 PROFILE_GUIDED_PROGRAM = BUILT.parent / "pgo/nats-ring"
 PRINTED_ONLY = {"Target"}
 ROUNDS = int(os.environ.get("ROUNDS") or 5)
@@ -470,7 +473,7 @@ def measured_columns(lines: list[str]) -> list[str]:
 def write_block(name: str, lines: list[str]) -> None:
     """Replaces the text between the comments `make NAME` and `end`, on the page that has them."""
     place = rf"(?s)(<!-- make {name} -->).*?(<!-- end -->)"
-    page = PAGE if re.search(place, PAGE.read_text()) else BENCHMARKS_PAGE
+    page = next((page for page in [PAGE, README] if re.search(place, page.read_text())), BENCHMARKS_PAGE)
     text, blocks = re.subn(place, lambda found: "\n".join([found[1], *lines, "", found[2]]), page.read_text())
     if blocks != 1:
         raise LookupError(f"{page} has {blocks} places for {name}")
@@ -502,6 +505,15 @@ def write_peers_plot() -> None:
     if all(panels.values()):
         PAGE.with_name("performance-peers.svg").write_text(bars(["nats-ring, 3 replicas", "Peer"], panels))
         write_block("peers", ["![Throughput beside Redis, Olric and NATS KV](performance-peers.svg)"])
+
+
+def write_headline() -> None:
+    """Copies figures from the page, so that the README agrees with groups that were measured separately."""
+    lines = ["| Measurement | Result | Peer | Ratio to the peer |", "|---|--:|---|--:|"]
+    for what in HEADLINE_ROWS:
+        pattern = rf"(?m)^\| {what} \| ([\d,]+/s) \|(?: [\d.]+ \|)? ((?:Redis|NATS KV)[^|]*) \|.*\*\*([\d.]+)\*\*"
+        lines.append(f"| {what} | {' | '.join(re.findall(pattern, PAGE.read_text())[0])} |")
+    write_block("headline", lines)
 
 
 def measure(group: Callable[[Ground], Iterator[str]]) -> list[str]:
@@ -551,6 +563,7 @@ def main() -> None:
             write_block(name, [*measured_columns(lines), "", build_note(name)])
             write_machine()
             write_peers_plot()
+            write_headline()
 
 
 if __name__ == "__main__":

@@ -101,7 +101,8 @@ async fn errors_keep_their_headers_whatever_the_inbox_prefixes_of_the_nodes() {
             assert_eq!(headers.get("Nats-Service-Error-Code").unwrap().as_str(), "400");
 
             // The node that responds to the client marks the response. The owner's marks must not be added to those.
-            assert_eq!(headers.get_all("Nats-Ring-Nop").count(), 1);
+            let marks = headers.iter().filter(|(name, _)| name.to_string().eq_ignore_ascii_case("Nats-Ring-Nop"));
+            assert_eq!(marks.map(|(_, values)| values.len()).sum::<usize>(), 1);
         }
     }
 }

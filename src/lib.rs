@@ -1,7 +1,7 @@
 //! A replicated cache, stateful workers and ordered stream consumers on NATS JetStream. The nodes of a *ring* share
 //! partitions, so that each key has one owner while nodes join, leave or crash.
 //!
-//! Each use starts from a [`NodeBuilder`]. Run the same program on several machines, with a different node name on each:
+//! Every kind of node starts from a [`NodeBuilder`]. Run the same program several times, each with its own node name:
 //!
 //! ```no_run
 //! use nats_ring::{ConnectOptions, NodeBuilder, NodeName, RingName};

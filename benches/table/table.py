@@ -229,7 +229,7 @@ def plain(ground: Ground) -> Iterator[str]:
     yield plain_row("Go example client, write", example_writes, "Echo", echo, "≥ 0.75")
     yield plain_row("Plain NATS read", reads, "NATS KV get, 1 server", kv_gets)
     yield plain_row("Plain NATS write", writes, "NATS KV put, 1 server", kv_puts)
-    yield plain_row("Plain NATS write", writes, "The same with 1 replica", unreplicated, "≥ 0.85")
+    yield plain_row("Plain NATS write", writes, "The same write to a ring with 1 replica", unreplicated, "≥ 0.85")
     yield plain_row("Plain NATS write, 1 in flight", one_write, "Echo", one_echo)
     yield plain_row("Plain NATS `quorum` write, 64 in flight", quorum, "NATS KV put, 3 replicas", replicated_puts, "≥ 0.5")
 
@@ -509,7 +509,7 @@ def write_peers_plot() -> None:
 
 def write_headline() -> None:
     """Copies figures from the page, so that the README agrees with groups that were measured separately."""
-    lines = ["| Measurement | Result | Peer | Ratio to the peer |", "|---|--:|---|--:|"]
+    lines = ["| Measurement | Result | Baseline | Ratio |", "|---|--:|---|--:|"]
     for what in HEADLINE_ROWS:
         pattern = rf"(?m)^\| {what} \| ([\d,]+/s) \|(?: [\d.]+ \|)? ((?:Redis|NATS KV)[^|]*) \|.*\*\*([\d.]+)\*\*"
         lines.append(f"| {what} | {' | '.join(re.findall(pattern, PAGE.read_text())[0])} |")

@@ -113,7 +113,7 @@ func OpenCache(nc *nats.Conn, ring string) (*Cache, error) {
 	return &Cache{nc, ring, got.Partitions, got.KeyHash}, nil
 }
 
-// Sends a command to the key's owner. Retries share a request ID, so they do not repeat a write.
+// Sends a command to the key's owner. Retries share a request ID, by which the owner recognises them.
 func (c *Cache) Request(command, key string, fields Fields) (Response, error) {
 	body := Fields{"key": key}
 	maps.Copy(body, fields)
@@ -157,7 +157,7 @@ func (c *Cache) Request(command, key string, fields Fields) (Response, error) {
 			return got, failure
 		}
 		if failure.Status == 504 {
-			unknown = failure
+			unknown = cmp.Or(unknown, failure)
 		}
 		if time.Since(began) > retryTime {
 			// A rejected retry says nothing about an earlier attempt.

@@ -93,7 +93,7 @@ class Cache {
   }
 
   /**
-   * Sends a command to the key's owner. Retries share a request ID, so they do not repeat a write.
+   * Sends a command to the key's owner. Retries share a request ID, by which the owner recognises them.
    * @param {string} command
    * @param {string} key
    * @param {Record<string, unknown>} fields
@@ -123,7 +123,7 @@ class Cache {
       } catch (error) {
         if (!(error instanceof CacheError)) throw unknown ?? error; // such as a closed connection
         if (![429, 503, 504].includes(error.status)) throw error;
-        if (error.status === 504) unknown = error;
+        if (error.status === 504) unknown ??= error;
         // A rejected retry says nothing about an earlier attempt.
         if (performance.now() - began > retryMs) throw unknown ?? error;
       }

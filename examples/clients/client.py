@@ -89,7 +89,7 @@ class Cache:
         return cls(nc, ring, response.get("partitions"), response.get("key_hash", ""))
 
     async def request(self, command: str, key: str, **fields: object) -> dict[str, Any]:
-        """Sends a command to the key's owner. Retries share a request ID, so they do not repeat a write."""
+        """Sends a command to the key's owner. Retries share a request ID, by which the owner recognises them."""
         payload = json.dumps({"key": key, **fields}, ensure_ascii=False).encode()
         headers = {"Nats-Ring-Request-Id": uuid.uuid4().hex, "Nats-Ring-Timeout-Ms": str(ATTEMPT_SECONDS * 1000)}
 
@@ -98,7 +98,7 @@ class Cache:
             subject = f"{self.ring}.p.{partition(key, self.partitions, self.key_hash)}.{command}"
 
         began = time.monotonic()
-        unknown = None
+        unknown: CacheError | None = None
         while True:
             try:
                 if unknown:
@@ -111,7 +111,7 @@ class Cache:
                 if error.status not in (429, 503, 504):
                     raise
                 if error.status == 504:
-                    unknown = error
+                    unknown = unknown or error
                 if time.monotonic() - began > RETRY_SECONDS:
                     # A rejected retry says nothing about an earlier attempt.
                     raise unknown or error from None

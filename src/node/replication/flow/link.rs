@@ -51,8 +51,11 @@ impl<P> Link<P> {
         }
 
         let hold_ends_at = self.unanswered_since.map_or(Time::ZERO, |since| since + MAX_HOLD);
-        let interval_ends_at = self.busy_until.filter(|_| !self.is_urgent).unwrap_or(Time::ZERO);
+        if self.is_urgent {
+            return Some(hold_ends_at);
+        }
 
+        let interval_ends_at = self.busy_until.unwrap_or(Time::ZERO);
         Some(hold_ends_at.max(interval_ends_at))
     }
 

@@ -114,6 +114,14 @@ groups:
         annotations:
           summary: "The node is near its memory limit or is evicting heavily"
           description: "Increase --memory and the container's limit, or add nodes"
+      - alert: NatsRingRequestIdsDropped
+        expr: "nats_ring_alert_active{alert=\"request-ids-dropped\"} == 1"
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "A late retry of a write can be executed again"
+          description: "Increase --memory"
       - alert: NatsRingHotKey
         expr: "nats_ring_alert_active{alert=\"hot-key\"} == 1"
         for: 5m

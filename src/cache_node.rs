@@ -113,6 +113,14 @@ impl CacheNode {
         EntryWatch::open(self.ring.bus(), &self.ring.status().ring).await
     }
 
+    /// Like [`CacheNode::watch`], and also reports each expired entry as an `expire` event, normally within a second.
+    ///
+    /// # Errors
+    /// [`BusError`] if NATS is unavailable.
+    pub async fn watch_with_expiry(&self) -> Result<EntryWatch, BusError> {
+        EntryWatch::open_with_expiry(self.ring.bus(), &self.ring.status().ring).await
+    }
+
     /// The underlying node, for ownership, events and calls.
     pub fn ring(&self) -> &Ring {
         &self.ring

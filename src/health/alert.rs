@@ -84,6 +84,8 @@ pub enum AlertKind {
     NetworkFault,
     /// A node has recently left a NATS server because of a fault of that server or its routes.
     ServerAvoided,
+    /// A node has too little memory to keep callers' request IDs for 60 s, so a late retry is executed again.
+    RequestIdsDropped,
 }
 
 impl AlertKind {
@@ -115,6 +117,7 @@ impl AlertKind {
         Self::SettingsDiffer,
         Self::NetworkFault,
         Self::ServerAvoided,
+        Self::RequestIdsDropped,
     ];
 
     /// The name used in JSON, logs and metrics.
@@ -146,6 +149,7 @@ impl AlertKind {
             Self::SettingsDiffer => "settings-differ",
             Self::NetworkFault => "network-fault",
             Self::ServerAvoided => "server-avoided",
+            Self::RequestIdsDropped => "request-ids-dropped",
         }
     }
 
@@ -169,7 +173,7 @@ impl AlertKind {
             Self::SelfProbeFailing => 1,
             Self::HookFailing | Self::ServiceDown => 0,
             Self::ConsumerLag | Self::ConsumerStalled | Self::StateStalled => 10,
-            Self::StateQuota | Self::ConsumerMissed => 0,
+            Self::StateQuota | Self::ConsumerMissed | Self::RequestIdsDropped => 0,
             // A reload can find a file that is still being written.
             Self::TokensInvalid => 2,
         })
@@ -195,6 +199,7 @@ impl AlertKind {
             Self::MoveStuck => "search the node's log for 'move abandoned' or 'full sync abandoned' to find the reason",
             Self::LeaseMarginLow => "check the NATS servers, their disks and the network, or set a longer --lease",
             Self::MemoryShort => "increase --memory together with the container's memory limit, or add nodes",
+            Self::RequestIdsDropped => "increase --memory, or send request IDs only with writes that must not repeat",
             Self::HotKey => "spread reads of the key with --near-cache or 'nats-ring read-from any'",
             Self::DatabaseBehind => {
                 "check the database; until it recovers, writes queue in memory and uncached keys may fail to load"

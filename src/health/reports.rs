@@ -36,11 +36,22 @@ pub struct NodeLoad {
     /// Its progress, if it consumes a stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consumer: Option<ConsumerReport>,
+    /// The fraction of a cache's capacity that its entries take. `None` for other services and earlier releases.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<f64>,
 }
 
 impl NodeLoad {
     pub(crate) fn new(node: NodeName, usage: Usage, degraded: Option<String>) -> Self {
-        Self { node, cpu: usage.cpu, memory: usage.memory, utilisation: usage.utilisation(), degraded, consumer: None }
+        Self {
+            node,
+            cpu: usage.cpu,
+            memory: usage.memory,
+            utilisation: usage.utilisation(),
+            degraded,
+            consumer: None,
+            cache: None,
+        }
     }
 }
 

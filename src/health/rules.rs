@@ -64,6 +64,8 @@ pub struct Vitals {
     pub(crate) quota_pressure: Option<String>,
     /// Why timers or outgoing messages of stateful workers are overdue.
     pub(crate) state_stall: Option<String>,
+    /// How long callers' request IDs last, if memory does not suffice for the promised time.
+    pub(crate) request_id_shortage: Option<String>,
 }
 
 /// A node's view of the ring, as input to the rules.
@@ -73,6 +75,8 @@ pub(crate) struct RingSignals {
     pub(crate) serving: BTreeSet<NodeName>,
     /// Members that failed without leaving.
     pub(crate) unreachable: usize,
+    /// The configured number of replicas.
+    pub(crate) replicas: usize,
     /// Number of zones with an active member.
     pub(crate) zones: usize,
     /// Number of partitions with too few in-sync replicas.
@@ -122,11 +126,40 @@ struct AlertSample {
     move_progress: (usize, u64),
 }
 
+/// Counts the failed nodes that no other has replaced. The name of a replaced pod stays unreachable for an hour.
+#[derive(Clone, Copy)]
+struct MissingNodes {
+    active: usize,
+    unreachable: usize,
+    missing: usize,
+}
+
+impl MissingNodes {
+    fn update(previous: Option<Self>, ring: &RingSignals) -> Self {
+        let active = ring.serving.len();
+        let unreachable = ring.unreachable;
+
+        let missing = match previous {
+            // A node that has just started does not know how large the ring was.
+            None | Some(Self { active: 0, .. }) => ring.replicas.saturating_sub(active),
+            Some(previous) => {
+                let failed = unreachable.saturating_sub(previous.unreachable);
+                let joined = (active + failed).saturating_sub(previous.active);
+
+                (previous.missing + failed).saturating_sub(joined)
+            }
+        };
+
+        Self { active, unreachable, missing: missing.min(unreachable) }
+    }
+}
+
 /// Evaluates the rules over the last minute of samples.
 #[derive(Default)]
 pub(crate) struct AlertRules {
     /// Newest first.
     history: VecDeque<AlertSample>,
+    missing_nodes: Option<MissingNodes>,
 }
 
 impl AlertRules {
@@ -145,11 +178,14 @@ impl AlertRules {
             move_progress: (ring.moves_due, ring.full_sync_bytes),
         });
 
-        let RingSignals { unreachable, zones, under_replicated, .. } = *ring;
-        let active = ring.serving.len();
+        let missing_nodes = MissingNodes::update(self.missing_nodes, ring);
+        self.missing_nodes = Some(missing_nodes);
+
+        let MissingNodes { active, missing, .. } = missing_nodes;
+        let RingSignals { zones, under_replicated, .. } = *ring;
         let detail = |kind| match kind {
             AlertKind::ClusterUnhealthy => {
-                (active < unreachable).then(|| format!("{active} of {} nodes are active", active + unreachable))
+                (active < missing).then(|| format!("{active} of {} nodes are active", active + missing))
             }
             AlertKind::SplitBrainRisk => (zones > 1 && active < 3).then(|| format!("{active} nodes in {zones} zones")),
             AlertKind::UnderReplicated => {
@@ -158,6 +194,7 @@ impl AlertRules {
             AlertKind::MoveStuck => self.move_stuck(ring),
             AlertKind::LeaseMarginLow => self.margin_low(ring),
             AlertKind::MemoryShort => ring.excess_share.clone().or_else(|| self.memory_short(vitals, load)),
+            AlertKind::RequestIdsDropped => vitals.request_id_shortage.clone(),
             AlertKind::HotKey => self.hot_key(vitals),
             AlertKind::DatabaseBehind => vitals.database_trouble.clone(),
             AlertKind::NodeDegraded => load.degraded.clone(),

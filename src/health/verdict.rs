@@ -164,7 +164,15 @@ impl HealthEvidence<'_> {
         }
 
         for (name, nodes) in self.active_alerts() {
-            let location = listed(nodes).map(|nodes| format!(" on {nodes}")).unwrap_or_default();
+            // The coordinator raises these about other nodes, which only the detail names.
+            let is_about_others = [AlertKind::CrashLoop.name(), AlertKind::LeasesDiffer.name()].contains(&name);
+            let alert = self.alerts.iter().find(|alert| alert.is_active() && alert.name == name);
+
+            let location = match alert {
+                Some(alert) if is_about_others => format!(": {}", alert.detail),
+                _ => listed(nodes).map(|nodes| format!(" on {nodes}")).unwrap_or_default(),
+            };
+
             reasons.push(format!("alert {name} is active{location}"));
         }
 
@@ -241,6 +249,15 @@ mod tests {
 
         evidence.serving.push(&node);
         assert_eq!(evidence.verdict().status, HealthStatus::Unavailable);
+    }
+
+    #[test]
+    fn a_crash_loop_names_the_failing_node_and_not_the_coordinator() {
+        let mut alerts = active_alert(AlertKind::CrashLoop, &NodeName::new("coordinator").unwrap());
+        alerts[0].detail = "b failed 3 times".to_owned();
+
+        let evidence = HealthEvidence { alerts: &alerts, ..HealthEvidence::default() };
+        assert_eq!(evidence.verdict().reasons, ["alert crash-loop is active: b failed 3 times"]);
     }
 
     #[test]

@@ -67,8 +67,6 @@ impl RequestId {
     /// Whether the ID was generated rather than supplied by a user. Only the sender that generated an ID uses it, and
     /// that sender sets `DedupInfo::again` on every retry that may be a duplicate. A user-supplied ID can be repeated
     /// without that flag.
-    ///
-    /// One in 65536 user-supplied IDs also counts as generated, because its hash starts with 16 zero bits.
     pub const fn is_generated(self) -> bool {
         self.0 >> 112 == 0
     }
@@ -85,7 +83,12 @@ impl RequestId {
             return Err(InvalidRequestId(name.len()));
         }
 
-        Ok(Self(hash_id([name, operation.as_bytes(), key])))
+        Ok(Self(hash_id([name, operation.as_bytes(), key])).marked_as_callers())
+    }
+
+    /// The hash of one name in 65,536 looks like a generated ID, and earlier releases send it as it is.
+    pub(crate) const fn marked_as_callers(self) -> Self {
+        if self.is_generated() { Self(self.0 | 1 << 127) } else { self }
     }
 
     /// The name of the command at `index` in a batch with a valid name. Nodes of all releases derive the same one.

@@ -144,6 +144,10 @@ async fn concurrent_reads_on_multithreaded_nodes_return_correct_values_while_a_n
     let cache = CacheClient::new(Arc::new(client), Limits::default());
     let numbers = cache.typed::<u32>();
 
+    numbers.insert("cleared", &1).await.unwrap();
+    cache.clear_whole_cache().await.unwrap();
+    assert_eq!(numbers.get("cleared").await.unwrap(), None);
+
     let write_and_read = async |number: u32| {
         let key = format!("key-{number}");
         numbers.insert(&key, &number).await.unwrap();

@@ -135,6 +135,27 @@ async fn cluster_unhealthy_is_active_while_most_nodes_are_down_and_emits_events(
 }
 
 #[tokio::test(start_paused = true)]
+async fn failed_nodes_that_others_have_replaced_do_not_make_the_cluster_unhealthy() {
+    let all = Monitored::of(3).await;
+
+    for number in 2..=7 {
+        all.ring.crash(&format!("node-{number}")).await;
+        all.ring.advance(SECOND * 15).await;
+        all.add(&format!("node-{}", number + 2), "a").await;
+        all.ring.advance(SECOND * 15).await;
+    }
+
+    for node in ["node-1", "node-9"] {
+        let alerts = all.ring.node(node).health().alerts;
+        assert!(alerts.iter().all(|alert| alert.name != AlertKind::ClusterUnhealthy.name()), "{node}: {alerts:?}");
+    }
+
+    all.ring.crash("node-8").await;
+    all.ring.crash("node-9").await;
+    assert_eq!(all.until(AlertKind::ClusterUnhealthy, true).await.detail, "1 of 3 nodes are active");
+}
+
+#[tokio::test(start_paused = true)]
 async fn split_brain_risk_is_active_until_a_third_node_joins() {
     let all = Monitored::of(1).await;
     all.add("node-2", "b").await;

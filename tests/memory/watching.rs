@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use nats_ring::cache::{CacheClient, CacheConfig, CacheService, EntryEvent, EntryWatch, Limits};
+use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Condition, EntryEvent, EntryWatch, Limits, Selection};
 use nats_ring::rpc::Bus;
 use nats_ring::testing::TestRing;
 use tokio::time::timeout;
@@ -14,13 +14,39 @@ use tokio_util::task::AbortOnDropHandle;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Adds a node, and returns the task that publishes its changes.
+/// Adds a node, and returns the task that removes its expired entries and publishes its changes.
 async fn add_node(ring: &TestRing, name: &str) -> AbortOnDropHandle<()> {
     let config = CacheConfig { memory_bytes: 1 << 24, max_value_bytes: 1024, node: name.parse().unwrap() };
     let service = Arc::new(CacheService::new_in(config, ring.clock(), ring.process(), ring.fork_rng()));
     let node = ring.add_node(name, service.clone()).await;
 
-    AbortOnDropHandle::new(tokio::spawn(service.run_change_feed(node.bus(), node.status().ring)))
+    let sweeping = Arc::clone(&service).run_sweeper();
+    let publishing = service.run_change_feed(node.bus(), node.status().ring);
+
+    AbortOnDropHandle::new(tokio::spawn(futures::future::join(sweeping, publishing).map(drop)))
+}
+
+async fn watch_with_expiry(ring: &TestRing) -> EntryWatch {
+    let name = ring.node("node-1").status().ring;
+    let mut watch = EntryWatch::open_with_expiry(Arc::new(ring.bus()), &name).await.unwrap();
+
+    assert_eq!(watch.next().await, Some(EntryEvent::Watching));
+    watch
+}
+
+/// The events of the coming `duration`, each as its name and key.
+async fn events_within(watch: &mut EntryWatch, duration: Duration) -> Vec<String> {
+    let ends_at = tokio::time::Instant::now() + duration;
+    let mut events = Vec::new();
+
+    while let Ok(event) = tokio::time::timeout_at(ends_at, watch.next()).await {
+        events.push(match event.unwrap() {
+            EntryEvent::Changed(change) => format!("{} {}", change.event, change.key.unwrap_or_default()),
+            other => format!("{other:?}"),
+        });
+    }
+
+    events
 }
 
 async fn watch(ring: &TestRing) -> EntryWatch {
@@ -112,4 +138,132 @@ async fn a_node_that_starts_without_watchers_publishes_nothing_further() {
     CacheClient::new(ring.caller(), Limits::default()).set("key".into(), "1".into(), None).await.unwrap();
     ring.advance(SECOND * 2).await;
     assert!(messages.next().now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_expiry_is_reported_once_within_a_second_and_only_to_watches_that_ask() {
+    let ring = TestRing::builder().partitions(8).build();
+    let _nodes = [add_node(&ring, "node-1").await, add_node(&ring, "node-2").await, add_node(&ring, "node-3").await];
+    ring.settled().await;
+
+    let mut ordinary = watch(&ring).await;
+    let mut with_expiry = watch_with_expiry(&ring).await;
+    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits::default());
+
+    for key in ["lapsed", "renewed", "deleted", "invalidated"] {
+        cache.set(key.into(), "1".into(), Some(SECOND * 2)).await.unwrap();
+    }
+
+    cache.touch("renewed".into(), SECOND * 60, Condition::NONE).await.unwrap();
+    cache.delete("deleted".into()).await.unwrap();
+    cache.invalidate(&Selection::Prefix("inv".into())).await.unwrap();
+
+    let early = events_within(&mut with_expiry, SECOND * 19 / 10).await;
+    assert!(early.iter().all(|event| !event.starts_with("expire") && event != "Missed"), "{early:?}");
+    assert_eq!(events_within(&mut with_expiry, SECOND).await, ["expire lapsed"]);
+    assert_eq!(events_within(&mut with_expiry, SECOND * 5).await, [""; 0]);
+
+    assert_eq!(events_within(&mut ordinary, SECOND).await, early);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_expiry_of_an_entry_precedes_the_write_that_replaces_it() {
+    let ring = TestRing::builder().partitions(1).build();
+    let _node = add_node(&ring, "node-1").await;
+    ring.settled().await;
+
+    let mut watch = watch_with_expiry(&ring).await;
+    let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits::default());
+
+    // Faster than the sweeper, and with values that do and do not fit the previous one's place.
+    for number in 0..30 {
+        let value = "1".repeat(1 + number / 2 % 2);
+        cache.set("lock".into(), value.into(), Some(Duration::from_millis(1))).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+
+    assert_eq!(events_within(&mut watch, SECOND).await, ["set lock", "expire lock"].repeat(30));
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_report_expiries_only_while_a_watch_asks_for_them() {
+    let ring = TestRing::builder().partitions(8).build();
+    let _node = add_node(&ring, "node-1").await;
+    ring.settled().await;
+
+    let mut ordinary = watch(&ring).await;
+    let subject = format!("{}.changes.*", ring.node("node-1").status().ring);
+    let mut reports_expiries_after = async |duration| {
+        events_within(&mut ordinary, duration).await;
+
+        let bus = ring.bus();
+        let message = bus.subscribe(&subject, None, 16).await.unwrap().next().await.unwrap();
+        String::from_utf8_lossy(&message.payload).contains("expiry")
+    };
+
+    assert!(!reports_expiries_after(SECOND).await);
+
+    drop(watch_with_expiry(&ring).await);
+    assert!(reports_expiries_after(SECOND).await);
+    assert!(!reports_expiries_after(SECOND * 16).await);
+}
+
+/// A watcher that rereads on `Missed` keeps a set of the live keys, while nodes join, drain and crash.
+#[tokio::test(start_paused = true)]
+async fn a_watcher_learns_of_every_expiry_while_partitions_move() {
+    const KEYS: u32 = 3000;
+    const KEY_INTERVAL: Duration = Duration::from_millis(10);
+
+    for seed in 0..4 {
+        let ring = TestRing::builder().seed(seed).partitions(8).build();
+        let _first = add_node(&ring, "node-1").await;
+        let second = add_node(&ring, "node-2").await;
+        ring.settled().await;
+
+        let cache = CacheClient::new(Arc::new(ring.node("node-1")), Limits::default());
+        let mut watch = watch_with_expiry(&ring).await;
+        let mut deadlines = BTreeMap::new();
+
+        for number in 0..KEYS {
+            let key = format!("key-{number}");
+            let ttl = SECOND * 2 + KEY_INTERVAL * number;
+
+            deadlines.insert(key.clone(), ring.elapsed() + ttl);
+            cache.set(key.into(), "1".into(), Some(ttl)).await.unwrap();
+        }
+
+        let changing = async {
+            ring.advance(SECOND * 2 + Duration::from_millis(37 * seed)).await;
+            let third = add_node(&ring, "node-3").await;
+            ring.settled().await;
+            ring.leave("node-2").await.unwrap();
+            drop(second);
+
+            ring.advance(SECOND * 2).await;
+            drop(third);
+            ring.crash("node-3").await;
+        };
+
+        let watching = async {
+            let mut expiries = 0;
+
+            while let Ok(event) = timeout(SECOND * 20, watch.next()).await {
+                match event.unwrap() {
+                    EntryEvent::Changed(change) if change.event == "expire" => {
+                        let deadline = deadlines.remove(&change.key.unwrap());
+                        assert!(deadline.is_none_or(|deadline| deadline <= ring.elapsed()), "seed {seed}");
+                        expiries += 1;
+                    }
+                    EntryEvent::Missed => deadlines.retain(|_, deadline| *deadline > ring.elapsed()),
+                    _ => {}
+                }
+            }
+
+            expiries
+        };
+
+        let ((), expiries) = tokio::join!(changing, watching);
+        assert_eq!(deadlines, BTreeMap::new(), "seed {seed}");
+        assert!(expiries > KEYS / 2, "seed {seed}: {expiries}");
+    }
 }

@@ -369,3 +369,33 @@ async fn a_denied_lease_write_is_logged_and_does_not_switch_servers() {
 
     assert!(!node.log().contains("trying another server"), "{}", node.log());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_denied_command_exits_with_code_4_and_names_the_subject() {
+    let server = server();
+    let nodes = [NodeProcess::spawn("node-1", &server.url(), &NODE)];
+    wait_settled(&nodes).await;
+
+    let run = async |user: &str, command: &str| {
+        let login = format!("--nats-user {user} --nats-password change-me-{user} --nats-inbox-prefix _INBOX_{user}");
+        let arguments = format!("{command} --nats {} {login}", server.url());
+
+        tokio::process::Command::new(common::cli::PROGRAM).args(arguments.split(' ')).output().await.unwrap()
+    };
+
+    for (user, command, subject) in [
+        ("reader", "set a 1", "cache-platform.set"),
+        ("writer", "invalidate --prefix a", "cache-platform.invalidate"),
+        ("cart", "get cart.1", "cache-platform.get"),
+        ("ops", "export -", "cache-platform.node.*.*.call"),
+        ("ops", "watch --prefix a", "cache-platform.changes.*"),
+    ] {
+        let output = run(user, command).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+
+        assert!(output.status.code() == Some(4) && error.contains(&format!("'{subject}'")), "{command}: {output:?}");
+    }
+
+    let allowed = run("reader", "watch --expiry --for 3s").await;
+    assert!(allowed.status.success() && String::from_utf8_lossy(&allowed.stdout).contains("watching"), "{allowed:?}");
+}

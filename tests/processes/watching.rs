@@ -124,3 +124,35 @@ async fn changes_arrive_in_order_and_are_replayed_after_a_reconnect() {
     let told = String::from_utf8(output.unwrap().stdout).unwrap();
     assert!(told.contains("\"event\":\"set\",\"key\":\"w:3\""), "{told}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expiries_reach_only_the_http_clients_and_commands_that_ask_for_them() {
+    let server = NatsServer::start();
+    let node = NodeProcess::spawn("node-1", &server.url(), &["--partitions", "4"]);
+    node.wait_ready(READY).await;
+
+    let mut command = Command::new(PROGRAM);
+    command.args(["watch", "--expiry", "--json", "--nats", &server.url()]);
+    let mut command = command.stdout(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut printed = BufReader::new(command.stdout.take().unwrap()).lines();
+    let mut next_printed = async || {
+        let line = tokio::time::timeout(SOON, printed.next_line()).await.unwrap().unwrap().unwrap();
+        serde_json::from_str::<Value>(&line).unwrap()["event"].clone()
+    };
+    assert_eq!(next_printed().await, "watching");
+
+    let mut ordinary = Events::open(&node, "?tag=online", None).await;
+    let mut with_expiry = Events::open(&node, "?tag=online&expiry=true", None).await;
+    assert_eq!([ordinary.next().await.0, with_expiry.next().await.0], ["watching"; 2]);
+
+    let http = Http::new();
+    node.post_until_ok(&http, "/set", &json!({"key": "a", "value": 1, "ttl": 0.2, "tags": ["online"]}), SOON).await;
+
+    let (_, set) = with_expiry.next().await;
+    let expected = json!({"event": "expire", "key": "a", "version": set["version"], "tags": ["online"]});
+    assert_eq!(with_expiry.next().await, ("expire".to_owned(), expected));
+    assert_eq!([next_printed().await, next_printed().await], ["set", "expire"]);
+
+    node.post_until_ok(&http, "/set", &json!({"key": "b", "value": 1, "tags": ["online"]}), SOON).await;
+    assert_eq!([ordinary.next().await.0, ordinary.next().await.0], ["set"; 2]);
+}

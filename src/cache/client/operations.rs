@@ -474,6 +474,14 @@ impl CacheClient {
         ReplicatedMap::with_prefix(self.clone(), String::new())
     }
 
+    /// Removes every entry of the cache, including those of all named maps.
+    ///
+    /// # Errors
+    /// As [`CacheClient::invalidate`].
+    pub async fn clear_whole_cache(&self) -> Result<(), CallError> {
+        self.invalidate(&crate::cache::Selection::All).await
+    }
+
     fn check_entry(&self, NewEntry { value, .. }: &NewEntry) -> Result<(), ServiceError> {
         // The owner checks that a JSON value is well-formed.
         self.limits.check_value(value)

@@ -189,9 +189,20 @@ impl<V: Serialize + DeserializeOwned> ReplicatedMap<V> {
 
     /// Removes all entries at once, however many there are.
     ///
+    /// **Deprecated for a map without a prefix**, as from [`CacheClient::typed`]: it empties the whole cache, and logs a
+    /// warning. Use [`CacheClient::clear_whole_cache`] for that.
+    ///
     /// # Errors
     /// As [`CacheClient::invalidate`].
     pub async fn clear(&self) -> Result<(), CallError> {
+        // An attribute would also deprecate the method for named maps, which have the same type.
+        if self.prefix.is_empty() {
+            tracing::warn!(
+                "clear() on a map without a prefix empties the whole cache, and is deprecated; use \
+                 CacheClient::clear_whole_cache, or a named map"
+            );
+        }
+
         self.cache.invalidate(&self.selection()).await
     }
 

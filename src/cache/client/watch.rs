@@ -1,4 +1,4 @@
-//! Watches a ring's writes, deletions and invalidations as they happen, from any process.
+//! Watches a ring's writes, deletions, invalidations and, on request, expiries as they happen, from any process.
 //!
 //! A watcher *announces* itself every few seconds, and the nodes publish their changes while announcements keep coming
 //! (see `cache::service::publisher`). The events of a key are delivered in version order, and gaps are reported as
@@ -10,11 +10,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Interval, MissedTickBehavior, Sleep};
 
-use crate::cache::protocol::subjects::{changes_subject, interest_subject};
+use crate::cache::protocol::subjects::{EXPIRY_ANNOUNCEMENT, changes_subject, interest_subject};
 use crate::rpc::{Bus, BusError, Message, Subscription};
 use crate::types::{RingName, Version};
 
@@ -37,7 +38,7 @@ const KNOWN_EVENTS: [&str; 4] = ["set", "touch", "delete", "invalidate"];
 /// A change to one entry, or an invalidation. See [`EntryWatch`] for an example.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryChange {
-    /// `set`, `touch`, `delete` or `invalidate`.
+    /// `set`, `touch`, `delete` or `invalidate`; also `expire` in a watch with expiry.
     pub event: String,
     /// The entry's key. An invalidation has `prefix`, `tag` or `all` instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -51,7 +52,7 @@ pub struct EntryChange {
     /// All entries were invalidated.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all: bool,
-    /// Version of the write. The versions of a key only increase.
+    /// Version of the write, or of the expired entry. The versions of a key's writes only increase.
     pub version: String,
     /// The entry's tags after the write.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -70,7 +71,8 @@ pub enum EntryEvent {
     /// Something changed.
     Changed(EntryChange),
     /// Changes may have been missed, because a node failed, a connection broke or the watcher was too slow. Reread the
-    /// entries that matter. A failure is reported within 5 s. Joins, drains and moves lose no changes.
+    /// entries that matter. A failure is reported within 5 s. Joins, drains and moves lose no writes, but can lose
+    /// expiries, so a watch with expiry receives this event after them too.
     Missed,
 }
 
@@ -135,6 +137,16 @@ struct NodeMessage {
     changes: Vec<EntryChange>,
     /// Whether the node owns no partition after these changes. Absent in release 0.2 and earlier.
     idle: Option<bool>,
+    /// Present while the node reports expiries.
+    expiry: Option<NodeExpiries>,
+}
+
+/// The expiries that follow a message's other changes.
+#[derive(Deserialize)]
+struct NodeExpiries {
+    /// Whether entries may have expired unreported before this message.
+    missed: bool,
+    changes: Vec<EntryChange>,
 }
 
 /// The last message seen from a node.
@@ -168,7 +180,12 @@ type DelayedEvent = (Pin<Box<Sleep>>, EntryEvent);
 /// ```
 pub struct EntryWatch {
     bus: Arc<dyn Bus>,
-    announce_subject: String,
+    announcement: Message,
+    wants_expiry: bool,
+    /// An owner has sent a message without expiries, and no `Missed` has been scheduled since.
+    has_expiry_gap: bool,
+    /// Since the last tick, a node has sent a message without expiries, as it does after its start.
+    needs_announcement: bool,
     messages: Subscription,
     timer: Interval,
     ticks: u64,
@@ -202,11 +219,24 @@ impl EntryWatch {
     /// # Errors
     /// [`BusError`] if NATS is unavailable.
     pub async fn open(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
-        let messages = bus.subscribe(&changes_subject(ring), None, SUBSCRIPTION_CAPACITY).await?;
-        bus.flush().await?;
+        Self::open_with(bus, ring, false).await
+    }
 
-        let announce_subject = interest_subject(ring);
-        bus.publish(Message { subject: announce_subject.clone(), ..Message::default() }).await?;
+    /// Like [`EntryWatch::open`], and also reports each expired entry as an `expire` event, normally within a second.
+    ///
+    /// # Errors
+    /// [`BusError`] if NATS is unavailable.
+    pub async fn open_with_expiry(bus: Arc<dyn Bus>, ring: &RingName) -> Result<Self, BusError> {
+        Self::open_with(bus, ring, true).await
+    }
+
+    pub(crate) async fn open_with(bus: Arc<dyn Bus>, ring: &RingName, wants_expiry: bool) -> Result<Self, BusError> {
+        // The server has the subscription before the announcement. A flush would need the right to publish to an inbox.
+        let messages = bus.subscribe(&changes_subject(ring), None, SUBSCRIPTION_CAPACITY).await?;
+
+        let payload = Bytes::from(if wants_expiry { EXPIRY_ANNOUNCEMENT } else { "" });
+        let announcement = Message { subject: interest_subject(ring), payload, ..Message::default() };
+        bus.publish(announcement.clone()).await?;
 
         let mut timer = tokio::time::interval(TICK);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -218,7 +248,10 @@ impl EntryWatch {
 
         Ok(Self {
             bus,
-            announce_subject,
+            announcement,
+            wants_expiry,
+            has_expiry_gap: false,
+            needs_announcement: false,
             messages,
             timer,
             ticks: 0,
@@ -229,6 +262,12 @@ impl EntryWatch {
             newest_versions,
             ready_events,
         })
+    }
+
+    /// The subjects to which a watcher subscribes and publishes.
+    #[cfg(feature = "cli")]
+    pub(crate) fn subjects(ring: &RingName) -> [String; 2] {
+        [changes_subject(ring), interest_subject(ring)]
     }
 
     /// Returns the next event, or `None` once the connection is permanently closed. Call it again promptly, because a
@@ -276,20 +315,25 @@ impl EntryWatch {
             !is_silent
         });
 
+        // A node of an earlier release never reports expiries, so its gap is reported every 5 s.
+        if is_due {
+            has_gap |= std::mem::take(&mut self.has_expiry_gap);
+        }
+
         if self.is_established && has_gap {
             self.delayed = after_announce_delay(EntryEvent::Missed);
         }
 
-        if is_due || has_gap {
-            let subject = self.announce_subject.clone();
-            if let Err(error) = self.bus.publish(Message { subject, ..Message::default() }).await {
-                tracing::debug!(%error, "cannot announce the watch to the nodes");
-            }
+        let needs_announcement = std::mem::take(&mut self.needs_announcement);
+        if (is_due || has_gap || needs_announcement)
+            && let Err(error) = self.bus.publish(self.announcement.clone()).await
+        {
+            tracing::debug!(%error, "cannot announce the watch to the nodes");
         }
     }
 
     fn on_message(&mut self, message: &Message) {
-        let Ok(NodeMessage { node, incarnation, sequence, missed, changes, idle }) =
+        let Ok(NodeMessage { node, incarnation, sequence, missed, changes, idle, expiry }) =
             serde_json::from_slice(&message.payload)
         else {
             tracing::debug!(subject = message.subject, "ignored a watch message that this release cannot decode");
@@ -312,6 +356,29 @@ impl EntryWatch {
             self.ready_events.push_back(EntryEvent::Missed);
         }
 
+        self.on_changes(changes);
+
+        if self.wants_expiry {
+            self.on_expiries(expiry, idle == Some(true));
+        }
+    }
+
+    fn on_expiries(&mut self, expiries: Option<NodeExpiries>, is_idle: bool) {
+        let Some(NodeExpiries { missed, changes }) = expiries else {
+            self.has_expiry_gap |= self.is_established && !is_idle;
+            self.needs_announcement = true;
+            return;
+        };
+
+        // The delay merges the gaps of partitions that move together.
+        if missed && self.delayed.is_none() {
+            self.delayed = after_announce_delay(EntryEvent::Missed);
+        }
+
+        self.ready_events.extend(changes.into_iter().map(EntryEvent::Changed));
+    }
+
+    fn on_changes(&mut self, changes: Vec<EntryChange>) {
         let mut invalidated = BTreeSet::new();
         for change in changes {
             if !KNOWN_EVENTS.contains(&&*change.event) {
@@ -361,6 +428,26 @@ mod tests {
         }
 
         tokio::time::timeout(Duration::from_secs(seconds), watch.next()).await == Ok(Some(EntryEvent::Missed))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_that_reports_no_expiries_is_a_gap_every_five_seconds() {
+        let bus = Arc::new(MemSwitch::new(1).bus());
+        let mut watch = EntryWatch::open_with_expiry(bus, &RingName::new("r").unwrap()).await.unwrap();
+        let mut gaps = 0;
+
+        for number in 1..=16 {
+            let body =
+                json!({"node": "n", "life": "a", "number": number, "missed": false, "changes": [], "idle": false});
+            watch.on_message(&Message { payload: body.to_string().into(), ..Message::default() });
+
+            let second_ends_at = tokio::time::Instant::now() + Duration::from_secs(1);
+            while let Ok(event) = tokio::time::timeout_at(second_ends_at, watch.next()).await {
+                gaps += u32::from(event == Some(EntryEvent::Missed));
+            }
+        }
+
+        assert_eq!(gaps, 3);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,11 @@
 //! The change feed's buffer: collects the keys and versions of this node's writes, without values, while there are
 //! watchers. `service::publisher` sends them.
+//!
+//! Expiries are collected only while a watcher asks for them. They are not writes: each replica removes its own entries,
+//! and only the owner reports that. An entry can therefore expire unreported between two owners, so a new owner reports
+//! a gap in the expiries.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,12 +14,15 @@ use tokio::sync::{Notify, oneshot};
 
 use super::context::CommandContext;
 use crate::cache::model::encoding::json_string;
+use crate::cache::model::hashing::key_hash;
+use crate::cache::model::item::Item;
 use crate::cache::model::selector::Selector;
 use crate::cache::model::tags::tags_of;
 use crate::service::{Grant, Release};
 use crate::types::{PartitionId, Version};
 
-/// Limit on buffered changes. Beyond it, changes are dropped and watchers are notified, so writers never wait.
+/// Limit on buffered writes, and on expiries. Beyond it, they are dropped and watchers are notified, so writers never
+/// wait.
 const BUFFER_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// How long a change of ownership waits for the publisher. If it goes ahead without it, watchers see a gap.
@@ -24,6 +31,7 @@ pub(in crate::cache) const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(in crate::cache) struct ChangeFeed {
     pub(in crate::cache) is_watched: AtomicBool,
+    pub(in crate::cache) is_expiry_watched: AtomicBool,
     state: Mutex<FeedState>,
     /// Notified when there is something to publish.
     pub(in crate::cache) wake: Notify,
@@ -32,17 +40,31 @@ pub(in crate::cache) struct ChangeFeed {
 #[derive(Debug, Default)]
 struct FeedState {
     buffer: BufferedChanges,
-    owned: BTreeSet<PartitionId>,
+    owned: BTreeMap<PartitionId, Grant>,
     has_ever_owned: bool,
+}
+
+#[derive(Debug)]
+pub(in crate::cache) struct BufferedChange {
+    pub(in crate::cache) json: String,
+    pub(in crate::cache) is_expiry: bool,
+    /// `None` for an invalidation.
+    pub(in crate::cache) key_hash: Option<u64>,
+}
+
+/// The part of the buffer that either writes or expiries take, so that a burst of one kind drops none of the other.
+#[derive(Debug, Default)]
+pub(in crate::cache) struct BufferShare {
+    bytes: usize,
+    /// Changes were dropped because the share was full, or are in doubt because of a change of ownership.
+    pub(in crate::cache) missed: bool,
 }
 
 #[derive(Debug, Default)]
 pub(in crate::cache) struct BufferedChanges {
-    /// One JSON object per change.
-    pub(in crate::cache) changes: Vec<String>,
-    bytes: usize,
-    /// Changes were dropped because the buffer was full, or may be undone because a partition was lost.
-    pub(in crate::cache) missed: bool,
+    pub(in crate::cache) changes: Vec<BufferedChange>,
+    pub(in crate::cache) writes: BufferShare,
+    pub(in crate::cache) expiries: BufferShare,
     /// The node owned no partition after these changes.
     pub(in crate::cache) is_idle: bool,
     /// To be dropped once NATS has received the changes.
@@ -65,15 +87,29 @@ impl ChangeFeed {
             return;
         }
 
-        let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
-        let tags: Vec<String> = tags_of(type_and_tags).map(quote).collect();
-        let key = quote(context.key);
-        let partition = context.grant.partition;
-        let tags = tags.join(",");
+        let json = entry_json(event, context.grant.partition, context.key, version, type_and_tags);
+        self.add(BufferedChange { json, is_expiry: false, key_hash: Some(key_hash(context.key)) });
+    }
 
-        self.add(format!(
-            r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#
-        ));
+    /// Records the removal of an expired entry, if this node owns it. Call it under the partition's lock.
+    pub(super) fn record_expiry(&self, partition: PartitionId, item: &Item<'_>) {
+        if !self.is_expiry_watched() {
+            return;
+        }
+
+        let mut state = self.state();
+        let Some(grant) = state.owned.get(&partition) else { return };
+
+        // Without a lease, the entry may have been renewed at another owner.
+        if !grant.is_current() {
+            state.buffer.expiries.missed = true;
+            return;
+        }
+
+        drop(state);
+
+        let json = entry_json("expire", partition, item.key, item.version, item.content_type);
+        self.add(BufferedChange { json, is_expiry: true, key_hash: Some(key_hash(item.key)) });
     }
 
     pub(super) fn record_invalidation(&self, selector: Selector<'_>, context: &CommandContext<'_>, version: Version) {
@@ -81,7 +117,6 @@ impl ChangeFeed {
             return;
         }
 
-        let quote = |bytes: &[u8]| json_string(&String::from_utf8_lossy(bytes));
         let selector_field = match selector {
             Selector::All => r#""all":true"#.to_owned(),
             Selector::Prefix(prefix) => format!(r#""prefix":{}"#, quote(prefix)),
@@ -89,26 +124,43 @@ impl ChangeFeed {
         };
 
         let partition = context.grant.partition;
-        self.add(format!(r#"{{"event":"invalidate",{selector_field},"partition":{partition},"version":"{version}"}}"#));
+        let json =
+            format!(r#"{{"event":"invalidate",{selector_field},"partition":{partition},"version":"{version}"}}"#);
+
+        self.add(BufferedChange { json, is_expiry: false, key_hash: None });
     }
 
     pub(super) fn is_watched(&self) -> bool {
         self.is_watched.load(Ordering::Relaxed)
     }
 
+    /// Starts to collect expiries, if it has not. The watcher may have begun earlier, so an owner reports a gap.
+    pub(in crate::cache) fn watch_expiry(&self) {
+        let mut state = self.state();
+        let was_watched = self.is_expiry_watched.swap(true, Ordering::Relaxed);
+
+        state.buffer.expiries.missed |= !was_watched && !state.owned.is_empty();
+    }
+
+    pub(in crate::cache) fn is_expiry_watched(&self) -> bool {
+        self.is_expiry_watched.load(Ordering::Relaxed)
+    }
+
     fn state(&self) -> MutexGuard<'_, FeedState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, change: String) {
+    fn add(&self, change: BufferedChange) {
         let mut state = self.state();
         let buffer = &mut state.buffer;
-        if buffer.bytes > BUFFER_MAX_BYTES {
-            buffer.missed = true;
+
+        let share = if change.is_expiry { &mut buffer.expiries } else { &mut buffer.writes };
+        if share.bytes > BUFFER_MAX_BYTES {
+            share.missed = true;
             return;
         }
 
-        buffer.bytes += change.len() + 1;
+        share.bytes += change.json.len() + 1;
         buffer.changes.push(change);
         drop(state);
         self.wake.notify_one();
@@ -129,8 +181,9 @@ impl ChangeFeed {
     pub(in crate::cache) async fn own(&self, grants: &[Grant]) {
         {
             let mut state = self.state();
-            state.owned.extend(grants.iter().map(|grant| grant.partition));
+            state.owned.extend(grants.iter().map(|grant| (grant.partition, grant.clone())));
             state.has_ever_owned = true;
+            state.buffer.expiries.missed |= self.is_expiry_watched();
         }
 
         self.flush().await;
@@ -145,7 +198,7 @@ impl ChangeFeed {
                 state.owned.remove(&grant.partition);
             }
 
-            state.buffer.missed |= reason == Release::Lost && self.is_watched();
+            state.buffer.writes.missed |= reason == Release::Lost && self.is_watched();
         }
 
         // After a loss, the next heartbeat reports the gap.
@@ -169,4 +222,16 @@ impl ChangeFeed {
         self.wake.notify_one();
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, flushed).await;
     }
+}
+
+fn quote(text: &[u8]) -> String {
+    json_string(&String::from_utf8_lossy(text))
+}
+
+fn entry_json(event: &str, partition: PartitionId, key: &[u8], version: Version, type_and_tags: &[u8]) -> String {
+    let key = quote(key);
+    let tags: Vec<String> = tags_of(type_and_tags).map(quote).collect();
+    let tags = tags.join(",");
+
+    format!(r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#)
 }

@@ -33,7 +33,7 @@ const FILLING_UP_DIVISOR: u64 = 4;
 const RING_SHARE_DIVISOR: u64 = 8;
 /// Indispensable ring data up to this size fits in the margin above the limit, so that a small cache keeps its entries.
 const RING_MARGIN_BYTES: u64 = 8 << 20;
-/// Deduplication records aim to stay within the limit divided by this.
+/// The deduplication records of generated IDs aim to stay within the limit divided by this.
 const DEDUP_SHARE_DIVISOR: u64 = 12;
 
 impl CacheStore {
@@ -281,14 +281,27 @@ impl CacheStore {
     pub(super) fn update_reservation(&self, now: Time) {
         let partitions = self.partitions();
         let dedup_budget = self.limit_bytes / DEDUP_SHARE_DIVISOR / (partitions.len().max(1) as u64);
+        let max_caller_ids = self.caller_ids().partition_max_records();
+
+        let mut caller_ids = Vec::with_capacity(partitions.len());
+        let mut displaced_until = None;
         let mut dedup_bytes = 0;
         let mut owned_dedup_bytes = 0;
 
         for partition in partitions {
             let mut data = partition.write();
             data.dedup.set_budget(dedup_budget);
+            data.dedup.limit_callers(max_caller_ids);
+
+            caller_ids.push(data.dedup.caller_ids());
+            displaced_until = displaced_until.max(data.dedup.displaced_until());
             dedup_bytes += data.dedup.bytes();
             owned_dedup_bytes += if data.is_replica() { 0 } else { data.dedup.bytes() };
+        }
+
+        self.caller_ids().divide(caller_ids);
+        if let Some(until) = displaced_until {
+            self.caller_ids().note_displaced(until, now);
         }
 
         let retained_bytes =

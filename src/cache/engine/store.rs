@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 
 use super::context::CommandContext;
 use super::feed::ChangeFeed;
@@ -18,6 +19,7 @@ use super::missing_stores::MissingStores;
 use crate::cache::model::item::Item;
 use crate::cache::storage::bounded_map::SweepCounts;
 use crate::cache::storage::budget::{MemoryBudget, RingReservation};
+use crate::cache::storage::dedup::CallerIdShare;
 use crate::cache::storage::listing_cache::ListingCache;
 use crate::cache::storage::outbox::PendingWrites;
 use crate::cache::storage::partition::{Partition, PartitionRole, ensure_serving, live_version, not_held};
@@ -36,6 +38,9 @@ const INVALIDATION_ENTRIES_PER_TICK: usize = 1024;
 /// Maximum entries checked against invalidations per lock acquisition.
 const INVALIDATION_BATCH_ENTRIES: usize = 256;
 
+/// Each scan for the repair of a replica takes a thread, and many fall due at once after a pause.
+const CONCURRENT_SCANS_MAX: usize = 2;
+
 /// The cache's state on one node.
 pub(in crate::cache) struct CacheStore {
     /// The node's memory limit.
@@ -53,11 +58,13 @@ pub(in crate::cache) struct CacheStore {
     swept_last: Mutex<Option<PartitionId>>,
     pub(in crate::cache) counters: Counters,
     pub(super) reservation: RingReservation,
+    caller_ids: Mutex<CallerIdShare>,
     pub(super) listings: ListingCache,
-    pub(in crate::cache) feed: ChangeFeed,
+    pub(in crate::cache) feed: Arc<ChangeFeed>,
     pub(in crate::cache) journal: CacheJournal,
     pub(in crate::cache) hot_keys: HotKeys,
     pub(in crate::cache) repairs: RepairCounters,
+    pub(in crate::cache) scan_permits: Semaphore,
     /// Number of requests waiting for a load.
     pub(super) load_waiters: AtomicUsize,
     pub(in crate::cache) pending_writes: Arc<PendingWrites>,
@@ -79,11 +86,13 @@ impl CacheStore {
             swept_last: Mutex::new(None),
             counters: Counters::default(),
             reservation: RingReservation::default(),
+            caller_ids: Mutex::new(CallerIdShare::new(limit_bytes)),
             listings: ListingCache::default(),
-            feed: ChangeFeed::default(),
+            feed: Arc::default(),
             journal: CacheJournal::default(),
             hot_keys: HotKeys::default(),
             repairs: RepairCounters::default(),
+            scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
             load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
             missing_stores: MissingStores::default(),
@@ -208,6 +217,7 @@ impl CacheStore {
             self.sweep_invalidated(&partition, now);
             let mut data = partition.write();
             data.dedup.expire(now);
+            data.trim_rejections();
             data.permits.expire(now);
             data.recent_writes.expire(now);
             drop(data);
@@ -263,7 +273,14 @@ impl CacheStore {
         self.discard(id);
         let partition = Arc::new(Partition::new(id, role, self.rng.number(), self.clock.now(), &self.pending_writes));
         let recalled = self.recalled_usage.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        partition.write().map.recall_usage(recalled);
+        let max_caller_ids = self.caller_ids().partition_max_records();
+        let feed = Arc::clone(&self.feed);
+
+        let mut data = partition.write();
+        data.map.recall_usage(recalled);
+        data.map.on_expiry(move |item| feed.record_expiry(id, item));
+        data.dedup.limit_callers(max_caller_ids);
+        drop(data);
 
         let mut budget = self.budget();
         budget.add(id);
@@ -305,6 +322,10 @@ impl CacheStore {
 
     pub(super) fn budget(&self) -> MutexGuard<'_, MemoryBudget> {
         self.budget.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(in crate::cache) fn caller_ids(&self) -> MutexGuard<'_, CallerIdShare> {
+        self.caller_ids.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes a bounded number of invalidated entries.

@@ -1,6 +1,21 @@
-//! The NATS subjects of the change feed, which the publishing nodes and the watchers share.
+//! The NATS subjects of the change feed and the announcement, which the publishing nodes and the watchers share.
+
+use serde::Deserialize;
 
 use crate::types::{NodeName, RingName};
+
+/// The announcement of a watcher that also wants expiries.
+pub(in crate::cache) const EXPIRY_ANNOUNCEMENT: &str = r#"{"expiry":true}"#;
+
+/// Any other payload is an ordinary announcement.
+pub(in crate::cache) fn asks_for_expiry(announcement: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Announcement {
+        expiry: bool,
+    }
+
+    serde_json::from_slice(announcement).is_ok_and(|Announcement { expiry }| expiry)
+}
 
 /// The subject on which watchers announce themselves.
 pub(in crate::cache) fn interest_subject(ring: &RingName) -> String {

@@ -76,6 +76,7 @@ pub(super) async fn serve_comparison(
     };
 
     // The scan is linear in the number of entries, so keep it off the async runtime.
+    let _permit = store.scan_permits.acquire().await;
     Some(process.run_blocking(scan).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
 }
 

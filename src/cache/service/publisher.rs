@@ -3,7 +3,11 @@
 //! Watchers announce themselves every few seconds on `<ring>.watch`. Each node then publishes on
 //! `<ring>.changes.<node>`. Messages are numbered, so a watcher can detect gaps, and a watched node sends
 //! at least one per second, so a watcher can detect its failure.
+//!
+//! Expiries have a field of their own, which watchers that did not ask for them ignore.
 
+use std::collections::HashSet;
+use std::iter::Peekable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,9 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 
-use crate::cache::engine::feed::{BufferedChanges, FLUSH_TIMEOUT};
+use crate::cache::engine::feed::{BufferedChange, BufferedChanges, FLUSH_TIMEOUT};
 use crate::cache::engine::store::CacheStore;
-use crate::cache::protocol::subjects::{interest_subject, node_changes_subject};
+use crate::cache::protocol::subjects::{asks_for_expiry, interest_subject, node_changes_subject};
 use crate::rpc::{Bus, BusError, Message, RequestError, Subscription};
 use crate::types::{NodeName, RingName, Time, run_catching_panic};
 
@@ -49,6 +53,43 @@ struct ChangePublisher<'a> {
     sequence: u64,
     /// When the latest announcement by a watcher expires.
     watched_until: Time,
+    /// The same for the watchers of expiries.
+    expiry_watched_until: Time,
+}
+
+/// The content of one message. The lists are JSON objects, separated by commas.
+#[derive(Default)]
+struct MessageBody {
+    writes: String,
+    expiries: String,
+    has_missed_writes: bool,
+    has_missed_expiries: bool,
+    is_idle: bool,
+}
+
+impl MessageBody {
+    /// Takes the changes for one message. Watchers apply its expiries last, so it ends before a write to an expired key.
+    fn take_from(changes: &mut Peekable<impl Iterator<Item = BufferedChange>>) -> Self {
+        let mut body = Self::default();
+        let mut expired_keys = HashSet::new();
+
+        while let Some(change) = changes.next_if(|next| body.has_room(next) && !expired_keys.contains(&next.key_hash)) {
+            let list = if change.is_expiry { &mut body.expiries } else { &mut body.writes };
+            list.push_str(if list.is_empty() { "" } else { "," });
+            list.push_str(&change.json);
+
+            if change.is_expiry {
+                expired_keys.insert(change.key_hash);
+            }
+        }
+
+        body
+    }
+
+    fn has_room(&self, change: &BufferedChange) -> bool {
+        let bytes = self.writes.len() + self.expiries.len();
+        bytes == 0 || bytes + change.json.len() < MAX_MESSAGE_BYTES
+    }
 }
 
 /// Publishes the store's changes. Never returns.
@@ -62,7 +103,9 @@ pub(super) async fn run(store: &CacheStore, node: &NodeName, bus: Arc<dyn Bus>, 
     // Number 1 tells watchers that no change precedes the message.
     let sequence = u64::from(store.feed.has_ever_owned());
     let watched_until = store.now() + WATCH_TTL;
-    let mut publisher = ChangePublisher { store, node, bus, subject, incarnation, sequence, watched_until };
+    let expiry_watched_until = Time::ZERO;
+    let mut publisher =
+        ChangePublisher { store, node, bus, subject, incarnation, sequence, watched_until, expiry_watched_until };
     let mut is_starting = true;
 
     loop {
@@ -86,7 +129,7 @@ impl ChangePublisher<'_> {
     /// Sends the first message as a request. Watchers do not respond, but NATS does if there are none.
     async fn discover_watchers(&mut self) {
         let is_idle = !self.store.feed.has_ever_owned();
-        let payload = self.next_payload("", false, is_idle);
+        let payload = self.next_payload(MessageBody { is_idle, ..MessageBody::default() });
         let response = self.bus.request(&self.subject, Default::default(), payload, DISCOVERY_TIMEOUT).await;
 
         if matches!(response, Err(RequestError::NoResponders(_))) {
@@ -103,14 +146,15 @@ impl ChangePublisher<'_> {
                 self.stop_collecting();
             }
 
+            if store.now() >= self.expiry_watched_until {
+                feed.is_expiry_watched.store(false, Ordering::Relaxed);
+            }
+
             tokio::select! {
                 biased;
                 message = announcements.next() => {
-                    if message.is_none() {
-                        return;
-                    }
-                    self.watched_until = store.now() + WATCH_TTL;
-                    feed.is_watched.store(true, Ordering::Relaxed);
+                    let Some(message) = message else { return };
+                    self.on_announcement(&message.payload);
                 }
                 () = feed.wake.notified(), if is_watched => tokio::time::sleep(LINGER).await,
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL), if is_watched => {}
@@ -123,28 +167,40 @@ impl ChangePublisher<'_> {
         }
     }
 
+    fn on_announcement(&mut self, payload: &[u8]) {
+        let feed = &self.store.feed;
+
+        self.watched_until = self.store.now() + WATCH_TTL;
+        feed.is_watched.store(true, Ordering::Relaxed);
+
+        if asks_for_expiry(payload) {
+            self.expiry_watched_until = self.watched_until;
+            feed.watch_expiry();
+        }
+    }
+
     /// Discards the buffer, and skips a number so that any remaining watcher sees a gap.
     fn stop_collecting(&mut self) {
         self.store.feed.is_watched.store(false, Ordering::Relaxed);
+        self.store.feed.is_expiry_watched.store(false, Ordering::Relaxed);
         drop(self.store.feed.take());
         self.sequence += 1;
     }
 
     /// Publishes the changes in as many messages as they need, and at least one.
     async fn publish(&mut self, buffered: BufferedChanges) -> Result<(), BusError> {
-        let BufferedChanges { changes, mut missed, is_idle, flush_waiters, .. } = buffered;
+        let BufferedChanges { changes, mut writes, mut expiries, is_idle, flush_waiters } = buffered;
         let mut changes = changes.into_iter().peekable();
-        loop {
-            let mut body = String::new();
-            while let Some(change) =
-                changes.next_if(|next| body.is_empty() || body.len() + next.len() < MAX_MESSAGE_BYTES)
-            {
-                body.push_str(if body.is_empty() { "" } else { "," });
-                body.push_str(&change);
-            }
 
+        loop {
+            let mut body = MessageBody::take_from(&mut changes);
             let is_last = changes.peek().is_none();
-            let payload = self.next_payload(&body, std::mem::take(&mut missed), is_idle && is_last);
+
+            body.has_missed_writes = std::mem::take(&mut writes.missed);
+            body.has_missed_expiries = std::mem::take(&mut expiries.missed);
+            body.is_idle = is_idle && is_last;
+
+            let payload = self.next_payload(body);
             self.bus.publish(Message { subject: self.subject.clone(), payload, ..Message::default() }).await?;
 
             if is_last {
@@ -159,13 +215,20 @@ impl ChangePublisher<'_> {
         tokio::time::timeout(FLUSH_TIMEOUT, self.bus.flush()).await.unwrap_or(Ok(()))
     }
 
-    fn next_payload(&mut self, changes: &str, missed: bool, is_idle: bool) -> Bytes {
+    fn next_payload(&mut self, body: MessageBody) -> Bytes {
+        let MessageBody { writes, expiries, has_missed_writes: missed, has_missed_expiries, is_idle } = body;
+
         self.sequence += 1;
         let node = self.node;
         let id = self.incarnation;
         let sequence = self.sequence;
         let head = format_args!(r#""node":"{node}","life":"{id:016x}","number":{sequence},"missed":{missed}"#);
 
-        Bytes::from(format!(r#"{{{head},"changes":[{changes}],"idle":{is_idle}}}"#))
+        let expiry = match self.store.feed.is_expiry_watched() {
+            true => format!(r#","expiry":{{"missed":{has_missed_expiries},"changes":[{expiries}]}}"#),
+            false => String::new(),
+        };
+
+        Bytes::from(format!(r#"{{{head},"changes":[{writes}],"idle":{is_idle}{expiry}}}"#))
     }
 }

@@ -30,6 +30,8 @@ use crate::types::{Capability, ErrorCode, PartitionId, Time, run_catching_panic}
 const ROUND_DURATION: Duration = Duration::from_secs(1);
 /// A poll makes the owner scan its table, so a round takes one more `ROUND_DURATION` for this many local entries.
 const ENTRIES_PER_ROUND_DURATION: u64 = 1_000_000;
+/// On a node that has not evicted yet, a replica whose owner has reported no reads pauses its polls for this long.
+const IDLE_DELAY: Duration = Duration::from_secs(5);
 /// Pause after an owner rejected a poll, as releases 0.1 and 0.2 do.
 const UNSUPPORTED_DELAY: Duration = Duration::from_secs(40);
 /// Bounds the traffic of a replica that is too small for everything that is read.
@@ -43,6 +45,7 @@ const RESEND_MAX_BYTES: usize = 1 << 20;
 struct PollState {
     cursor: Option<ReadCursor>,
     not_before: Time,
+    idle_until: Time,
 }
 
 /// Polls for the in-sync replicas while the node is filling up, round after round. Never returns.
@@ -77,8 +80,15 @@ async fn poll_if_due(store: &CacheStore, client: &CacheClient, id: PartitionId, 
         return;
     }
 
+    if store.now() < state.idle_until && store.memory().evicted == 0 {
+        return;
+    }
+
     match poll(store, client, &partition, state.cursor).await {
-        Ok(next) => state.cursor = Some(next),
+        Ok((next, reads)) => {
+            state.cursor = Some(next);
+            state.idle_until = if reads == 0 { store.now() + IDLE_DELAY } else { Time::ZERO };
+        }
         Err(CallError::Service(error)) if error.code == ErrorCode::BadRequest.as_str() => {
             state.not_before = store.now() + UNSUPPORTED_DELAY;
         }
@@ -86,16 +96,17 @@ async fn poll_if_due(store: &CacheStore, client: &CacheClient, id: PartitionId, 
     }
 }
 
-/// Repeats the owner's reads since the cursor on the replica, and returns the next cursor.
+/// Repeats the owner's reads since the cursor on the replica, and returns the next cursor and the number of reads.
 async fn poll(
     store: &CacheStore,
     client: &CacheClient,
     partition: &Arc<Partition>,
     since: Option<ReadCursor>,
-) -> Result<ReadCursor, CallError> {
+) -> Result<(ReadCursor, usize), CallError> {
     let reply = client.call_partition(partition.id, &Command::Reads { since }).await?;
     let CacheResponse::Reads { mut keys, next } = decode_response(&reply)? else { return Err(unexpected(&reply)) };
 
+    let reads = keys.len();
     let count_read = |key: &[u8]| partition.read().map.get(key, store.now()).is_some();
     keys.retain(|key| !count_read(key.0));
 
@@ -116,7 +127,7 @@ async fn poll(
         }
     }
 
-    Ok(next)
+    Ok((next, reads))
 }
 
 /// Sends a command that returns entries, and puts back those that the replica has evicted. Calls `on_done` with the key

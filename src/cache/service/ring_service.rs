@@ -237,6 +237,7 @@ impl Service for CacheService {
             hottest: hot_keys.first().cloned(),
             hot_keys,
             database_trouble,
+            request_id_shortage: self.store.caller_ids().describe_shortage(self.now()),
             ..Vitals::default()
         }
     }

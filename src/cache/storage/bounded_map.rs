@@ -70,7 +70,10 @@ pub(in crate::cache) struct BoundedMap {
     evictions: u64,
     /// The uses that new entries start with while the write-ahead log is replayed.
     recalled: Option<Arc<UsageRecord>>,
+    expiry_listener: Option<ExpiryListener>,
 }
+
+type ExpiryListener = Box<dyn Fn(&Item<'_>) + Send + Sync>;
 
 /// The result of [`BoundedMap::look_up`], with which a write need not search for its key again. It is valid until the
 /// map changes.
@@ -111,7 +114,13 @@ impl BoundedMap {
             sweep_not_before: Time::ZERO,
             evictions: 0,
             recalled: None,
+            expiry_listener: None,
         }
+    }
+
+    /// Calls `listener` once for each expired entry, when it is removed or replaced. Invalidated entries are left out.
+    pub(in crate::cache) fn on_expiry(&mut self, listener: impl Fn(&Item<'_>) + Send + Sync + 'static) {
+        self.expiry_listener = Some(Box::new(listener));
     }
 
     /// The capacity to provide for an entry of this weight. The margin lets other entries stay beside it.
@@ -352,6 +361,10 @@ impl BoundedMap {
         let was_expired = previous.is_some_and(|previous| previous.is_expired(now));
         let expires_sooner = previous.is_some_and(|previous| item.deadline < previous.deadline);
 
+        if was_expired {
+            self.report_expiry(location);
+        }
+
         self.entries.count_use(index);
         self.log.overwrite(location, item);
 
@@ -585,12 +598,27 @@ impl BoundedMap {
             _ => Liveness::Live,
         };
 
+        if liveness == Liveness::Expired {
+            self.report_expiry(location);
+        }
+
         if location.has_deadline() {
             self.deadlines.mark_one_stale();
         }
 
         self.log.release(location);
         liveness
+    }
+
+    #[inline(never)]
+    fn report_expiry(&self, location: RecordLocation) {
+        let item = self.log.read(location);
+
+        if let Some(listener) = &self.expiry_listener
+            && !self.invalidations.covers(&item)
+        {
+            listener(&item);
+        }
     }
 
     /// Drops stale deadlines, and moves live records out of sparse segments so that those can be freed.

@@ -534,8 +534,15 @@ impl Outbox {
     /// Records that the database rejected the writes with these versions.
     pub(super) fn add_earlier_rejections(&mut self, versions: impl IntoIterator<Item = Version>) {
         self.earlier_rejections.extend(versions);
+    }
 
-        while self.earlier_rejections.len() > DEDUP_RECORDS_MAX {
+    /// Forgets the oldest of many rejections, unless a retry can still find the write with this version or a later one.
+    pub(super) fn trim_rejections(&mut self, oldest_recorded: Option<Version>) {
+        let is_unrecorded = |version: &Version| oldest_recorded.is_none_or(|oldest| *version < oldest);
+
+        while self.earlier_rejections.len() > DEDUP_RECORDS_MAX
+            && self.earlier_rejections.first().is_some_and(is_unrecorded)
+        {
             self.earlier_rejections.pop_first();
         }
     }

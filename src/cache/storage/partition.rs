@@ -97,6 +97,11 @@ impl PartitionData {
         self.map.weight() + self.dedup.bytes()
     }
 
+    /// Bounds the rejections that are kept for retries.
+    pub(in crate::cache) fn trim_rejections(&mut self) {
+        self.outbox.trim_rejections(self.dedup.oldest_version());
+    }
+
     /// Whether entries were evicted here, or from any earlier copy that this data stems from.
     pub(in crate::cache) fn may_lack_entries(&self) -> bool {
         self.map.evictions() > 0 || self.has_inherited_evictions

@@ -10,6 +10,7 @@ use crate::cache::storage::change::Effect;
 use crate::cache::storage::dedup::{
     DEDUP_RECORDS_MAX, DEDUP_RETENTION, DedupKey, DedupOutcome, DedupRecord, DedupTable, ExecutedWrite,
 };
+use crate::cache::storage::outbox::WriteStatus;
 use crate::replica::ReplicatedChange;
 use crate::types::{Consistency, DedupInfo, RandomSource, RequestId, Time};
 
@@ -60,6 +61,21 @@ async fn owner(epoch: u64) -> (Node, Grant, Arc<FakeChangeLog>) {
 
     node.own(&grant).await;
     (node, grant, log)
+}
+
+/// Sends `count` writes with IDs from `id_of`, at 2,000 per second.
+async fn send_many(node: &Node, grant: &Grant, count: u64, id_of: impl Fn(u64) -> RequestId) {
+    let touch = Command::Touch { ttl_ms: 600_000, condition: Condition::NONE };
+
+    for number in 0..count {
+        let dedup = DedupInfo { id: id_of(number), ..first_attempt(node, 0) };
+        node.send_with_id(grant, &touch, dedup).await.unwrap();
+        node.clock.advance(Duration::from_micros(500));
+
+        if number % 200 == 0 {
+            node.sweep(1);
+        }
+    }
 }
 
 fn record(sequence: u64, at: Time) -> DedupRecord {
@@ -577,4 +593,83 @@ async fn a_retry_is_recognised_if_its_first_attempt_was_sent_in_the_form_for_rel
 
     let response = node.send_with_id(&grant, &INCR, first_attempt(&node, 2)).await.unwrap();
     assert!(matches!(decode(&response).unwrap(), CacheResponse::Incremented { value: 6, .. }));
+}
+
+#[tokio::test]
+async fn a_callers_id_outlasts_any_number_of_generated_ones() {
+    let (node, grant, _) = owner(1).await;
+    let first = node.send_with_id(&grant, &INCR, first_attempt(&node, 1)).await.unwrap();
+
+    let rng = RandomSource::seeded(1);
+    send_many(&node, &grant, 2 * DEDUP_RECORDS_MAX as u64, |_| RequestId::generate(&rng)).await;
+
+    assert_eq!(node.send_with_id(&grant, &INCR, first_attempt(&node, 1)).await.unwrap(), first);
+    assert_eq!(node.cache.vitals().request_id_shortage, None);
+}
+
+#[tokio::test]
+async fn callers_ids_of_a_busy_partition_last_a_minute_at_the_owner_and_at_a_new_replica() {
+    let owner = node_with_memory(256 << 20);
+    let epoch_1 = grant(0, 1).with_log(FakeChangeLog::new(1, 1));
+    owner.own(&epoch_1).await;
+
+    let first = owner.send_with_id(&epoch_1, &INCR, first_attempt(&owner, 1)).await.unwrap();
+    send_many(&owner, &epoch_1, 70_000, |number| id(number + 2)).await;
+    owner.clock.advance(Duration::from_secs(24));
+    owner.sweep(1);
+
+    assert_eq!(owner.send_with_id(&epoch_1, &INCR, first_attempt(&owner, 1)).await.unwrap(), first);
+    assert_eq!(owner.cache.vitals().request_id_shortage, None);
+
+    let replica = node_with_memory(256 << 20);
+    let chunks: Vec<Bytes> = owner.cache.copy_snapshot(&epoch_1, 65_536).await.unwrap().try_collect().await.unwrap();
+    for chunk in chunks {
+        replica.cache.copy_chunk(PARTITION, chunk, Duration::ZERO).unwrap();
+    }
+
+    let epoch_2 = grant(0, 2).with_log(FakeChangeLog::new(1, 1));
+    replica.own(&epoch_2).await;
+    assert_eq!(replica.send_with_id(&epoch_2, &INCR, first_attempt(&replica, 1)).await.unwrap(), first);
+}
+
+#[tokio::test]
+async fn callers_ids_stay_within_an_eighth_of_the_memory_and_a_shortage_is_reported_while_it_matters() {
+    let (node, grant, _) = owner(1).await;
+    send_many(&node, &grant, 20_000, id).await;
+    node.sweep(1);
+
+    let held_bytes = node.cache.store.partition(PARTITION).unwrap().read().dedup.bytes();
+    assert!((2_000_000..=2 << 20).contains(&held_bytes), "{held_bytes}");
+
+    let shortage = node.cache.vitals().request_id_shortage.unwrap();
+    assert!(shortage.starts_with("request IDs last 7 s instead of 60 s"), "{shortage}");
+
+    node.clock.advance(DEDUP_RETENTION - Duration::from_secs(7));
+    assert_eq!(node.cache.vitals().request_id_shortage, None);
+}
+
+#[test]
+fn no_callers_id_counts_as_generated() {
+    assert!((0..300_000).all(|number| !id(number).is_generated()));
+}
+
+#[tokio::test]
+async fn the_rejection_of_a_write_is_kept_as_long_as_its_request_id() {
+    let (node, grant, _) = owner(1).await;
+    node.send_with_id(&grant, &INCR, first_attempt(&node, 1)).await.unwrap();
+
+    let partition = node.cache.store.partition(PARTITION).unwrap();
+    for sequence in 1..=2 * DEDUP_RECORDS_MAX as u64 {
+        let outbox = &mut partition.write().outbox;
+        outbox.add(b"", version(1, sequence), b"k", None);
+        outbox.mark_rejected(b"", version(1, sequence), "no");
+    }
+
+    let is_rejected = || matches!(partition.read().outbox.status(b"", b"k", version(1, 1)), WriteStatus::Rejected(_));
+    node.sweep(1);
+    assert!(is_rejected());
+
+    node.clock.advance(2 * DEDUP_RETENTION);
+    node.sweep(1);
+    assert!(!is_rejected());
 }

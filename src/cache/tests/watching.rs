@@ -26,8 +26,26 @@ async fn the_rejection_of_a_write_is_reported_even_if_the_key_has_no_entry() {
 
         let changes = store.feed.take().changes;
         assert!(
-            matches!(&changes[..], [change] if change.starts_with(r#"{"event":"delete","key":"k""#)),
+            matches!(&changes[..], [change] if change.json.starts_with(r#"{"event":"delete","key":"k""#)),
             "{changes:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn an_owner_without_a_lease_reports_a_gap_instead_of_an_expiry() {
+    let owner = node();
+    let without_lease = grant(0, 1);
+    owner.own(&without_lease).await;
+
+    let feed = &owner.cache.store.feed;
+    feed.watch_expiry();
+    assert!(feed.take().expiries.missed);
+
+    owner.set(&without_lease, b"lock", b"1", Some(1000)).await;
+    owner.clock.advance(Duration::from_secs(2));
+    assert_eq!(owner.sweep(10), 1);
+
+    let buffered = feed.take();
+    assert!(buffered.changes.is_empty() && buffered.expiries.missed && !buffered.writes.missed);
 }

@@ -404,7 +404,7 @@ fn nodes_table<'a>(nodes: impl Iterator<Item = &'a NodeOverview>, load: &[NodeLo
             node.http.as_deref().unwrap_or("-").into(),
             node.version.as_deref().unwrap_or("-").into(),
             percent(load.map(|load| load.cpu)),
-            percent(load.map(|load| load.memory)),
+            percent(load.map(|load| load.memory.max(load.cache.unwrap_or_default()))),
             notes.join(", ").into(),
         ]);
     }
@@ -684,6 +684,16 @@ mod tests {
             "a     active  zone-a          1      2 -> 4  -     0.1.0    97%     50%  coordinator, degraded"
         );
         assert_eq!(lines[2], "b     active  zone-b          1      1 -> 0  -     0.1.0      -       -  cordoned");
+    }
+
+    #[test]
+    fn a_full_cache_shows_as_full_memory_on_a_large_machine() {
+        let usage = crate::health::Usage { cpu: 0.0, memory: 0.001 };
+        let load = NodeLoad { cache: Some(0.99), ..NodeLoad::new(NodeName::new("a").unwrap(), usage, None) };
+        let captured = CapturedOutput::default();
+
+        captured.plain_output().table(&nodes_table(overview().nodes.iter(), &[load])).unwrap();
+        assert!(captured.text().contains("0%     99%  coordinator"), "{}", captured.text());
     }
 
     #[test]

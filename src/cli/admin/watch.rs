@@ -1,5 +1,6 @@
 //! The `watch` command: streams ring events or entry changes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anstyle::{AnsiColor, Style};
@@ -11,16 +12,17 @@ use time::OffsetDateTime;
 use super::partition_map;
 use crate::admin::{ConfigView, RingEvent, RingEvents};
 use crate::cache::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
-use crate::cli::common::client::ClientArgs;
+use crate::cli::common::client::{ClientArgs, denial_of};
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
 use crate::cli::common::signals::Signals;
 use crate::cli::data::input::warn_if_pattern;
+use crate::rpc::nats::NatsBus;
 use crate::types::NodeName;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
-Shows ring events, or changes to entries if you give a key, --prefix or --tag. Stops on Ctrl-C,
-after --count events or after --for, whichever comes first, and exits with code 0.
+Shows ring events, or changes to entries if you give a key, --prefix, --tag or --expiry. Stops on
+Ctrl-C, after --count events or after --for, whichever comes first, and exits with code 0.
 
 Examples:
   nats-ring watch
@@ -40,6 +42,9 @@ pub(in crate::cli) struct WatchArgs {
     /// Watch entries with this tag
     #[arg(long, value_name = "TAG", conflicts_with = "key")]
     tag: Option<String>,
+    /// Also report entries that expire
+    #[arg(long)]
+    expiry: bool,
     /// Stop after this many events, not counting the initial "watching" event
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
@@ -68,17 +73,27 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
         }
     };
 
-    if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() {
+    if args.key.is_some() || args.prefix.is_some() || args.tag.is_some() || args.expiry {
         warn_if_pattern(args.key.as_deref().or(args.prefix.as_deref()), args.tag.as_deref());
 
         let key = args.key;
         let prefix = args.prefix.filter(|prefix| !prefix.is_empty());
         let filter = WatchFilter { key, prefix, tag: args.tag };
 
-        let watch = EntryWatch::open(args.client.bus().await?, &args.client.platform).await;
-        let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
+        let ring = &args.client.platform;
+        let connection = args.client.connect_to_nodes().await?;
+        let watching = async {
+            let watch = EntryWatch::open_with(Arc::new(NatsBus::new(connection.clone())), ring, args.expiry).await;
+            let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
+
+            follow_entries(watch, &filter, args.count, &mut output).await
+        };
+
+        let [changes, announcements] = EntryWatch::subjects(ring);
         return tokio::select! {
-            result = follow_entries(watch, &filter, args.count, &mut output) => result,
+            result = watching => result,
+            failure = denial_of(&connection, &changes) => Err(failure.into()),
+            failure = denial_of(&connection, &announcements) => Err(failure.into()),
             () = deadline => Ok(()),
             _ = signals.next() => Ok(()),
         };

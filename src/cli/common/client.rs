@@ -42,6 +42,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_HEADER: &str = "Nats-Ring-Timeout-Ms";
 /// How long to wait for a response before sending a second attempt.
 const RESEND_AFTER: Duration = Duration::from_secs(1);
+/// How long to wait for the response to a request that only checks something.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval while another caller loads the entry.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A node's timeout is this much shorter than the client's, so that its error arrives in time.
@@ -137,18 +139,37 @@ impl ClientArgs {
 
     /// Connects a client that sends each call directly to the key's owner.
     pub(in crate::cli) async fn ring_client(&self) -> Result<RingClient, CliError> {
+        self.check_may_call_nodes().await?;
+
         RingClient::connect(self.connect_options()?, self.platform.clone()).await.map_err(|error| match error {
             ClientError::Connect(error) => error.into(),
             error => CliError::new(Code::NoRing, error.to_string()),
         })
     }
 
+    /// A routed call that NATS denies would only time out. No node has this subject, so the server responds at once.
+    async fn check_may_call_nodes(&self) -> Result<(), CliError> {
+        let connection = self.connect_core().await?;
+        let bus = NatsBus::new(connection.clone());
+        let subject = format!("{}.node.any.any.call", self.platform);
+
+        tokio::select! {
+            _ = bus.request(&subject, Vec::new(), Bytes::new(), CHECK_TIMEOUT) => Ok(()),
+            () = connection.wait_for_denial(&subject) => Err(denial_failure(&format!("{}.node.*.*.call", self.platform))),
+        }
+    }
+
     /// Opens a core NATS bus.
     pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, CliError> {
+        Ok(Arc::new(NatsBus::new(self.connect_to_nodes().await?)))
+    }
+
+    /// Connects to a server through which the nodes respond, if there is one.
+    pub(in crate::cli) async fn connect_to_nodes(&self) -> Result<Connection, CliError> {
         let connection = self.connect_core().await?;
         connection.move_if_unanswered(&self.ring_probe()).await;
 
-        Ok(Arc::new(NatsBus::new(connection)))
+        Ok(connection)
     }
 
     /// A query that any node answers.
@@ -195,7 +216,15 @@ impl ClientArgs {
         // A command on a key is cheap, and should reach the next owner soon. A query can be slow on a healthy ring.
         let backoff_factor = if find(operation).is_ok() { 1 } else { 2 };
         let send = || send_with_retries(&bus, request.clone(), timeout, backoff_factor);
-        let mut response = Box::pin(self.send_on_any_server(&connection, send)).await;
+        let mut response = tokio::select! {
+            response = Box::pin(self.send_on_any_server(&connection, send)) => response,
+            failure = denial_of(&connection, &request.subject) => return Err(failure),
+        };
+
+        if matches!(response, Err(RequestError::NoResponders(_))) && self.has_responding_node(&bus).await {
+            return Err(self.unsupported_failure(operation));
+        }
+
         if is_loading(&response) {
             // The owner waits only briefly for a load, so poll.
             let poll_until_loaded = async {
@@ -211,6 +240,21 @@ impl ClientArgs {
         let is_read_only = matches!(operation, "keys" | "count" | "hot" | "stats")
             || find(operation).is_ok_and(|spec| spec.is_read_only);
         parse_response(operation, response.map_err(|error| self.no_response_failure(&error, is_read_only))?)
+    }
+
+    async fn has_responding_node(&self, bus: &NatsBus) -> bool {
+        let subject = subject::entry(&self.platform, "alerts");
+        bus.request(&subject, Vec::new(), Bytes::new(), CHECK_TIMEOUT).await.is_ok()
+    }
+
+    fn unsupported_failure(&self, operation: &str) -> CliError {
+        let message = format!(
+            "ring '{}' is running, but has no command '{operation}', so it runs workers or an earlier release: check \
+             --platform, or use 'nats-ring state' for the state of workers",
+            self.platform
+        );
+
+        CliError::new(Code::NoRing, message)
     }
 
     /// Adds a node's own status to a failure to read the ring's bucket, because nodes may still serve while JetStream
@@ -267,6 +311,20 @@ impl ClientArgs {
             }
         }
     }
+}
+
+/// Completes once NATS has denied this user the subject. A denied request gets no response.
+pub(in crate::cli) async fn denial_of(connection: &Connection, subject: &str) -> CliError {
+    connection.wait_for_denial(&format!("\"{subject}\"")).await;
+    denial_failure(subject)
+}
+
+fn denial_failure(subject: &str) -> CliError {
+    let message = format!(
+        "not executed: NATS denies this user the subject '{subject}': use a user that has it; see nats/permissions.conf"
+    );
+
+    CliError::new(Code::Credentials, message)
 }
 
 /// Sends the request, and sends it again after one second, because NATS may deliver it to a frozen or partitioned node.

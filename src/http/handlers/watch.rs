@@ -18,7 +18,7 @@ use super::watch_hub::{EventId, SerialisedEvent, WatchSubscription};
 use crate::cache::selection_params::pattern_hint;
 use crate::cache::{EntryEvent, WatchFilter};
 use crate::http::protocol::ApiError;
-use crate::http::protocol::parameters::{parameter, reject_unknown};
+use crate::http::protocol::parameters::{bool_parameter, parameter, reject_unknown};
 use crate::http::protocol::rights::Principal;
 
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -34,7 +34,10 @@ pub(in crate::http) async fn watch(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let filter = parse_filter(uri.query().unwrap_or(""))?;
+    let query = uri.query().unwrap_or("");
+    let filter = parse_filter(query)?;
+    let wants_expiry = bool_parameter(query, "expiry")?;
+
     match &filter.key {
         Some(key) => principal.require_key(key.as_bytes())?,
         None => principal.require_prefix(filter.prefix.as_deref().unwrap_or_default())?,
@@ -43,7 +46,7 @@ pub(in crate::http) async fn watch(
     let hub = state.watch_hub.clone().ok_or_else(|| ApiError::unavailable("watching is not available on this node"))?;
     let last_id = last_event_id(&headers)?;
 
-    let subscription = match hub.subscribe(last_id).await {
+    let subscription = match hub.subscribe(wants_expiry, last_id).await {
         Ok(subscription) => subscription,
         // Browsers reconnect after a stream ends, but not after an error status.
         Err(_) if last_id.is_some() => return Ok(sse_response(stream::empty().boxed())),
@@ -120,7 +123,7 @@ fn to_sse(filter: &WatchFilter, serialised: &SerialisedEvent, id: EventId) -> Op
 
 /// Parses the client's filter. Unknown parameters are rejected, because ignoring them would watch everything.
 fn parse_filter(query: &str) -> Result<WatchFilter, ApiError> {
-    reject_unknown(query, &["key", "prefix", "tag"])?;
+    reject_unknown(query, &["key", "prefix", "tag", "expiry"])?;
 
     let filter = WatchFilter {
         key: parameter(query, "key")?,

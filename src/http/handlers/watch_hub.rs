@@ -1,6 +1,6 @@
-//! The single watch of the ring that all `/v1/watch` clients of a node share.
+//! The watches of the ring that the `/v1/watch` clients of a node share: one with expiry, and one without.
 //!
-//! The watch outlives the last client for a while, so that a client reconnecting with `Last-Event-ID` receives the
+//! A watch outlives the last client for a while, so that a client reconnecting with `Last-Event-ID` receives the
 //! events that it missed. A client whose events are no longer retained receives a `missed` event.
 //!
 //! The hub numbers the events consecutively and broadcasts all of them; `watch` applies each client's filter. Start at
@@ -71,7 +71,8 @@ pub struct WatchHub {
     bus: Arc<dyn Bus>,
     ring: RingName,
     rng: RandomSource,
-    state: Mutex<HubState>,
+    without_expiry: Mutex<HubState>,
+    with_expiry: Mutex<HubState>,
     /// The near cache. It is notified of each change before the clients are, so that a read prompted by an event cannot
     /// return an older value.
     near_listener: OnceLock<NearListener>,
@@ -93,35 +94,52 @@ struct HubState {
 impl WatchHub {
     /// Creates a hub. It starts watching when the first client connects.
     pub fn new(bus: Arc<dyn Bus>, ring: RingName) -> Arc<Self> {
-        Arc::new(Self { bus, ring, rng: RandomSource::real(), state: Mutex::default(), near_listener: OnceLock::new() })
+        Arc::new(Self {
+            bus,
+            ring,
+            rng: RandomSource::real(),
+            without_expiry: Mutex::default(),
+            with_expiry: Mutex::default(),
+            near_listener: OnceLock::new(),
+        })
     }
 
-    fn state(&self) -> MutexGuard<'_, HubState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self, has_expiry: bool) -> MutexGuard<'_, HubState> {
+        let state = if has_expiry { &self.with_expiry } else { &self.without_expiry };
+        state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn clients(&self, has_expiry: bool) -> usize {
+        self.state(has_expiry).sender.as_ref().map_or(0, Sender::receiver_count)
     }
 
     /// Subscribes a client that has seen the events up to `last_id`. Starts the shared watch if it is not running.
-    pub(super) async fn subscribe(self: &Arc<Self>, last_id: Option<EventId>) -> Result<WatchSubscription, ApiError> {
-        if self.state().sender.is_none() {
-            let watch = EntryWatch::open(Arc::clone(&self.bus), &self.ring).await;
+    pub(super) async fn subscribe(
+        self: &Arc<Self>,
+        has_expiry: bool,
+        last_id: Option<EventId>,
+    ) -> Result<WatchSubscription, ApiError> {
+        if self.state(has_expiry).sender.is_none() {
+            let watch = EntryWatch::open_with(Arc::clone(&self.bus), &self.ring, has_expiry).await;
             let watch = watch.map_err(|error| ApiError::unavailable(format!("cannot watch for changes: {error}")))?;
-            let mut state = self.state();
+            let mut state = self.state(has_expiry);
 
             if state.sender.is_none() {
                 let (sender, _) = broadcast::channel(HISTORY_MAX);
                 *state = HubState { stream_id: self.rng.number(), sender: Some(sender), ..HubState::default() };
-                spawn_boxed(Arc::clone(self).run(watch));
+                spawn_boxed(Arc::clone(self).run(has_expiry, watch));
             }
         }
 
-        let state = self.state();
+        let other_clients = self.clients(!has_expiry);
+        let state = self.state(has_expiry);
         let Some(sender) = &state.sender else {
             return Err(ApiError::unavailable("cannot watch for changes right now; retry"));
         };
 
         let budget_bytes = AdmissionBudget::process().limit_bytes() / BUDGET_DIVISOR;
         let clients_max = CLIENTS_MAX.min(budget_bytes / ACTIVE_CONNECTION_BYTES);
-        if sender.receiver_count() >= clients_max {
+        if other_clients + sender.receiver_count() >= clients_max {
             return Err(ApiError::overloaded(format!(
                 "this node already has {clients_max} watch clients; retry later or use another node"
             )));
@@ -148,33 +166,29 @@ impl WatchHub {
         })
     }
 
-    async fn run(self: Arc<Self>, watch: EntryWatch) {
-        run_catching_panic("HTTP watch", self.forward(watch)).await;
+    async fn run(self: Arc<Self>, has_expiry: bool, watch: EntryWatch) {
+        run_catching_panic("HTTP watch", self.forward(has_expiry, watch)).await;
         // Dropping the sender ends the streams of any remaining clients, which then reconnect.
-        *self.state() = HubState::default();
+        *self.state(has_expiry) = HubState::default();
     }
 
     /// Publishes events until the watch ends, or has had no clients for `IDLE_TIMEOUT`.
-    async fn forward(&self, mut watch: EntryWatch) {
+    async fn forward(&self, has_expiry: bool, mut watch: EntryWatch) {
         let mut idle_since = None;
         loop {
             match tokio::time::timeout(IDLE_CHECK_INTERVAL, watch.next()).await {
-                Ok(Some(event)) => self.publish(event),
+                Ok(Some(event)) => self.publish(has_expiry, event),
                 Ok(None) => break,
                 Err(_) => {}
             }
 
             let now = BootClock.now();
-            idle_since = if self.is_idle() { idle_since.or(Some(now)) } else { None };
+            idle_since = if self.clients(has_expiry) == 0 { idle_since.or(Some(now)) } else { None };
 
             if idle_since.is_some_and(|since| now.since(since) > IDLE_TIMEOUT) {
                 break;
             }
         }
-    }
-
-    fn is_idle(&self) -> bool {
-        self.state().sender.as_ref().is_none_or(|sender| sender.receiver_count() == 0)
     }
 
     pub(super) fn set_near_listener(&self, near_listener: Option<NearListener>) {
@@ -183,14 +197,14 @@ impl WatchHub {
         }
     }
 
-    fn publish(&self, event: EntryEvent) {
+    fn publish(&self, has_expiry: bool, event: EntryEvent) {
         if let (EntryEvent::Changed(change), Some(near_listener)) = (&event, self.near_listener.get()) {
             near_listener.on_change(change);
         }
 
         let is_ready = event == EntryEvent::Watching;
         let serialised = Arc::new(SerialisedEvent::from(event));
-        let mut state = self.state();
+        let mut state = self.state(has_expiry);
 
         state.last_number += 1;
         state.is_ready |= is_ready;
@@ -217,8 +231,8 @@ mod tests {
     #[tokio::test]
     async fn a_client_resumes_only_after_an_event_number_that_was_issued() {
         let hub = WatchHub::new(Arc::new(crate::rpc::mem::MemSwitch::new(1).bus()), RingName::new("r").unwrap());
-        let stream_id = hub.subscribe(None).await.unwrap().stream_id;
-        hub.publish(EntryEvent::Watching);
+        let stream_id = hub.subscribe(false, None).await.unwrap().stream_id;
+        hub.publish(false, EntryEvent::Watching);
 
         for (number, expected) in [
             (0, vec![EntryEvent::Watching]),
@@ -226,7 +240,7 @@ mod tests {
             (u64::MAX, vec![EntryEvent::Missed]),
             (2, vec![EntryEvent::Missed]),
         ] {
-            let replay = hub.subscribe(Some(EventId { stream_id, number })).await.unwrap().replay;
+            let replay = hub.subscribe(false, Some(EventId { stream_id, number })).await.unwrap().replay;
             let events: Vec<_> = replay.iter().map(|(_, serialised)| serialised.event.clone()).collect();
             assert_eq!(events, expected, "after {number}");
         }

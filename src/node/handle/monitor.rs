@@ -179,6 +179,7 @@ impl Monitor {
         let mut load =
             NodeLoad::new(ring.name().clone(), usage, self.degradation.evaluate(now, usage, error.as_deref()));
         load.consumer = vitals.consumer.clone().map(ConsumerReport::shortened);
+        load.cache = vitals.capacity_bytes.map(|capacity| (vitals.bytes as f64 / capacity.max(1) as f64).min(1.0));
         for change in self.alerts.update(now, &self.rules.conditions(&signals, &vitals, &load)) {
             // Tell the other nodes about the change at once.
             self.next_report_at = now;
@@ -300,6 +301,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
             .map(|node| format!("{node} has other --pass-status, --pass-headers or --forward-headers")),
         unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
         zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
+        replicas: report.rules.replicas.get(),
         under_replicated,
         moves_due,
         full_sync_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),

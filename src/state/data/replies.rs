@@ -44,12 +44,7 @@ const TRANSIT_TIME_MAX: Duration = WRITE_TIMEOUT;
 /// # Ok(()) }
 /// ```
 pub fn request_id(name: &str, operation: &str, key: &str) -> Result<RequestId, InvalidRequestId> {
-    RequestId::named(name.as_bytes(), operation, key.as_bytes()).map(mark_as_callers)
-}
-
-/// The hash of one name in 65,536 looks like a generated ID.
-fn mark_as_callers(id: RequestId) -> RequestId {
-    if id.is_generated() { RequestId::from_u128(id.get() | 1 << 127) } else { id }
+    RequestId::named(name.as_bytes(), operation, key.as_bytes())
 }
 
 /// Identifies a call that must take effect at most once.
@@ -66,7 +61,7 @@ impl CallIdentity {
 
         // The ring generates no IDs for plain clients.
         if request.form == Form::Plain {
-            dedup.id = mark_as_callers(dedup.id);
+            dedup.id = dedup.id.marked_as_callers();
         }
 
         // The form is left out, so that a retry may use another interface.

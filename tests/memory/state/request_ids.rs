@@ -69,9 +69,9 @@ async fn a_call_whose_owner_dies_before_replying_takes_effect_once() {
 async fn plain_nats_and_the_library_share_request_ids() {
     let fixture = Fixture::three_nodes().await;
 
-    // The hash of this name looks like a generated ID, whose reply is kept for a minute only.
-    let looks_generated = |name: &String| RequestId::named(name.as_bytes(), "run", b"key").unwrap().is_generated();
-    let unlucky = (0..).map(|number| format!("order-{number}")).find(looks_generated).unwrap();
+    // Without its top bit, the ID of such a name would look like a generated one, whose reply lasts only a minute.
+    let is_marked = |name: &String| RequestId::named(name.as_bytes(), "run", b"key").unwrap().get() >> 112 == 0x8000;
+    let unlucky = (0..1_000_000).map(|number| format!("order-{number}")).find(is_marked).unwrap();
 
     assert_eq!(run_plain(&fixture, &unlucky, json!({"add": 1})).await, "1");
     assert_eq!(fixture.run_as("other", "key", json!({"add": 1})).await, Ok(2));

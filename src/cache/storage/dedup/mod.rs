@@ -4,9 +4,14 @@
 //! The records travel with the partition, in every replicated change and every snapshot. They are bounded by count and
 //! by age, so the outcome of a request first sent before the newest dropped record is unknown. Start at
 //! `DedupTable::look_up`.
+//!
+//! A retry with a *generated* ID states its age, so a dropped record only makes its outcome unknown. A retry with a
+//! *caller's* ID looks like a new request, and would be executed again. Such records therefore have a limit of their
+//! own, which `share` takes from the memory of the whole node.
 
 mod queue;
 mod record;
+mod share;
 
 use std::time::Duration;
 
@@ -16,8 +21,9 @@ use crate::types::{DedupInfo, RequestId, Time, Version};
 use queue::DedupQueue;
 use record::PackedRecord;
 pub(in crate::cache) use record::{DedupOutcome, DedupRecord, ExecutedWrite};
+pub(in crate::cache) use share::CallerIdShare;
 
-/// Maximum number of records per partition, memory permitting.
+/// Maximum number of records of generated IDs per partition, memory permitting.
 pub(in crate::cache) const DEDUP_RECORDS_MAX: usize = 8192;
 /// Record limit under memory pressure. Must exceed the number of requests that can be parked for a partition, or the
 /// longest-waiting ones would be rejected as too old.
@@ -55,8 +61,12 @@ impl DedupKey {
 /// The deduplication records of one partition, in version order.
 #[derive(Debug)]
 pub(in crate::cache) struct DedupTable {
-    max_records: usize,
-    records: DedupQueue,
+    generated: DedupQueue,
+    max_generated: usize,
+    callers: DedupQueue,
+    max_callers: usize,
+    /// When the newest write was executed whose caller's ID was dropped for lack of room.
+    displaced_until: Option<Time>,
     /// Records of writes executed up to this time may have been dropped. `None` if none were.
     dropped_until: Option<Time>,
     /// Writes executed up to this time were never recorded here.
@@ -69,8 +79,11 @@ impl DedupTable {
     /// Creates a table for a partition without earlier writes. `seed` seeds the hashes of the request IDs.
     pub(in crate::cache) fn new(seed: u64) -> Self {
         Self {
-            max_records: DEDUP_RECORDS_MAX,
-            records: DedupQueue::new(seed),
+            generated: DedupQueue::new(seed),
+            max_generated: DEDUP_RECORDS_MAX,
+            callers: DedupQueue::new(seed),
+            max_callers: DEDUP_RECORDS_MAX,
+            displaced_until: None,
             dropped_until: None,
             unrecorded_until: None,
             owner_lacks_ids: false,
@@ -91,7 +104,7 @@ impl DedupTable {
         dedup_key: &DedupKey,
     ) -> Result<Option<(Version, DedupOutcome)>, ServiceError> {
         let DedupKey { dedup: DedupInfo { id, first_sent, again: is_retry }, fingerprint } = *dedup_key;
-        if let Some(record) = self.records.get(id).map(PackedRecord::unpack) {
+        if let Some(record) = self.queue_of(id).get(id).map(PackedRecord::unpack) {
             if record.executed.fingerprint == fingerprint {
                 return Ok(Some((record.version, record.executed.outcome)));
             }
@@ -119,38 +132,79 @@ impl DedupTable {
 
     /// Records a write that was executed here or replicated from the owner.
     pub(in crate::cache) fn record(&mut self, record: DedupRecord) {
+        let id = record.executed.id;
+
         // An ID recurs with another version if the owner had dropped its record. Lookups then find the later one.
-        if self.records.contains(record.executed.id, record.version) {
+        if self.queue_of(id).contains(id, record.version) {
             return;
         }
 
         // Evict before inserting, because one extra element would double the queue's capacity.
-        while self.records.len() >= self.max_records {
-            self.drop_oldest();
-        }
+        let queue = if id.is_generated() {
+            while self.generated.len() >= self.max_generated {
+                self.dropped_until = self.dropped_until.max(self.generated.pop_oldest());
+            }
 
-        self.records.insert(PackedRecord::of(record));
+            &mut self.generated
+        } else {
+            self.trim_callers(self.max_callers - 1);
+            &mut self.callers
+        };
+
+        queue.insert(PackedRecord::of(record));
+    }
+
+    #[inline]
+    fn queue_of(&self, id: RequestId) -> &DedupQueue {
+        if id.is_generated() { &self.generated } else { &self.callers }
+    }
+
+    fn trim_callers(&mut self, max_records: usize) {
+        while self.callers.len() > max_records {
+            self.displaced_until = self.displaced_until.max(self.callers.pop_oldest());
+            self.dropped_until = self.dropped_until.max(self.displaced_until);
+        }
     }
 
     /// Reads the memory that a write with this ID will need, and returns a meaningless number. See `prefetch`.
     pub(super) fn sample(&self, id: RequestId) -> u16 {
-        self.records.sample(id).unwrap_or(0)
+        self.queue_of(id).sample(id).unwrap_or(0)
     }
 
     /// Frees the memory that only an owner needs.
     pub(super) fn drop_index(&mut self) {
-        self.records.drop_index();
+        self.generated.drop_index();
+        self.callers.drop_index();
     }
 
-    /// Sets the record limit from a memory budget.
+    /// Sets the limit on generated IDs from a memory budget.
     pub(in crate::cache) fn set_budget(&mut self, bytes: u64) {
-        let affordable_records = usize::try_from(bytes).unwrap_or(usize::MAX) / DEDUP_RECORD_BYTES;
-        self.max_records = affordable_records.clamp(DEDUP_RECORDS_MIN, DEDUP_RECORDS_MAX);
+        self.max_generated = records_within(bytes).clamp(DEDUP_RECORDS_MIN, DEDUP_RECORDS_MAX);
+    }
+
+    /// Sets the limit on callers' IDs, and drops those beyond it. It is never below the limit on generated IDs.
+    pub(in crate::cache) fn limit_callers(&mut self, max_records: usize) {
+        self.max_callers = max_records.max(self.max_generated);
+        self.trim_callers(self.max_callers);
+    }
+
+    pub(in crate::cache) fn caller_ids(&self) -> usize {
+        self.callers.len()
+    }
+
+    /// When the newest write was executed whose caller's ID was dropped for lack of room.
+    pub(in crate::cache) fn displaced_until(&self) -> Option<Time> {
+        self.displaced_until
+    }
+
+    /// The version of the oldest write that a retry can still find.
+    pub(in crate::cache) fn oldest_version(&self) -> Option<Version> {
+        self.generated.oldest_version().into_iter().chain(self.callers.oldest_version()).min()
     }
 
     /// Estimated memory use.
     pub(in crate::cache) fn bytes(&self) -> u64 {
-        (self.records.len() * DEDUP_RECORD_BYTES) as u64
+        ((self.generated.len() + self.callers.len()) * DEDUP_RECORD_BYTES) as u64
     }
 
     /// Marks writes executed up to `time` as unknown.
@@ -188,27 +242,33 @@ impl DedupTable {
 
     /// Drops expired records.
     pub(in crate::cache) fn expire(&mut self, now: Time) {
-        while self.records.oldest_time().is_some_and(|at| at + DEDUP_RETENTION < now) {
-            self.drop_oldest();
-        }
+        for queue in [&mut self.generated, &mut self.callers] {
+            while queue.oldest_time().is_some_and(|at| at + DEDUP_RETENTION < now) {
+                self.dropped_until = self.dropped_until.max(queue.pop_oldest());
+            }
 
-        self.records.shrink();
+            queue.shrink();
+        }
     }
 
     /// Returns up to `max_records` of the newest records, oldest first, and the time up to which executed writes may be
-    /// missing from them.
+    /// missing from them. Callers' IDs take precedence.
     pub(in crate::cache) fn newest(&self, max_records: usize) -> (impl Iterator<Item = DedupRecord>, Option<Time>) {
-        let skipped = self.records.len().saturating_sub(max_records);
-        let last_skipped = skipped.checked_sub(1).and_then(|position| self.records.iter_from(position).next());
-        let missing_until = self.dropped_until.max(self.unrecorded_until).max(last_skipped.map(|record| record.at));
+        let (callers, callers_skipped_until) = self.callers.newest(max_records);
+        let (generated, generated_skipped_until) = self.generated.newest(max_records - callers.len());
 
-        (self.records.iter_from(skipped), missing_until)
-    }
+        let skipped_until = callers_skipped_until.max(generated_skipped_until);
+        let missing_until = self.dropped_until.max(self.unrecorded_until).max(skipped_until);
 
-    #[inline]
-    fn drop_oldest(&mut self) {
-        self.dropped_until = self.dropped_until.max(self.records.pop_oldest());
+        let mut records: Vec<_> = callers.chain(generated).collect();
+        records.sort_by_key(|record| record.version);
+
+        (records.into_iter(), missing_until)
     }
+}
+
+fn records_within(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX) / DEDUP_RECORD_BYTES
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Compact storage for a partition's deduplication records: a queue in version order, with a hash index by request ID.
 //!
 //! Only an owner looks up records, so the index is built at the first lookup, and a replica just appends. A record takes
-//! 48 bytes, and 12 more in the index. `DedupTable` decides which to keep.
+//! 48 bytes, and 16 more in the index. `DedupTable` decides which to keep.
 
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
@@ -17,7 +17,6 @@ const MIN_CAPACITY: usize = 64;
 /// Most lookups are for a new ID. Sparse buckets let them end without loading a link.
 const BUCKETS_PER_RECORD: usize = 2;
 
-/// Holds fewer than 65,535 records.
 #[derive(Debug)]
 pub(super) struct DedupQueue {
     hasher: FixedState,
@@ -42,8 +41,8 @@ struct IdIndex {
 struct ChainLink {
     /// The top bits of the ID's hash, which spare most comparisons with the record.
     tag: u16,
-    /// How much older the chain's next record is. Saturates.
-    distance: u16,
+    /// How much older the chain's next record is.
+    distance: u32,
 }
 
 impl IdIndex {
@@ -64,7 +63,7 @@ impl IdIndex {
         let number = self.next_number();
         let distance = number - std::mem::replace(&mut self.buckets[bucket], number);
 
-        self.links.push_back(ChainLink { tag: tag_of(hash), distance: distance.try_into().unwrap_or(u16::MAX) });
+        self.links.push_back(ChainLink { tag: tag_of(hash), distance });
     }
 }
 
@@ -95,7 +94,7 @@ impl DedupQueue {
                 return Some(&self.records[position]);
             }
 
-            position = position.checked_sub(distance.into())?;
+            position = position.checked_sub(distance as usize)?;
         }
     }
 
@@ -113,9 +112,16 @@ impl DedupQueue {
         up_to_version.take_while(|record| record.version() == version).any(|record| record.id == id)
     }
 
-    /// The records from this position on, oldest first.
-    pub(super) fn iter_from(&self, position: usize) -> impl Iterator<Item = DedupRecord> {
-        self.records.range(position..).map(PackedRecord::unpack)
+    /// Up to `max_records` of the newest records, oldest first, and when the newest of the others was executed.
+    pub(super) fn newest(&self, max_records: usize) -> (impl ExactSizeIterator<Item = DedupRecord>, Option<Time>) {
+        let skipped = self.len().saturating_sub(max_records);
+        let skipped_until = skipped.checked_sub(1).map(|position| self.records[position].at);
+
+        (self.records.range(skipped..).map(PackedRecord::unpack), skipped_until)
+    }
+
+    pub(super) fn oldest_version(&self) -> Option<Version> {
+        self.records.front().map(PackedRecord::version)
     }
 
     /// When the write with the oldest version was executed.
@@ -245,7 +251,7 @@ mod tests {
                     model.insert(model.partition_point(|other| other.version <= record.version), record);
                 }
 
-                assert_eq!(Vec::from_iter(queue.iter_from(0)), model, "seed {seed}, step {step}");
+                assert_eq!(Vec::from_iter(queue.newest(usize::MAX).0), model, "seed {seed}, step {step}");
                 assert_eq!(queue.oldest_time(), model.first().map(|record| record.at));
             }
 

@@ -142,6 +142,14 @@ pub(crate) fn require_alternative_name(certificate: &CertificateDer<'_>) -> Resu
     }
 }
 
+/// The cryptography of all TLS connections.
+// Newer versions of rustls deprecate `ring` for lacking post-quantum algorithms. The NATS client is built with it too,
+// and a second provider would lengthen the build.
+#[allow(deprecated)]
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(tokio_rustls::rustls::crypto::ring::default_provider())
+}
+
 /// Reads a client's certificate chain, of any version, and its private key. Blocks.
 pub(crate) fn read_identity(chain: &Path, key: &Path, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
     let describe = |error: Error| format!("certificate '{}' and its key: {error}", chain.display());

@@ -17,6 +17,16 @@ pub(crate) fn is_container() -> bool {
     has_marker_file || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
+/// Whether a mount is attached at exactly this path. False on systems without `/proc`.
+#[cfg(feature = "cli")]
+pub(crate) fn is_mount_point(path: &Path) -> bool {
+    let Ok(path) = std::fs::canonicalize(path) else { return false };
+    let Ok(mounts) = std::fs::read_to_string("/proc/self/mountinfo") else { return false };
+
+    let escaped_path = path.to_string_lossy().replace(' ', "\\040");
+    mounts.lines().any(|mount| mount.split(' ').nth(4) == Some(&escaped_path))
+}
+
 /// The number of files and sockets that this process may have open. `None` if there is no limit.
 #[cfg(feature = "http")]
 pub(crate) fn descriptor_limit() -> Option<u64> {

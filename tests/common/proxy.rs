@@ -6,7 +6,7 @@
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods)] // shared by tests
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -109,6 +109,7 @@ pub struct Proxy {
     accepting: JoinHandle<()>,
     /// Total number of connections accepted.
     accepted: Arc<AtomicUsize>,
+    target_port: Arc<AtomicU16>,
 }
 
 impl Proxy {
@@ -118,9 +119,15 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let links = Links { to_server: Direction::open(), to_client: Direction::open() };
         let accepted = Arc::default();
-        let accepting = tokio::spawn(accept(listener, port, links.clone(), Arc::clone(&accepted)));
+        let target_port = Arc::new(AtomicU16::new(port));
+        let accepting = tokio::spawn(accept(listener, Arc::clone(&target_port), links.clone(), Arc::clone(&accepted)));
 
-        Self { address, links, accepting, accepted }
+        Self { address, links, accepting, accepted, target_port }
+    }
+
+    /// Sends later connections to `port` and leaves the open ones, as a change of a DNS record does.
+    pub fn redirect(&self, port: u16) {
+        self.target_port.store(port, Ordering::Relaxed);
     }
 
     /// The port that the proxy listens on.
@@ -178,13 +185,14 @@ impl Drop for Proxy {
     }
 }
 
-async fn accept(listener: TcpListener, port: u16, links: Links, accepted: Arc<AtomicUsize>) {
+async fn accept(listener: TcpListener, target_port: Arc<AtomicU16>, links: Links, accepted: Arc<AtomicUsize>) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let place = Arc::clone(&places).acquire_owned().await.unwrap();
         let Ok((client, _)) = listener.accept().await else { return };
 
         accepted.fetch_add(1, Ordering::Relaxed);
+        let port = target_port.load(Ordering::Relaxed);
         let mut one = links.to_server.link.subscribe();
         let mut other = links.to_client.link.subscribe();
         let links = links.clone();

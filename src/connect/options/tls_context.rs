@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_nats::ServerAddr;
 use async_nats::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use async_nats::rustls::client::{ResolvesClientCert, Resumption, verify_server_name};
-use async_nats::rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
+use async_nats::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use async_nats::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use async_nats::rustls::server::ParsedCertificate;
 use async_nats::rustls::sign::CertifiedKey;
@@ -37,7 +37,12 @@ struct Certificates {
 impl TlsContext {
     pub(super) fn new(settings: Tls, addresses: &[ServerAddr]) -> Arc<Self> {
         let hosts = addresses.iter().filter_map(|address| address.host().to_owned().try_into().ok()).collect();
-        Arc::new(Self { settings, hosts, provider: Arc::new(ring::default_provider()), loaded: Mutex::default() })
+        Arc::new(Self {
+            settings,
+            hosts,
+            provider: crate::host::certificate::crypto_provider(),
+            loaded: Mutex::default(),
+        })
     }
 
     pub(in crate::connect) fn settings(&self) -> &Tls {

@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::host::pem;
 
@@ -87,7 +86,7 @@ fn modified_times(files: [&PathBuf; 2]) -> [Option<SystemTime>; 2] {
 fn load(certificate: &Path, key: &Path) -> Result<TlsAcceptor, String> {
     let chain = pem::certificates(certificate)?;
     let private_key = pem::private_key(key)?;
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ServerConfig::builder_with_provider(crate::host::certificate::crypto_provider())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private_key));
 

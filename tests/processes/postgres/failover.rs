@@ -165,3 +165,97 @@ async fn loads_writes_and_notifications_of_a_node_leave_a_host_that_goes_silent(
     server.query("update n set v = 3 where id = 1; notify changes, 'n:1'");
     wait_for_value(3).await;
 }
+
+fn make_read_only(server: &PostgresServer) {
+    server.query("alter system set default_transaction_read_only = on");
+    server.query("select pg_reload_conf()");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_second_write_follows_a_host_name_to_a_new_primary() {
+    for parameters in ["", "target_session_attrs=read-write"] {
+        let [old, new] = [server_with_row(), server_with_row()];
+        let name = Proxy::to(old.port()).await;
+        let database = Database::at(&url(&[name.port()], parameters), 4).unwrap();
+
+        // The new primary has the bookkeeping tables too, as a former standby would.
+        write(&super::connect(&new, "postgres", ""), &table("n"), &[("1", Some("2"))]).await.unwrap();
+        write(&database, &table("n"), &[("1", Some("2"))]).await.unwrap();
+        futures::future::try_join_all((0..8).map(|_| database.first_column("select pg_sleep(0.1)"))).await.unwrap();
+
+        make_read_only(&old);
+        eventually(LIMIT, "a write fails", || async {
+            write(&database, &table("n"), &[("1", Some("2"))]).await.err().ok_or("written")
+        })
+        .await;
+
+        // A connection that is opened now still leads to the old primary.
+        let _ = database.first_column("select 1").await;
+        name.redirect(new.port());
+
+        let _ = write(&database, &table("n"), &[("1", Some("3"))]).await;
+        write(&database, &table("n"), &[("1", Some("4"))]).await.unwrap();
+        assert_eq!(new.query("select v from n"), "4", "{parameters}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loads_and_notifications_follow_a_host_name_to_a_new_primary() {
+    let [old, new] = [server_with_row(), server_with_row()];
+    let name = Proxy::to(old.port()).await;
+    let folder = tempfile::tempdir().unwrap();
+    let store = format!(
+        "[store]\nurl = '{}'\nprefix = 'n:'\ntable = 'n'\nkey = 'id'\nvalue = 'v'\nnotify = 'changes'\n",
+        url(&[name.port()], "")
+    );
+
+    let nats = NatsServer::start();
+    let settings = old.settings(folder.path(), &store);
+    let node = NodeProcess::spawn("a", &nats.url(), &["--lease", "12s", "--partitions", "2", "--config", &settings]);
+    node.wait_ready(LIMIT).await;
+
+    let read = node.url("/get?key=n:1").await;
+    let wait_for_value = async |expected: i64| {
+        eventually(LIMIT, "the row is read", || async {
+            let response = Http::new().get(&read).await?;
+            if response.json()["value"] == expected { Ok(()) } else { Err(response.text()) }
+        })
+        .await;
+    };
+    wait_for_value(1).await;
+
+    new.query("update n set v = 2");
+    make_read_only(&old);
+    name.redirect(new.port());
+    wait_for_value(2).await;
+
+    new.query("update n set v = 3; notify changes, 'n:1'");
+    wait_for_value(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefer_standby_reads_from_a_standby_if_there_is_one_and_writes_to_the_primary() {
+    let [primary, mut standby] = [server_with_row(), server_with_row()];
+    standby.query("alter database postgres set default_transaction_read_only = on");
+
+    let url = url(&[primary.port(), standby.port()], "target_session_attrs=prefer-standby");
+    let port_of = async |database: &Database| database.first_column("show port").await.unwrap().remove(0);
+
+    let database = Database::at(&url, 1).unwrap();
+    assert_eq!(port_of(&database).await, standby.port().to_string());
+    write(&database, &table("n"), &[("1", Some("2"))]).await.unwrap();
+
+    standby.stop();
+    assert_eq!(port_of(&Database::at(&url, 1).unwrap()).await, primary.port().to_string());
+}
+
+#[tokio::test]
+async fn a_login_counts_as_wrong_only_if_every_host_rejects_it() {
+    let [mut primary, standby] = [PostgresServer::start(), PostgresServer::start()];
+    let url = url(&[primary.port(), standby.port()], "user=nobody");
+    super::assert_wrong(Database::at(&url, 1).unwrap().check_notify().await, "nobody");
+
+    primary.stop();
+    let result = Database::at(&url, 1).unwrap().check_notify().await;
+    assert!(matches!(&result, Err(CheckError::Away(reason)) if reason.contains("nobody")), "{result:?}");
+}

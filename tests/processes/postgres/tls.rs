@@ -130,3 +130,39 @@ async fn only_prefer_and_allow_fall_back_to_plain_text() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_new_connection_uses_a_replaced_client_certificate() {
+    let mut server = PostgresServer::start();
+    let [old, new] = [Authority::new("old"), Authority::new("new")];
+    let server_identity = new.issue_version_1(HOST);
+
+    server.install("ca.crt", &std::fs::read_to_string(&new.file).unwrap());
+    server.install("pg_hba.conf", "host all postgres all trust\nhostssl all app all cert\n");
+    server.query("create role app login");
+    serve(&mut server, &server_identity, "ssl_ca_file = 'ca.crt'");
+
+    let Identity { certificate, key } = old.issue_version_1("app");
+    let files = format!("sslcert={}&sslkey={}", certificate.display(), key.display());
+    let url = format!("postgres://app@127.0.0.1:{}/postgres?sslmode=require&{files}", server.port());
+    let database = Database::at(&url, 1).unwrap();
+    assert!(database.first_column("select 1").await.is_err());
+
+    let renewed = new.issue_version_1("app");
+    std::fs::copy(renewed.certificate, certificate).unwrap();
+    std::fs::copy(renewed.key, key).unwrap();
+    assert_eq!(database.first_column("select current_user").await.unwrap(), ["app"]);
+}
+
+#[tokio::test]
+async fn a_certificate_for_another_name_is_rejected_with_the_mode_that_accepts_it() {
+    let mut server = PostgresServer::start();
+    let authority = Authority::new("ours");
+    serve(&mut server, &authority.issue_version_1(HOST), "");
+
+    let with_mode = |mode| format!("sslmode={mode}&sslrootcert={}", authority.file.display());
+    let required = is_encrypted(&server, "other.example", &with_mode("require")).await;
+
+    assert_wrong(required.map(drop), "sslmode=verify-ca");
+    assert_eq!(is_encrypted(&server, "other.example", &with_mode("verify-ca")).await, Ok(true));
+}

@@ -90,5 +90,10 @@ pub(super) fn describe_error(error: &(dyn Error + 'static)) -> String {
         cause = error.source();
     }
 
+    // Unlike libpq, every mode but `verify-ca` checks the name if the URL has `sslrootcert`.
+    if text.contains("not valid for name") || text.contains("NotValidForName") {
+        text.push_str("; use the certificate's host name, or sslmode=verify-ca to accept any name");
+    }
+
     text
 }

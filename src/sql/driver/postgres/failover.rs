@@ -4,11 +4,14 @@
 //! silent host from slow work, and a connection that waits for notifications would never notice. New connections try
 //! unresponsive hosts last. Connections to a silent or demoted host are closed as soon as another host accepts. Start
 //! at `Connector::connect`.
+//!
+//! A host name can also move to another server, while the connections to the previous one stay open. Pooled connections
+//! therefore have a limited lifetime, and a failed write on a read-only session retires all of them.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::str::FromStr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,20 +20,23 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::config::{SslMode, TargetSessionAttrs};
-use tokio_postgres::{AsyncMessage, Client, Config, SimpleQueryMessage};
+use tokio_postgres::{AsyncMessage, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::describe_error;
-use super::host::{Host, Opened, Timeouts, combine, first_success, is_balanced, shuffle};
-use super::tls::TlsVerification;
-use super::url;
+use super::host::{Host, Opened, Timeouts, combine_hosts, first_success, is_balanced, shuffle};
+use super::session::is_read_only;
+use super::tls::{ReloadingTls, TlsVerification};
+use super::url::{self, TranslatedUrl};
 use crate::sql::model::CheckError;
 use crate::types::{SharedSort, run_catching_panic, spawn_boxed};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a monitor tries again to connect to a host that did not accept.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(3);
+/// How long the pool reuses a connection.
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The latest news of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +57,8 @@ pub(super) struct HostConnection {
     pub(super) client: Client,
     /// Index in the URL's hosts.
     host: usize,
+    /// The value of `Hosts::generation` before it was opened.
+    generation: u64,
     _socket_task: AbortOnDropHandle<()>,
 }
 
@@ -62,10 +70,17 @@ pub(super) struct Connector {
 }
 
 struct Hosts {
+    /// With `prefer-standby`, each host is listed twice: first as a standby, and then as a server of any kind.
     hosts: Vec<Host>,
+    /// The number of those first entries.
+    preferred_standbys: usize,
+    /// Whether the connections are used for writes or notifications, so that no standby is preferred.
+    needs_primary: AtomicBool,
+    /// Raised to retire the pooled connections.
+    generation: AtomicU64,
     /// In the order of `hosts`.
     health: watch::Sender<Vec<HostHealth>>,
-    tls: MakeRustlsConnect,
+    tls: ReloadingTls,
     allows_plain_text: bool,
     is_balanced: bool,
     target: TargetSessionAttrs,
@@ -78,16 +93,27 @@ struct Hosts {
 impl Connector {
     /// Blocks while it reads the TLS files.
     pub(super) fn new(url: &str) -> Result<Self, String> {
-        let (url, tls) = url::translate(url)?;
+        let TranslatedUrl { url, tls, prefers_standby } = url::translate(url)?;
         let config = Config::from_str(&url).map_err(|error| describe_error(&error))?;
-        let hosts = Host::all_of(&config)?;
+        let mut hosts = Host::all_of(&config)?;
+
+        let preferred_standbys = if prefers_standby && hosts.len() > 1 { hosts.len() } else { 0 };
+        if preferred_standbys > 0 {
+            let standbys = Host::all_of(config.clone().target_session_attrs(TargetSessionAttrs::ReadOnly))?;
+            hosts.splice(..0, standbys);
+        }
+
+        let allows_plain_text =
+            config.get_ssl_mode() == SslMode::Prefer && tls.verification == TlsVerification::Unverified;
 
         let hosts = Hosts {
             health: watch::Sender::new(vec![HostHealth::NotAccepting; hosts.len()]),
             hosts,
-            tls: MakeRustlsConnect::new(tls.config()?),
-            allows_plain_text: config.get_ssl_mode() == SslMode::Prefer
-                && tls.verification == TlsVerification::Unverified,
+            preferred_standbys,
+            needs_primary: AtomicBool::new(false),
+            generation: AtomicU64::new(0),
+            tls: ReloadingTls::new(tls)?,
+            allows_plain_text,
             is_balanced: is_balanced(&config),
             target: config.get_target_session_attrs(),
             first: AtomicUsize::new(0),
@@ -98,7 +124,41 @@ impl Connector {
     }
 
     pub(super) fn tls(&self) -> MakeRustlsConnect {
-        self.hosts.tls.clone()
+        self.hosts.tls.latest()
+    }
+
+    /// Stops preferring standbys, which can neither write nor deliver notifications.
+    pub(super) fn require_primary(&self) {
+        let was_needed = self.hosts.needs_primary.swap(true, Ordering::Relaxed);
+
+        if !was_needed && self.hosts.preferred_standbys > 0 {
+            self.retire_connections();
+        }
+    }
+
+    /// Makes the pool replace the connections that are open now, each when it is next used.
+    pub(super) fn retire_connections(&self) {
+        self.hosts.generation.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Completes once `connection` is read-only although a new connection is not, and retires the pooled connections.
+    pub(super) async fn wait_until_superseded(&self, connection: &HostConnection) {
+        let is_superseded = async || {
+            if is_read_only(&connection.client).await.ok()? {
+                let fresh = self.connect(None).await.ok()?;
+                return Some(!is_read_only(&fresh.client).await.ok()?);
+            }
+
+            None
+        };
+
+        loop {
+            sleep(RECONNECT_INTERVAL).await;
+
+            if timeout(2 * self.hosts.timeouts.attempt, is_superseded()).await == Ok(Some(true)) {
+                return self.retire_connections();
+            }
+        }
     }
 
     /// Opens a connection, which sends the payloads of its notifications to `notifications`.
@@ -119,7 +179,7 @@ impl Connector {
         };
 
         let attempts: Vec<_> = hosts.in_order_of_preference().into_iter().map(attempt).collect();
-        let connection = first_success(attempts, hosts.timeouts.head_start).await.map_err(combine)?;
+        let connection = first_success(attempts, hosts.timeouts.head_start).await.map_err(combine_hosts)?;
 
         if hosts.wants_primary() {
             hosts.first.store(connection.host, Ordering::Relaxed);
@@ -147,9 +207,12 @@ impl Manager for Connector {
         self.connect(None).await
     }
 
-    async fn recycle(&self, connection: &mut HostConnection, _: &Metrics) -> RecycleResult<CheckError> {
-        if connection.client.is_closed() || self.hosts.has_better_than(connection.host) {
-            return Err(RecycleError::message("the connection is closed, or another host is preferred"));
+    async fn recycle(&self, connection: &mut HostConnection, metrics: &Metrics) -> RecycleResult<CheckError> {
+        let is_retired = connection.generation != self.hosts.generation.load(Ordering::Relaxed);
+        let is_outdated = is_retired || metrics.age() > CONNECTION_LIFETIME;
+
+        if is_outdated || connection.client.is_closed() || self.hosts.has_better_than(connection.host) {
+            return Err(RecycleError::message("the connection is outdated or closed, or another host is preferred"));
         }
 
         Ok(())
@@ -167,6 +230,11 @@ impl Hosts {
         self.target == TargetSessionAttrs::ReadWrite
     }
 
+    /// The first of the hosts that connections may use.
+    fn first_usable(&self) -> usize {
+        if self.needs_primary.load(Ordering::Relaxed) { self.preferred_standbys } else { 0 }
+    }
+
     fn in_order_of_preference(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.hosts.len()).collect();
         order[..=self.first.load(Ordering::Relaxed)].rotate_right(1);
@@ -175,8 +243,10 @@ impl Hosts {
             shuffle(&mut order);
         }
 
+        order.retain(|host| *host >= self.first_usable());
+
         let health = self.health.borrow();
-        order.shared_sort_by_key(|host| health[*host].is_unresponsive());
+        order.shared_sort_by_key(|host| (health[*host].is_unresponsive(), *host >= self.preferred_standbys));
         order
     }
 
@@ -191,7 +261,7 @@ impl Hosts {
         match self.wants_primary() {
             _ if self.is_balanced => false,
             true => host != self.first.load(Ordering::Relaxed),
-            false => health[..host].contains(&HostHealth::Accepting),
+            false => health[self.first_usable().min(host)..host].contains(&HostHealth::Accepting),
         }
     }
 
@@ -231,8 +301,13 @@ impl Hosts {
         host: usize,
         notifications: Option<mpsc::Sender<String>>,
     ) -> Result<HostConnection, CheckError> {
+        let generation = self.generation.load(Ordering::Relaxed);
+
+        self.tls.reload().await;
+        let tls = self.tls.latest();
+
         // Boxed, because the future is large and would be part of every query's.
-        let connecting = Box::pin(self.hosts[host].connect(&self.tls, self.allows_plain_text));
+        let connecting = Box::pin(self.hosts[host].connect(&tls, self.allows_plain_text));
 
         let Some(result) = self.await_response(host, connecting).await else {
             self.set_health(host, HostHealth::Silent);
@@ -240,11 +315,18 @@ impl Hosts {
         };
 
         self.set_health(host, if result.is_ok() { HostHealth::Accepting } else { HostHealth::NotAccepting });
-        Ok(self.drive(host, result?, notifications))
+
+        let (client, socket_task) = self.drive(host, result?, notifications);
+        Ok(HostConnection { client, host, generation, _socket_task: socket_task })
     }
 
     /// Polls the socket in a task, until it closes or its host is given up.
-    fn drive(&self, host: usize, opened: Opened, notifications: Option<mpsc::Sender<String>>) -> HostConnection {
+    fn drive(
+        &self,
+        host: usize,
+        opened: Opened,
+        notifications: Option<mpsc::Sender<String>>,
+    ) -> (Client, AbortOnDropHandle<()>) {
         let Opened { client, mut socket } = opened;
         let receive = async move {
             while let Some(Ok(message)) = poll_fn(|context| socket.poll_message(context)).await {
@@ -268,7 +350,7 @@ impl Hosts {
             }
         });
 
-        HostConnection { client, host, _socket_task: AbortOnDropHandle::new(task) }
+        (client, AbortOnDropHandle::new(task))
     }
 
     /// Keeps a host's health current. Never returns.
@@ -287,21 +369,19 @@ impl Hosts {
         loop {
             sleep(PING_INTERVAL).await;
 
-            let ping = timeout(self.timeouts.head_start, connection.client.simple_query("SHOW transaction_read_only"));
+            let ping = timeout(self.timeouts.head_start, is_read_only(&connection.client));
             match ping.await {
-                Ok(Ok(response)) => self.set_health(connection.host, self.health_from(&response)),
+                Ok(Ok(is_read_only)) => {
+                    self.set_health(connection.host, self.health_from(connection.host, is_read_only))
+                }
                 Ok(Err(_)) => return,
                 Err(_) => return self.set_health(connection.host, HostHealth::Slow),
             }
         }
     }
 
-    fn health_from(&self, ping_response: &[SimpleQueryMessage]) -> HostHealth {
-        let says_on =
-            |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some("on"));
-        let is_read_only = ping_response.iter().any(says_on);
-
-        match self.target {
+    fn health_from(&self, host: usize, is_read_only: bool) -> HostHealth {
+        match self.hosts[host].target() {
             TargetSessionAttrs::ReadWrite if is_read_only => HostHealth::Demoted,
             TargetSessionAttrs::ReadOnly if !is_read_only => HostHealth::Demoted,
             _ => HostHealth::Accepting,

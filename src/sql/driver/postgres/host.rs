@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
-use tokio_postgres::config::{Host as Location, LoadBalanceHosts, SslMode};
+use tokio_postgres::config::{Host as Location, LoadBalanceHosts, SslMode, TargetSessionAttrs};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Client, Config, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -113,6 +113,11 @@ impl Host {
         Self { name: format!("{name}:{port}"), config, last_address: Mutex::default() }
     }
 
+    /// The kind of session that this host must offer.
+    pub(super) fn target(&self) -> TargetSessionAttrs {
+        self.config.get_target_session_attrs()
+    }
+
     /// Connects to the first of the host's addresses that accepts. Returns `None` if one stays silent and none accepts.
     /// With `allows_plain_text`, a connection that TLS prevents is tried again without it.
     pub(super) async fn connect(
@@ -198,8 +203,17 @@ pub(super) async fn first_success<T, E>(
     }
 }
 
-/// Joins the failures of several attempts. A configuration error in any of them makes the result one.
-pub(super) fn combine(failures: Vec<CheckError>) -> CheckError {
+/// Joins the failures of several hosts. Each server has its own access rules, so the configuration is wrong only if all
+/// of them say so.
+pub(super) fn combine_hosts(failures: Vec<CheckError>) -> CheckError {
+    let is_any_away = failures.iter().any(|failure| matches!(failure, CheckError::Away(_)));
+    let combined = combine(failures);
+
+    if is_any_away { CheckError::Away(combined.to_string()) } else { combined }
+}
+
+/// Joins the failures of several attempts at one host. A configuration error in any of them makes the result one.
+fn combine(failures: Vec<CheckError>) -> CheckError {
     let mut reasons: Vec<String> = failures.iter().map(CheckError::to_string).collect();
     reasons.dedup();
 

@@ -20,7 +20,7 @@ use super::batch::{self, TransactionError};
 use super::connection_guard::ConnectionGuard;
 use super::errors::{describe_error, failed, to_check_error};
 use super::failover::Connector;
-use super::session::{AsText, LIMIT_BLOCKED_SEND, query};
+use super::session::{AsText, LIMIT_BLOCKED_SEND, is_read_only, query};
 use crate::cache::WriteError;
 use crate::service::BoxError;
 use crate::sql::model::statements::{self, RowStatements};
@@ -54,9 +54,12 @@ impl Postgres {
         pool.map(|pool| Self { pool, has_tables: AtomicBool::new(false) }).map_err(|error| error.to_string())
     }
 
-    /// Streams the payloads of later notifications on `channel`, until the connection closes.
+    /// Streams the payloads of later notifications on `channel`, until the connection closes, or its server has been
+    /// replaced as the primary.
     pub(in crate::sql) async fn listen(&self, channel: &str) -> Result<BoxStream<'static, String>, BoxError> {
-        let (sender, receiver) = mpsc::channel(NOTIFICATIONS_MAX);
+        self.pool.manager().require_primary();
+
+        let (sender, mut receiver) = mpsc::channel(NOTIFICATIONS_MAX);
         let connection = self.pool.manager().connect(Some(sender)).await?;
 
         let quoted = channel.replace('"', "\"\"");
@@ -66,10 +69,10 @@ impl Postgres {
         listening.map_err(|_| "the server did not respond to LISTEN")?.map_err(|error| describe_error(&error))?;
 
         // The stream holds the connection, because dropping it would close it.
-        Ok(futures::stream::unfold((receiver, connection), |(mut receiver, connection)| async move {
-            receiver.recv().await.map(|notification| (notification, (receiver, connection)))
-        })
-        .boxed())
+        let pool = self.pool.clone();
+        let superseded = async move { pool.manager().wait_until_superseded(&connection).await };
+
+        Ok(futures::stream::poll_fn(move |context| receiver.poll_recv(context)).take_until(superseded).boxed())
     }
 
     /// Returns the first row for each key. The queries are pipelined.
@@ -94,20 +97,20 @@ impl Postgres {
 
     /// Creates the bookkeeping tables, and checks that the role can write them and these rows.
     pub(in crate::sql) async fn check_writes(&self, statements: &RowStatements) -> Result<(), CheckError> {
-        let client = self.acquire().await?;
+        let client = self.acquire_for_write().await?;
         let checked = async {
             self.ensure_tables(&client).await?;
             client.batch_execute(&batch::check(statements)).await.map_err(|error| to_check_error(&error))
         }
         .await;
 
-        client.release();
+        self.release_after_write(client, checked.is_err()).await;
         checked
     }
 
     /// Checks that the server can deliver notifications.
     pub(in crate::sql) async fn check_listen(&self) -> Result<(), CheckError> {
-        let client = self.acquire().await?;
+        let client = self.acquire_for_write().await?;
         let standby = query(&client, "SELECT 1 WHERE pg_is_in_recovery()", &[]).await;
         client.release();
 
@@ -123,17 +126,32 @@ impl Postgres {
         Ok(ConnectionGuard::new(self.acquire_unguarded().await?, self.pool.manager().tls()))
     }
 
+    /// Like `acquire`, for work that a standby cannot do.
+    async fn acquire_for_write(&self) -> Result<ConnectionGuard, CheckError> {
+        self.pool.manager().require_primary();
+        self.acquire().await
+    }
+
+    /// If the write has failed on a read-only session, the host name may by now lead to a new primary.
+    async fn release_after_write(&self, client: ConnectionGuard, has_failed: bool) {
+        if has_failed && is_read_only(&client).await.unwrap_or(false) {
+            self.pool.manager().retire_connections();
+        }
+
+        client.release();
+    }
+
     /// Implements `Writer::begin`: stores this owner's epoch, which fences earlier owners, and returns the version up
     /// to which the partition has been written.
     pub(in crate::sql) async fn begin(&self, fence: &StoreFence<'_>) -> Result<Version, WriteError> {
-        let client = self.acquire().await.map_err(|error| failed(&error))?;
+        let client = self.acquire_for_write().await.map_err(|error| failed(&error))?;
         let begun = async {
             self.ensure_tables(&client).await.map_err(|error| failed(&error))?;
             raise_fence(&client, fence).await
         }
         .await;
 
-        client.release();
+        self.release_after_write(client, begun.is_err()).await;
         begun
     }
 
@@ -168,7 +186,7 @@ impl Postgres {
         last_version: Version,
         on_duplicate: fn(usize, String) -> WriteError,
     ) -> Result<(), WriteError> {
-        let client = self.acquire().await.map_err(|error| failed(&error))?;
+        let client = self.acquire_for_write().await.map_err(|error| failed(&error))?;
         let mut retries = 1..=CONFLICT_RETRIES;
         let written = loop {
             let written = batch::try_write(&client, fence, statements, is_json_configured, &rows, last_version).await;
@@ -196,20 +214,20 @@ impl Postgres {
             }
         };
 
-        client.release();
+        self.release_after_write(client, matches!(written, Err(WriteError::Failed(_)))).await;
         written
     }
 
     /// Records a rejected write. `row` holds the parameters of `RECORD_REJECTED`. Returns `false`, and records nothing,
     /// if the database's encoding cannot hold the text.
     pub(in crate::sql) async fn record_rejected(&self, row: &[Option<String>]) -> Result<bool, WriteError> {
-        let client = self.acquire().await.map_err(|error| failed(&error))?;
+        let client = self.acquire_for_write().await.map_err(|error| failed(&error))?;
         let texts: Vec<Option<AsText<'_>>> = row.iter().map(|text| text.as_deref().map(AsText)).collect();
         let parameters: Vec<(&(dyn ToSql + Sync), Type)> =
             texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
         let recorded = client.execute_typed(statements::RECORD_REJECTED, &parameters).await;
 
-        client.release();
+        self.release_after_write(client, recorded.is_err()).await;
 
         match recorded {
             Ok(_) => Ok(true),

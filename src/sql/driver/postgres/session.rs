@@ -4,7 +4,7 @@ use std::error::Error;
 
 use bytes::{BufMut, BytesMut};
 use tokio_postgres::types::{Format, IsNull, ToSql, Type, to_sql_checked};
-use tokio_postgres::{Client, Row};
+use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
 /// An expression that makes the server close the connection if the node stops receiving during this transaction. A
 /// server that is blocked in sending keeps its locks and ignores `statement_timeout`. The setting needs PostgreSQL 12.
@@ -17,6 +17,15 @@ pub(super) async fn query(client: &Client, sql: &str, texts: &[&str]) -> Result<
     let texts: Vec<AsText<'_>> = texts.iter().map(|text| AsText(text)).collect();
     let parameters: Vec<(&(dyn ToSql + Sync), Type)> = texts.iter().map(|text| (text as _, Type::UNKNOWN)).collect();
     client.query_typed(sql, &parameters).await
+}
+
+/// Whether the session rejects writes, as on a standby or a demoted primary.
+pub(super) async fn is_read_only(client: &Client) -> Result<bool, tokio_postgres::Error> {
+    let response = client.simple_query("SHOW transaction_read_only").await?;
+    let says_on =
+        |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(row) if row.get(0) == Some("on"));
+
+    Ok(response.iter().any(says_on))
 }
 
 /// A parameter of any type, sent in text format for the server to parse.

@@ -1,11 +1,12 @@
 //! The TLS configuration of PostgreSQL connections.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
+use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::verify_server_name;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
 };
@@ -16,7 +17,10 @@ use tokio_rustls::rustls::{CertificateError, ClientConfig, DigitallySignedStruct
 use x509_cert::der::Encode;
 
 use super::host_name;
-use crate::host::certificate::{Authorities, decode, has_signed, read_identity};
+use crate::host::certificate::{Authorities, crypto_provider, decode, has_signed, read_identity};
+
+/// How long a new connection waits for the TLS files.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How strictly the server's certificate is verified.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,18 +37,37 @@ pub(super) struct TlsSettings {
     pub(super) verification: TlsVerification,
     /// The files with the client's certificate and its private key.
     pub(super) identity: Option<(String, String)>,
+    /// Whether the handshake starts without a negotiation.
+    pub(super) is_direct: bool,
 }
 
 impl TlsSettings {
     /// Reads the files and builds the configuration.
     pub(super) fn config(&self) -> Result<ClientConfig, String> {
+        let mut config = self.config_from_files()?;
+
+        if self.is_direct {
+            config.alpn_protocols = vec![b"postgresql".to_vec()];
+        }
+
+        Ok(config)
+    }
+
+    pub(super) fn has_files(&self) -> bool {
+        let has_authority_file =
+            matches!(self.verification, TlsVerification::Chain(_) | TlsVerification::ChainAndName(Some(_)));
+
+        has_authority_file || self.identity.is_some()
+    }
+
+    fn config_from_files(&self) -> Result<ClientConfig, String> {
         let authorities = match &self.verification {
             TlsVerification::Unverified => None,
             TlsVerification::Chain(file) => Some(Authorities::read(Some(Path::new(file)))?),
             TlsVerification::ChainAndName(file) => Some(Authorities::read(file.as_deref().map(Path::new))?),
         };
 
-        let provider = Arc::new(default_provider());
+        let provider = crypto_provider();
         let checks_name = matches!(self.verification, TlsVerification::ChainAndName(_));
         let verifier = Verifier { algorithms: provider.signature_verification_algorithms, authorities, checks_name };
 
@@ -57,6 +80,40 @@ impl TlsSettings {
         let identity = identity.map_err(|error| format!("cannot use sslcert with sslkey: {error}"))?;
 
         Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+    }
+}
+
+/// The configuration for new connections, which follows the files.
+pub(super) struct ReloadingTls {
+    settings: Arc<TlsSettings>,
+    latest: Mutex<MakeRustlsConnect>,
+}
+
+impl ReloadingTls {
+    /// Blocks while it reads the files.
+    pub(super) fn new(settings: TlsSettings) -> Result<Self, String> {
+        let latest = Mutex::new(MakeRustlsConnect::new(settings.config()?));
+        Ok(Self { settings: Arc::new(settings), latest })
+    }
+
+    pub(super) fn latest(&self) -> MakeRustlsConnect {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Reads the files again. Keeps the previous configuration if they are unusable, as they can be during a rotation.
+    pub(super) async fn reload(&self) {
+        if !self.settings.has_files() {
+            return;
+        }
+
+        let settings = Arc::clone(&self.settings);
+        let reading = tokio::task::spawn_blocking(move || settings.config());
+        let Ok(Ok(config)) = tokio::time::timeout(RELOAD_TIMEOUT, reading).await else { return };
+
+        match config {
+            Ok(config) => *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = MakeRustlsConnect::new(config),
+            Err(error) => tracing::warn!(%error, "cannot read the database's TLS files; using their previous contents"),
+        }
     }
 }
 

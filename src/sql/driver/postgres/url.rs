@@ -14,14 +14,21 @@ const IGNORED: [&str; 7] = [
     "sslcompression",
 ];
 
-/// Returns the URL for the client library, and the TLS settings, which the library does not read from a URL.
-pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
+/// A URL for the client library, and the settings that the library does not read from a URL.
+pub(super) struct TranslatedUrl {
+    pub(super) url: String,
+    pub(super) tls: TlsSettings,
+    pub(super) prefers_standby: bool,
+}
+
+pub(super) fn translate(url: &str) -> Result<TranslatedUrl, String> {
     let (base, parameters) = url.split_once('?').map_or((url, None), |(base, rest)| (base, Some(rest)));
     let mut retained = Vec::new();
     let mut mode = "";
     let mut authorities = None;
     let mut certificate = None;
     let mut key = None;
+    let mut prefers_standby = false;
     let decode = |file| Some(percent_encoding::percent_decode_str(file).decode_utf8_lossy().into_owned());
 
     for parameter in parameters.into_iter().flat_map(|parameters| parameters.split('&')) {
@@ -30,7 +37,8 @@ pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
             Some(("sslrootcert", file)) => authorities = decode(file),
             Some(("sslcert", file)) => certificate = decode(file),
             Some(("sslkey", file)) => key = decode(file),
-            Some(("gssencmode", "disable" | "prefer") | ("target_session_attrs", "prefer-standby")) => {}
+            Some(("gssencmode", "disable" | "prefer")) => {}
+            Some(("target_session_attrs", "prefer-standby")) => prefers_standby = true,
             Some(("gssencmode", _)) => return Err("GSSAPI encryption is not supported; use sslmode".to_owned()),
             Some(("target_session_attrs", "primary")) => retained.push("target_session_attrs=read-write".to_owned()),
             Some(("target_session_attrs", "standby")) => retained.push("target_session_attrs=read-only".to_owned()),
@@ -64,7 +72,9 @@ pub(super) fn translate(url: &str) -> Result<(String, TlsSettings), String> {
     };
 
     let url = if retained.is_empty() { base.to_owned() } else { format!("{base}?{}", retained.join("&")) };
-    Ok((url, TlsSettings { verification, identity }))
+    let is_direct = retained.iter().any(|parameter| parameter == "sslnegotiation=direct");
+
+    Ok(TranslatedUrl { url, tls: TlsSettings { verification, identity, is_direct }, prefers_standby })
 }
 
 #[cfg(test)]
@@ -75,10 +85,22 @@ mod tests {
     #[test]
     fn sslrootcert_system_requires_tls_and_verifies_in_every_mode() {
         for mode in ["", "&sslmode=disable", "&sslmode=prefer", "&sslmode=require", "&sslmode=verify-full"] {
-            let (url, tls) = translate(&format!("postgres://db/shop?sslrootcert=system{mode}")).unwrap();
+            let TranslatedUrl { url, tls, .. } =
+                translate(&format!("postgres://db/shop?sslrootcert=system{mode}")).unwrap();
             assert_eq!(tls.verification, TlsVerification::ChainAndName(None), "{mode}");
             assert_eq!(url, "postgres://db/shop?sslmode=require");
         }
+    }
+
+    #[test]
+    fn direct_tls_names_the_protocol_as_postgresql_17_requires() {
+        let protocols = |query: &str| {
+            let translated = translate(&format!("postgres://db/shop?{query}")).unwrap();
+            translated.tls.config().unwrap().alpn_protocols
+        };
+
+        assert_eq!(protocols("sslmode=require&sslnegotiation=direct"), [b"postgresql"]);
+        assert!(protocols("sslmode=require").is_empty());
     }
 
     #[test]

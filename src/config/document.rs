@@ -12,6 +12,8 @@ use crate::types::describe_json_error;
 
 /// Bounds the recursion. Valid settings have three levels.
 const DEPTH_MAX: usize = 8;
+/// Bounds the copies that YAML's anchors and aliases cause, which can grow exponentially with the length of the file.
+const COPIED_BYTES_MAX: usize = 4 << 20;
 /// Prefix of YAML's standard tags, such as `!!str`.
 const STANDARD_TAGS: &str = "tag:yaml.org,2002:";
 
@@ -31,8 +33,48 @@ pub(crate) struct MapEntry {
     pub(crate) value: Value,
 }
 
-fn line_at(text: &str, offset: usize) -> usize {
-    1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
+impl Value {
+    /// Roughly the memory of a copy.
+    fn bytes(&self) -> usize {
+        let content_bytes = match self {
+            Self::Null => 0,
+            Self::Text(text) => text.len(),
+            Self::List(items) => items.iter().map(Self::bytes).sum(),
+            Self::Map(fields) => fields.iter().map(|field| field.key.len() + field.value.bytes()).sum(),
+        };
+
+        size_of::<MapEntry>() + content_bytes
+    }
+
+    fn depth(&self) -> usize {
+        match self {
+            Self::Null | Self::Text(_) => 0,
+            Self::List(items) => 1 + items.iter().map(Self::depth).max().unwrap_or(0),
+            Self::Map(fields) => 1 + fields.iter().map(|field| field.value.depth()).max().unwrap_or(0),
+        }
+    }
+}
+
+/// A document, with the offsets of its line breaks.
+struct Source<'a> {
+    text: &'a str,
+    line_ends: Vec<usize>,
+}
+
+impl<'a> Source<'a> {
+    fn new(text: &'a str) -> Self {
+        Self { text, line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect() }
+    }
+
+    fn line_at(&self, offset: usize) -> usize {
+        1 + self.line_ends.partition_point(|end| *end < offset)
+    }
+}
+
+/// Whether the whole text is a reference to a variable, such as `${TOKEN}`. As a secret, anybody could guess it.
+pub(crate) fn is_variable_reference(text: &str) -> bool {
+    let text = text.trim();
+    text.starts_with("${") && text.ends_with('}')
 }
 
 /// Text that is copied from a web page or a word processor can have these in place of spaces.
@@ -61,31 +103,32 @@ fn too_deep(line: usize) -> String {
 }
 
 pub(crate) fn from_toml(text: &str) -> Result<Value, String> {
+    let source = Source::new(text);
     let table = DeTable::parse(text).map_err(|error| match error.span() {
-        Some(span) => syntax_error(text, line_at(text, span.start), &format!("invalid TOML: {}", error.message())),
+        Some(span) => syntax_error(text, source.line_at(span.start), &format!("invalid TOML: {}", error.message())),
         None => format!("invalid TOML: {}", error.message()),
     })?;
 
-    Ok(toml_table(text, table.into_inner()))
+    Ok(toml_table(&source, table.into_inner()))
 }
 
-fn toml_table(text: &str, table: DeTable<'_>) -> Value {
+fn toml_table(source: &Source<'_>, table: DeTable<'_>) -> Value {
     let fields = table.into_iter().map(|(key, value)| MapEntry {
-        line: line_at(text, key.span().start),
+        line: source.line_at(key.span().start),
         key: key.into_inner().into_owned(),
-        value: toml_value(text, value),
+        value: toml_value(source, value),
     });
 
     Value::Map(fields.collect())
 }
 
-fn toml_value(text: &str, value: toml::Spanned<DeValue<'_>>) -> Value {
+fn toml_value(source: &Source<'_>, value: toml::Spanned<DeValue<'_>>) -> Value {
     let span = value.span();
     match value.into_inner() {
         DeValue::String(string) => Value::Text(string.into_owned()),
-        DeValue::Array(items) => Value::List(items.into_iter().map(|item| toml_value(text, item)).collect()),
-        DeValue::Table(table) => toml_table(text, table),
-        _ => Value::Text(text.get(span).unwrap_or_default().to_owned()),
+        DeValue::Array(items) => Value::List(items.into_iter().map(|item| toml_value(source, item)).collect()),
+        DeValue::Table(table) => toml_table(source, table),
+        _ => Value::Text(source.text.get(span).unwrap_or_default().to_owned()),
     }
 }
 
@@ -97,12 +140,12 @@ pub(super) fn from_json(text: &str) -> Result<Value, String> {
 
     let root = serde_json::from_str(text)
         .map_err(|error| format!("invalid JSON: {}", describe_json_error(text.as_bytes(), &error)))?;
-    json_value(text, root, 0)
+    json_value(&Source::new(text), root, 0)
 }
 
-/// `raw` is a slice of `text`.
-fn json_value(text: &str, raw: &RawValue, depth: usize) -> Result<Value, String> {
-    let line = |raw: &RawValue| line_at(text, raw.get().as_ptr().addr().saturating_sub(text.as_ptr().addr()));
+/// `raw` is a slice of the source's text.
+fn json_value(source: &Source<'_>, raw: &RawValue, depth: usize) -> Result<Value, String> {
+    let line = |raw: &RawValue| source.line_at(raw.get().as_ptr().addr().saturating_sub(source.text.as_ptr().addr()));
     let invalid = |_| format!("line {}: invalid JSON: a string has an invalid escape sequence", line(raw));
 
     if depth > DEPTH_MAX {
@@ -113,12 +156,12 @@ fn json_value(text: &str, raw: &RawValue, depth: usize) -> Result<Value, String>
         Some(b'{') => {
             let fields: BTreeMap<String, &RawValue> = serde_json::from_str(raw.get()).map_err(invalid)?;
             let field =
-                |(key, raw)| json_value(text, raw, depth + 1).map(|value| MapEntry { key, line: line(raw), value });
+                |(key, raw)| json_value(source, raw, depth + 1).map(|value| MapEntry { key, line: line(raw), value });
             Value::Map(fields.into_iter().map(field).collect::<Result<_, _>>()?)
         }
         Some(b'[') => {
             let items: Vec<&RawValue> = serde_json::from_str(raw.get()).map_err(invalid)?;
-            Value::List(items.into_iter().map(|raw| json_value(text, raw, depth + 1)).collect::<Result<_, _>>()?)
+            Value::List(items.into_iter().map(|raw| json_value(source, raw, depth + 1)).collect::<Result<_, _>>()?)
         }
         Some(b'"') => Value::Text(serde_json::from_str(raw.get()).map_err(invalid)?),
         Some(b'n') => Value::Null,
@@ -128,7 +171,7 @@ fn json_value(text: &str, raw: &RawValue, depth: usize) -> Result<Value, String>
 
 /// An empty file is [`Value::Null`].
 pub(super) fn from_yaml(text: &str) -> Result<Value, String> {
-    let mut reader = YamlReader { text, parser: Parser::new_from_str(text), anchors: BTreeMap::new() };
+    let mut reader = YamlReader { text, parser: Parser::new_from_str(text), anchors: BTreeMap::new(), copied_bytes: 0 };
     let mut root = Value::Null;
     loop {
         match reader.next_event()? {
@@ -148,6 +191,7 @@ struct YamlReader<'a> {
     text: &'a str,
     parser: Parser<std::str::Chars<'a>>,
     anchors: BTreeMap<usize, Value>,
+    copied_bytes: usize,
 }
 
 impl YamlReader<'_> {
@@ -172,19 +216,39 @@ impl YamlReader<'_> {
             Event::Scalar(text, style, anchor, tag) => (yaml_scalar(text, style, tag, line)?, anchor),
             Event::SequenceStart(anchor, _) => (self.list(depth + 1)?, anchor),
             Event::MappingStart(anchor, _) => (self.map(depth + 1)?, anchor),
-            Event::Alias(anchor) => {
-                let value = self.anchors.get(&anchor).cloned();
-                return value.ok_or_else(|| format!("line {line}: invalid YAML: an alias refers to itself"));
-            }
+            Event::Alias(anchor) => return self.alias(anchor, line, depth),
             _ => return Err(format!("line {line}: invalid YAML: expected a value")),
         };
 
         // 0 means that the value has no anchor.
         if anchor != 0 {
+            self.count_copy(value.bytes(), line)?;
             self.anchors.insert(anchor, value.clone());
         }
 
         Ok(value)
+    }
+
+    fn alias(&mut self, anchor: usize, line: usize, depth: usize) -> Result<Value, String> {
+        let value = self.anchors.get(&anchor).cloned();
+        let value = value.ok_or_else(|| format!("line {line}: invalid YAML: an alias refers to itself"))?;
+
+        self.count_copy(value.bytes(), line)?;
+        if depth + value.depth() > DEPTH_MAX {
+            return Err(too_deep(line));
+        }
+
+        Ok(value)
+    }
+
+    fn count_copy(&mut self, bytes: usize, line: usize) -> Result<(), String> {
+        self.copied_bytes += bytes;
+
+        if self.copied_bytes > COPIED_BYTES_MAX {
+            return Err(format!("line {line}: the YAML aliases expand to more than {} MiB", COPIED_BYTES_MAX >> 20));
+        }
+
+        Ok(())
     }
 
     fn list(&mut self, depth: usize) -> Result<Value, String> {
@@ -199,6 +263,8 @@ impl YamlReader<'_> {
 
     fn map(&mut self, depth: usize) -> Result<Value, String> {
         let mut fields: Vec<MapEntry> = Vec::new();
+        let mut key_lines = BTreeMap::new();
+
         loop {
             let (event, line) = self.next_event()?;
             if event == Event::MappingEnd {
@@ -209,8 +275,8 @@ impl YamlReader<'_> {
                 return Err(format!("line {line}: expected a key; put a value that starts with '{{' in quotes"));
             };
 
-            if let Some(first) = fields.iter().find(|field| field.key == key) {
-                return Err(format!("line {line}: duplicate of the key on line {}", first.line));
+            if let Some(first_line) = key_lines.insert(key.clone(), line) {
+                return Err(format!("line {line}: duplicate of the key on line {first_line}"));
             }
 
             let (event, value_line) = self.next_event()?;
@@ -233,4 +299,45 @@ fn yaml_scalar(text: String, style: TScalarStyle, tag: Option<Tag>, line: usize)
     };
 
     Ok(if is_null { Value::Null } else { Value::Text(text) })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Each level is a list of `width` aliases of the previous one.
+    fn nested_aliases(levels: usize, width: usize) -> String {
+        let level = |n: usize| format!("a{n}: &a{n} [{}]\n", vec![format!("*a{}", n - 1); width].join(", "));
+        "a0: &a0 text\n".to_owned() + &String::from_iter((1..=levels).map(level))
+    }
+
+    #[test]
+    fn aliases_are_bounded_in_size_and_depth() {
+        assert!(from_yaml(&nested_aliases(3, 9)).is_ok());
+
+        let too_large = from_yaml(&nested_aliases(7, 9)).err().unwrap();
+        assert!(too_large.contains("aliases expand to more than 4 MiB"), "{too_large}");
+
+        let too_deep = from_yaml(&nested_aliases(100, 1)).err().unwrap();
+        assert!(too_deep.contains("nested too deeply"), "{too_deep}");
+    }
+
+    /// With a scan for each key, this would take hours.
+    #[test]
+    fn long_documents_are_read_with_their_line_numbers() {
+        const KEYS: usize = 100_000;
+
+        let lines = |line: fn(usize) -> String| Vec::from_iter((0..KEYS).map(line));
+        let toml = from_toml(&lines(|n| format!("k{n} = 1")).join("\n"));
+        let yaml = from_yaml(&lines(|n| format!("k{n}: 1")).join("\n"));
+        let json = from_json(&format!("{{{}}}", lines(|n| format!("\"k{n}\": 1")).join(",\n")));
+
+        for document in [toml, yaml, json] {
+            let Ok(Value::Map(fields)) = document else { panic!("not a map") };
+
+            assert_eq!(fields.len(), KEYS);
+            assert!(fields.iter().all(|field| field.key == format!("k{}", field.line - 1)));
+        }
+    }
 }

@@ -90,6 +90,14 @@ fn scalars(fields: Vec<MapEntry>, names: &[&str]) -> Result<Values, String> {
         let kind = setting.map_or_else(|| StoreSettings::kind_of(&key), |setting| setting.kind);
 
         match value {
+            Value::Text(text)
+                if setting.is_some_and(Setting::holds_credentials) && document::is_variable_reference(&text) =>
+            {
+                return Err(format!(
+                    "line {line}: {key} refers to a variable, which this setting does not expand: remove the key, and \
+                     set its NATS_RING_ variable instead"
+                ));
+            }
             Value::Text(text) if kind == ValueKind::Number => _ = values.insert(key, decimal(text)),
             Value::Text(text) => _ = values.insert(key, text),
             // Treating it as unset would turn authentication off.

@@ -28,7 +28,7 @@ use super::inspection::{
 };
 use super::stats::Counters;
 use super::store::StateStore;
-use super::subjects::{MESSAGE_ID_HEADER, PublishRules, check_message_id};
+use super::subjects::{MESSAGE_ID_HEADER, PublishRules, check_message_id, message_id};
 use super::turn::{TurnEffects, Update};
 use crate::rpc::Rejection;
 use crate::service::{Form, Grant, Request, ServiceError};
@@ -397,7 +397,11 @@ impl TurnExecutor {
 
         durability::admit_write(grant, self.commit_rule, request.payload.len(), request.remaining).await?;
 
-        let is_stored = overwrite || entry.is_empty() || matches!(item, KeyItem::Message { .. });
+        let is_stored = match &item {
+            KeyItem::Entry { .. } => overwrite || entry.is_empty(),
+            KeyItem::Message { id, .. } => !self.is_queued(grant, &key, id.as_deref())?,
+        };
+
         let effects = match is_stored {
             true => self.effects_of(item).map_err(ServiceError::bad_request)?,
             false => TurnEffects::default(),
@@ -405,9 +409,44 @@ impl TurnExecutor {
 
         let outcome = inspection::encode(&is_stored);
         let reply = identity.map(|call| self.reply_row(call, &outcome));
-        let version = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None })?;
+        let committed = self.store.commit(grant, FinishedTurn { key, effects, reply, mark: None });
+        let version = committed.map_err(|error| self.import_failure(grant, request.payload.len(), error))?;
 
         Ok(UncommittedOutcome { outcome, version })
+    }
+
+    /// Whether the key has an unpublished message with this ID.
+    fn is_queued(&self, grant: &Grant, key: &str, wanted_id: Option<&str>) -> Result<bool, ServiceError> {
+        let Some(wanted_id) = wanted_id else { return Ok(false) };
+        let held = self.store.owned(grant)?;
+
+        let mut messages = held.data.outbox().iter().filter(|(_, message)| *message.key == *key);
+        Ok(messages.any(|(id, message)| {
+            let own_id = message.content.headers.iter().find(|(name, _)| name == MESSAGE_ID_HEADER);
+            own_id.map_or_else(|| message_id(grant, *id) == wanted_id, |(_, own_id)| own_id == wanted_id)
+        }))
+    }
+
+    /// A partition that is full of state alone stays so, and the importer must not wait for room.
+    fn import_failure(&self, grant: &Grant, record_bytes: usize, error: ServiceError) -> ServiceError {
+        let Ok(usage) = self.store.owned(grant).map(|held| held.data.usage()) else { return error };
+
+        let has_temporary_data = usage.total_bytes() > usage.key_bytes;
+        let fits_beside_state = usage.key_bytes + record_bytes as u64 <= self.store.quota_bytes();
+
+        if error.code != ErrorCode::Overloaded.as_str() || has_temporary_data && fits_beside_state {
+            return error;
+        }
+
+        let message = format!(
+            "the record does not fit in partition {}, which uses {} of its quota of {} bytes; raise --memory or \
+             --state-quota on all nodes, and repeat the import",
+            grant.partition,
+            usage.key_bytes,
+            self.store.quota_bytes()
+        );
+
+        ServiceError::new(ErrorCode::TooLarge, message)
     }
 
     fn effects_of(&self, item: KeyItem) -> Result<TurnEffects, String> {

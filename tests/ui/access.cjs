@@ -47,7 +47,7 @@ test("access", async (t) => {
     assert.doesNotMatch(await page.content(), /shop/);
   });
 
-  await t.test("a limited token can use its keys, and is told what it may not do", async () => {
+  await t.test("a limited token can use its keys, and is offered nothing that it may not do", async () => {
     const file = `${site.folder}/tokens.toml`;
     fs.writeFileSync(file, 'tokens = [{ name = "viewer", secret = "v", role = "read", prefixes = ["cart:"] }]');
     const named = await site.node("named", "--http-tokens", file);
@@ -59,14 +59,16 @@ test("access", async (t) => {
     await shows(page, "#rights", /viewer: read access to keys that start with cart:/);
     await shows(page, "#timeline", /needs a token for all keys/);
 
+    await shows(page, "#search-status", /can list only keys that start with cart:/);
     await page.press("#search-text", "Enter");
-    await shows(page, "#search-status", /limited to keys that start with 'cart:'/);
-    await page.fill("#search-text", "cart:");
-    await page.keyboard.press("Enter");
     await page.click('#key-list [data-key="cart:1"]');
-    await page.fill("#entry-value", '"coffee"');
-    await page.getByRole("button", { name: "Save", exact: true }).click();
-    await shows(page, "#entry", /needs the role write/);
+    await shows(page, "#entry-facts", /Version/);
+    for (const id of ["#new-entry", "#entry-save", "#entry-delete"]) assert.equal(await page.isVisible(id), false, id);
+
+    await page.click("#entry-close");
+    await page.fill("#search-text", "");
+    await page.keyboard.press("Enter");
+    await shows(page, "#search-status", /limited to keys that start with 'cart:'/);
     await page.close();
   });
 

@@ -1,7 +1,7 @@
 //! Exports a cache, page by page from the owner of each partition.
 //!
 //! A census of all partitions marks the start. If a page then comes from another owner, that owner must show that it
-//! has what the census saw.
+//! has what the census saw. It may lack evicted entries only if the partition was losing entries to eviction already.
 
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -44,10 +44,12 @@ impl<'a> CacheSource<'a> {
         let censuses = self.connection.query_all(|partition| self.cache.census(partition, self.prefix, None)).await?;
         self.counts.expected.set(censuses.iter().map(|(census, _)| census.entries).sum());
 
+        let is_full = censuses.iter().all(|(census, _)| census.has_evicted);
         let mut without_earlier_data = Vec::new();
+
         for (partition, (Census { tenure, .. }, _)) in self.connection.ring.partitions().ids().zip(&censuses) {
             if let Some(epoch) = first_owners.replaced_epoch(partition, tenure.ring, tenure.epoch)?
-                && !self.census_after_move(partition, epoch).await?.has_data_from(epoch)
+                && !self.census_after_move(partition, epoch, is_full).await?.has_data_from(epoch)
             {
                 without_earlier_data.push(partition);
             }
@@ -99,7 +101,7 @@ impl<'a> CacheSource<'a> {
         // Taken first, so that the evidence also covers its owner.
         let (next, _) = self.pacing.retry(|| self.cache.census(partition, self.prefix, None)).await?;
 
-        let evidence = self.census_after_move(partition, earlier.tenure.epoch).await?;
+        let evidence = self.census_after_move(partition, earlier.tenure.epoch, earlier.has_evicted).await?;
         if !evidence.includes(earlier.tenure, earlier.newest) {
             return Err(lost_data(partition));
         }
@@ -107,11 +109,17 @@ impl<'a> CacheSource<'a> {
         Ok(next)
     }
 
-    /// The census of all entries up to an earlier owner's epoch. Fails if the new owner has evicted any.
-    async fn census_after_move(&self, partition: PartitionId, through: Epoch) -> Result<Census, CliError> {
+    /// The census of all entries up to an earlier owner's epoch. Fails if the new owner has evicted any, unless the
+    /// partition `was_full` before.
+    async fn census_after_move(
+        &self,
+        partition: PartitionId,
+        through: Epoch,
+        was_full: bool,
+    ) -> Result<Census, CliError> {
         let (evidence, owner) = self.pacing.retry(|| self.cache.census(partition, b"", Some(through))).await?;
 
-        if evidence.has_evicted {
+        if evidence.has_evicted && !was_full {
             let message = format!(
                 "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; \
                  export again when no partition moves"

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::io::{self, Cursor, Read, Write};
+use std::io::{self, BufRead, BufReader, Cursor, Read, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -39,12 +39,22 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Unlike `fs::canonicalize`, this also finds a target that does not exist yet.
+/// Whether the path names an open file of a process, as `/dev/stdout` does through a link.
+fn is_descriptor(path: &Path) -> bool {
+    let directory = fs::canonicalize(directory_of(path)).unwrap_or_default();
+    directory == Path::new("/dev/fd") || directory.starts_with("/proc") && directory.ends_with("fd")
+}
+
+/// Unlike `fs::canonicalize`, this also finds a target that does not exist yet, and stops at a descriptor.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     const MAX_LINKS: usize = 40;
 
     let mut path = path.to_owned();
     for _ in 0..MAX_LINKS {
+        if is_descriptor(&path) {
+            return Ok(path);
+        }
+
         let Ok(target) = fs::read_link(&path) else { return Ok(path) };
         path = directory_of(&path).join(target);
     }
@@ -79,6 +89,12 @@ impl ExportFile {
 
         // A symbolic link stays, and its target is replaced.
         let path = follow_links(path)?;
+
+        // The shell has opened this file, and has emptied it if the user wants that.
+        if is_descriptor(&path) {
+            return Ok(Self::new(name, File::options().append(true).open(path)?, None));
+        }
+
         let (file, temporary) = NamedTempFile::with_prefix_in(".nats-ring-export-", directory_of(&path))?.into_parts();
 
         Ok(Self::new(name, file.try_clone()?, Some(Replacement { file, temporary, path })))
@@ -91,6 +107,15 @@ impl ExportFile {
     /// If not, standard output may carry the export.
     pub(super) fn is_regular_file(&self) -> bool {
         self.replacement.is_some()
+    }
+
+    /// Whether finishing would replace a file that has more than the two lines of an empty export.
+    pub(super) fn replaces_records(&self) -> bool {
+        let Some(replacement) = &self.replacement else { return false };
+        let Ok(previous) = File::open(&replacement.path) else { return false };
+
+        let lines = BufReader::new(previous).split(b'\n').map_while(Result::ok);
+        lines.take(3).count() == 3
     }
 
     /// Appends whole lines. It uses another thread, so that a slow reader does not stall the connection to NATS.

@@ -1,7 +1,7 @@
 //! `export`: writes the entries or the state of a running ring to a file.
 
-use std::io;
-use std::path::PathBuf;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::json;
@@ -15,7 +15,7 @@ use super::format::framing::{RingKind, header_line, trailer_line};
 use super::progress::with_progress;
 use super::state_source::StateSource;
 use crate::cli::common::client::ClientArgs;
-use crate::cli::common::exit::CliError;
+use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, OutputMode};
 use crate::cli::data::input::warn_if_pattern;
 
@@ -36,11 +36,16 @@ pub(in crate::cli) struct ExportArgs {
     /// Select keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
+    /// Replace a file that has records even if the export has none
+    #[arg(long)]
+    allow_empty: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 pub(in crate::cli) async fn run(args: ExportArgs) -> CommandResult {
+    warn_if_compressed_name(&args.file);
+
     let first_owners = FirstOwners::read(&args.client).await?;
     let connection = RingConnection::open(&args.client).await?;
     let destination = ExportFile::open(&args.file)?;
@@ -83,6 +88,21 @@ async fn export(
         }
     }
 
+    if counts.written.get() == 0 && destination.replaces_records() && !args.allow_empty {
+        let message = "it has no records, so the existing file was kept: check --prefix and --platform, or pass \
+                       --allow-empty";
+        return Err(CliError::new(Code::NotSafe, message));
+    }
+
     destination.append_bytes(trailer_line(counts.written.get())).await?;
     destination.finish()
+}
+
+fn warn_if_compressed_name(file: &Path) {
+    let extension = file.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+
+    if ["gz", "zst", "xz", "bz2", "zip"].contains(&extension.as_str()) {
+        let warning = "an export is plain text, whatever its name; to compress it, use 'export - | gzip > FILE'";
+        let _ = writeln!(io::stderr(), "nats-ring: {warning}");
+    }
 }

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::token_format;
 use crate::config::{ConfigError, ExtendedConfig};
 use crate::host::redact::HIDDEN;
-use crate::host::text_file;
+use crate::host::{container, text_file};
 use crate::http::{NamedToken, TokenSet};
 use crate::node::Ring;
 
@@ -20,6 +20,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct TokenFile {
     path: PathBuf,
+    /// A mount of a single file keeps showing that file after it has been replaced.
+    is_mounted_alone: bool,
     pub(super) tokens: Arc<TokenSet>,
 }
 
@@ -32,16 +34,29 @@ impl TokenFile {
         let Some(path) = extended.http_tokens.clone() else { return Ok(None) };
 
         let invalid = |limit| ConfigError::Invalid { field: "http-tokens", given: HIDDEN.to_owned(), limit };
-        let tokens = TokenSet::new(load(&path).map_err(invalid)?);
+        let text = text_file::read(&path).map_err(invalid)?;
+        let tokens = TokenSet::new(token_format::parse(&text).map_err(invalid)?);
+        let is_mounted_alone = container::is_mount_point(&path);
 
-        Ok(Some(Self { path, tokens: Arc::new(tokens) }))
+        Ok(Some(Self { path, is_mounted_alone, tokens: Arc::new(tokens) }))
     }
 
     /// Applies each valid version of the file, and raises an alert while it is invalid. Never returns.
     pub(super) async fn keep_reloading(&self, ring: &Ring) {
+        if self.is_mounted_alone {
+            tracing::warn!(
+                "the file of --http-tokens is mounted on its own, as with Kubernetes' subPath, so a revoked token can \
+                 stay valid; mount its directory instead"
+            );
+        }
+
+        let mut last_text = None;
+        let mut parse_error = None;
+
         loop {
             let path = self.path.clone();
-            let mut loading = tokio::task::spawn_blocking(move || load(&path));
+            let unchanged_text = last_text.take();
+            let mut loading = tokio::task::spawn_blocking(move || load_if_changed(&path, unchanged_text.as_deref()));
 
             let loaded = match timeout(READ_TIMEOUT, &mut loading).await {
                 Ok(loaded) => loaded,
@@ -54,9 +69,14 @@ impl TokenFile {
             };
 
             match loaded.unwrap_or_else(|_| Err("internal error while reading the file".to_owned())) {
-                Ok(tokens) => {
-                    self.apply(tokens);
-                    report(ring, None);
+                Ok(LoadedFile { text, tokens }) => {
+                    last_text = Some(text);
+
+                    if let Some(tokens) = tokens {
+                        parse_error = tokens.map(|tokens| self.apply(tokens)).err();
+                    }
+
+                    report(ring, parse_error.clone());
                 }
                 Err(reason) => report(ring, Some(reason)),
             }
@@ -74,8 +94,18 @@ impl TokenFile {
     }
 }
 
-fn load(path: &Path) -> Result<Vec<NamedToken>, String> {
-    token_format::parse(&text_file::read(path)?)
+struct LoadedFile {
+    text: String,
+    /// `None` if the text is unchanged.
+    tokens: Option<Result<Vec<NamedToken>, String>>,
+}
+
+fn load_if_changed(path: &Path, unchanged_text: Option<&str>) -> Result<LoadedFile, String> {
+    let text = text_file::read(path)?;
+    let has_changed = unchanged_text != Some(&text);
+    let tokens = has_changed.then(|| token_format::parse(&text));
+
+    Ok(LoadedFile { text, tokens })
 }
 
 /// Sets or clears the condition of the alert `tokens-invalid`.

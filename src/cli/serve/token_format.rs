@@ -3,6 +3,8 @@
 //! The tokens form one list in brackets, which makes every truncated file invalid. With `[[tokens]]` tables, a file
 //! that ended just before a token's `prefixes` would be valid, and would grant that token all keys.
 
+use std::collections::HashMap;
+
 use crate::config::document::{self, MapEntry, Value};
 use crate::http::{NamedToken, Rights, TokenRole};
 use crate::types::nearest_name;
@@ -15,12 +17,13 @@ const NAME_MAX_BYTES: usize = 64;
 /// A message that describes the first mistake.
 pub(super) fn parse(text: &str) -> Result<Vec<NamedToken>, String> {
     let mut tokens: Vec<NamedToken> = Vec::new();
+    let mut numbers_by_secret = HashMap::new();
 
     for (number, item) in (1..).zip(token_list(text)?) {
         let token = parse_token(item).map_err(|reason| format!("token {number}: {reason}"))?;
 
-        if let Some(index) = tokens.iter().position(|earlier| earlier.secret == token.secret) {
-            return Err(format!("token {number}: it has the same secret as token {}", index + 1));
+        if let Some(earlier) = numbers_by_secret.insert(token.secret.clone(), number) {
+            return Err(format!("token {number}: it has the same secret as token {earlier}"));
         }
 
         tokens.push(token);
@@ -97,6 +100,10 @@ fn parse_secret(value: Value) -> Result<String, &'static str> {
         return Err("`secret` must have one or more printable ASCII characters");
     }
 
+    if document::is_variable_reference(secret) {
+        return Err("`secret` refers to a variable, which this file does not expand; write the secret itself");
+    }
+
     Ok(secret.to_owned())
 }
 
@@ -129,6 +136,14 @@ fn parse_prefix(value: Value) -> Result<String, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reference_to_a_variable_is_not_a_secret() {
+        let file = |secret: &str| format!("tokens = [{{ name = 'a', secret = '{secret}', role = 'admin' }}]");
+
+        assert!(parse(&file("${SHOP_TOKEN}")).is_err_and(|error| error.contains("refers to a variable")));
+        assert!(parse(&file("x${7}$")).is_ok());
+    }
 
     #[test]
     fn every_truncation_of_a_file_is_invalid() {

@@ -1,5 +1,6 @@
 //! The named tokens that a node accepts. They can be replaced while it serves.
 
+use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use tokio_util::sync::CancellationToken;
@@ -35,18 +36,19 @@ impl TokenSet {
     /// changed.
     pub(crate) fn replace(&self, tokens: Vec<NamedToken>) -> bool {
         let mut active = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        let mut previous = std::mem::take(&mut *active);
+        let by_secret = |token: ActiveToken| (token.secret.clone(), token);
+        let mut previous: HashMap<_, _> = std::mem::take(&mut *active).into_iter().map(by_secret).collect();
         let mut has_added = false;
 
         for token in tokens {
-            let is_same = |old: &ActiveToken| old.secret == token.secret && old.granted.rights == token.rights;
-            let unchanged = previous.iter().position(is_same).map(|index| previous.swap_remove(index));
+            let is_unchanged = previous.get(&token.secret).is_some_and(|old| old.granted.rights == token.rights);
+            let unchanged = if is_unchanged { previous.remove(&token.secret) } else { None };
 
             has_added |= unchanged.is_none();
             active.push(unchanged.unwrap_or_else(|| token.into()));
         }
 
-        for token in &previous {
+        for token in previous.values() {
             token.granted.revoked.cancel();
         }
 

@@ -335,6 +335,54 @@ async fn an_export_fails_if_an_owner_in_between_has_evicted() {
 }
 
 #[tokio::test]
+async fn an_export_of_a_full_cache_outlasts_a_drain() {
+    let mut cluster = one_node("--replicas 2 --memory 16MiB").await;
+    assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.err.contains("the nodes evicted"));
+
+    spawn(&mut cluster, SOURCE, "b", "--partitions 8 --memory 16MiB");
+    wait_until_replicated(&cluster).await;
+
+    let export = StalledExport::start(&cluster).await;
+    cluster.take("a").drain(READY).await;
+
+    let exported = export.resume().await;
+    assert_eq!(exported.code, Some(0), "{}", exported.err);
+
+    for key in run_cli(&cluster, &["keys"]).await.out.lines() {
+        assert!(exported.out.contains(&format!(r#"{{"key":"{key}","#)), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_export_to_a_descriptor_appends_and_an_empty_export_keeps_a_backup() {
+    let cluster = one_node("").await;
+    cli_json(&cluster, &["set", "a", "1"]).await;
+
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("backup.jsonl");
+    let file = path.to_str().unwrap();
+    let lines = || std::fs::read_to_string(&path).unwrap().lines().count();
+    cli_json(&cluster, &["export", file]).await;
+
+    for descriptor in ["/dev/stdout", "/dev/fd/1"] {
+        let appended = std::fs::File::options().append(true).open(&path).unwrap();
+        let mut export = cli_command(&cluster, &["export", descriptor]);
+        assert!(export.stdout(appended).output().unwrap().status.success());
+    }
+    assert_eq!(lines(), 9);
+
+    run_cli(&cluster, &["export", file, "--prefix", "typo"]).await.assert_failed(11, &["no records", "--allow-empty"]);
+    assert_eq!(lines(), 9);
+
+    cli_json(&cluster, &["export", file, "--prefix", "typo", "--allow-empty"]).await;
+    cli_json(&cluster, &["export", file, "--prefix", "typo"]).await;
+    assert_eq!(lines(), 2);
+
+    let misnamed = run_cli(&cluster, &["export", &format!("{file}.gz")]).await;
+    assert!(misnamed.code == Some(0) && misnamed.err.contains("an export is plain text"), "{misnamed:?}");
+}
+
+#[tokio::test]
 async fn an_export_neither_renews_a_sliding_ttl_nor_counts_as_a_read() {
     let cluster = one_node("").await;
     cli_json(&cluster, &["default-ttl", "1h", "--sliding"]).await;

@@ -60,3 +60,12 @@ async fn commands_act_on_the_ring_that_the_settings_file_names() {
     let with_login = server.url().replace("://", "://ops:password@");
     run(&format!("count --config login.toml --nats {with_login}")).await.assert_says(&["1"]);
 }
+
+#[tokio::test]
+async fn a_variable_in_place_of_a_secret_is_rejected() {
+    let file = tempfile::Builder::new().suffix(".toml").tempfile().unwrap();
+    std::fs::write(&file, "http-token = '${TOKEN}'").unwrap();
+
+    let command = super::fixture::program(&["config", "--config", file.path().to_str().unwrap()]);
+    super::fixture::finish(command, "").await.assert_failed(2, &["line 1", "http-token refers to a variable"]);
+}

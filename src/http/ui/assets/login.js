@@ -23,10 +23,22 @@ function setToken(token) {
   byId("log-out").hidden = !token;
 }
 
+/** The prefix that was last put into the search fields. */
+let suggestedPrefix = "";
+
 /** @param {Overview} overview @returns {void} */
 export function renderRights({ token }) {
   const keys = token?.prefixes ? `keys that start with ${token.prefixes.join(" or ")}` : "all keys";
   render("rights", token && `Token ${token.name}: ${token.role} access to ${keys}`);
+
+  // The style sheet hides the controls that the role may not use.
+  document.body.dataset.role = token?.role ?? "admin";
+
+  const prefix = token?.prefixes?.[0] ?? "";
+  if (prefix === suggestedPrefix) return;
+  suggestedPrefix = prefix;
+  field("search-text").value = field("state-prefix").value = prefix;
+  render("search-status", prefix ? `This token can list only ${keys}.` : "An empty prefix lists all keys.");
 }
 
 /** @returns {boolean} */

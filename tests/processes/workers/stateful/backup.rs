@@ -42,7 +42,6 @@ async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partiti
     ring.cluster.take("w1").kill9();
 
     spawn_target(&mut ring, "t1", "--publish seen.x").await;
-    ring.billing.add_stream("SEEN", json!({})).await;
     ring.billing.run(&format!("import {file} --platform target"), 0).await;
 
     let cart = get(ring.node("t1"), "/v1/state/cart").await;
@@ -51,8 +50,13 @@ async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partiti
 
     ring.respond("t1", "cart", r#"{"state":7}"#).await;
     let repeated = ring.billing.run(&format!("import {file} --platform target"), 0).await;
-    assert!(repeated.contains("skipped 1 whose keys exist"), "{repeated}");
+    assert!(repeated.contains("skipped 3 whose keys exist"), "{repeated}");
     assert_eq!(ring.state("t1", "cart").await, 7);
+    assert_eq!(get(ring.node("t1"), "/v1/state/sender").await.json()["pending_messages"], 2);
+
+    ring.billing.add_stream("SEEN", json!({})).await;
+    assert_eq!(ring.stored_messages("SEEN", 2).await, ["first", "second"]);
+    ring.billing.run(&format!("import {file} --platform target"), 0).await;
 
     eventually(LIMIT, "the repeated messages are published", || async {
         let sender = get(ring.node("t1"), "/v1/state/sender").await;
@@ -249,4 +253,29 @@ async fn states_are_stored_only_with_their_positions_and_an_unfinished_import_st
         ring.billing.publish(&format!("orders.{key}"), r#"{"by":100}"#).await;
         ring.wait_for_state("t2", key, json!(101)).await;
     }
+}
+
+#[tokio::test]
+async fn a_state_over_the_quota_and_a_cache_command_fail_at_once_with_their_cause() {
+    let ring = StatefulRing::start(1, &format!("{PATIENT} --state-quota 64KiB"), SCRIPTED).await;
+    let file = file_in(&ring, "large.jsonl");
+    std::fs::write(&file, json!({ "key": "large", "state": "x".repeat(100_000) }).to_string()).unwrap();
+
+    let imported = ring.billing.run(&format!("import {file}"), 2).await;
+    assert!(imported.contains("line 1") && imported.contains("raise --memory or --state-quota"), "{imported}");
+
+    for command in ["get large", "keys"] {
+        let output = ring.billing.run(command, 12).await;
+        assert!(output.contains("is running") && output.contains("nats-ring state"), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn a_stateful_node_warns_once_of_eventual_consistency_unless_it_was_chosen() {
+    let mut ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
+    ring.spawn("w2", &format!("{PATIENT} --consistency eventual"), SCRIPTED);
+    ring.settled().await;
+
+    let warnings = |name| ring.node(name).log().matches("run `nats-ring consistency quorum`").count();
+    assert_eq!([warnings("w1"), warnings("w2")], [1, 0]);
 }

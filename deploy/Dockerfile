@@ -10,13 +10,14 @@ WORKDIR /source
 COPY . .
 RUN cargo build --release --locked --bin nats-ring
 # The root certificates verify servers whose certificates come from a public CA.
-RUN mkdir -p /image /volumes/data \
+RUN mkdir -p /image /volumes/data /volumes/tmp \
     && cp target/release/nats-ring /image \
     && cp --parents $(ldd /image/nats-ring | grep -o '/[^ ]*') /etc/ssl/certs/ca-certificates.crt /image
 
 FROM scratch
 COPY --from=build /image/ /
 # /data is for NATS_RING_DATA_DIR. Docker gives a new named volume the owner of the folder that it is mounted on.
+# /tmp is for `export` and `import`.
 COPY --from=build --chown=65532:65532 /volumes/ /
 USER 65532:65532
 ENV NATS_RING_HTTP=0.0.0.0:8080

@@ -30,6 +30,10 @@ x-node: &node
     NATS_RING_MEMORY: 400MiB
     NATS_RING_DATA_DIR: /data/replicas
     NATS_RING_SNAPSHOT_INTERVAL: 60s
+    # After a full stop, partitions wait for their files instead of starting empty.
+    NATS_RING_ON_LOSS: wait
+    # The root file system is read-only, and `export` and `import` need temporary files.
+    TMPDIR: /data
     # Lets a restarted container end the lease of the killed one.
     NATS_RING_LIFE_FILE: /data/life
     NATS_RING_JOURNAL: 7d

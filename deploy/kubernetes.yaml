@@ -84,6 +84,10 @@ spec:
             - { name: NATS_RING_MEMORY, value: 1024MiB }
             - { name: NATS_RING_DATA_DIR, value: /data/replicas }
             - { name: NATS_RING_SNAPSHOT_INTERVAL, value: 60s }
+            # After a full stop, partitions wait for their files instead of starting empty.
+            - { name: NATS_RING_ON_LOSS, value: wait }
+            # The root file system is read-only, and `export` and `import` need temporary files.
+            - { name: TMPDIR, value: /data }
             # Lets a restarted container end the lease of the killed one.
             - { name: NATS_RING_LIFE_FILE, value: /data/life }
             - { name: NATS_RING_JOURNAL, value: 7d }

@@ -480,9 +480,9 @@ def write_block(name: str, lines: list[str]) -> None:
     page.write_text(text)
 
 
-def build_note(group: str) -> str:
+def build_note() -> str:
     """Names the measured build. Groups can be measured separately, so each table has its own note."""
-    build = "profile-guided" if group == "pgo" else os.environ.get("BUILD") or "release"
+    build = os.environ.get("BUILD") or "release"
     return f"Measured with the {build} build of {output(PROGRAM, '--version').strip()}."
 
 
@@ -559,8 +559,8 @@ def main() -> None:
             plots()
             continue
         lines = measure(groups[name])
-        if is_writing:
-            write_block(name, [*measured_columns(lines), "", build_note(name)])
+        if is_writing and name != "pgo":
+            write_block(name, [*measured_columns(lines), "", build_note()])
             write_machine()
             write_peers_plot()
             write_headline()

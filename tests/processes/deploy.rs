@@ -96,6 +96,8 @@ fn assert_node_settings(environment: &Environment, limit_mib: u64, grace_period:
     let delay = environment.get("NATS_RING_DRAIN_DELAY").map(|delay| humantime::parse_duration(delay).unwrap());
     assert!(grace_period >= Duration::from_secs(95) + delay.unwrap_or_default());
     assert!(["NATS_RING_DATA_DIR", "NATS_RING_LIFE_FILE"].iter().all(|name| environment[*name].starts_with("/data/")));
+    assert_eq!(environment["NATS_RING_ON_LOSS"], "wait");
+    assert_eq!(environment["TMPDIR"], "/data", "the root file system is read-only");
 }
 
 /// Checks that a server configuration has every setting that the manual requires.
@@ -116,7 +118,7 @@ struct Container {
 
 impl Container {
     fn new(name: &str) -> Self {
-        let ports = [4222, 6222, 8222, 8080].into_iter().zip(free_ports(4)).collect();
+        let ports = [4222, 6222, 8222, 8080, 9001].into_iter().zip(free_ports(5)).collect();
         Self { name: name.to_owned(), folder: tempfile::tempdir().unwrap(), ports }
     }
 
@@ -220,6 +222,7 @@ fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting
         include_str!("../../deploy/worker.Dockerfile"),
         include_str!("../../deploy/compose.yaml"),
         include_str!("../../deploy/kubernetes.yaml"),
+        include_str!("../../deploy/kubernetes-workers.yaml"),
         include_str!("../../docs/guides/containers.md"),
     ];
 
@@ -233,7 +236,7 @@ fn every_variable_of_the_image_the_compose_file_and_the_statefulset_is_a_setting
 #[test]
 fn the_manifests_match_the_kubernetes_schemas() {
     let validate = |files: &[PathBuf]| python().args(["-m", "kubernetes_validate", "--strict"]).args(files).output();
-    let files = ["kubernetes.yaml", "kubernetes-nats.yaml"];
+    let files = ["kubernetes.yaml", "kubernetes-nats.yaml", "kubernetes-workers.yaml"];
     let Output { status, stdout, .. } = validate(&files.map(deploy)).unwrap();
     let report = String::from_utf8(stdout).unwrap();
     let count = files.map(documents).concat().len();
@@ -247,8 +250,8 @@ fn the_manifests_match_the_kubernetes_schemas() {
 }
 
 #[test]
-fn both_statefulsets_are_spread_have_volumes_and_lose_one_pod_at_a_time() {
-    for file in ["kubernetes.yaml", "kubernetes-nats.yaml"] {
+fn the_statefulsets_are_spread_have_volumes_and_lose_one_pod_at_a_time() {
+    for file in ["kubernetes.yaml", "kubernetes-nats.yaml", "kubernetes-workers.yaml"] {
         let documents = documents(file);
         let set = find(&documents, "kind", "StatefulSet");
         let budget = find(&documents, "kind", "PodDisruptionBudget");
@@ -319,6 +322,122 @@ async fn the_kubernetes_pods_form_a_ring_and_are_not_restarted_while_unready() {
     assert_eq!(scrape["port"], node["ports"][0]["name"]);
     let metrics = pods[0].until_ok(Method::GET, scrape["path"].as_str().unwrap(), None).await.text();
     assert!(metrics.contains("\nnats_ring_ready "), "{metrics}");
+}
+
+/// The command of a worker's container: the entry point and variables of `worker.Dockerfile`, on a free port.
+fn worker_command(pod: &Container, spec: &Value, servers: &[Container]) -> Command {
+    let dockerfile = include_str!("../../deploy/worker.Dockerfile");
+    let of_image = dockerfile.lines().filter_map(|line| line.strip_prefix("ENV ")?.split_once('='));
+
+    let mut environment = Environment::from_iter(of_image.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    environment.extend(pod_environment(spec, &pod.name, ""));
+
+    let entry_point = dockerfile.lines().find_map(|line| line.strip_prefix("ENTRYPOINT ")).unwrap();
+    let worker = cli::root().join("examples/workers/stateful.py");
+    let entry_point: Vec<String> = serde_json::from_str(entry_point).unwrap();
+    let arguments = entry_point[1..].iter().map(|word| word.replace("/app/worker.py", worker.to_str().unwrap()));
+
+    let mut command = pod.program(&environment, servers);
+    command.args(arguments).env("PATH", std::env::var_os("PATH").unwrap());
+    command
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_worker_pods_consume_a_stream_and_export_the_lag_that_scales_them() {
+    let manifests = documents("kubernetes-workers.yaml");
+    let set = find(&manifests, "kind", "StatefulSet");
+    let pod_spec = &set["spec"]["template"]["spec"];
+    let spec = &pod_spec["containers"][0];
+
+    let servers = [Container::new("nats")];
+    let conf = std::fs::read_to_string(deploy("nats.conf")).unwrap();
+    let _nats =
+        servers[0].start_nats(&json!(["--config", "/etc/nats/ring.conf"]), &Environment::new(), &conf, &servers);
+
+    let url = format!("nats://127.0.0.1:{}", servers[0].ports[&4222]);
+    let client = eventually(LIMIT, "NATS accepts", || async_nats::connect(&url)).await;
+    let jetstream = async_nats::jetstream::new(client);
+    let subjects = vec!["counts.*".to_owned()];
+    let stream = async_nats::jetstream::stream::Config { name: "COUNTS".to_owned(), subjects, ..Default::default() };
+    eventually(LIMIT, "the stream is created", || jetstream.create_stream(stream.clone())).await;
+
+    // One server stands in for the three of kubernetes-nats.yaml.
+    let mut spec = spec.clone();
+    let variables = spec["env"].as_array_mut().unwrap();
+    variables.iter_mut().find(|variable| variable["name"] == "NATS_RING_NATS").unwrap()["value"] = json!(url);
+
+    let pods = ["counters-0", "counters-1", "counters-2"].map(Container::new);
+    let start = |pod: &Container| NodeProcess::spawn_command(&pod.name, worker_command(pod, &spec, &servers));
+    let processes = pods.each_ref().map(start);
+
+    for pod in &pods {
+        pod.probe(&spec, "livenessProbe", 200).await;
+        pod.probe(&spec, "readinessProbe", 200).await;
+    }
+
+    jetstream.publish("counts.a", r#"{"by":2}"#.into()).await.unwrap().await.unwrap();
+    assert_eq!(pods[0].until_ok(Method::GET, "/v1/state/a", None).await.json()["state"], 2);
+
+    let overview = pods[1].until_ok(Method::GET, "/v1/overview", None).await.json();
+    assert_eq!([&overview["consistency"], &overview["on_loss"]], ["quorum", "wait"]);
+
+    // The worker rejects this message, so it stays in the lag.
+    jetstream.publish("counts.b", "{}".into()).await.unwrap().await.unwrap();
+
+    let scaling = documents("kubernetes-scaling.yaml");
+    let monitor = &find(&scaling, "kind", "PodMonitor")["spec"];
+    let scaler = &find(&scaling, "kind", "ScaledObject")["spec"];
+    let query = scaler["triggers"][0]["metadata"]["query"].as_str().unwrap();
+
+    assert_eq!(monitor["selector"], set["spec"]["selector"]);
+    assert_eq!(scaler["scaleTargetRef"]["name"], set["metadata"]["name"]);
+    assert_eq!(scaler["minReplicaCount"], set["spec"]["replicas"]);
+
+    let scale_down = &scaler["advanced"]["horizontalPodAutoscalerConfig"]["behavior"]["scaleDown"]["policies"];
+    let grace_period = &pod_spec["terminationGracePeriodSeconds"];
+    assert_eq!(*scale_down, json!([{ "type": "Pods", "value": 1, "periodSeconds": grace_period }]));
+
+    let job = set["spec"]["template"]["metadata"]["labels"][monitor["jobLabel"].as_str().unwrap()].as_str().unwrap();
+    eventually(LIMIT, "the query returns the lag", || async {
+        let mut series = Vec::new();
+
+        for pod in &pods {
+            let metrics = pod.until_ok(Method::GET, "/metrics", None).await.text();
+            series.extend(consumer_series(&metrics, &format!(r#"job="{job}",pod="{}""#, pod.name)));
+        }
+
+        check_query(&series, query, 1)
+    })
+    .await;
+
+    processes[2].sigterm();
+    assert_eq!(processes[2].wait_exit(LIMIT).await, Some(0), "{}", processes[2].log());
+    assert_eq!(pods[0].until_ok(Method::GET, "/v1/state/a", None).await.json()["state"], 2);
+}
+
+/// The consumer's samples in a scrape, with the labels that Prometheus adds, as input for `promtool test rules`.
+fn consumer_series(metrics: &str, labels: &str) -> Vec<Value> {
+    let series = |line: &str| {
+        let (name, value) = line.rsplit_once(' ').unwrap();
+        let name = match name.split_once('{') {
+            Some((name, own_labels)) => format!("{name}{{{labels},{own_labels}"),
+            None => format!("{name}{{{labels}}}"),
+        };
+
+        json!({ "series": name, "values": value })
+    };
+
+    metrics.lines().filter(|line| line.starts_with("nats_ring_consumer_")).map(series).collect()
+}
+
+fn check_query(series: &[Value], query: &str, expected: u64) -> Result<(), Output> {
+    let check = json!({ "expr": query, "eval_time": "0s", "exp_samples": [{ "labels": "{}", "value": expected }] });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, json!({ "tests": [{ "input_series": series, "promql_expr_test": [check] }] }).to_string())
+        .unwrap();
+
+    let output = crate::monitoring::promtool().args(["test", "rules"]).arg(file.path()).output().unwrap();
+    if output.status.success() { Ok(()) } else { Err(output) }
 }
 
 #[test]

@@ -78,6 +78,50 @@ async fn sharded_worker_runs_each_job_once_and_at_both_nodes() {
 }
 
 #[tokio::test]
+async fn the_leaders_job_moves_with_a_higher_token_after_a_stop_a_freeze_and_a_crash() {
+    let server = NatsServer::start();
+    let mut nodes = Vec::from_iter(["a", "b", "c", "d"].map(|name| spawn("leader", &server, &[name])));
+
+    for node in &nodes {
+        node.wait_log("joined the ring", LIMIT).await;
+    }
+
+    let epochs_of = |node: &NodeProcess| {
+        let log = node.log();
+        let tokens = log.lines().filter_map(|line| line.strip_prefix("job ran with token 1."));
+
+        BTreeSet::<u64>::from_iter(tokens.map(|epoch| epoch.parse().unwrap()))
+    };
+
+    let mut former_leaders = Vec::new();
+    let mut newest_epoch = 0;
+
+    for signal in [Signal::TERM, Signal::STOP, Signal::KILL, Signal::TERM] {
+        let (epoch, position) = eventually(LIMIT, "a node runs the job with a newer token", || async {
+            let leads =
+                |node: &NodeProcess| node.log().lines().last().is_some_and(|line| !line.starts_with("no longer"));
+            let leaders = nodes.iter().enumerate().filter(|(_, node)| leads(node));
+            let newest = leaders.filter_map(|(position, node)| Some((epochs_of(node).pop_last()?, position))).max();
+
+            newest.filter(|(epoch, _)| *epoch > newest_epoch).ok_or(newest)
+        })
+        .await;
+
+        let leader = nodes.remove(position);
+        leader.signal(signal);
+
+        former_leaders.push(leader);
+        newest_epoch = epoch;
+    }
+
+    let epochs = Vec::from_iter(former_leaders.iter().flat_map(epochs_of));
+    assert_eq!(epochs.len(), BTreeSet::from_iter(&epochs).len(), "two nodes shared a token: {epochs:?}");
+
+    assert_eq!(former_leaders[0].wait_exit(LIMIT).await, Some(0));
+    former_leaders[0].wait_log("no longer the leader: Handoff", LIMIT).await;
+}
+
+#[tokio::test]
 async fn external_store_shows_the_stale_write_that_the_database_refused() {
     let server = NatsServer::start();
     let output = run("external_store", &server, "the balance is 200").await;
@@ -149,6 +193,7 @@ fn every_example_says_its_command_and_is_listed_on_its_page() {
         "client",
         "counter",
         "external_store",
+        "leader",
         "rate_limiter",
         "session_store",
         "sharded_worker",

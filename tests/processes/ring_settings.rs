@@ -263,3 +263,21 @@ async fn the_default_ttl_applies_only_to_new_entries_without_a_ttl() {
 
     assert_eq!(command("none"), "entries written without a TTL never expire (ring 'cache-platform')\n");
 }
+
+#[tokio::test]
+async fn a_node_with_a_data_directory_warns_once_unless_the_ring_waits_or_accept_was_chosen() {
+    let server = crate::common::nats_server::NatsServer::start();
+    let folder = tempfile::tempdir().unwrap();
+    let limit = std::time::Duration::from_secs(40);
+
+    for (ring, flags, expected) in
+        [("a", &[][..], 1), ("b", &["--on-loss", "wait"], 0), ("c", &["--on-loss", "accept"], 0)]
+    {
+        let common = ["--platform", ring, "--partitions", "1", "--data-dir", folder.path().to_str().unwrap()];
+        let node = crate::common::node::NodeProcess::spawn("node-1", &server.url(), &[&common, flags].concat());
+
+        node.wait_ready(limit).await;
+        node.drain(limit).await;
+        assert_eq!(node.log().matches("run `nats-ring on-loss wait`").count(), expected, "{}", node.log());
+    }
+}

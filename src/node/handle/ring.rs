@@ -16,7 +16,7 @@ use super::network::NodeNetwork;
 use super::queries::{Queries, QueryContext};
 use super::self_probe::SelfProbe;
 use crate::journal::{Journal, JournalPage, JournalQuery};
-use crate::node::base::{InitialRingSettings, LeaveSignal, NodeParts, RingShape, Withdrawal, log_panic};
+use crate::node::base::{LeaveSignal, NodeParts, RingShape, Withdrawal, log_panic};
 use crate::node::driver::{NodeCommand, NodeError, NodeRunner};
 use crate::node::events::EventSender;
 use crate::node::membership::{IncarnationView, RingIdentity, SharedMachine, in_sync_lookup, initial_config, meta};
@@ -202,7 +202,7 @@ impl Ring {
             ended_sender.send_replace(Some(result));
         });
 
-        if parts.created_with != InitialRingSettings::default() {
+        if initial_config::needs_comparison(&parts) {
             parts.process.spawn(initial_config::compare(Arc::clone(&parts), view.clone()));
         }
 

@@ -1,7 +1,7 @@
 //! Initialises the ring-wide settings that operators can change at run time.
 //!
 //! Only the node that creates the ring writes them to the bucket's `config` record. Other nodes log a warning if their
-//! own settings differ.
+//! own settings differ. Any node logs one if a default of the ring puts its files or its state at risk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::view::IncarnationView;
 use crate::coord::{CasError, Key, Record, Revision, RingConfig};
 use crate::node::base::{InitialRingSettings, NodeParts};
-use crate::types::ReplicationSettings;
+use crate::types::{Consistency, OnLoss, ReplicationSettings};
 
 fn config_from(node_settings: InitialRingSettings) -> RingConfig {
     let mut config = RingConfig::default();
@@ -43,7 +43,36 @@ pub(super) async fn write(parts: &NodeParts, restored: Option<RingConfig>, timeo
     }
 }
 
-/// Waits for the ring's settings, and warns about any that differ from this node's.
+/// Whether `compare` could find anything to warn about.
+pub(in crate::node) fn needs_comparison(parts: &NodeParts) -> bool {
+    parts.created_with != InitialRingSettings::default() || !risks(parts, &ReplicationSettings::default()).is_empty()
+}
+
+/// The ring's settings that put this node's data at risk, unless the node has a value of its own for them.
+fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<&'static str> {
+    let mut risks = Vec::new();
+
+    let has_files = parts.returning.keep.is_some();
+    if has_files && ring_settings.on_loss == OnLoss::Accept && parts.created_with.on_loss.is_none() {
+        risks.push(
+            "this node has a data directory, but with on-loss accept, a partition starts empty if its nodes return \
+             late; run `nats-ring on-loss wait`, or start the node with --on-loss accept to keep that",
+        );
+    }
+
+    // Only stateful workers have a ring to themselves.
+    let has_state = parts.service.exclusive_kind().is_some();
+    if has_state && ring_settings.consistency == Consistency::Eventual && parts.created_with.consistency.is_none() {
+        risks.push(
+            "with consistency eventual, a node whose peers have failed acknowledges changes that only it holds; run \
+             `nats-ring consistency quorum`, or start the node with --consistency eventual to keep that",
+        );
+    }
+
+    risks
+}
+
+/// Waits for the ring's settings, and warns about any that differ from this node's or put its data at risk.
 pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Receiver<IncarnationView>) {
     let seen = view.wait_for(|view| view.brief_report().table_seen).await;
     let Ok(ring_settings) = seen.map(|view| view.brief_report().rules) else { return };
@@ -53,6 +82,10 @@ pub(in crate::node) async fn compare(parts: Arc<NodeParts>, mut view: watch::Rec
             "{setting} is a ring-wide setting: the ring uses {ring}, so this node's value {node} is ignored; run \
              `nats-ring {setting} {node}` to change it for the whole ring"
         );
+    }
+
+    for risk in risks(&parts, &ring_settings) {
+        tracing::warn!("{risk}");
     }
 }
 
@@ -89,7 +122,7 @@ fn differences(node_settings: &InitialRingSettings, ring_settings: &ReplicationS
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::types::{Consistency, Factor, OnLoss};
+    use crate::types::Factor;
 
     #[test]
     fn only_explicit_settings_that_differ_are_reported() {

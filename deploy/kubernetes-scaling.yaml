@@ -1,5 +1,5 @@
 # Scales the workers of kubernetes-workers.yaml on their lag. Needs the Prometheus Operator and KEDA.
-# Add the labels that the `podMonitorSelector` of your Prometheus requires, and set its address below.
+# Add the labels that the `podMonitorSelector` of your Prometheus requires, and set the two namespaces below.
 #
 # This file has not run in a cluster; see docs/guides/containers.md.
 
@@ -34,7 +34,10 @@ spec:
   triggers:
     - type: prometheus
       metadata:
-        serverAddress: http://prometheus-operated:9090
-        query: sum({__name__=~"nats_ring_consumer_(relay_)?lag_messages", job="counters"})
+        # KEDA resolves this name in its own namespace.
+        serverAddress: http://prometheus-operated.monitoring.svc:9090
+        query: sum({__name__=~"nats_ring_consumer_(relay_)?lag_messages", namespace="default", job="counters"})
+        # Otherwise failing scrapes would look like no lag.
+        ignoreNullValues: "false"
         # The number of waiting messages per pod.
         threshold: "1000"

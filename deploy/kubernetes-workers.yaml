@@ -35,7 +35,8 @@ kind: StatefulSet
 metadata: { name: counters }
 spec:
   serviceName: counters-nodes
-  # Remove this line if kubernetes-scaling.yaml sets the number of pods.
+  # With kubernetes-scaling.yaml, omit this line from the start. To omit it later, first remove it with
+  # `kubectl apply edit-last-applied statefulset/counters`, or the next apply stops all pods but one.
   replicas: 3
   # After a full stop, all nodes must start together, because any of them may hold the newest data. Updates still
   # replace one pod at a time.

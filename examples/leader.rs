@@ -30,7 +30,7 @@ async fn run_job(grant: Grant) {
         // A node that cannot reach NATS is not current, and may become so again.
         if grant.is_current() {
             // The process can pause here until another node leads, so send the token with every write.
-            println!("job ran with token {}.{}", grant.token.generation, grant.token.epoch);
+            println!("job ran at epoch {} with token {}", grant.epoch(), grant.token);
         }
 
         tokio::time::sleep(JOB_INTERVAL).await;

@@ -10,6 +10,7 @@ use super::admin::{
     ring_settings, store, stream, watch,
 };
 use super::backup::{export, import};
+use super::common::denial::reporting_denials;
 use super::common::exit::CliError;
 use super::common::output::{CommandResult, Stop};
 use super::common::{logging, runtime};
@@ -149,7 +150,7 @@ pub(super) enum ClientCommand {
 pub(super) fn run(command: ClientCommand) -> Result<(), CliError> {
     logging::start_if_enabled()?;
 
-    match runtime::block_on(dispatch(command)) {
+    match runtime::block_on(reporting_denials(Box::pin(dispatch(command)))) {
         Ok(()) | Err(Stop::PipeClosed) => Ok(()),
         Err(Stop::Failed(failure)) => Err(failure),
     }

@@ -35,6 +35,8 @@ mod stream_transport;
 pub use async_nats;
 pub use connection::Connection;
 pub(crate) use connection::Traffic;
+#[cfg(feature = "cli")]
+pub(crate) use link::{Denial, watch_denials};
 pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, backlog_time_after};
 pub(crate) use options::ServerVersion;
 #[cfg(feature = "cli")]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::alert::AlertKind;
 use super::consumer_report::ConsumerReport;
+use super::missing_nodes::{MemberNames, MissingNodes};
 use super::reports::NodeLoad;
 use crate::types::{CollectByInsertion, NodeName};
 
@@ -73,10 +74,7 @@ pub struct Vitals {
 pub(crate) struct RingSignals {
     /// Serving members, including draining ones.
     pub(crate) serving: BTreeSet<NodeName>,
-    /// Members that failed without leaving.
-    pub(crate) unreachable: usize,
-    /// The configured number of replicas.
-    pub(crate) replicas: usize,
+    pub(crate) members: MemberNames,
     /// Number of zones with an active member.
     pub(crate) zones: usize,
     /// Number of partitions with too few in-sync replicas.
@@ -126,40 +124,12 @@ struct AlertSample {
     move_progress: (usize, u64),
 }
 
-/// Counts the failed nodes that no other has replaced. The name of a replaced pod stays unreachable for an hour.
-#[derive(Clone, Copy)]
-struct MissingNodes {
-    active: usize,
-    unreachable: usize,
-    missing: usize,
-}
-
-impl MissingNodes {
-    fn update(previous: Option<Self>, ring: &RingSignals) -> Self {
-        let active = ring.serving.len();
-        let unreachable = ring.unreachable;
-
-        let missing = match previous {
-            // A node that has just started does not know how large the ring was.
-            None | Some(Self { active: 0, .. }) => ring.replicas.saturating_sub(active),
-            Some(previous) => {
-                let failed = unreachable.saturating_sub(previous.unreachable);
-                let joined = (active + failed).saturating_sub(previous.active);
-
-                (previous.missing + failed).saturating_sub(joined)
-            }
-        };
-
-        Self { active, unreachable, missing: missing.min(unreachable) }
-    }
-}
-
 /// Evaluates the rules over the last minute of samples.
 #[derive(Default)]
 pub(crate) struct AlertRules {
     /// Newest first.
     history: VecDeque<AlertSample>,
-    missing_nodes: Option<MissingNodes>,
+    missing_nodes: MissingNodes,
 }
 
 impl AlertRules {
@@ -178,10 +148,8 @@ impl AlertRules {
             move_progress: (ring.moves_due, ring.full_sync_bytes),
         });
 
-        let missing_nodes = MissingNodes::update(self.missing_nodes, ring);
-        self.missing_nodes = Some(missing_nodes);
-
-        let MissingNodes { active, missing, .. } = missing_nodes;
+        let active = ring.serving.len();
+        let missing = self.missing_nodes.update(&ring.serving, &ring.members);
         let RingSignals { zones, under_replicated, .. } = *ring;
         let detail = |kind| match kind {
             AlertKind::ClusterUnhealthy => {

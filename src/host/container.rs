@@ -177,6 +177,13 @@ fn cgroup_dirs(mount_point: &Path, cgroups: &str, controller: &str) -> Vec<PathB
 mod tests {
     use super::*;
 
+    #[test]
+    #[cfg(all(target_os = "linux", feature = "cli"))]
+    fn only_the_root_of_a_mount_is_a_mount_point() {
+        assert!(is_mount_point(Path::new("/proc")));
+        assert!(!is_mount_point(Path::new("/proc/version")));
+    }
+
     fn write(dir: &Path, file: &str, text: &str) {
         std::fs::create_dir_all(dir).unwrap();
         std::fs::write(dir.join(file), text).unwrap();

@@ -439,8 +439,8 @@ impl TurnExecutor {
         }
 
         let message = format!(
-            "the record does not fit in partition {}, which uses {} of its quota of {} bytes; raise --memory or \
-             --state-quota on all nodes, and repeat the import",
+            "the record does not fit in partition {}, which uses {} of its quota of {} bytes; raise \
+             --state-quota on all nodes, or --memory if that is not set, and repeat the import",
             grant.partition,
             usage.key_bytes,
             self.store.quota_bytes()

@@ -1,11 +1,12 @@
 //! Eviction in a ring of full nodes: replicas keep what their owners need.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use nats_ring::cache::{CacheClient, CacheConfig, CacheService, Limits};
-use nats_ring::testing::TestRing;
+use nats_ring::testing::{Observed, Observer, TestRing};
 use nats_ring::types::{NodeName, ReadFrom};
 
 const LIMITS: Limits = Limits { max_value_bytes: 64 * 1024 };
@@ -27,7 +28,10 @@ fn key(prefix: &str, number: usize) -> Bytes {
 impl Fixture {
     /// Starts three nodes with these memory limits, and waits until each holds every partition.
     async fn new(memory_bytes: [u64; 3]) -> Self {
-        let ring = TestRing::builder().partitions(6).build();
+        Self::in_ring(TestRing::builder().partitions(6).build(), memory_bytes).await
+    }
+
+    async fn in_ring(ring: TestRing, memory_bytes: [u64; 3]) -> Self {
         let mut services = Vec::new();
         for (name, memory_bytes) in ["node-1", "node-2", "node-3"].into_iter().zip(memory_bytes) {
             let node = NodeName::new(name).unwrap();
@@ -197,4 +201,38 @@ async fn a_drain_keeps_unread_entries_that_the_successor_has_room_for_again() {
     world.ring.settled().await;
     assert_eq!(world.misses(&early).await, 0);
     assert!(world.services.iter().all(|service| service.repair_stats().repaired == 0), "an eviction is no damage");
+}
+
+#[derive(Default)]
+struct Calls(AtomicUsize);
+
+impl Observer for Calls {
+    fn saw(&self, _: Duration, what: &Observed<'_>) {
+        if matches!(what, Observed::Published { message, .. } if message.subject.ends_with(".call")) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_replicas_of_an_idle_and_nearly_full_cache_rarely_poll_for_reads() {
+    const REPLICAS: usize = 12;
+    const SECONDS: usize = 30;
+
+    let calls = Arc::new(Calls::default());
+    let ring = TestRing::builder().partitions(6).observer(calls.clone()).build();
+    let world = Fixture::in_ring(ring, [16 * MEMORY_BYTES; 3]).await;
+
+    let value = Bytes::from(format!("\"{}\"", "v".repeat(50_000)));
+    for number in 0..260 {
+        world.cache.set(key("large", number), value.clone(), None).await.unwrap();
+        world.ring.advance(Duration::from_millis(10)).await;
+    }
+
+    calls.0.store(0, Ordering::Relaxed);
+    world.ring.advance(Duration::from_secs(SECONDS as u64)).await;
+
+    let per_replica = calls.0.load(Ordering::Relaxed) / REPLICAS;
+    assert!(world.services.iter().all(|service| service.stats().evicted == 0));
+    assert!((SECONDS / 10..SECONDS / 3).contains(&per_replica), "{per_replica}");
 }

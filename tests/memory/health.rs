@@ -156,6 +156,27 @@ async fn failed_nodes_that_others_have_replaced_do_not_make_the_cluster_unhealth
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_restart_of_a_survivor_does_not_end_cluster_unhealthy() {
+    let all = Monitored::of(5).await;
+
+    for node in ["node-3", "node-4", "node-5"] {
+        all.ring.crash(node).await;
+    }
+
+    all.until(AlertKind::ClusterUnhealthy, true).await;
+    all.ring.leave("node-2").await.unwrap();
+    all.add("node-2", "a").await;
+    all.ring.advance(SECOND * 30).await;
+
+    for node in ["node-1", "node-2"] {
+        let alerts = all.ring.node(node).health().alerts;
+        let is_active =
+            alerts.iter().any(|alert| alert.name == AlertKind::ClusterUnhealthy.name() && alert.is_active());
+        assert!(is_active, "{node}: {alerts:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn split_brain_risk_is_active_until_a_third_node_joins() {
     let all = Monitored::of(1).await;
     all.add("node-2", "b").await;

@@ -36,16 +36,17 @@ async fn watch_with_expiry(ring: &TestRing) -> EntryWatch {
 
 /// The events of the coming `duration`, each as its name and key.
 async fn events_within(watch: &mut EntryWatch, duration: Duration) -> Vec<String> {
-    let ends_at = tokio::time::Instant::now() + duration;
     let mut events = Vec::new();
+    let collecting = async {
+        while let Some(event) = watch.next().await {
+            events.push(match event {
+                EntryEvent::Changed(change) => format!("{} {}", change.event, change.key.unwrap_or_default()),
+                other => format!("{other:?}"),
+            });
+        }
+    };
 
-    while let Ok(event) = tokio::time::timeout_at(ends_at, watch.next()).await {
-        events.push(match event.unwrap() {
-            EntryEvent::Changed(change) => format!("{} {}", change.event, change.key.unwrap_or_default()),
-            other => format!("{other:?}"),
-        });
-    }
-
+    assert!(timeout(duration, collecting).await.is_err(), "the watch has ended");
     events
 }
 

@@ -403,7 +403,7 @@ async fn the_worker_pods_consume_a_stream_and_export_the_lag_that_scales_them() 
 
         for pod in &pods {
             let metrics = pod.until_ok(Method::GET, "/metrics", None).await.text();
-            series.extend(consumer_series(&metrics, &format!(r#"job="{job}",pod="{}""#, pod.name)));
+            series.extend(consumer_series(&metrics, &format!(r#"namespace="default",job="{job}",pod="{}""#, pod.name)));
         }
 
         check_query(&series, query, 1)

@@ -88,7 +88,7 @@ async fn the_leaders_job_moves_with_a_higher_token_after_a_stop_a_freeze_and_a_c
 
     let epochs_of = |node: &NodeProcess| {
         let log = node.log();
-        let tokens = log.lines().filter_map(|line| line.strip_prefix("job ran with token 1."));
+        let tokens = log.lines().filter_map(|line| line.strip_prefix("job ran at epoch ")?.split(' ').next());
 
         BTreeSet::<u64>::from_iter(tokens.map(|epoch| epoch.parse().unwrap()))
     };

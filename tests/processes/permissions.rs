@@ -377,23 +377,33 @@ async fn a_denied_command_exits_with_code_4_and_names_the_subject() {
     wait_settled(&nodes).await;
 
     let run = async |user: &str, command: &str| {
-        let login = format!("--nats-user {user} --nats-password change-me-{user} --nats-inbox-prefix _INBOX_{user}");
+        let inbox = match user {
+            "router" => "_INBOX_app".to_owned(),
+            "app" => "_INBOX".to_owned(),
+            _ => format!("_INBOX_{user}"),
+        };
+
+        let login = format!("--nats-user {user} --nats-password change-me-{user} --nats-inbox-prefix {inbox}");
         let arguments = format!("{command} --nats {} {login}", server.url());
 
         tokio::process::Command::new(common::cli::PROGRAM).args(arguments.split(' ')).output().await.unwrap()
     };
 
-    for (user, command, subject) in [
-        ("reader", "set a 1", "cache-platform.set"),
-        ("writer", "invalidate --prefix a", "cache-platform.invalidate"),
-        ("cart", "get cart.1", "cache-platform.get"),
-        ("ops", "export -", "cache-platform.node.*.*.call"),
-        ("ops", "watch --prefix a", "cache-platform.changes.*"),
+    for (user, command, cause) in [
+        ("reader", "set a 1", "'cache-platform.set'"),
+        ("writer", "invalidate --prefix a", "'cache-platform.invalidate'"),
+        ("cart", "get cart.1", "'cache-platform.get'"),
+        ("ops", "export -", "'cache-platform.node.node-1."),
+        ("ops", "watch --prefix a", "'cache-platform.changes.*'"),
+        ("router", "replicas 2", "'$KV.ring-cache-platform.config'"),
+        ("router", "drain node-1 --force", ".drain'"),
+        ("router", "stream pause --timeout 1s", "'cache-platform.node.stream-control'"),
+        ("app", "get a", "--nats-inbox-prefix"),
     ] {
         let output = run(user, command).await;
         let error = String::from_utf8_lossy(&output.stderr);
 
-        assert!(output.status.code() == Some(4) && error.contains(&format!("'{subject}'")), "{command}: {output:?}");
+        assert!(output.status.code() == Some(4) && error.contains(cause), "{command}: {output:?}");
     }
 
     let allowed = run("reader", "watch --expiry --for 3s").await;

@@ -60,6 +60,9 @@ pub struct EntryChange {
     /// The reporting partition. Every partition reports an invalidation separately.
     #[serde(default, skip_serializing)]
     partition: u16,
+    /// The epoch of the owner that reports an expiry.
+    #[serde(default, skip_serializing)]
+    epoch: u64,
 }
 
 /// An event delivered to a watcher. See [`EntryWatch`] for an example.
@@ -264,12 +267,6 @@ impl EntryWatch {
         })
     }
 
-    /// The subjects to which a watcher subscribes and publishes.
-    #[cfg(feature = "cli")]
-    pub(crate) fn subjects(ring: &RingName) -> [String; 2] {
-        [changes_subject(ring), interest_subject(ring)]
-    }
-
     /// Returns the next event, or `None` once the connection is permanently closed. Call it again promptly, because a
     /// slow watcher misses changes and receives `Missed`. Cancel safe.
     pub async fn next(&mut self) -> Option<EntryEvent> {
@@ -375,7 +372,13 @@ impl EntryWatch {
             self.delayed = after_announce_delay(EntryEvent::Missed);
         }
 
-        self.ready_events.extend(changes.into_iter().map(EntryEvent::Changed));
+        for change in changes {
+            // A former owner's report can arrive after the next owner has written the key again.
+            let newest = self.newest_versions.get(&change.partition);
+            let is_late = newest.is_some_and(|newest| change.epoch < newest.epoch.get());
+
+            self.ready_events.push_back(if is_late { EntryEvent::Missed } else { EntryEvent::Changed(change) });
+        }
     }
 
     fn on_changes(&mut self, changes: Vec<EntryChange>) {
@@ -436,18 +439,37 @@ mod tests {
         let mut watch = EntryWatch::open_with_expiry(bus, &RingName::new("r").unwrap()).await.unwrap();
         let mut gaps = 0;
 
-        for number in 1..=16 {
+        for number in 1..=15 {
             let body =
                 json!({"node": "n", "life": "a", "number": number, "missed": false, "changes": [], "idle": false});
             watch.on_message(&Message { payload: body.to_string().into(), ..Message::default() });
 
-            let second_ends_at = tokio::time::Instant::now() + Duration::from_secs(1);
-            while let Ok(event) = tokio::time::timeout_at(second_ends_at, watch.next()).await {
+            while let Ok(event) = tokio::time::timeout(Duration::from_secs(1), watch.next()).await {
                 gaps += u32::from(event == Some(EntryEvent::Missed));
             }
         }
 
         assert_eq!(gaps, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_expiry_that_a_former_owner_reports_late_is_a_gap() {
+        let bus = Arc::new(MemSwitch::new(1).bus());
+        let mut watch = EntryWatch::open_with_expiry(bus, &RingName::new("r").unwrap()).await.unwrap();
+
+        let set = json!([{"event": "set", "key": "k", "version": "2.1"}]);
+        let expire = |epoch: u64| json!([{"event": "expire", "key": "k", "version": "1.1", "epoch": epoch}]);
+
+        for (node, changes, expiries) in [("new", set, expire(2)), ("old", json!([]), expire(1))] {
+            let expiry = json!({"missed": false, "changes": expiries});
+            let body =
+                json!({"node": node, "life": "a", "number": 1, "missed": false, "changes": changes, "expiry": expiry});
+
+            watch.on_message(&Message { payload: body.to_string().into(), ..Message::default() });
+        }
+
+        let is_gap = Vec::from_iter(watch.ready_events.iter().map(|event| *event == EntryEvent::Missed));
+        assert_eq!(is_gap, [false, false, true]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -87,7 +87,9 @@ impl ChangeFeed {
             return;
         }
 
-        let json = entry_json(event, context.grant.partition, context.key, version, type_and_tags);
+        let fields = entry_fields(context.grant.partition, context.key, version, type_and_tags);
+        let json = format!(r#"{{"event":"{event}",{fields}}}"#);
+
         self.add(BufferedChange { json, is_expiry: false, key_hash: Some(key_hash(context.key)) });
     }
 
@@ -106,9 +108,12 @@ impl ChangeFeed {
             return;
         }
 
+        let epoch = grant.epoch();
         drop(state);
 
-        let json = entry_json("expire", partition, item.key, item.version, item.content_type);
+        let fields = entry_fields(partition, item.key, item.version, item.content_type);
+        let json = format!(r#"{{"event":"expire",{fields},"epoch":{epoch}}}"#);
+
         self.add(BufferedChange { json, is_expiry: true, key_hash: Some(key_hash(item.key)) });
     }
 
@@ -228,10 +233,10 @@ fn quote(text: &[u8]) -> String {
     json_string(&String::from_utf8_lossy(text))
 }
 
-fn entry_json(event: &str, partition: PartitionId, key: &[u8], version: Version, type_and_tags: &[u8]) -> String {
+fn entry_fields(partition: PartitionId, key: &[u8], version: Version, type_and_tags: &[u8]) -> String {
     let key = quote(key);
     let tags: Vec<String> = tags_of(type_and_tags).map(quote).collect();
     let tags = tags.join(",");
 
-    format!(r#"{{"event":"{event}","key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]}}"#)
+    format!(r#""key":{key},"partition":{partition},"version":"{version}","tags":[{tags}]"#)
 }

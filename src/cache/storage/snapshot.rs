@@ -26,7 +26,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::dedup::{DedupOutcome, DedupRecord, ExecutedWrite};
+use super::dedup::{DedupOutcome, DedupRecord, ExecutedWrite, RecordCopy};
 use super::outbox::PendingWrite;
 use super::partition::{Partition, PartitionData};
 use crate::cache::model::content_type;
@@ -176,7 +176,7 @@ pub(in crate::cache) struct SnapshotWriter {
     pending: Option<VecDeque<Vec<u8>>>,
     /// Deduplication records still to be sent, oldest first, and the time up to which records may be missing; `None`
     /// until that phase starts.
-    dedup: Option<(VecDeque<DedupRecord>, Option<Time>)>,
+    dedup: Option<(RecordCopy, Option<Time>)>,
 }
 
 impl SnapshotWriter {
@@ -355,16 +355,17 @@ impl SnapshotWriter {
         let max_records = self.max_bytes.saturating_sub(2 * CHUNK_OVERHEAD_BYTES + CHECKSUM_BYTES) / WIRE_RECORD_BYTES;
         let (mut remaining_records, dropped_until) = self.dedup.take().unwrap_or_else(|| {
             let data = self.partition.read();
-            let (newest, dropped_until) = data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
+            let (mut newest, dropped_until) =
+                data.dedup.newest(if self.for_replica { usize::MAX } else { max_records });
 
             // A flush in progress may still deliver an abandoned write, so the outcome of its retry must be unknown.
             let abandoned_from = if self.for_handoff { data.outbox.oldest_unflushed() } else { None };
-            let (kept, dropped): (VecDeque<_>, VecDeque<_>) =
-                newest.partition(|record| abandoned_from.is_none_or(|from| record.version < from));
-            (kept, dropped.iter().map(|record| record.at).chain(dropped_until).max())
+            let abandoned_until = abandoned_from.and_then(|version| newest.drop_from(version));
+
+            (newest, dropped_until.max(abandoned_until))
         });
 
-        let batch = remaining_records.drain(..remaining_records.len().min(max_records.max(1)));
+        let batch = remaining_records.by_ref().take(max_records.max(1));
         let batch = batch.map(|record| (record.version, nanos(now.since(record.at)), record.executed));
         let rejected_versions = self.partition.read().outbox.rejected_versions();
         let (rejected, others): (Vec<_>, Vec<_>) =

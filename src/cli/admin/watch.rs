@@ -1,6 +1,5 @@
 //! The `watch` command: streams ring events or entry changes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anstyle::{AnsiColor, Style};
@@ -12,12 +11,11 @@ use time::OffsetDateTime;
 use super::partition_map;
 use crate::admin::{ConfigView, RingEvent, RingEvents};
 use crate::cache::{EntryChange, EntryEvent, EntryWatch, WatchFilter};
-use crate::cli::common::client::{ClientArgs, denial_of};
+use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
 use crate::cli::common::output::{CommandResult, Output, printable};
 use crate::cli::common::signals::Signals;
 use crate::cli::data::input::warn_if_pattern;
-use crate::rpc::nats::NatsBus;
 use crate::types::NodeName;
 
 pub(in crate::cli) const EXAMPLES: &str = "\
@@ -80,20 +78,10 @@ pub(in crate::cli) async fn watch(args: WatchArgs) -> CommandResult {
         let prefix = args.prefix.filter(|prefix| !prefix.is_empty());
         let filter = WatchFilter { key, prefix, tag: args.tag };
 
-        let ring = &args.client.platform;
-        let connection = args.client.connect_to_nodes().await?;
-        let watching = async {
-            let watch = EntryWatch::open_with(Arc::new(NatsBus::new(connection.clone())), ring, args.expiry).await;
-            let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
-
-            follow_entries(watch, &filter, args.count, &mut output).await
-        };
-
-        let [changes, announcements] = EntryWatch::subjects(ring);
+        let watch = EntryWatch::open_with(args.client.bus().await?, &args.client.platform, args.expiry).await;
+        let watch = watch.map_err(|error| CliError::new(Code::Nats, format!("{error}: try again")))?;
         return tokio::select! {
-            result = watching => result,
-            failure = denial_of(&connection, &changes) => Err(failure.into()),
-            failure = denial_of(&connection, &announcements) => Err(failure.into()),
+            result = follow_entries(watch, &filter, args.count, &mut output) => result,
             () = deadline => Ok(()),
             _ = signals.next() => Ok(()),
         };

@@ -1,7 +1,7 @@
 //! Exports a cache, page by page from the owner of each partition.
 //!
 //! A census of all partitions marks the start. If a page then comes from another owner, that owner must show that it
-//! has what the census saw. It may lack evicted entries only if the partition was losing entries to eviction already.
+//! has what the census saw. It may have evicted entries only as a full cache ordinarily does.
 
 use futures::{StreamExt, TryStreamExt, stream};
 
@@ -14,10 +14,12 @@ use super::pacing::RequestPacing;
 use crate::cache::{CacheBackupClient, Census, ExportPage};
 use crate::cli::common::client::call_failure;
 use crate::cli::common::exit::{CliError, Code};
-use crate::types::{Consistency, Epoch, PartitionId};
+use crate::types::{Consistency, Epoch, NodeName, PartitionId};
 
 /// A node keeps the sorted keys of only a few listings, so more would make it sort them again.
 const CONCURRENT_PARTITIONS: usize = 4;
+/// A partition that has evicted before may lose this fraction (1/n) of its entries in a move.
+const EVICTION_TOLERANCE_DIVISOR: u64 = 10;
 
 pub(super) struct CacheSource<'a> {
     connection: &'a RingConnection,
@@ -44,12 +46,11 @@ impl<'a> CacheSource<'a> {
         let censuses = self.connection.query_all(|partition| self.cache.census(partition, self.prefix, None)).await?;
         self.counts.expected.set(censuses.iter().map(|(census, _)| census.entries).sum());
 
-        let is_full = censuses.iter().all(|(census, _)| census.has_evicted);
         let mut without_earlier_data = Vec::new();
 
         for (partition, (Census { tenure, .. }, _)) in self.connection.ring.partitions().ids().zip(&censuses) {
             if let Some(epoch) = first_owners.replaced_epoch(partition, tenure.ring, tenure.epoch)?
-                && !self.census_after_move(partition, epoch, is_full).await?.has_data_from(epoch)
+                && !self.census_through(partition, epoch).await?.0.has_data_from(epoch)
             {
                 without_earlier_data.push(partition);
             }
@@ -101,25 +102,12 @@ impl<'a> CacheSource<'a> {
         // Taken first, so that the evidence also covers its owner.
         let (next, _) = self.pacing.retry(|| self.cache.census(partition, self.prefix, None)).await?;
 
-        let evidence = self.census_after_move(partition, earlier.tenure.epoch, earlier.has_evicted).await?;
-        if !evidence.includes(earlier.tenure, earlier.newest) {
-            return Err(lost_data(partition));
-        }
+        let (evidence, owner) = self.census_through(partition, earlier.tenure.epoch).await?;
 
-        Ok(next)
-    }
+        let lost_entries = earlier.entries.saturating_sub(next.entries);
+        let is_ordinary = earlier.has_evicted && lost_entries <= earlier.entries.div_ceil(EVICTION_TOLERANCE_DIVISOR);
 
-    /// The census of all entries up to an earlier owner's epoch. Fails if the new owner has evicted any, unless the
-    /// partition `was_full` before.
-    async fn census_after_move(
-        &self,
-        partition: PartitionId,
-        through: Epoch,
-        was_full: bool,
-    ) -> Result<Census, CliError> {
-        let (evidence, owner) = self.pacing.retry(|| self.cache.census(partition, b"", Some(through))).await?;
-
-        if evidence.has_evicted && !was_full {
+        if evidence.has_evicted && !is_ordinary {
             let message = format!(
                 "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; \
                  export again when no partition moves"
@@ -128,6 +116,15 @@ impl<'a> CacheSource<'a> {
             return Err(CliError::new(Code::NotSafe, message));
         }
 
-        Ok(evidence)
+        if !evidence.includes(earlier.tenure, earlier.newest) {
+            return Err(lost_data(partition));
+        }
+
+        Ok(next)
+    }
+
+    /// The census of all entries up to an earlier owner's epoch, and the present owner.
+    async fn census_through(&self, partition: PartitionId, through: Epoch) -> Result<(Census, NodeName), CliError> {
+        self.pacing.retry(|| self.cache.census(partition, b"", Some(through))).await
     }
 }

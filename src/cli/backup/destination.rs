@@ -39,10 +39,10 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Whether the path names an open file of a process, as `/dev/stdout` does through a link.
+/// Whether the path names an open file of this process, as `/dev/stdout` does through a link.
 fn is_descriptor(path: &Path) -> bool {
-    let directory = fs::canonicalize(directory_of(path)).unwrap_or_default();
-    directory == Path::new("/dev/fd") || directory.starts_with("/proc") && directory.ends_with("fd")
+    let Ok(directory) = fs::canonicalize(directory_of(path)) else { return false };
+    ["/dev/fd", "/proc/self/fd"].iter().any(|own| fs::canonicalize(own).is_ok_and(|own| own == directory))
 }
 
 /// Unlike `fs::canonicalize`, this also finds a target that does not exist yet, and stops at a descriptor.
@@ -82,17 +82,22 @@ impl ExportFile {
     }
 
     fn open_file(path: &Path, name: String) -> io::Result<Self> {
-        // A device or a named pipe must not be replaced.
-        if fs::metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-            return Ok(Self::new(name, File::options().write(true).open(path)?, None));
-        }
-
         // A symbolic link stays, and its target is replaced.
         let path = follow_links(path)?;
 
-        // The shell has opened this file, and has emptied it if the user wants that.
+        // The shell has opened this file, and has emptied it if the user wants that. Opening it again would give it a
+        // second offset, but the standard library can share only these two descriptors.
         if is_descriptor(&path) {
-            return Ok(Self::new(name, File::options().append(true).open(path)?, None));
+            return Ok(match path.file_name().and_then(|number| number.to_str()) {
+                Some("1") => Self::new(name, io::stdout(), None),
+                Some("2") => Self::new(name, io::stderr(), None),
+                _ => Self::new(name, File::options().append(true).open(path)?, None),
+            });
+        }
+
+        // A device or a named pipe must not be replaced.
+        if fs::metadata(&path).is_ok_and(|metadata| !metadata.is_file()) {
+            return Ok(Self::new(name, File::options().write(true).open(path)?, None));
         }
 
         let (file, temporary) = NamedTempFile::with_prefix_in(".nats-ring-export-", directory_of(&path))?.into_parts();
@@ -109,13 +114,16 @@ impl ExportFile {
         self.replacement.is_some()
     }
 
-    /// Whether finishing would replace a file that has more than the two lines of an empty export.
-    pub(super) fn replaces_records(&self) -> bool {
-        let Some(replacement) = &self.replacement else { return false };
-        let Ok(previous) = File::open(&replacement.path) else { return false };
+    /// Whether finishing would replace a file that is anything but an export without keys.
+    pub(super) fn replaces_data(&self) -> bool {
+        const KEYLESS_STARTS: [&[u8]; 3] =
+            [br#"{"nats_ring_export":"#, br#"{"stream_position":"#, br#"{"exported_records":"#];
 
-        let lines = BufReader::new(previous).split(b'\n').map_while(Result::ok);
-        lines.take(3).count() == 3
+        let Some(replacement) = &self.replacement else { return false };
+        let Ok(previous) = File::open(&replacement.path) else { return replacement.path.exists() };
+
+        let is_keyless = |line: Vec<u8>| KEYLESS_STARTS.iter().any(|start| line.starts_with(start));
+        !BufReader::new(previous).split(b'\n').all(|line| line.is_ok_and(is_keyless))
     }
 
     /// Appends whole lines. It uses another thread, so that a slow reader does not stall the connection to NATS.
@@ -153,6 +161,8 @@ pub(super) fn write_failure(name: &str, error: &io::Error) -> CliError {
 pub(super) struct RecordCounts {
     pub(super) written: Cell<u64>,
     pub(super) expected: Cell<u64>,
+    /// The stream positions among the written records.
+    pub(super) positions: Cell<u64>,
 }
 
 impl RecordCounts {

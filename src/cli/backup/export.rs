@@ -36,7 +36,7 @@ pub(in crate::cli) struct ExportArgs {
     /// Select keys with this prefix
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Replace a file that has records even if the export has none
+    /// Replace a file that has data even if the export has no keys
     #[arg(long)]
     allow_empty: bool,
     #[command(flatten)]
@@ -88,8 +88,9 @@ async fn export(
         }
     }
 
-    if counts.written.get() == 0 && destination.replaces_records() && !args.allow_empty {
-        let message = "it has no records, so the existing file was kept: check --prefix and --platform, or pass \
+    let has_keys = counts.written.get() > counts.positions.get();
+    if !has_keys && !args.allow_empty && destination.replaces_data() {
+        let message = "it has no keys, so the existing file was kept: check --prefix and --platform, or pass \
                        --allow-empty";
         return Err(CliError::new(Code::NotSafe, message));
     }

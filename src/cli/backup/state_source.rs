@@ -84,6 +84,7 @@ impl<'a> StateSource<'a> {
             if let Some(spooled) = self.read_partition(partition, census).await? {
                 self.destination.append(spooled.lines).await?;
                 self.counts.add(spooled.records);
+                self.counts.positions.set(self.counts.positions.get() + u64::from(spooled.has_position));
 
                 return Ok(spooled.has_position);
             }

@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::denial::denial_of;
 use super::exit::{CliError, Code};
 use super::login;
 use super::output::Output;
@@ -139,37 +140,18 @@ impl ClientArgs {
 
     /// Connects a client that sends each call directly to the key's owner.
     pub(in crate::cli) async fn ring_client(&self) -> Result<RingClient, CliError> {
-        self.check_may_call_nodes().await?;
-
         RingClient::connect(self.connect_options()?, self.platform.clone()).await.map_err(|error| match error {
             ClientError::Connect(error) => error.into(),
             error => CliError::new(Code::NoRing, error.to_string()),
         })
     }
 
-    /// A routed call that NATS denies would only time out. No node has this subject, so the server responds at once.
-    async fn check_may_call_nodes(&self) -> Result<(), CliError> {
-        let connection = self.connect_core().await?;
-        let bus = NatsBus::new(connection.clone());
-        let subject = format!("{}.node.any.any.call", self.platform);
-
-        tokio::select! {
-            _ = bus.request(&subject, Vec::new(), Bytes::new(), CHECK_TIMEOUT) => Ok(()),
-            () = connection.wait_for_denial(&subject) => Err(denial_failure(&format!("{}.node.*.*.call", self.platform))),
-        }
-    }
-
     /// Opens a core NATS bus.
     pub(in crate::cli) async fn bus(&self) -> Result<Arc<dyn Bus>, CliError> {
-        Ok(Arc::new(NatsBus::new(self.connect_to_nodes().await?)))
-    }
-
-    /// Connects to a server through which the nodes respond, if there is one.
-    pub(in crate::cli) async fn connect_to_nodes(&self) -> Result<Connection, CliError> {
         let connection = self.connect_core().await?;
         connection.move_if_unanswered(&self.ring_probe()).await;
 
-        Ok(connection)
+        Ok(Arc::new(NatsBus::new(connection)))
     }
 
     /// A query that any node answers.
@@ -218,7 +200,7 @@ impl ClientArgs {
         let send = || send_with_retries(&bus, request.clone(), timeout, backoff_factor);
         let mut response = tokio::select! {
             response = Box::pin(self.send_on_any_server(&connection, send)) => response,
-            failure = denial_of(&connection, &request.subject) => return Err(failure),
+            failure = denial_of(&request.subject) => return Err(failure),
         };
 
         if matches!(response, Err(RequestError::NoResponders(_))) && self.has_responding_node(&bus).await {
@@ -311,20 +293,6 @@ impl ClientArgs {
             }
         }
     }
-}
-
-/// Completes once NATS has denied this user the subject. A denied request gets no response.
-pub(in crate::cli) async fn denial_of(connection: &Connection, subject: &str) -> CliError {
-    connection.wait_for_denial(&format!("\"{subject}\"")).await;
-    denial_failure(subject)
-}
-
-fn denial_failure(subject: &str) -> CliError {
-    let message = format!(
-        "not executed: NATS denies this user the subject '{subject}': use a user that has it; see nats/permissions.conf"
-    );
-
-    CliError::new(Code::Credentials, message)
 }
 
 /// Sends the request, and sends it again after one second, because NATS may deliver it to a frozen or partitioned node.

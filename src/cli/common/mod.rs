@@ -12,6 +12,7 @@
 
 pub(super) mod build_notice;
 pub(super) mod client;
+pub(super) mod denial;
 pub(super) mod exit;
 pub(super) mod help_headings;
 pub(super) mod http_client;

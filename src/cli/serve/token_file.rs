@@ -114,3 +114,18 @@ fn report(ring: &Ring, error: Option<String>) {
 
     *board.token_file_error() = error;
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unchanged_file_is_not_parsed_again() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "tokens = []").unwrap();
+
+        let is_parsed = |previous| load_if_changed(file.path(), previous).unwrap().tokens.is_some();
+        assert_eq!([None, Some("other"), Some("tokens = []")].map(is_parsed), [true, true, false]);
+    }
+}

@@ -125,6 +125,10 @@ impl ConnectionEvents {
                 }
 
                 let error = error.to_string();
+
+                #[cfg(feature = "cli")]
+                super::denials::record(&error, &self.inbox_prefix);
+
                 match SubscriptionError::parse(&error) {
                     Some(SubscriptionError::Denied(subject)) if !subject.starts_with(&self.inbox_prefix) => {
                         self.on_lost(Resubscribe::Subject(subject.to_owned()), error.clone());

@@ -7,6 +7,8 @@
 //! them to their readers. `payload_limit` holds the size limit for messages. `server_choice` chooses the server for
 //! each connection attempt.
 
+#[cfg(feature = "cli")]
+mod denials;
 mod events;
 mod lost_subscriptions;
 mod payload_limit;
@@ -25,6 +27,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::types::{BootClock, spawn_boxed};
 
+#[cfg(feature = "cli")]
+pub(crate) use denials::{Denial, watch_denials};
 pub(super) use events::ConnectionEvents;
 pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
 pub(super) use payload_limit::PayloadLimit;

@@ -46,7 +46,12 @@ pub(in crate::http) async fn watch(
     let hub = state.watch_hub.clone().ok_or_else(|| ApiError::unavailable("watching is not available on this node"))?;
     let last_id = last_event_id(&headers)?;
 
-    let subscription = match hub.subscribe(wants_expiry, last_id).await {
+    let subscription = match state.shutdown.is_cancelled() {
+        true => Err(ApiError::unavailable("this node is shutting down; watch through another node")),
+        false => hub.subscribe(wants_expiry, last_id).await,
+    };
+
+    let subscription = match subscription {
         Ok(subscription) => subscription,
         // Browsers reconnect after a stream ends, but not after an error status.
         Err(_) if last_id.is_some() => return Ok(sse_response(stream::empty().boxed())),

@@ -22,11 +22,11 @@ use super::ring::{Ring, WeakRing};
 use super::share;
 use crate::health::{
     ActivityReading, AlertChange, AlertKind, AlertRules, AlertTracker, ConsumerReport, Degradation, Health,
-    HealthReport, Meter, NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
+    HealthReport, MemberNames, Meter, NodeActivity, NodeLoad, RingSignals, SAMPLE_INTERVAL, Usage, Vitals,
 };
 use crate::node::base::{Phase, catch_panic_sync};
 use crate::node::handoff::HookFailures;
-use crate::ring::Event;
+use crate::ring::{Event, MachineReport};
 use crate::rpc::{Bus, Message, subject};
 use crate::service::SETTINGS_LABEL;
 use crate::types::{NodeName, Time};
@@ -285,6 +285,7 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
     let view = ring.inner.view.borrow().clone();
     let lease_margin = ring.inner.gates.borrow().margin();
     let machine = view.machine.as_ref().map(|machine| machine.lock());
+    let is_own_name_reused = machine.as_ref().is_some_and(|machine| machine.has_reused_name());
     let crash_loops = machine.as_ref().and_then(|machine| machine.describe_crash_loops());
     let lease_difference = machine.as_ref().and_then(|machine| machine.describe_lease_difference());
     let (report, under_replicated, moves_due) = machine
@@ -299,9 +300,8 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         serving,
         settings_difference: node_with_other_settings
             .map(|node| format!("{node} has other --pass-status, --pass-headers or --forward-headers")),
-        unreachable: report.members.iter().filter(|member| member.state == "unreachable").count(),
+        members: member_names(&report, is_own_name_reused),
         zones: active.filter_map(|report| report.member.zone.as_deref()).collect::<BTreeSet<_>>().len(),
-        replicas: report.rules.replicas.get(),
         under_replicated,
         moves_due,
         full_sync_bytes: view.replicas.as_ref().map_or(0, |replicas| replicas.full_sync_bytes()),
@@ -319,6 +319,18 @@ fn ring_signals(ring: &Ring, hook_failures: Option<String>, excess_share: Option
         excess_share,
         withdrawal_reason: ring.inner.withdrawal.latest().reason,
         token_file_error: ring.inner.router.health().token_file_error().clone(),
+    }
+}
+
+fn member_names(report: &MachineReport, is_own_name_reused: bool) -> MemberNames {
+    let members = report.members.iter();
+    let unreachable = members.clone().filter(|member| member.state == "unreachable");
+
+    MemberNames {
+        all: members.map(|member| member.node.clone()).collect(),
+        unreachable: unreachable.map(|member| member.node.clone()).collect(),
+        is_own_name_reused,
+        replicas: report.rules.replicas.get(),
     }
 }
 

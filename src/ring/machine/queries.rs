@@ -23,6 +23,11 @@ impl Machine {
         self.state.id()
     }
 
+    /// Whether an earlier incarnation has recently had this node's name.
+    pub(crate) fn has_reused_name(&self) -> bool {
+        self.state.has_reused_name
+    }
+
     /// Whether this node has its lease and is in the plan.
     pub fn has_joined(&self) -> bool {
         self.state.has_joined()

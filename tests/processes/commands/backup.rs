@@ -335,12 +335,32 @@ async fn an_export_fails_if_an_owner_in_between_has_evicted() {
 }
 
 #[tokio::test]
+async fn an_export_of_a_full_cache_fails_if_a_much_smaller_replica_takes_over() {
+    let mut cluster = one_node("--replicas 2 --memory 24MiB").await;
+    assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.err.contains("the nodes evicted"));
+
+    spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 16MiB");
+    wait_until_replicated(&cluster).await;
+
+    let export = StalledExport::start(&cluster).await;
+    cluster.node("a").kill9();
+
+    export.resume().await.assert_failed(11, &["'small', which has evicted"]);
+}
+
+#[tokio::test]
 async fn an_export_of_a_full_cache_outlasts_a_drain() {
     let mut cluster = one_node("--replicas 2 --memory 16MiB").await;
     assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.err.contains("the nodes evicted"));
 
     spawn(&mut cluster, SOURCE, "b", "--partitions 8 --memory 16MiB");
     wait_until_replicated(&cluster).await;
+
+    eventually(READY, "the nodes report a full cache", || async {
+        let load = cli_json(&cluster, &["nodes"]).await["load"].clone();
+        load[0]["cache"].as_f64().filter(|share| *share > 0.8).ok_or(load)
+    })
+    .await;
 
     let export = StalledExport::start(&cluster).await;
     cluster.take("a").drain(READY).await;
@@ -371,12 +391,23 @@ async fn an_export_to_a_descriptor_appends_and_an_empty_export_keeps_a_backup() 
     }
     assert_eq!(lines(), 9);
 
-    run_cli(&cluster, &["export", file, "--prefix", "typo"]).await.assert_failed(11, &["no records", "--allow-empty"]);
+    run_cli(&cluster, &["export", file, "--prefix", "typo"]).await.assert_failed(11, &["no keys", "--allow-empty"]);
     assert_eq!(lines(), 9);
 
     cli_json(&cluster, &["export", file, "--prefix", "typo", "--allow-empty"]).await;
     cli_json(&cluster, &["export", file, "--prefix", "typo"]).await;
     assert_eq!(lines(), 2);
+
+    for other_content in [&br#"{"key":"a","value":1}"#[..], b"\x1f\x8b"] {
+        std::fs::write(&path, other_content).unwrap();
+        assert_eq!(run_cli(&cluster, &["export", file, "--prefix", "typo"]).await.code, Some(11));
+    }
+
+    // As after `> FILE 2>&1`.
+    let shared = std::fs::File::create(&path).unwrap();
+    let mut export = cli_command(&cluster, &["export", "/dev/stdout"]);
+    assert!(export.stdout(shared.try_clone().unwrap()).stderr(shared).status().unwrap().success());
+    assert!(std::fs::read_to_string(&path).unwrap().starts_with(r#"{"nats_ring_export":1"#));
 
     let misnamed = run_cli(&cluster, &["export", &format!("{file}.gz")]).await;
     assert!(misnamed.code == Some(0) && misnamed.err.contains("an export is plain text"), "{misnamed:?}");

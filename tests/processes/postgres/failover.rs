@@ -200,7 +200,38 @@ async fn the_second_write_follows_a_host_name_to_a_new_primary() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loads_and_notifications_follow_a_host_name_to_a_new_primary() {
+async fn loads_and_notifications_leave_a_read_only_primary_at_once() {
+    follow_a_host_name(make_read_only, LIMIT).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loads_and_notifications_leave_a_writable_former_primary_after_a_minute() {
+    follow_a_host_name(|_| {}, LIMIT + Duration::from_secs(60)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_connection_is_replaced_only_if_a_new_one_can_be_opened() {
+    let [old, new] = [PostgresServer::start(), PostgresServer::start()];
+    let names = [Proxy::to(old.port()).await, Proxy::to(old.port()).await];
+    let [moved, broken] = names.each_ref().map(|name| Database::at(&url(&[name.port()], ""), 1).unwrap());
+    let port_of = async |database: &Database| database.first_column("show port").await.unwrap().remove(0);
+
+    for database in [&broken, &moved] {
+        assert_eq!(port_of(database).await, old.port().to_string());
+    }
+
+    names[0].redirect(new.port());
+    names[1].redirect(crate::common::ports::free_ports(1)[0]);
+
+    eventually(LIMIT + Duration::from_secs(60), "the pool follows the name", || async {
+        (port_of(&moved).await == new.port().to_string()).then_some(()).ok_or("not yet")
+    })
+    .await;
+
+    assert_eq!(port_of(&broken).await, old.port().to_string());
+}
+
+async fn follow_a_host_name(demote: fn(&PostgresServer), limit: Duration) {
     let [old, new] = [server_with_row(), server_with_row()];
     let name = Proxy::to(old.port()).await;
     let folder = tempfile::tempdir().unwrap();
@@ -216,7 +247,7 @@ async fn loads_and_notifications_follow_a_host_name_to_a_new_primary() {
 
     let read = node.url("/get?key=n:1").await;
     let wait_for_value = async |expected: i64| {
-        eventually(LIMIT, "the row is read", || async {
+        eventually(limit, "the row is read", || async {
             let response = Http::new().get(&read).await?;
             if response.json()["value"] == expected { Ok(()) } else { Err(response.text()) }
         })
@@ -224,8 +255,14 @@ async fn loads_and_notifications_follow_a_host_name_to_a_new_primary() {
     };
     wait_for_value(1).await;
 
+    eventually(LIMIT, "the listener has found its server writable", || async {
+        let pings = old.query("select count(*) from pg_stat_activity where query like 'SHOW%' and state = 'idle'");
+        if pings == "0" { Err(pings) } else { Ok(()) }
+    })
+    .await;
+
     new.query("update n set v = 2");
-    make_read_only(&old);
+    demote(&old);
     name.redirect(new.port());
     wait_for_value(2).await;
 

@@ -1,5 +1,10 @@
 //! The five ways in which a command reaches an owner's engine, and the scenarios that use them.
 //!
+//! The seed modulo 6 selects a local command (0), a local JSON batch (1), a bundled call (2), a synchronous job (3), an
+//! asynchronous job (4), or all five (5). A command that cannot take the selected way becomes a job. Batches contain
+//! only `get` and `set`. A local execution takes no simulated time, so its seed for `gate-after` runs without
+//! `gate-before`. `cargo test --test sim ways:: -- --nocapture` prints a failing seed for each way and guard.
+//!
 //! `local` observes executions that bypass the wrapping service, `batch` sends JSON batches, and `tests` shows that
 //! each way is reached and needs its ownership checks.
 

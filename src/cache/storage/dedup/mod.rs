@@ -13,6 +13,7 @@ mod queue;
 mod record;
 mod share;
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::rpc::WRITE_TIMEOUT;
@@ -253,17 +254,46 @@ impl DedupTable {
 
     /// Returns up to `max_records` of the newest records, oldest first, and the time up to which executed writes may be
     /// missing from them. Callers' IDs take precedence.
-    pub(in crate::cache) fn newest(&self, max_records: usize) -> (impl Iterator<Item = DedupRecord>, Option<Time>) {
+    pub(in crate::cache) fn newest(&self, max_records: usize) -> (RecordCopy, Option<Time>) {
         let (callers, callers_skipped_until) = self.callers.newest(max_records);
         let (generated, generated_skipped_until) = self.generated.newest(max_records - callers.len());
 
         let skipped_until = callers_skipped_until.max(generated_skipped_until);
         let missing_until = self.dropped_until.max(self.unrecorded_until).max(skipped_until);
 
-        let mut records: Vec<_> = callers.chain(generated).collect();
-        records.sort_by_key(|record| record.version);
+        (RecordCopy([callers, generated]), missing_until)
+    }
+}
 
-        (records.into_iter(), missing_until)
+/// Records for a snapshot, which it takes in version order. They stay packed, because there may be millions.
+pub(in crate::cache) struct RecordCopy([VecDeque<PackedRecord>; 2]);
+
+impl RecordCopy {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.iter().all(VecDeque::is_empty)
+    }
+
+    /// Drops the records with this version or a later one, and returns when the last of them was executed.
+    pub(super) fn drop_from(&mut self, version: Version) -> Option<Time> {
+        let mut dropped_until = None;
+
+        for queue in &mut self.0 {
+            let kept = queue.partition_point(|record| record.version() < version);
+            dropped_until = queue.drain(kept..).map(|record| record.at).chain(dropped_until).max();
+        }
+
+        dropped_until
+    }
+}
+
+impl Iterator for RecordCopy {
+    type Item = DedupRecord;
+
+    fn next(&mut self) -> Option<DedupRecord> {
+        let remaining = self.0.iter_mut().filter(|queue| !queue.is_empty());
+        let oldest = remaining.min_by_key(|queue| queue.front().map(PackedRecord::version))?;
+
+        oldest.pop_front().as_ref().map(PackedRecord::unpack)
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 use foldhash::fast::FixedState;
 
-use super::record::{DedupRecord, PackedRecord};
+use super::record::PackedRecord;
 use crate::types::{RequestId, Time, Version};
 
 /// The queue is not shrunk below this many records.
@@ -113,11 +113,11 @@ impl DedupQueue {
     }
 
     /// Up to `max_records` of the newest records, oldest first, and when the newest of the others was executed.
-    pub(super) fn newest(&self, max_records: usize) -> (impl ExactSizeIterator<Item = DedupRecord>, Option<Time>) {
+    pub(super) fn newest(&self, max_records: usize) -> (VecDeque<PackedRecord>, Option<Time>) {
         let skipped = self.len().saturating_sub(max_records);
         let skipped_until = skipped.checked_sub(1).map(|position| self.records[position].at);
 
-        (self.records.range(skipped..).map(PackedRecord::unpack), skipped_until)
+        (self.records.range(skipped..).cloned().collect(), skipped_until)
     }
 
     pub(super) fn oldest_version(&self) -> Option<Version> {
@@ -202,7 +202,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::cache::storage::dedup::{DedupOutcome, ExecutedWrite};
+    use crate::cache::storage::dedup::{DedupOutcome, DedupRecord, ExecutedWrite};
     use crate::types::Epoch;
 
     /// A version whose numbers are small, or just fit the narrow form, or do not.
@@ -251,7 +251,11 @@ mod tests {
                     model.insert(model.partition_point(|other| other.version <= record.version), record);
                 }
 
-                assert_eq!(Vec::from_iter(queue.newest(usize::MAX).0), model, "seed {seed}, step {step}");
+                assert_eq!(
+                    Vec::from_iter(queue.newest(usize::MAX).0.iter().map(PackedRecord::unpack)),
+                    model,
+                    "seed {seed}, step {step}"
+                );
                 assert_eq!(queue.oldest_time(), model.first().map(|record| record.at));
             }
 

@@ -124,6 +124,8 @@ fn first_start(state: &MachineState) -> u64 {
 fn acquire(state: &mut MachineState, expected: Revision, start: u64) {
     let incarnation = Incarnation { start, id: state.identity.incarnation_id };
     let now = state.now;
+
+    state.has_reused_name = expected != Revision::NONE;
     state.stage = Stage::Acquiring(Acquisition {
         op: None,
         expected,

@@ -47,6 +47,8 @@ pub(super) struct MachineState {
     pub(super) leases_seen: bool,
     pub(super) stage: Stage,
     pub(super) lease: Option<OwnLease>,
+    /// Whether the name had a lease record before this incarnation.
+    pub(super) has_reused_name: bool,
     pub(super) suspended_at: Option<Time>,
     pub(super) disconnected_at: Option<Time>,
     pub(super) drain_requested_at: Option<Time>,
@@ -101,6 +103,7 @@ impl MachineState {
             leases_seen: false,
             stage: Stage::HoldingOff,
             lease: None,
+            has_reused_name: false,
             suspended_at: None,
             disconnected_at: None,
             drain_requested_at: None,

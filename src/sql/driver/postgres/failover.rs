@@ -26,16 +26,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::describe_error;
 use super::host::{Host, Opened, Timeouts, combine_hosts, first_success, is_balanced, shuffle};
-use super::session::is_read_only;
+use super::session::{is_read_only, primary_identity};
 use super::tls::{ReloadingTls, TlsVerification};
 use super::url::{self, TranslatedUrl};
 use crate::sql::model::CheckError;
-use crate::types::{SharedSort, run_catching_panic, spawn_boxed};
+use crate::types::{BootClock, Clock, SharedSort, Time, run_catching_panic, spawn_boxed};
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a monitor tries again to connect to a host that did not accept.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(3);
-/// How long the pool reuses a connection.
+/// How long a connection is used before the host name is looked up again.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The latest news of a host.
@@ -59,6 +59,7 @@ pub(super) struct HostConnection {
     host: usize,
     /// The value of `Hosts::generation` before it was opened.
     generation: u64,
+    renew_at: Time,
     _socket_task: AbortOnDropHandle<()>,
 }
 
@@ -141,23 +142,45 @@ impl Connector {
         self.hosts.generation.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Completes once `connection` is read-only although a new connection is not, and retires the pooled connections.
+    /// Completes once the connection's host name leads to another primary. That is checked once per lifetime of a
+    /// connection, and often after the session has turned read-only.
     pub(super) async fn wait_until_superseded(&self, connection: &HostConnection) {
-        let is_superseded = async || {
-            if is_read_only(&connection.client).await.ok()? {
-                let fresh = self.connect(None).await.ok()?;
-                return Some(!is_read_only(&fresh.client).await.ok()?);
-            }
+        let client = &connection.client;
+        let limit = 2 * self.hosts.timeouts.attempt;
 
-            None
-        };
+        let mut was_writable = false;
+        let mut check_at = connection.renew_at;
 
         loop {
-            sleep(RECONNECT_INTERVAL).await;
+            let is_writable = !matches!(timeout(limit, is_read_only(client)).await, Ok(Ok(true)));
+            was_writable |= is_writable;
 
-            if timeout(2 * self.hosts.timeouts.attempt, is_superseded()).await == Ok(Some(true)) {
-                return self.retire_connections();
+            if was_writable && !is_writable || BootClock.now() >= check_at {
+                if timeout(limit, self.leads_to_other_primary(connection)).await == Ok(Some(true)) {
+                    return;
+                }
+
+                check_at = BootClock.now() + CONNECTION_LIFETIME;
             }
+
+            sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    /// `None` if the host cannot be asked, or is a standby.
+    async fn leads_to_other_primary(&self, connection: &HostConnection) -> Option<bool> {
+        let fresh = self.hosts.connect_to(connection.host, None).await.ok()?;
+        let fresh_identity = primary_identity(&fresh.client).await.ok()??;
+        let identity = primary_identity(&connection.client).await.ok()?;
+
+        Some(identity != Some(fresh_identity))
+    }
+
+    /// Replaces an old connection. If no new one can be opened now, as in an outage of DNS, the old one is better.
+    async fn renew(&self, connection: &mut HostConnection) {
+        match timeout(self.hosts.timeouts.head_start, self.connect(None)).await {
+            Ok(Ok(fresh)) => *connection = fresh,
+            _ => connection.renew_at = BootClock.now() + CONNECTION_LIFETIME,
         }
     }
 
@@ -207,12 +230,15 @@ impl Manager for Connector {
         self.connect(None).await
     }
 
-    async fn recycle(&self, connection: &mut HostConnection, metrics: &Metrics) -> RecycleResult<CheckError> {
+    async fn recycle(&self, connection: &mut HostConnection, _: &Metrics) -> RecycleResult<CheckError> {
         let is_retired = connection.generation != self.hosts.generation.load(Ordering::Relaxed);
-        let is_outdated = is_retired || metrics.age() > CONNECTION_LIFETIME;
 
-        if is_outdated || connection.client.is_closed() || self.hosts.has_better_than(connection.host) {
-            return Err(RecycleError::message("the connection is outdated or closed, or another host is preferred"));
+        if is_retired || connection.client.is_closed() || self.hosts.has_better_than(connection.host) {
+            return Err(RecycleError::message("the connection is retired or closed, or another host is preferred"));
+        }
+
+        if BootClock.now() >= connection.renew_at {
+            self.renew(connection).await;
         }
 
         Ok(())
@@ -317,7 +343,13 @@ impl Hosts {
         self.set_health(host, if result.is_ok() { HostHealth::Accepting } else { HostHealth::NotAccepting });
 
         let (client, socket_task) = self.drive(host, result?, notifications);
-        Ok(HostConnection { client, host, generation, _socket_task: socket_task })
+        Ok(HostConnection {
+            client,
+            host,
+            generation,
+            renew_at: BootClock.now() + CONNECTION_LIFETIME,
+            _socket_task: socket_task,
+        })
     }
 
     /// Polls the socket in a task, until it closes or its host is given up.

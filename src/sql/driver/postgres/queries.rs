@@ -68,6 +68,9 @@ impl Postgres {
 
         listening.map_err(|_| "the server did not respond to LISTEN")?.map_err(|error| describe_error(&error))?;
 
+        // Loads must not come from a former primary, whose changes this connection does not report.
+        self.pool.manager().retire_connections();
+
         // The stream holds the connection, because dropping it would close it.
         let pool = self.pool.clone();
         let superseded = async move { pool.manager().wait_until_superseded(&connection).await };

@@ -28,6 +28,14 @@ pub(super) async fn is_read_only(client: &Client) -> Result<bool, tokio_postgres
     Ok(response.iter().any(says_on))
 }
 
+/// Identifies the server, unless it is a standby.
+pub(super) async fn primary_identity(client: &Client) -> Result<Option<String>, tokio_postgres::Error> {
+    let sql = "SELECT extract(epoch FROM pg_postmaster_start_time())::text WHERE NOT pg_is_in_recovery()";
+    let rows = query(client, sql, &[]).await?;
+
+    rows.first().map(|row| row.try_get(0)).transpose()
+}
+
 /// A parameter of any type, sent in text format for the server to parse.
 #[derive(Debug)]
 pub(super) struct AsText<'a>(pub(super) &'a str);

@@ -262,7 +262,7 @@ async fn a_state_over_the_quota_and_a_cache_command_fail_at_once_with_their_caus
     std::fs::write(&file, json!({ "key": "large", "state": "x".repeat(100_000) }).to_string()).unwrap();
 
     let imported = ring.billing.run(&format!("import {file}"), 2).await;
-    assert!(imported.contains("line 1") && imported.contains("raise --memory or --state-quota"), "{imported}");
+    assert!(imported.contains("line 1") && imported.contains("raise --state-quota"), "{imported}");
 
     for command in ["get large", "keys"] {
         let output = ring.billing.run(command, 12).await;
@@ -278,4 +278,22 @@ async fn a_stateful_node_warns_once_of_eventual_consistency_unless_it_was_chosen
 
     let warnings = |name| ring.node(name).log().matches("run `nats-ring consistency quorum`").count();
     assert_eq!([warnings("w1"), warnings("w2")], [1, 0]);
+}
+
+#[tokio::test]
+async fn an_export_with_only_stream_positions_keeps_a_backup() {
+    let mut ring = StatefulRing::new().await;
+    let file = file_in(&ring, "state.jsonl");
+    ring.billing.add_stream("ORDERS", json!({})).await;
+    ring.spawn("w1", &format!("--partitions 2 {PATIENT} {CONSUME}"), SCRIPTED);
+    ring.settled().await;
+
+    ring.billing.publish("orders.a", ONE).await;
+    ring.wait_for_state("w1", "a", json!(1)).await;
+
+    for (flags, code) in [(" --prefix typo", 0), (" --prefix typo", 0), ("", 0), (" --prefix typo", 11)] {
+        ring.billing.run(&format!("export {file}{flags}"), code).await;
+    }
+
+    assert!(std::fs::read_to_string(&file).unwrap().contains(r#"{"key":"a""#));
 }

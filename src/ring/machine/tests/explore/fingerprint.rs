@@ -1,4 +1,5 @@
-//! Canonical fingerprints, which decide when two model states are equivalent.
+//! Canonical fingerprints, which decide when two model states are equivalent. They make the state space finite.
+//! `stateright` is not used, because it leaves this and the convergence check to its user.
 //!
 //! Behaviour depends on durations rather than absolute times, on the order of a key's revisions rather than their
 //! values, and on which operation a result belongs to rather than its ID. Each such number is tagged in its top byte,
@@ -131,6 +132,8 @@ fn hash_machine(machine: &Machine, words: &mut Recorder) {
         view,
         // The explored rings have no memory limit.
         refills: _,
+        // Only an alert reads this.
+        has_reused_name: _,
         ring_seen,
         leases_seen,
         stage,

@@ -1,0 +1,68 @@
+//! Ends a command with the subject that NATS has denied it, instead of with the timeout that follows.
+//!
+//! Many commands can do without some of their subjects. A denial therefore ends a command at once only if no command
+//! can, and otherwise explains a failure afterwards.
+
+use super::exit::{CliError, Code};
+use super::output::{CommandResult, Stop};
+use crate::connect::{Denial, watch_denials};
+
+/// The last tokens of the subjects that carry a command's own work.
+const ESSENTIAL_ENDINGS: [&str; 5] = [".call", ".again", ".drain", ".watch", ".changes.*"];
+
+pub(in crate::cli) async fn reporting_denials(command: impl Future<Output = CommandResult>) -> CommandResult {
+    let result = tokio::select! {
+        result = command => result,
+        failure = first_denial(is_essential) => return Err(failure.into()),
+    };
+
+    let Err(Stop::Failed(failure)) = &result else { return result };
+    if !matches!(failure.code, Code::Nats | Code::NoRing | Code::TryAgain | Code::Unknown) {
+        return result;
+    }
+
+    let cause = watch_denials().borrow().iter().rfind(|denial| !is_probe(denial)).map(describe);
+    cause.map_or(result, |cause| Err(cause.into()))
+}
+
+/// Completes once NATS has denied this subject.
+pub(super) async fn denial_of(subject: &str) -> CliError {
+    first_denial(|denial| matches!(denial, Denial::Subject(denied) if denied == subject)).await
+}
+
+async fn first_denial(is_wanted: impl Fn(&Denial) -> bool) -> CliError {
+    let mut denials = watch_denials();
+
+    loop {
+        let failure = denials.borrow_and_update().iter().find(|denial| is_wanted(denial)).map(describe);
+        if let Some(failure) = failure {
+            return failure;
+        }
+
+        // The sender is never dropped.
+        let _ = denials.changed().await;
+    }
+}
+
+fn is_essential(denial: &Denial) -> bool {
+    let Denial::Subject(subject) = denial else { return true };
+    subject.starts_with("$KV.") || ESSENTIAL_ENDINGS.iter().any(|ending| subject.ends_with(ending))
+}
+
+/// Commands use these subjects to look for nodes, so their denial does not explain a failure.
+fn is_probe(denial: &Denial) -> bool {
+    matches!(denial, Denial::Subject(subject) if subject.ends_with(".alerts") || subject.ends_with(".stats"))
+}
+
+fn describe(denial: &Denial) -> CliError {
+    let message = match denial {
+        Denial::Inbox => "NATS denies this user the inbox for responses, although the request may have been executed: \
+                          pass the user's --nats-inbox-prefix"
+            .to_owned(),
+        Denial::Subject(subject) => {
+            format!("NATS denies this user the subject '{subject}': use a user that has it; see nats/permissions.conf")
+        }
+    };
+
+    CliError::new(Code::Credentials, message)
+}

@@ -49,9 +49,14 @@ impl<'a> CacheSource<'a> {
         let mut without_earlier_data = Vec::new();
 
         for (partition, (Census { tenure, .. }, _)) in self.connection.ring.partitions().ids().zip(&censuses) {
-            if let Some(epoch) = first_owners.replaced_epoch(partition, tenure.ring, tenure.epoch)?
-                && !self.census_through(partition, epoch).await?.0.has_data_from(epoch)
-            {
+            let Some(epoch) = first_owners.replaced_epoch(partition, tenure.ring, tenure.epoch)? else { continue };
+            let (evidence, owner) = self.census_through(partition, epoch).await?;
+
+            if evidence.has_evicted && first_owners.may_have_crashed(partition).await? {
+                return Err(evicted_data(partition, &owner));
+            }
+
+            if !evidence.has_data_from(epoch) {
                 without_earlier_data.push(partition);
             }
         }
@@ -108,12 +113,7 @@ impl<'a> CacheSource<'a> {
         let is_ordinary = earlier.has_evicted && lost_entries <= earlier.entries.div_ceil(EVICTION_TOLERANCE_DIVISOR);
 
         if evidence.has_evicted && !is_ordinary {
-            let message = format!(
-                "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; \
-                 export again when no partition moves"
-            );
-
-            return Err(CliError::new(Code::NotSafe, message));
+            return Err(evicted_data(partition, &owner));
         }
 
         if !evidence.includes(earlier.tenure, earlier.newest) {
@@ -127,4 +127,13 @@ impl<'a> CacheSource<'a> {
     async fn census_through(&self, partition: PartitionId, through: Epoch) -> Result<(Census, NodeName), CliError> {
         self.pacing.retry(|| self.cache.census(partition, b"", Some(through))).await
     }
+}
+
+fn evicted_data(partition: PartitionId, owner: &NodeName) -> CliError {
+    let message = format!(
+        "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; export \
+         again when no partition moves"
+    );
+
+    CliError::new(Code::NotSafe, message)
 }

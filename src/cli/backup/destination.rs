@@ -39,10 +39,18 @@ fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Whether the path names an open file of this process, as `/dev/stdout` does through a link.
+/// Whether the path names an open file of a process, as `/dev/stdout` does through a link.
 fn is_descriptor(path: &Path) -> bool {
-    let Ok(directory) = fs::canonicalize(directory_of(path)) else { return false };
-    ["/dev/fd", "/proc/self/fd"].iter().any(|own| fs::canonicalize(own).is_ok_and(|own| own == directory))
+    let directory = fs::canonicalize(directory_of(path)).unwrap_or_default();
+    directory == Path::new("/dev/fd") || directory.starts_with("/proc") && directory.ends_with("fd")
+}
+
+/// The number of a descriptor, if it is one of this process.
+fn own_descriptor(path: &Path) -> Option<&str> {
+    let directory = fs::canonicalize(directory_of(path)).ok()?;
+    let is_own = ["/dev/fd", "/proc/self/fd"].iter().any(|own| fs::canonicalize(own).is_ok_and(|own| own == directory));
+
+    if is_own { path.file_name()?.to_str() } else { None }
 }
 
 /// Unlike `fs::canonicalize`, this also finds a target that does not exist yet, and stops at a descriptor.
@@ -88,10 +96,10 @@ impl ExportFile {
         // The shell has opened this file, and has emptied it if the user wants that. Opening it again would give it a
         // second offset, but the standard library can share only these two descriptors.
         if is_descriptor(&path) {
-            return Ok(match path.file_name().and_then(|number| number.to_str()) {
+            return Ok(match own_descriptor(&path) {
                 Some("1") => Self::new(name, io::stdout(), None),
                 Some("2") => Self::new(name, io::stderr(), None),
-                _ => Self::new(name, File::options().append(true).open(path)?, None),
+                _ => Self::new(name, File::options().append(true).open(&path)?, None),
             });
         }
 

@@ -50,6 +50,16 @@ impl FirstOwners {
 
         lost.map_or(Ok(()), |partition| Err(lost_data(*partition)))
     }
+
+    /// Whether the partition's first owner may have crashed, instead of sending the next one the entries that it lacks.
+    pub(super) async fn may_have_crashed(&self, partition: PartitionId) -> Result<bool, CliError> {
+        let owner = self.overview.partitions[partition.index()].owner.as_ref();
+        let before = owner.and_then(|owner| find_node(&self.overview, owner));
+        let Some(before) = before.filter(|node| node.state != NodeState::Evicted) else { return Ok(true) };
+
+        let now = self.admin.overview(Duration::ZERO).await?;
+        Ok(find_node(&now, &before.node).is_none_or(|node| may_have_crashed(&self.overview, node)))
+    }
 }
 
 /// Whether a node that had the partition's data has lived to pass it on.

@@ -315,6 +315,17 @@ async fn an_export_fails_if_a_replica_that_has_evicted_takes_over() {
 }
 
 #[tokio::test]
+async fn an_export_that_begins_after_a_crash_fails_if_the_replica_has_evicted() {
+    let mut cluster = one_node("--replicas 2 --supervise false").await;
+    spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 16MiB");
+    wait_until_replicated(&cluster).await;
+    assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.out.contains("imported 240 records"));
+
+    cluster.node("a").kill9();
+    run_cli(&cluster, &["export", "-", "--timeout", "10s"]).await.assert_failed(11, &["'small', which has evicted"]);
+}
+
+#[tokio::test]
 async fn an_export_fails_if_an_owner_in_between_has_evicted() {
     let mut cluster = one_node("--replicas 2").await;
     spawn(&mut cluster, SOURCE, "small", "--partitions 8 --memory 16MiB");
@@ -401,6 +412,15 @@ async fn an_export_to_a_descriptor_appends_and_an_empty_export_keeps_a_backup() 
     for other_content in [&br#"{"key":"a","value":1}"#[..], b"\x1f\x8b"] {
         std::fs::write(&path, other_content).unwrap();
         assert_eq!(run_cli(&cluster, &["export", file, "--prefix", "typo"]).await.code, Some(11));
+    }
+
+    #[cfg(target_os = "linux")]
+    {
+        let held = std::fs::File::options().append(true).open(&path).unwrap();
+        let descriptor = format!("/proc/{}/fd/{}", std::process::id(), std::os::fd::AsRawFd::as_raw_fd(&held));
+
+        assert_eq!(run_cli(&cluster, &["export", &descriptor]).await.code, Some(0));
+        assert!(std::fs::read(&path).unwrap().starts_with(b"\x1f\x8b{"));
     }
 
     // As after `> FILE 2>&1`.

@@ -119,7 +119,8 @@ async fn the_pool_leaves_a_primary_that_becomes_read_only_and_does_not_return() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loads_writes_and_notifications_of_a_node_leave_a_host_that_goes_silent() {
-    const LISTENERS: &str = "select count(*) from pg_stat_activity where query like 'LISTEN%'";
+    // The listener checks its session once it listens, as the monitors of the two hosts do.
+    const CHECKED_SESSIONS: &str = "select count(*) from pg_stat_activity where query like 'SHOW%'";
 
     let server = server_with_row();
     let first = Proxy::to(server.port()).await;
@@ -152,7 +153,7 @@ async fn loads_writes_and_notifications_of_a_node_leave_a_host_that_goes_silent(
         .await;
     };
 
-    wait_for_rows(LISTENERS, "1").await;
+    wait_for_rows(CHECKED_SESSIONS, "3").await;
     wait_for_value(1).await;
     first.set(Link::Stalled);
 

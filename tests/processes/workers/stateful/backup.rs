@@ -273,7 +273,7 @@ async fn a_state_over_the_quota_and_a_cache_command_fail_at_once_with_their_caus
 #[tokio::test]
 async fn a_stateful_node_warns_once_of_eventual_consistency_unless_it_was_chosen() {
     let mut ring = StatefulRing::start(1, PATIENT, SCRIPTED).await;
-    ring.spawn("w2", &format!("{PATIENT} --consistency eventual"), SCRIPTED);
+    ring.spawn("w2", &format!("--partitions 8 {PATIENT} --consistency eventual"), SCRIPTED);
     ring.settled().await;
 
     let warnings = |name| ring.node(name).log().matches("run `nats-ring consistency quorum`").count();

@@ -268,3 +268,23 @@ async fn a_watcher_learns_of_every_expiry_while_partitions_move() {
         assert!(expiries > KEYS / 2, "seed {seed}: {expiries}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_is_a_gap_only_for_a_watch_with_expiry() {
+    let ring = TestRing::builder().partitions(8).build();
+    let _nodes = [add_node(&ring, "node-1").await, add_node(&ring, "node-2").await];
+    ring.settled().await;
+
+    let mut ordinary = watch(&ring).await;
+    let mut with_expiry = watch_with_expiry(&ring).await;
+
+    let (left, ordinary, with_expiry) = tokio::join!(
+        ring.leave("node-2"),
+        events_within(&mut ordinary, SECOND * 20),
+        events_within(&mut with_expiry, SECOND * 20)
+    );
+
+    left.unwrap();
+    assert_eq!(ordinary, [""; 0]);
+    assert_eq!(with_expiry.last().map(String::as_str), Some("Missed"));
+}

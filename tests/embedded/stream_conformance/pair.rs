@@ -12,6 +12,8 @@ use crate::common::nats_server::{NatsServer, ServerOptions};
 
 const LIMIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// On a busy machine, the server can fail to create a stream just after it has deleted one. The model has no such race.
+const STORE_NOT_CREATED: u64 = 10049;
 
 const COMPARED_FIELDS: [&str; 22] = [
     "/error/err_code",
@@ -87,8 +89,19 @@ impl ServerPair {
             header_map.insert(name, value);
         }
 
-        let real = self.client.request_with_headers(subject.to_owned(), header_map, message.payload.clone()).await;
-        let real = serde_json::from_slice(&real.unwrap().payload).unwrap();
+        let deadline = Instant::now() + LIMIT;
+        let real = loop {
+            let request =
+                self.client.request_with_headers(subject.to_owned(), header_map.clone(), message.payload.clone());
+            let real: Value = serde_json::from_slice(&request.await.unwrap().payload).unwrap();
+
+            if real["error"]["err_code"] != STORE_NOT_CREATED || Instant::now() >= deadline {
+                break real;
+            }
+
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+
         let modelled = self.model.receive(SystemTime::now(), &message).unwrap();
 
         [&real, &modelled].map(compared_part)

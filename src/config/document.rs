@@ -56,12 +56,12 @@ impl Value {
 }
 
 /// A document, with the offsets of its line breaks.
-struct Source<'a> {
+struct IndexedText<'a> {
     text: &'a str,
     line_ends: Vec<usize>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> IndexedText<'a> {
     fn new(text: &'a str) -> Self {
         Self { text, line_ends: text.match_indices('\n').map(|(offset, _)| offset).collect() }
     }
@@ -103,7 +103,7 @@ fn too_deep(line: usize) -> String {
 }
 
 pub(crate) fn from_toml(text: &str) -> Result<Value, String> {
-    let source = Source::new(text);
+    let source = IndexedText::new(text);
     let table = DeTable::parse(text).map_err(|error| match error.span() {
         Some(span) => syntax_error(text, source.line_at(span.start), &format!("invalid TOML: {}", error.message())),
         None => format!("invalid TOML: {}", error.message()),
@@ -112,7 +112,7 @@ pub(crate) fn from_toml(text: &str) -> Result<Value, String> {
     Ok(toml_table(&source, table.into_inner()))
 }
 
-fn toml_table(source: &Source<'_>, table: DeTable<'_>) -> Value {
+fn toml_table(source: &IndexedText<'_>, table: DeTable<'_>) -> Value {
     let fields = table.into_iter().map(|(key, value)| MapEntry {
         line: source.line_at(key.span().start),
         key: key.into_inner().into_owned(),
@@ -122,7 +122,7 @@ fn toml_table(source: &Source<'_>, table: DeTable<'_>) -> Value {
     Value::Map(fields.collect())
 }
 
-fn toml_value(source: &Source<'_>, value: toml::Spanned<DeValue<'_>>) -> Value {
+fn toml_value(source: &IndexedText<'_>, value: toml::Spanned<DeValue<'_>>) -> Value {
     let span = value.span();
     match value.into_inner() {
         DeValue::String(string) => Value::Text(string.into_owned()),
@@ -140,11 +140,11 @@ pub(super) fn from_json(text: &str) -> Result<Value, String> {
 
     let root = serde_json::from_str(text)
         .map_err(|error| format!("invalid JSON: {}", describe_json_error(text.as_bytes(), &error)))?;
-    json_value(&Source::new(text), root, 0)
+    json_value(&IndexedText::new(text), root, 0)
 }
 
 /// `raw` is a slice of the source's text.
-fn json_value(source: &Source<'_>, raw: &RawValue, depth: usize) -> Result<Value, String> {
+fn json_value(source: &IndexedText<'_>, raw: &RawValue, depth: usize) -> Result<Value, String> {
     let line = |raw: &RawValue| source.line_at(raw.get().as_ptr().addr().saturating_sub(source.text.as_ptr().addr()));
     let invalid = |_| format!("line {}: invalid JSON: a string has an invalid escape sequence", line(raw));
 

@@ -36,7 +36,7 @@ pub use async_nats;
 pub use connection::Connection;
 pub(crate) use connection::Traffic;
 #[cfg(feature = "cli")]
-pub(crate) use link::{Denial, watch_denials};
+pub(crate) use link::{DeniedSubject, watch_denials};
 pub(crate) use listener::{AGE_PROBE_INTERVAL, Listener, ListenerSubscription, backlog_time_after};
 pub(crate) use options::ServerVersion;
 #[cfg(feature = "cli")]

@@ -5,7 +5,7 @@
 
 use super::exit::{CliError, Code};
 use super::output::{CommandResult, Stop};
-use crate::connect::{Denial, watch_denials};
+use crate::connect::{DeniedSubject, watch_denials};
 
 /// The last tokens of the subjects that carry a command's own work.
 const ESSENTIAL_ENDINGS: [&str; 5] = [".call", ".again", ".drain", ".watch", ".changes.*"];
@@ -27,10 +27,10 @@ pub(in crate::cli) async fn reporting_denials(command: impl Future<Output = Comm
 
 /// Completes once NATS has denied this subject.
 pub(super) async fn denial_of(subject: &str) -> CliError {
-    first_denial(|denial| matches!(denial, Denial::Subject(denied) if denied == subject)).await
+    first_denial(|denial| matches!(denial, DeniedSubject::Other(denied) if denied == subject)).await
 }
 
-async fn first_denial(is_wanted: impl Fn(&Denial) -> bool) -> CliError {
+async fn first_denial(is_wanted: impl Fn(&DeniedSubject) -> bool) -> CliError {
     let mut denials = watch_denials();
 
     loop {
@@ -44,22 +44,24 @@ async fn first_denial(is_wanted: impl Fn(&Denial) -> bool) -> CliError {
     }
 }
 
-fn is_essential(denial: &Denial) -> bool {
-    let Denial::Subject(subject) = denial else { return true };
+fn is_essential(denial: &DeniedSubject) -> bool {
+    let DeniedSubject::Other(subject) = denial else { return true };
     subject.starts_with("$KV.") || ESSENTIAL_ENDINGS.iter().any(|ending| subject.ends_with(ending))
 }
 
 /// Commands use these subjects to look for nodes, so their denial does not explain a failure.
-fn is_probe(denial: &Denial) -> bool {
-    matches!(denial, Denial::Subject(subject) if subject.ends_with(".alerts") || subject.ends_with(".stats"))
+fn is_probe(denial: &DeniedSubject) -> bool {
+    matches!(denial, DeniedSubject::Other(subject) if subject.ends_with(".alerts") || subject.ends_with(".stats"))
 }
 
-fn describe(denial: &Denial) -> CliError {
+fn describe(denial: &DeniedSubject) -> CliError {
     let message = match denial {
-        Denial::Inbox => "NATS denies this user the inbox for responses, although the request may have been executed: \
+        DeniedSubject::Inbox => {
+            "NATS denies this user the inbox for responses, although the request may have been executed: \
                           pass the user's --nats-inbox-prefix"
-            .to_owned(),
-        Denial::Subject(subject) => {
+                .to_owned()
+        }
+        DeniedSubject::Other(subject) => {
             format!("NATS denies this user the subject '{subject}': use a user that has it; see nats/permissions.conf")
         }
     };

@@ -12,23 +12,23 @@ use crate::connect::raw::protocol::{SubscriptionError, denied_publish};
 /// Later denials are not recorded.
 const DENIALS_MAX: usize = 32;
 
-static DENIALS: LazyLock<watch::Sender<Vec<Denial>>> = LazyLock::new(watch::Sender::default);
+static DENIALS: LazyLock<watch::Sender<Vec<DeniedSubject>>> = LazyLock::new(watch::Sender::default);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Denial {
+pub(crate) enum DeniedSubject {
     /// The connection's inbox, so that no response can arrive.
     Inbox,
     /// A subject to publish or subscribe to.
-    Subject(String),
+    Other(String),
 }
 
 /// Records the denial in a server's error, if it has one. `inbox_prefix` ends with a dot.
 pub(super) fn record(error: &str, inbox_prefix: &str) {
     let denial = match (SubscriptionError::parse(error), denied_publish(error)) {
-        (Some(SubscriptionError::Denied(subject)), _) if subject.starts_with(inbox_prefix) => Denial::Inbox,
-        (Some(SubscriptionError::Denied(subject)), _) => Denial::Subject(subject.to_owned()),
+        (Some(SubscriptionError::Denied(subject)), _) if subject.starts_with(inbox_prefix) => DeniedSubject::Inbox,
+        (Some(SubscriptionError::Denied(subject)), _) => DeniedSubject::Other(subject.to_owned()),
         // A client only tests its connection that way.
-        (_, Some(subject)) if !subject.starts_with(inbox_prefix) => Denial::Subject(subject.to_owned()),
+        (_, Some(subject)) if !subject.starts_with(inbox_prefix) => DeniedSubject::Other(subject.to_owned()),
         _ => return,
     };
 
@@ -40,6 +40,6 @@ pub(super) fn record(error: &str, inbox_prefix: &str) {
 }
 
 /// The denials so far, oldest first.
-pub(crate) fn watch_denials() -> watch::Receiver<Vec<Denial>> {
+pub(crate) fn watch_denials() -> watch::Receiver<Vec<DeniedSubject>> {
     DENIALS.subscribe()
 }

@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::types::{BootClock, spawn_boxed};
 
 #[cfg(feature = "cli")]
-pub(crate) use denials::{Denial, watch_denials};
+pub(crate) use denials::{DeniedSubject, watch_denials};
 pub(super) use events::ConnectionEvents;
 pub(super) use lost_subscriptions::{Resubscribe, resubscribe_delay};
 pub(super) use payload_limit::PayloadLimit;

@@ -64,8 +64,9 @@ fn risks(parts: &NodeParts, ring_settings: &ReplicationSettings) -> Vec<&'static
     let has_state = parts.service.exclusive_kind().is_some();
     if has_state && ring_settings.consistency == Consistency::Eventual && parts.created_with.consistency.is_none() {
         risks.push(
-            "with consistency eventual, a node whose peers have failed acknowledges changes that only it holds; run \
-             `nats-ring consistency quorum`, or start the node with --consistency eventual to keep that",
+            "with consistency eventual, a node whose peers have failed acknowledges changes that only it holds; once \
+             the ring has three nodes, run `nats-ring consistency quorum`, or start the node with --consistency \
+             eventual to keep that",
         );
     }
 

@@ -103,7 +103,7 @@ fn warn_if_compressed_name(file: &Path) {
     let extension = file.extension().unwrap_or_default().to_string_lossy().to_lowercase();
 
     if ["gz", "zst", "xz", "bz2", "zip"].contains(&extension.as_str()) {
-        let warning = "an export is plain text, whatever its name; to compress it, use 'export - | gzip > FILE'";
+        let warning = "an export is plain text, whatever its name; export to a .jsonl file, and compress that";
         let _ = writeln!(io::stderr(), "nats-ring: {warning}");
     }
 }

@@ -58,7 +58,7 @@ fn describe(denial: &DeniedSubject) -> CliError {
     let message = match denial {
         DeniedSubject::Inbox => {
             "NATS denies this user the inbox for responses, although the request may have been executed: \
-                          pass the user's --nats-inbox-prefix"
+             pass the user's --nats-inbox-prefix"
                 .to_owned()
         }
         DeniedSubject::Other(subject) => {

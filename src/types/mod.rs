@@ -34,7 +34,7 @@ pub(crate) use compact::{CollectByInsertion, SharedSort, spawn_boxed};
 pub use decimal::{Decimal, InvalidDecimal};
 pub(crate) use error_code::http_status_of;
 pub use error_code::{ErrorCode, Executed};
-pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, SendWindow};
+pub(crate) use flow::{Backoff, ChunkWindow, DeliveryRate, SendWindow, ThreadLimit};
 pub(crate) use hash::server_partition;
 pub use hash::{KeyHash, UnknownKeyHash};
 pub use ids::{

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 #[cfg(feature = "testing")]
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 
 use super::context::CommandContext;
 use super::feed::ChangeFeed;
@@ -27,7 +26,7 @@ use crate::cache::storage::partition_table::PartitionTable;
 use crate::cache::storage::stats::{self, CacheStats, Counters, RepairCounters, add, read};
 use crate::cache::storage::usage::UsageRecord;
 use crate::service::{Grant, Memory, ServiceError};
-use crate::types::{Clock, PartitionId, RandomSource, Time, Version};
+use crate::types::{Clock, PartitionId, RandomSource, ThreadLimit, Time, Version};
 
 /// Maximum expired entries swept per lock acquisition, which bounds how long sweeping blocks requests.
 const EXPIRY_BATCH_ENTRIES: usize = 256;
@@ -64,7 +63,7 @@ pub(in crate::cache) struct CacheStore {
     pub(in crate::cache) journal: CacheJournal,
     pub(in crate::cache) hot_keys: HotKeys,
     pub(in crate::cache) repairs: RepairCounters,
-    pub(in crate::cache) scan_permits: Semaphore,
+    pub(in crate::cache) scan_threads: ThreadLimit,
     /// Number of requests waiting for a load.
     pub(super) load_waiters: AtomicUsize,
     pub(in crate::cache) pending_writes: Arc<PendingWrites>,
@@ -92,7 +91,7 @@ impl CacheStore {
             journal: CacheJournal::default(),
             hot_keys: HotKeys::default(),
             repairs: RepairCounters::default(),
-            scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
+            scan_threads: ThreadLimit::new(CONCURRENT_SCANS_MAX),
             load_waiters: AtomicUsize::new(0),
             pending_writes: Arc::default(),
             missing_stores: MissingStores::default(),

@@ -76,8 +76,8 @@ pub(super) async fn serve_comparison(
     };
 
     // The scan is linear in the number of entries, so keep it off the async runtime.
-    let _permit = store.scan_permits.acquire().await;
-    Some(process.run_blocking(scan).await.unwrap_or_else(|error| Err(ServiceError::internal(error))))
+    let scanned = store.scan_threads.run(process, scan).await;
+    Some(scanned.unwrap_or_else(|error| Err(ServiceError::internal(error))))
 }
 
 /// Encodes the writer's first chunk as a response.

@@ -257,10 +257,8 @@ impl RepairHandler<'_> {
         scan_fn: impl FnOnce(&Partition, Time) -> T + Send + 'static,
     ) -> Result<T, CallError> {
         let partition = Arc::clone(partition);
-        let _permit = self.store.scan_permits.acquire().await;
-
-        let now = self.store.now();
-        let result = self.process.run_blocking(move || scan_fn(&partition, now)).await;
+        let clock = self.store.clock().clone();
+        let result = self.store.scan_threads.run(self.process, move || scan_fn(&partition, clock.now())).await;
 
         result.map_err(|error| CallError::Service(ServiceError::internal(error)))
     }

@@ -363,3 +363,27 @@ async fn plain_clients_name_a_consistency_in_a_field() {
         assert_eq!(node.plain(&epoch_1, operation, "k", quorum).await.unwrap_err().code, NOT_ENOUGH_REPLICAS);
     }
 }
+
+#[tokio::test]
+async fn a_comparison_waits_while_two_scans_are_running() {
+    let node = node();
+    let epoch_1 = grant(0, 1);
+    node.own(&epoch_1).await;
+
+    let process = crate::types::Process::real();
+    let start_scan = || {
+        let (finish, finished) = tokio::sync::oneshot::channel::<()>();
+        let scan = node.cache.store.scan_threads.run(&process, move || finished.blocking_recv());
+
+        assert!(futures::FutureExt::now_or_never(scan).is_none());
+        finish
+    };
+    let scans = [start_scan(), start_scan()];
+
+    let command = Command::Digests { bits: 4 };
+    let mut comparison = Box::pin(node.native(&epoch_1, b"k", &command));
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut comparison).await.is_err());
+
+    drop(scans);
+    tokio::time::timeout(Duration::from_secs(30), comparison).await.unwrap().unwrap();
+}

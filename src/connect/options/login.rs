@@ -12,6 +12,8 @@ use async_nats::Auth;
 use super::{ConnectError, Credentials};
 #[cfg(feature = "nkeys")]
 use crate::host::text_file;
+#[cfg(feature = "nkeys")]
+use crate::types::{Process, ThreadLimit};
 
 /// The credentials of a connection.
 pub(in crate::connect) enum Login {
@@ -25,6 +27,7 @@ pub(in crate::connect) enum Login {
         file: PathBuf,
         /// Used while the file is missing or incomplete, as it may be during a renewal.
         last_valid: Mutex<UserJwt>,
+        reader: ThreadLimit,
     },
 }
 
@@ -59,8 +62,10 @@ impl Login {
             #[cfg(feature = "nkeys")]
             Credentials::CredsFile(file) => {
                 let fail = |reason| ConnectError::CredsFile { file: text_file::name(file), reason };
-                let user = UserJwt::read(file).await.map_err(fail)?;
-                return Ok(Self::CredsFile { file: file.clone(), last_valid: Mutex::new(user) });
+                let reader = ThreadLimit::new(1);
+                let user = UserJwt::read(file, &reader).await.map_err(fail)?;
+
+                return Ok(Self::CredsFile { file: file.clone(), last_valid: Mutex::new(user), reader });
             }
         }
 
@@ -79,8 +84,8 @@ impl Login {
             #[cfg(feature = "nkeys")]
             Self::Nkey(seed) => signed(seed, None, nonce),
             #[cfg(feature = "nkeys")]
-            Self::CredsFile { file, last_valid } => {
-                let read = tokio::time::timeout(super::REREAD_TIMEOUT, UserJwt::read(file)).await;
+            Self::CredsFile { file, last_valid, reader } => {
+                let read = tokio::time::timeout(super::REREAD_TIMEOUT, UserJwt::read(file, reader)).await;
                 let mut user = last_valid.lock().unwrap_or_else(PoisonError::into_inner);
                 match read.unwrap_or_else(|_| Err("timed out".to_owned())) {
                     Ok(current) => *user = current,
@@ -110,9 +115,9 @@ fn signed(seed: &str, jwt: Option<String>, nonce: &[u8]) -> Result<Auth, String>
 
 #[cfg(feature = "nkeys")]
 impl UserJwt {
-    async fn read(file: &Path) -> Result<Self, String> {
+    async fn read(file: &Path, reader: &ThreadLimit) -> Result<Self, String> {
         let file = file.to_owned();
-        let text = tokio::task::spawn_blocking(move || text_file::read(&file)).await;
+        let text = reader.run(&Process::real(), move || text_file::read(&file)).await;
         let text = text.map_err(|error| error.to_string())??;
 
         Self::parse(&text).ok_or_else(|| "the file does not contain a JWT and a valid seed".to_owned())

@@ -16,6 +16,7 @@ use async_nats::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureSc
 
 use super::{REREAD_TIMEOUT, Tls};
 use crate::host::certificate::{Authorities, read_identity, require_alternative_name};
+use crate::types::{Process, ThreadLimit};
 
 /// Verifies servers and supplies the client certificate, from files that can be reloaded.
 #[derive(Debug)]
@@ -26,6 +27,7 @@ pub(in crate::connect) struct TlsContext {
     provider: Arc<CryptoProvider>,
     /// `None` until TLS is known to be needed.
     loaded: Mutex<Option<Arc<Certificates>>>,
+    reader: ThreadLimit,
 }
 
 #[derive(Debug)]
@@ -42,6 +44,7 @@ impl TlsContext {
             hosts,
             provider: crate::host::certificate::crypto_provider(),
             loaded: Mutex::default(),
+            reader: ThreadLimit::new(1),
         })
     }
 
@@ -86,13 +89,15 @@ impl TlsContext {
 
     async fn read_in_background(self: &Arc<Self>) -> Result<(), String> {
         let context = Arc::clone(self);
-        let read = tokio::task::spawn_blocking(move || context.read_files().map(drop)).await;
+        let read = self.reader.run(&Process::real(), move || context.read_files().map(drop)).await;
         read.map_err(|error| error.to_string())?
     }
 
     /// Like `load`, before a further connection. Failures are only logged.
     pub(in crate::connect) async fn reload(self: &Arc<Self>) {
-        if let Ok(Err(reason)) = tokio::time::timeout(REREAD_TIMEOUT, self.load()).await {
+        let loaded = tokio::time::timeout(REREAD_TIMEOUT, self.load()).await;
+
+        if let Err(reason) = loaded.unwrap_or_else(|_| Err("timed out".to_owned())) {
             tracing::warn!(reason, "cannot read the TLS files again; using their previous contents");
         }
     }

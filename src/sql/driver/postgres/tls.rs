@@ -18,6 +18,7 @@ use x509_cert::der::Encode;
 
 use super::host_name;
 use crate::host::certificate::{Authorities, crypto_provider, decode, has_signed, read_identity};
+use crate::types::{Process, ThreadLimit};
 
 /// How long a new connection waits for the TLS files.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,13 +88,14 @@ impl TlsSettings {
 pub(super) struct ReloadingTls {
     settings: Arc<TlsSettings>,
     latest: Mutex<MakeRustlsConnect>,
+    reader: ThreadLimit,
 }
 
 impl ReloadingTls {
     /// Blocks while it reads the files.
     pub(super) fn new(settings: TlsSettings) -> Result<Self, String> {
         let latest = Mutex::new(MakeRustlsConnect::new(settings.config()?));
-        Ok(Self { settings: Arc::new(settings), latest })
+        Ok(Self { settings: Arc::new(settings), latest, reader: ThreadLimit::new(1) })
     }
 
     pub(super) fn latest(&self) -> MakeRustlsConnect {
@@ -107,8 +109,12 @@ impl ReloadingTls {
         }
 
         let settings = Arc::clone(&self.settings);
-        let reading = tokio::task::spawn_blocking(move || settings.config());
-        let Ok(Ok(config)) = tokio::time::timeout(RELOAD_TIMEOUT, reading).await else { return };
+        let process = Process::real();
+        let reading = self.reader.run(&process, move || settings.config());
+        let config = match tokio::time::timeout(RELOAD_TIMEOUT, reading).await {
+            Ok(read) => read.unwrap_or_else(|error| Err(error.to_string())),
+            Err(_) => Err("timed out".to_owned()),
+        };
 
         match config {
             Ok(config) => *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = MakeRustlsConnect::new(config),

@@ -297,3 +297,38 @@ async fn a_login_counts_as_wrong_only_if_every_host_rejects_it() {
     let result = Database::at(&url, 1).unwrap().check_notify().await;
     assert!(matches!(&result, Err(CheckError::Away(reason)) if reason.contains("nobody")), "{result:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_connection_is_replaced_even_if_a_login_is_slow() {
+    let [old, new] = [PostgresServer::start(), PostgresServer::start()];
+    let name = Proxy::to(old.port()).await;
+    let database = Database::at(&url(&[name.port()], ""), 1).unwrap();
+    let port = async || database.first_column("show port").await.unwrap().remove(0);
+    assert_eq!(port().await, old.port().to_string());
+
+    name.set_each(Link::SlowStart(Duration::from_millis(1500)), Link::Open);
+    name.redirect(new.port());
+
+    eventually(LIMIT + Duration::from_secs(60), "the pool follows the name", || async {
+        (port().await == new.port().to_string()).then_some(()).ok_or("not yet")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queries_use_an_old_connection_while_the_login_of_its_replacement_hangs() {
+    let server = PostgresServer::start();
+    let name = Proxy::to(server.port()).await;
+    let database = Database::at(&url(&[name.port()], "connect_timeout=600"), 1).unwrap();
+    database.first_column("select 1").await.unwrap();
+
+    let silent = Proxy::to(server.port()).await;
+    silent.set(Link::Stalled);
+    name.redirect(silent.port());
+
+    eventually(LIMIT + Duration::from_secs(60), "a query outlasts the start of a renewal", || async {
+        tokio::time::timeout(LIMIT, database.first_column("select 1")).await.unwrap().unwrap();
+        (silent.accepted() > 0).then_some(()).ok_or("not yet")
+    })
+    .await;
+}

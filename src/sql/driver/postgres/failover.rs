@@ -37,6 +37,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a connection is used before the host name is looked up again.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(60);
+/// How long a query waits for its connection to be replaced. If the query timed out meanwhile, the pool would close the
+/// old connection.
+const RENEWAL_WAIT: Duration = Duration::from_millis(250);
 
 /// The latest news of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +63,8 @@ pub(super) struct HostConnection {
     /// The value of `Hosts::generation` before it was opened.
     generation: u64,
     renew_at: Time,
+    /// Opens the connection that replaces this one.
+    renewal: Option<AbortOnDropHandle<Result<HostConnection, CheckError>>>,
     _socket_task: AbortOnDropHandle<()>,
 }
 
@@ -176,11 +181,18 @@ impl Connector {
         Some(identity != Some(fresh_identity))
     }
 
-    /// Replaces an old connection. If no new one can be opened now, as in an outage of DNS, the old one is better.
-    async fn renew(&self, connection: &mut HostConnection) {
-        match timeout(self.hosts.timeouts.head_start, self.connect(None)).await {
-            Ok(Ok(fresh)) => *connection = fresh,
-            _ => connection.renew_at = BootClock.now() + CONNECTION_LIFETIME,
+    /// Starts to replace an old connection. A query waits only briefly for that, and a slower login goes on beside it.
+    async fn start_renewal(&self, connection: &mut HostConnection) {
+        let hosts = Arc::clone(&self.hosts);
+        let mut renewal = AbortOnDropHandle::new(spawn_boxed(async move { hosts.connect(None).await }));
+
+        connection.renew_at = BootClock.now() + CONNECTION_LIFETIME;
+
+        match timeout(RENEWAL_WAIT, &mut renewal).await {
+            Ok(Ok(Ok(fresh))) => *connection = fresh,
+            // If no new connection can be opened, as in an outage of DNS, the old one is better.
+            Ok(_) => {}
+            Err(_) => connection.renewal = Some(renewal),
         }
     }
 
@@ -189,26 +201,11 @@ impl Connector {
         &self,
         notifications: Option<mpsc::Sender<String>>,
     ) -> Result<HostConnection, CheckError> {
-        let hosts = &*self.hosts;
-        if hosts.hosts.len() == 1 {
-            return hosts.connect_to(0, notifications).await;
+        if self.hosts.hosts.len() > 1 {
+            self.monitors.get_or_init(|| self.start_monitors());
         }
 
-        self.monitors.get_or_init(|| self.start_monitors());
-
-        let attempt = |host: usize| {
-            let notifications = notifications.clone();
-            async move { hosts.connect_to(host, notifications).await.map_err(|error| hosts.name_host(host, error)) }
-        };
-
-        let attempts: Vec<_> = hosts.in_order_of_preference().into_iter().map(attempt).collect();
-        let connection = first_success(attempts, hosts.timeouts.head_start).await.map_err(combine_hosts)?;
-
-        if hosts.wants_primary() {
-            hosts.first.store(connection.host, Ordering::Relaxed);
-        }
-
-        Ok(connection)
+        self.hosts.connect(notifications).await
     }
 
     fn start_monitors(&self) -> JoinSet<()> {
@@ -231,6 +228,12 @@ impl Manager for Connector {
     }
 
     async fn recycle(&self, connection: &mut HostConnection, _: &Metrics) -> RecycleResult<CheckError> {
+        if let Some(renewal) = connection.renewal.take_if(|renewal| renewal.is_finished())
+            && let Ok(Ok(fresh)) = renewal.await
+        {
+            *connection = fresh;
+        }
+
         let is_retired = connection.generation != self.hosts.generation.load(Ordering::Relaxed);
 
         if is_retired || connection.client.is_closed() || self.hosts.has_better_than(connection.host) {
@@ -238,7 +241,7 @@ impl Manager for Connector {
         }
 
         if BootClock.now() >= connection.renew_at {
-            self.renew(connection).await;
+            self.start_renewal(connection).await;
         }
 
         Ok(())
@@ -322,6 +325,26 @@ impl Hosts {
         response.await
     }
 
+    async fn connect(&self, notifications: Option<mpsc::Sender<String>>) -> Result<HostConnection, CheckError> {
+        if self.hosts.len() == 1 {
+            return self.connect_to(0, notifications).await;
+        }
+
+        let attempt = |host: usize| {
+            let notifications = notifications.clone();
+            async move { self.connect_to(host, notifications).await.map_err(|error| self.name_host(host, error)) }
+        };
+
+        let attempts: Vec<_> = self.in_order_of_preference().into_iter().map(attempt).collect();
+        let connection = first_success(attempts, self.timeouts.head_start).await.map_err(combine_hosts)?;
+
+        if self.wants_primary() {
+            self.first.store(connection.host, Ordering::Relaxed);
+        }
+
+        Ok(connection)
+    }
+
     async fn connect_to(
         &self,
         host: usize,
@@ -348,6 +371,7 @@ impl Hosts {
             host,
             generation,
             renew_at: BootClock.now() + CONNECTION_LIFETIME,
+            renewal: None,
             _socket_task: socket_task,
         })
     }

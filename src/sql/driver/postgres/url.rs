@@ -74,6 +74,11 @@ pub(super) fn translate(url: &str) -> Result<TranslatedUrl, String> {
     let url = if retained.is_empty() { base.to_owned() } else { format!("{base}?{}", retained.join("&")) };
     let is_direct = retained.iter().any(|parameter| parameter == "sslnegotiation=direct");
 
+    // The client library fails such a handshake, and the connection would fall back to plain text.
+    if is_direct && ["", "prefer"].contains(&client_mode) {
+        return Err("sslnegotiation=direct requires sslmode=require, verify-ca or verify-full".to_owned());
+    }
+
     Ok(TranslatedUrl { url, tls: TlsSettings { verification, identity, is_direct }, prefers_standby })
 }
 
@@ -105,7 +110,13 @@ mod tests {
 
     #[test]
     fn protection_that_cannot_be_given_is_an_error() {
-        for parameter in ["gssencmode=require", "sslmode=verify-ca", "sslkey=client.key"] {
+        for parameter in [
+            "gssencmode=require",
+            "sslmode=verify-ca",
+            "sslkey=client.key",
+            "sslnegotiation=direct",
+            "sslnegotiation=direct&sslmode=allow",
+        ] {
             assert!(translate(&format!("postgres://db/shop?{parameter}")).is_err(), "{parameter}");
         }
     }

@@ -124,6 +124,15 @@ impl Admin {
         Ok(overview::below_consistency(&self.bucket.read().await?))
     }
 
+    /// The labels that the services of all members announce.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn service_labels(&self) -> Result<Vec<String>, AdminError> {
+        let view = self.bucket.read().await?;
+        let facts = view.members.values().map(crate::coord::MemberFacts::of);
+
+        Ok(facts.flat_map(|facts| facts.service_labels).collect())
+    }
+
     /// Stops assigning new partitions to a node. The node keeps its current ones.
     ///
     /// # Errors

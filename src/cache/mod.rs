@@ -86,6 +86,8 @@ pub(crate) use model::limits::MAX_PERMIT;
 pub(crate) use model::{content_type, merge, number, tags};
 #[cfg(feature = "cli")]
 pub(crate) use protocol::backup::{Census, ExportedEntry, Tenure};
+#[cfg(feature = "cli")]
+pub(crate) use protocol::store_labels::DatabaseKeys;
 #[cfg(feature = "http")]
 pub(crate) use protocol::{command, fields, json, misnamed_fields, misspellings, table};
 #[cfg(feature = "cli")]

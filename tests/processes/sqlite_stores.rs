@@ -234,3 +234,38 @@ async fn a_node_without_the_store_rejects_what_needs_the_database_until_no_membe
     .await;
     wait_for_success(Method::PUT, "n:1").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_inserts_deleted_rows_only_if_asked() {
+    let mut ring =
+        SqliteRing::start(0, "create table n(id integer primary key, v text)", &[("n", WRITE_THROUGH)]).await;
+    let start_node = async |ring: &mut SqliteRing, flags: &str| {
+        let mut command = ring.program(&["--node", "node-1", "--http", ":0", "--partitions", "4"]);
+        command.args(flags.split(' '));
+
+        ring.cluster.nodes.push(NodeProcess::spawn_command("node-1", command));
+        ring.cluster.wait_ready(LIMIT).await;
+    };
+
+    start_node(&mut ring, "--data-dir files").await;
+    ring.send(Method::PUT, "n:1", "row").await;
+    ring.send(Method::PUT, "session", "entry").await;
+    ring.cluster.take("node-1").drain(LIMIT).await;
+
+    ring.database.execute_batch("delete from n; delete from nats_ring_turns").unwrap();
+    start_node(&mut ring, "--platform next").await;
+
+    let restore = |flags: &[&str]| {
+        let output = ring.program(&["restore", "files", "--platform", "next", "--json"]).args(flags).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice::<Value>(&output.stdout).unwrap()
+    };
+
+    let report = restore(&[]);
+    assert_eq!(ring.text("select cast(count(*) as text) from n"), "0");
+    assert_eq!([&report["restored"], &report["skipped_rows"]], [1, 1]);
+    assert_eq!(ring.get("session").await, "entry");
+
+    assert_eq!(restore(&["--write-rows"])["restored"], 1);
+    assert_eq!(ring.text("select v from n"), "row");
+}

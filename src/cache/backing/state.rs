@@ -18,7 +18,7 @@ use super::source::{BackingSource, LoadStats};
 use super::turns::Turns;
 use super::writer::Writer;
 use crate::cache::engine::executor::BackedPrefix;
-use crate::cache::engine::missing_stores::StoreAccess;
+use crate::cache::protocol::store_labels::StoreAccess;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, SharedSort, Time};
 

@@ -1,45 +1,16 @@
 //! Keeps a node that lacks a backing store of the other members from answering as if there were no database.
 //!
-//! Each node announces its stores in its member record, as the labels `loads-<prefix>` and `writes-<prefix>` with the
-//! prefix in hexadecimal. A node rejects exactly those commands for which another member would use a database and it
-//! would not, so stores can still be added and removed in a rolling restart. Start at `MissingStores::check`.
+//! A node rejects exactly those commands for which another member would use a database and it would not, so stores can
+//! still be added and removed in a rolling restart. Start at `MissingStores::check`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use crate::cache::protocol::command::Command;
+use crate::cache::protocol::store_labels::StoreAccess;
 use crate::service::ServiceError;
 use crate::types::{ErrorCode, NodeName};
-
-/// A node's use of the database of a key prefix.
-#[derive(Debug, Clone, Copy)]
-pub(in crate::cache) enum StoreAccess {
-    Loads,
-    Writes,
-}
-
-impl StoreAccess {
-    pub(in crate::cache) fn label(self, prefix: &[u8]) -> String {
-        let name = match self {
-            Self::Loads => "loads-",
-            Self::Writes => "writes-",
-        };
-
-        prefix.iter().fold(name.to_owned(), |label, byte| label + &format!("{byte:02x}"))
-    }
-
-    fn parse(label: &str) -> Option<(Self, Vec<u8>)> {
-        let (access, hex) = match label.split_once('-')? {
-            ("loads", hex) => (Self::Loads, hex),
-            ("writes", hex) => (Self::Writes, hex),
-            _ => return None,
-        };
-
-        let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
-        Some((access, bytes.collect::<Option<_>>()?))
-    }
-}
 
 /// For each access that this node lacks for a prefix, a member that has it.
 #[derive(Default)]

@@ -7,6 +7,7 @@
 //! - Arguments: `fields` (which command takes which), `misnamed_fields` (other systems' names), `misspellings`.
 //! - Encodings: `native` (between nodes), `json`, `keyed` (key in the subject), `plain` (the first release's API).
 //! - The change feed: `subjects`.
+//! - The databases in a member's record: `store_labels`.
 
 pub(super) mod backup;
 pub(crate) mod command;
@@ -20,6 +21,7 @@ pub(super) mod native;
 #[doc(hidden)]
 pub mod plain;
 pub(super) mod refill;
+pub(super) mod store_labels;
 pub(super) mod subjects;
 pub(super) mod summary;
 pub(crate) mod table;

@@ -9,7 +9,8 @@ use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
 
 use crate::cache::{
-    CacheClient, CacheConfig, CacheService, Condition, Limits, MAX_VALUE_BYTES, PRECONDITION_FAILED, export_entries,
+    CacheClient, CacheConfig, CacheService, Condition, DatabaseKeys, Limits, MAX_VALUE_BYTES, PRECONDITION_FAILED,
+    export_entries,
 };
 use crate::cli::common::client::ClientArgs;
 use crate::cli::common::exit::{CliError, Code};
@@ -43,6 +44,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore even if files are damaged, missing or from different moments, so that writes and deletions may be lost
     #[arg(long)]
     force: bool,
+    /// Include the keys that the ring writes to a database; this inserts rows again that were deleted since
+    #[arg(long)]
+    write_rows: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -53,6 +57,9 @@ struct RestoreReport {
     restored: u64,
     /// Entries that were skipped because their key exists.
     existing: u64,
+    /// Entries that were skipped because the ring would write them to a database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    skipped_rows: Option<u64>,
     /// Partitions that were skipped because their file is damaged.
     damaged: Vec<PartitionId>,
     /// Partitions that were skipped because the ring had resumed them.
@@ -83,11 +90,22 @@ async fn require_cache(client: &ClientArgs) -> Result<(), CliError> {
     Err(CliError::new(Code::Usage, message))
 }
 
+/// A database has kept its rows, so one that it lacks has most likely been deleted.
+async fn keys_to_skip(args: &RestoreArgs) -> Result<DatabaseKeys, CliError> {
+    if args.write_rows {
+        return Ok(DatabaseKeys::default());
+    }
+
+    let labels = args.client.admin().await?.service_labels().await?;
+    Ok(DatabaseKeys::from_labels(&labels))
+}
+
 pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
     let read_error = |error| CliError::new(Code::Usage, format!("cannot read the files to restore: {error}"));
     let files = Arc::new(UnusedFiles::open(&args.directory, args.all).map_err(read_error)?);
     let ring = args.client.ring_client().await?;
     require_cache(&args.client).await?;
+    let skipped_keys = keys_to_skip(&args).await?;
 
     let timeout = args.client.timeout();
     let limits = Limits { max_value_bytes: MAX_VALUE_BYTES };
@@ -150,7 +168,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> CommandResult {
         report.damaged.extend(salvaged.damaged);
 
         for partition in salvaged.loaded {
-            write_partition(&cache, partition, &client, &mut report).await?;
+            write_partition(&cache, partition, &skipped_keys, &client, &mut report).await?;
         }
 
         share.into_iter().for_each(|partition| cache.clear(partition));
@@ -165,10 +183,18 @@ fn print_report(report: RestoreReport, args: &RestoreArgs) -> CommandResult {
         return output.document(&report);
     }
 
-    let RestoreReport { restored, existing, damaged, resumed, log_length_unknown, absent, mismatches } = report;
+    let RestoreReport { restored, existing, skipped_rows, damaged, resumed, log_length_unknown, absent, mismatches } =
+        report;
     let ring_name = &args.client.platform;
     output.line(&format!("restored {restored} entries in ring '{ring_name}'; skipped {existing} whose keys exist"))?;
     mismatches.iter().try_for_each(|mismatch| output.line(&format!("writes may be missing: {mismatch}")))?;
+
+    if let Some(count) = skipped_rows {
+        output.line(&format!(
+            "skipped {count} entries that belong to a database; if it never received some of them, --write-rows \
+             inserts all missing rows, including those that were deleted since"
+        ))?;
+    }
 
     if !absent.is_empty() {
         let count = absent.len();
@@ -192,11 +218,18 @@ fn print_report(report: RestoreReport, args: &RestoreArgs) -> CommandResult {
 async fn write_partition(
     cache: &CacheService,
     partition: PartitionId,
+    skipped_keys: &DatabaseKeys,
     client: &CacheClient,
     report: &mut RestoreReport,
 ) -> Result<(), CliError> {
     for entries in export_entries(cache, partition) {
         let entries = entries.map_err(|error| CliError::internal("cannot decode the entries", error))?;
+        let (skipped, entries): (Vec<_>, Vec<_>) = entries.into_iter().partition(|(key, _)| skipped_keys.contains(key));
+
+        if !skipped.is_empty() {
+            *report.skipped_rows.get_or_insert(0) += skipped.len() as u64;
+        }
+
         let writes = futures::stream::iter(entries).map(|(key, entry)| async {
             match client.put(key, entry, Condition::if_absent()).await {
                 Ok(_) => Ok(true),

@@ -8,12 +8,12 @@ use uuid::Uuid;
 
 use super::data::frozen::KeyItem;
 use super::data::imported::{ImportStatus, LanePosition, SourcePosition};
-use super::data::rows::{MessageId, OutgoingMessage, Row};
+use super::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage, Row};
 use super::durability;
 use super::executor::{TurnExecutor, UncommittedOutcome};
 use super::inspection::{decode, encode};
 use super::store::HeldPartition;
-use super::subjects::{MESSAGE_ID_HEADER, message_id};
+use super::subjects::message_id;
 use crate::consumer::StreamPosition;
 use crate::service::{Form, Grant, Request, ServiceError};
 use crate::types::{Epoch, Version};

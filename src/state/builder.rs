@@ -179,6 +179,39 @@ impl<H: StateHandler> Stateful<H> {
     ///
     /// # Panics
     /// If a node of this name is running.
+    ///
+    /// # Examples
+    /// ```
+    /// # use nats_ring::state::{StateHandler, Stateful, Turn};
+    /// # use nats_ring::{BoxError, Bytes, Request, ServiceError, async_trait};
+    /// # struct Counter;
+    /// # #[async_trait]
+    /// # impl StateHandler for Counter {
+    /// #     type State = i64;
+    /// #     async fn call(&self, turn: &mut Turn<i64>, request: Request) -> Result<Bytes, ServiceError> {
+    /// #         let count = turn.state().unwrap_or(&0) + request.json::<i64>()?;
+    /// #         turn.set(count);
+    /// #         nats_ring::json(&count)
+    /// #     }
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), BoxError> {
+    /// // In a function with #[tokio::test(start_paused = true)]:
+    /// let ring = nats_ring::testing::TestRing::builder().partitions(1).build();
+    /// Stateful::new(Counter).start_in(&ring, "owner").await?;
+    /// ring.settled().await;
+    ///
+    /// let survivor = Stateful::new(Counter).start_in(&ring, "survivor").await?;
+    /// ring.settled().await;
+    ///
+    /// survivor.call("visits", "add", "2").once().await?;
+    /// ring.crash("owner").await;
+    /// ring.settled().await;
+    ///
+    /// let count: i64 = survivor.call("visits", "add", "1").once().await?.json()?;
+    /// assert_eq!(count, 3);
+    /// # Ok(()) }
+    /// ```
     #[cfg(feature = "testing")]
     pub async fn start_in(
         self,

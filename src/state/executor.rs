@@ -18,7 +18,7 @@ use super::data::change::{FinishedTurn, TIMER_DELAY_MAX};
 use super::data::frozen::KeyItem;
 use super::data::partition::{KeyEntry, Timer};
 use super::data::replies::{CallIdentity, GENERATED_RETENTION};
-use super::data::rows::{ReplyRow, remaining_ms};
+use super::data::rows::{MESSAGE_ID_HEADER, ReplyRow, remaining_ms};
 use super::durability::{self, CommitRule};
 use super::full_reply::{CallerDetails, bare_outcome};
 use super::handler::{RawHandler, TurnEvent, TurnInput, TurnOutput};
@@ -28,7 +28,7 @@ use super::inspection::{
 };
 use super::stats::Counters;
 use super::store::StateStore;
-use super::subjects::{MESSAGE_ID_HEADER, PublishRules, check_message_id, message_id};
+use super::subjects::{PublishRules, check_message_id, parse_message_id};
 use super::turn::{TurnEffects, Update};
 use crate::rpc::Rejection;
 use crate::service::{Form, Grant, Request, ServiceError};
@@ -420,11 +420,8 @@ impl TurnExecutor {
         let Some(wanted_id) = wanted_id else { return Ok(false) };
         let held = self.store.owned(grant)?;
 
-        let mut messages = held.data.outbox().iter().filter(|(_, message)| *message.key == *key);
-        Ok(messages.any(|(id, message)| {
-            let own_id = message.content.headers.iter().find(|(name, _)| name == MESSAGE_ID_HEADER);
-            own_id.map_or_else(|| message_id(grant, *id) == wanted_id, |(_, own_id)| own_id == wanted_id)
-        }))
+        let with_generated_id = parse_message_id(grant, wanted_id).and_then(|id| held.data.outbox().get(&id));
+        Ok(with_generated_id.is_some_and(|message| *message.key == *key) || held.data.has_message(key, wanted_id))
     }
 
     /// A partition that is full of state alone stays so, and the importer must not wait for room.

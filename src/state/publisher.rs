@@ -16,11 +16,11 @@ use futures::future::join_all;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::data::rows::{MessageId, OutgoingMessage, PendingMessage};
+use super::data::rows::{MESSAGE_ID_HEADER, MessageId, OutgoingMessage, PendingMessage};
 use super::durability::{CommitRule, commit_wait};
 use super::executor::TurnExecutor;
 use super::store::{HeldPartition, StateSlot, StateStore};
-use super::subjects::{MESSAGE_ID_HEADER, message_id};
+use super::subjects::message_id;
 use crate::rpc::Rejection;
 use crate::service::Grant;
 use crate::types::Backoff;
@@ -267,7 +267,7 @@ impl<'a> Publisher<'a> {
         let mut outcome = KeyOutcome { key, stored: Vec::new(), failure: None, rejected: None };
 
         for (id, mut message) in messages {
-            if message.headers.iter().all(|(name, _)| name != MESSAGE_ID_HEADER) {
+            if message.own_id().is_none() {
                 message.headers.push((MESSAGE_ID_HEADER.to_owned(), message_id(grant, id)));
             }
 

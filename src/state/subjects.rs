@@ -6,7 +6,6 @@ use crate::consumer::is_literal_token;
 use crate::service::Grant;
 use crate::types::RingName;
 
-pub(super) const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
 const MESSAGE_ID_MAX_BYTES: usize = 256;
 const SUBJECT_MAX_BYTES: usize = 1024;
 const HEADERS_MAX_BYTES: usize = 32 * 1024;
@@ -15,6 +14,12 @@ const HEADERS_MAX_BYTES: usize = 32 * 1024;
 /// loss.
 pub(super) fn message_id(grant: &Grant, id: MessageId) -> String {
     format!("{}.{}.{id}", grant.token.ring.simple(), grant.partition)
+}
+
+/// The inverse of `message_id`. `None` if the text is not an ID of this partition.
+pub(super) fn parse_message_id(grant: &Grant, text: &str) -> Option<MessageId> {
+    let id = MessageId::parse(text.splitn(3, '.').nth(2)?)?;
+    (message_id(grant, id) == text).then_some(id)
 }
 
 pub(super) fn matches_pattern(pattern: &str, subject: &str) -> bool {

@@ -1,8 +1,10 @@
 //! The data of one partition. Owners and replicas change it in the same way, with `PartitionState::apply`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::replies::Replies;
 use super::rows::{MessageId, PendingMessage, Row};
@@ -105,6 +107,8 @@ pub(in crate::state) struct PartitionState {
     keys: BTreeMap<Arc<str>, KeyEntry>,
     key_bytes: u64,
     outbox: BTreeMap<MessageId, PendingMessage>,
+    /// The messages that have a `Nats-Msg-Id` of their own, by its hash. An import looks up each of its messages.
+    own_ids: BTreeSet<(u64, MessageId)>,
     message_bytes: u64,
     pub(in crate::state) timers: TimerIndex,
     pub(in crate::state) replies: Replies,
@@ -148,6 +152,16 @@ impl PartitionState {
     /// The IDs of a key's unpublished messages.
     pub(in crate::state) fn messages_of(&self, key: &str) -> impl Iterator<Item = MessageId> {
         self.outbox.iter().filter(move |(_, message)| &*message.key == key).map(|(id, _)| *id)
+    }
+
+    /// Whether the key has an unpublished message that was committed with this `Nats-Msg-Id`.
+    pub(in crate::state) fn has_message(&self, key: &str, own_id: &str) -> bool {
+        let wanted_hash = xxh3_64(own_id.as_bytes());
+        let from_hash = self.own_ids.range((wanted_hash, MessageId::default())..);
+        let with_hash = from_hash.take_while(|(hash, _)| *hash == wanted_hash);
+
+        let mut candidates = with_hash.filter_map(|(_, id)| self.outbox.get(id));
+        candidates.any(|message| *message.key == *key && message.content.own_id() == Some(own_id))
     }
 
     pub(in crate::state) fn entry(&self, key: &str) -> KeyEntry {
@@ -234,13 +248,44 @@ impl PartitionState {
     }
 
     fn replace_message(&mut self, id: MessageId, message: Option<PendingMessage>) {
-        self.message_bytes += message.as_ref().map_or(0, message_bytes);
+        let index_entry = |message: &PendingMessage| Some((xxh3_64(message.content.own_id()?.as_bytes()), id));
 
-        let replaced = match message {
-            Some(message) => self.outbox.insert(id, message),
-            None => self.outbox.remove(&id),
-        };
+        if let Some(replaced) = self.outbox.remove(&id) {
+            self.message_bytes -= message_bytes(&replaced);
 
-        self.message_bytes -= replaced.as_ref().map_or(0, message_bytes);
+            if let Some(entry) = index_entry(&replaced) {
+                self.own_ids.remove(&entry);
+            }
+        }
+
+        if let Some(message) = message {
+            self.message_bytes += message_bytes(&message);
+            self.own_ids.extend(index_entry(&message));
+            self.outbox.insert(id, message);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::rows::{MESSAGE_ID_HEADER, OutgoingMessage};
+    use super::*;
+
+    #[test]
+    fn a_message_is_found_by_its_key_and_own_id_until_it_is_published() {
+        let id = MessageId::parse("4.17.2").unwrap();
+        let headers = vec![(MESSAGE_ID_HEADER.to_owned(), "first".to_owned())];
+        let content = OutgoingMessage { subject: "seen".to_owned(), headers, body: "x".into() };
+
+        let mut state = PartitionState::default();
+        state.replace_message(id, Some(PendingMessage { key: "a".into(), content }));
+
+        assert!(state.has_message("a", "first"));
+        assert!(!state.has_message("a", "second"));
+        assert!(!state.has_message("b", "first"));
+
+        state.replace_message(id, None);
+        assert!(!state.has_message("a", "first"));
+        assert!(state.own_ids.is_empty());
     }
 }

@@ -104,12 +104,29 @@ impl fmt::Display for MessageId {
     }
 }
 
+impl MessageId {
+    /// The inverse of `to_string`.
+    pub(in crate::state) fn parse(text: &str) -> Option<Self> {
+        let (version, index) = text.rsplit_once('.')?;
+        Some(Self { version: version.parse().ok()?, index: index.parse().ok()? })
+    }
+}
+
+pub(in crate::state) const MESSAGE_ID_HEADER: &str = "Nats-Msg-Id";
+
 /// A message that a turn publishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutgoingMessage {
     pub(crate) subject: String,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Bytes,
+}
+
+impl OutgoingMessage {
+    /// The `Nats-Msg-Id` that the message was committed with.
+    pub(in crate::state) fn own_id(&self) -> Option<&str> {
+        self.headers.iter().find(|(name, _)| name == MESSAGE_ID_HEADER).map(|(_, id)| id.as_str())
+    }
 }
 
 /// A committed message that no stream has stored yet.

@@ -39,6 +39,9 @@ async fn state_timers_and_unpublished_messages_move_to_a_ring_with_other_partiti
     ring.respond("w1", "sender", &json!({ "publish": publish }).to_string()).await;
 
     assert!(ring.billing.run(&format!("export {file}"), 0).await.contains("exported 3 records"));
+
+    ring.billing.run(&format!("import {file}"), 0).await;
+    assert_eq!(get(ring.node("w1"), "/v1/state/sender").await.json()["pending_messages"], 2);
     ring.cluster.take("w1").kill9();
 
     spawn_target(&mut ring, "t1", "--publish seen.x").await;

@@ -4,8 +4,9 @@ use serde_json::{Value, json};
 
 use super::fixture::{PATIENT, SCRIPTED, StatefulRing};
 use super::streams::{ONE, ring_with_orders, start_one};
+use crate::common::nats_server::{NatsCluster, old_server};
 use crate::common::node::NodeProcess;
-use crate::workers::fixture::LIMIT;
+use crate::workers::fixture::{LIMIT, WorkerRing};
 
 const FAIL: &str = r#""fail""#;
 
@@ -195,4 +196,23 @@ async fn a_redrive_replaces_an_original_that_waits_in_a_rebuild() {
     ring.billing.run("stream resume", 0).await;
     ring.billing.wait_for_stream_status(json!({ "position": 3 })).await;
     assert_eq!(ring.state("w1", "a").await, 1);
+}
+
+#[tokio::test]
+async fn a_replicated_stream_of_the_oldest_server_takes_a_rejected_message_after_its_duplicate_window() {
+    let servers = NatsCluster::start_program(&old_server("2.11.11"), "");
+    servers.connect().await;
+
+    let mut ring = StatefulRing::new().await;
+    ring.billing = WorkerRing::new(servers.url()).await;
+    ring.billing.add_stream("EVENTS", json!({ "num_replicas": 3, "max_msgs": 1, "discard": "new" })).await;
+    ring.billing.publish("events.other", "0").await;
+
+    ring.spawn("w1", &format!("--partitions 1 {PATIENT} --publish events.>"), SCRIPTED);
+    ring.settled().await;
+    ring.respond("w1", "a", r#"{"state":1,"publish":[{"subject":"events.a","body":1}]}"#).await;
+    ring.billing.wait_for_line("alerts", "duplicate window has passed").await;
+
+    ring.billing.nats("stream edit EVENTS --max-msgs 10 --dupe-window 5s --force").await;
+    assert_eq!(ring.stored_messages("EVENTS", 2).await, ["0", "1"]);
 }

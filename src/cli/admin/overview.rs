@@ -132,6 +132,8 @@ struct StatusReport<'a> {
     /// Status reported by the nodes themselves.
     #[serde(flatten)]
     reports: &'a NodeReports,
+    #[serde(skip)]
+    may_query_nodes: bool,
 }
 
 /// Output of `nodes --json`. Fields are in the same order as in `status --json`.
@@ -176,6 +178,7 @@ impl<'a> StatusReport<'a> {
             consumer: StreamLag::new(survey),
             stored_stream: survey.stored_stream.as_ref(),
             reports,
+            may_query_nodes: survey.may_query_nodes,
         }
     }
 }
@@ -239,7 +242,10 @@ fn write_status(summary: &StatusReport<'_>, output: &mut Output) -> CommandResul
     for line in status_text::waiting_lines(summary.reports) {
         output.line(&output.paint(partition_map::alarm(), &line))?;
     }
-    if !summary.reports.silent.is_empty() {
+    if !summary.may_query_nodes {
+        output
+            .line("NATS does not let this user query nodes; for their reports, use 'ops' of nats/permissions.conf")?;
+    } else if !summary.reports.silent.is_empty() {
         let silent = status_text::names(&summary.reports.silent);
         let text =
             format!("no response from {silent} within 1 s; a crashed node is listed as active until its lease expires");
@@ -604,6 +610,7 @@ mod tests {
 
     fn survey() -> RingSurvey {
         RingSurvey {
+            may_query_nodes: true,
             overview: overview(),
             reports: NodeReports::default(),
             health: crate::health::Health::default(),

@@ -9,6 +9,7 @@ use super::reachability::{move_to_node, unreachable_nodes};
 use crate::admin::{Admin, NodeOverview, NodeReports, NodeState, Overview, OwnershipState, PartitionOverview};
 use crate::cache::CacheService;
 use crate::cli::common::client::ClientArgs;
+use crate::cli::common::denial::has_denial;
 use crate::cli::common::exit::CliError;
 use crate::connect::{ConnectError, Connection};
 use crate::consumer::StreamStatus;
@@ -19,10 +20,14 @@ use crate::types::{CollectByInsertion, Consistency, NodeName};
 /// How long to watch lease renewals when no owner responds. A node is suspect after half a lease without a renewal, so
 /// this suffices for leases of up to twice this duration.
 const UNRESPONSIVE_OBSERVE_TIME: Duration = Duration::from_secs(5);
+/// Half of the longest lease.
+const CONCLUSIVE_OBSERVE_TIME: Duration = Duration::from_secs(30);
 
 pub(super) struct RingSurvey {
     pub(super) overview: Overview,
     pub(super) reports: NodeReports,
+    /// Otherwise all nodes are silent, whether or not they run.
+    pub(super) may_query_nodes: bool,
     pub(super) health: Health,
     /// Partitions that have an owner, but too few in-sync replicas for the ring's consistency level.
     pub(super) below_consistency: usize,
@@ -95,6 +100,12 @@ impl RingSurvey {
             overview = admin.overview(UNRESPONSIVE_OBSERVE_TIME).await?;
         }
 
+        // For this user, the leases are the only evidence that any node runs.
+        let may_query_nodes = !has_denial(&format!("{}.node.", client.platform));
+        if !may_query_nodes && !overview.observed {
+            overview = admin.overview(CONCLUSIVE_OBSERVE_TIME).await?;
+        }
+
         let request_failures: Vec<_> = capturing_stream.iter().map(ToString::to_string).chain(unreachable).collect();
         overview.warnings.extend(health.alerts.iter().filter(|alert| alert.is_active()).map(alerts::line));
         overview.warnings.extend_from_slice(&request_failures);
@@ -104,13 +115,22 @@ impl RingSurvey {
             Consistency::Quorum | Consistency::Strong => admin.below_consistency().await?,
         };
 
-        Ok(Self { overview, reports, health, below_consistency, request_failures, stored_stream: None })
+        Ok(Self {
+            overview,
+            reports,
+            may_query_nodes,
+            health,
+            below_consistency,
+            request_failures,
+            stored_stream: None,
+        })
     }
 
     /// The reports of the nodes that consume a stream. That of a node that has just failed is out of date.
     pub(super) fn consumer_reports(&self) -> BTreeMap<&NodeName, &ConsumerReport> {
         let responding = self.names(|node| {
-            node.state.is_live() && node.state != NodeState::Suspect && !self.reports.silent.contains(&node.node)
+            let is_unresponsive = self.may_query_nodes && self.reports.silent.contains(&node.node);
+            node.state.is_live() && node.state != NodeState::Suspect && !is_unresponsive
         });
 
         let loads = self.health.load.iter().filter(|load| responding.contains(&&load.node));

@@ -30,6 +30,12 @@ pub(super) async fn denial_of(subject: &str) -> CliError {
     first_denial(|denial| matches!(denial, DeniedSubject::Other(denied) if denied == subject)).await
 }
 
+/// Whether NATS has denied a subject with this prefix.
+pub(in crate::cli) fn has_denial(prefix: &str) -> bool {
+    let matches = |denial: &DeniedSubject| matches!(denial, DeniedSubject::Other(denied) if denied.starts_with(prefix));
+    watch_denials().borrow().iter().any(matches)
+}
+
 async fn first_denial(is_wanted: impl Fn(&DeniedSubject) -> bool) -> CliError {
     let mut denials = watch_denials();
 

@@ -11,6 +11,7 @@ use crate::workers::fixture::{LIMIT, drain, shows};
 
 const AS_NODE: &str = "--nats-user node --nats-password change-me-node --nats-inbox-prefix _INBOX_node";
 const AS_OPS: &str = "--nats-user ops --nats-password change-me-ops --nats-inbox-prefix _INBOX_ops";
+const AS_ROUTER: &str = "--nats-user router --nats-password change-me-router --nats-inbox-prefix _INBOX_app";
 
 /// What release 0.4 documented for a node that consumes `ORDERS`.
 const PERMISSIONS_OF_0_4: &str = r#"
@@ -117,4 +118,32 @@ async fn letters_are_stored_through_a_leaf_link_that_does_not_pass_their_inspect
 
     assert_eq!(group.billing.stored_count("DEAD").await, 1);
     wait_for_warning(&ring, "cannot check that dead letters are kept").await;
+}
+
+#[tokio::test]
+async fn a_user_who_may_not_query_nodes_sees_that_the_ring_is_running() {
+    let group = ConsumerGroup::unprepared(server_allowing(""), 1, json!({})).await;
+    let billing = &group.billing;
+    billing.add_stream("DEAD", json!({})).await;
+
+    let _ring = group.join_with_dead_letters("a").await;
+    billing.wait_for_stream_status(json!({ "running": true })).await;
+
+    let status = billing.run(&format!("stream status {AS_ROUTER}"), 0).await;
+    assert!(status.contains("ORDERS") && !status.contains("no node is running"), "{status}");
+}
+
+#[tokio::test]
+async fn a_user_who_may_not_query_nodes_sees_that_the_last_one_has_crashed() {
+    let group = ConsumerGroup::unprepared(server_allowing(""), 1, json!({})).await;
+    let billing = &group.billing;
+
+    let worker = FakeWorker::rejecting("fail").await;
+    let node = billing.sidecar("w1", &worker.url, "--consume ORDERS --partitions 1 --lease 30s");
+    billing.wait_for_stream_status(json!({ "running": true })).await;
+    node.kill9();
+
+    let status = tokio::process::Command::from(billing.command(&format!("status {AS_ROUTER}"))).output().await.unwrap();
+    let text = String::from_utf8_lossy(&status.stdout);
+    assert!(text.contains("billing: unavailable") && text.contains("does not let this user"), "{status:?}");
 }

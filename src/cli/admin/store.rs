@@ -48,7 +48,8 @@ enum StoreCommand {
     Refused(StoreSelectionArgs),
     /// Retry the writes that the database rejected
     ///
-    /// A retry never replaces a later write or delete of the same key.
+    /// A retry never replaces a later write or delete that was made through the cache. Like any write, it does replace
+    /// a value that another program has stored in the row.
     Retry(StoreSelectionArgs),
     /// Preload the cache with the keys that an SQL query returns
     Warm(WarmArgs),

@@ -131,8 +131,8 @@ impl<'a> CacheSource<'a> {
 
 fn evicted_data(partition: PartitionId, owner: &NodeName) -> CliError {
     let message = format!(
-        "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; export \
-         again when no partition moves"
+        "partition {partition} has moved to '{owner}', which has evicted or never got some of its entries; a new \
+         export may lack them too, so write it to another file and keep the previous backup"
     );
 
     CliError::new(Code::NotSafe, message)

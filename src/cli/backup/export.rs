@@ -25,7 +25,7 @@ existing file as it was.
 
 Examples:
   nats-ring export backup.jsonl
-  nats-ring export - --prefix session: | gzip > sessions.jsonl.gz
+  nats-ring export sessions.jsonl --prefix session: && gzip -f sessions.jsonl
   nats-ring export - --platform old | nats-ring import - --platform new";
 
 #[derive(Args)]

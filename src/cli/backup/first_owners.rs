@@ -107,7 +107,8 @@ fn find_node<'a>(overview: &'a Overview, name: &NodeName) -> Option<&'a NodeOver
 
 pub(super) fn lost_data(partition: PartitionId) -> CliError {
     let message = format!(
-        "partition {partition} has a new owner, and may have lost data; see 'nats-ring alerts', and repeat the command"
+        "partition {partition} has a new owner, and may have lost data; see 'nats-ring alerts', and keep the \
+         previous backup by writing a new export to another file"
     );
 
     CliError::new(Code::NotSafe, message)

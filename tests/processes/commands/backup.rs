@@ -322,7 +322,9 @@ async fn an_export_that_begins_after_a_crash_fails_if_the_replica_has_evicted() 
     assert!(import_text(&cluster, &[], &lines_of_24_mb()).await.out.contains("imported 240 records"));
 
     cluster.node("a").kill9();
-    run_cli(&cluster, &["export", "-", "--timeout", "10s"]).await.assert_failed(11, &["'small', which has evicted"]);
+    run_cli(&cluster, &["export", "-", "--timeout", "10s"])
+        .await
+        .assert_failed(11, &["'small', which has evicted", "another file"]);
 }
 
 #[tokio::test]

@@ -176,12 +176,14 @@ large: install build-release ### start-up time and cost of a large ring; NODES=1
 	NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' NODES='$(or $(NODES),100)' PARTITIONS='$(or $(PARTITIONS),4096)' \
 		BUSY='$(BUSY)' IDLE='$(IDLE)' $(BENCH_CARGO) bench --profile test --locked --bench servers -- large_rings
 
-faults: install ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7
-	$(CARGO) build $(RELEASE) --example fenced_writer
-	MINUTES='$(MINUTES)' SEED='$(SEED)' PLANT='$(PLANT)' $(CARGO) test $(RELEASE) --test campaign -- faults
+faults: install build-release ## inject faults into real processes, servers and links, and check what clients saw; MINUTES=10 SEED=7
+	$(TEST_CARGO) build --locked --example fenced_writer
+	MINUTES='$(MINUTES)' SEED='$(SEED)' PLANT='$(PLANT)' NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' \
+		$(TEST_CARGO) test --locked --test campaign -- faults
 
-busy: install ### check that no node is evicted while other processes saturate the CPUs; MINUTES=5
-	MINUTES='$(MINUTES)' $(CARGO) test $(RELEASE) --test campaign -- busy
+busy: install build-release ### check that no node is evicted while other processes saturate the CPUs; MINUTES=5
+	MINUTES='$(MINUTES)' NATS_RING_PROGRAM='$(abspath $(TARGET))/release/nats-ring' \
+		$(TEST_CARGO) test --locked --test campaign -- busy
 
 sim: ## simulate rings: SEEDS=a..b starts a campaign, no argument resumes it, SEED=n prints one timeline
 ifdef SEED

@@ -101,11 +101,11 @@ def count_setting(name: str) -> dict[str, int]:
         node = CountedNode(ground, *setting.flags(ground.folder))
         node.headers = setting.headers
 
+        # Small batches, so that none runs out of time while valgrind translates the code on a busy machine.
         if name == "sqlite":
-            # Small batches, so that no query waits for long on a busy machine.
             node.send_batches(batch_bodies(KEYS, 50, command="get"))
         else:
-            node.fill(KEYS)
+            node.send_batches(batch_bodies(KEYS, 50, command="set", value=VALUE))
 
         idle = node.count(lambda: time.sleep(1), 3)
         idle_rate = median(one.instructions / one.seconds for one in idle)

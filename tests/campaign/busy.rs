@@ -9,6 +9,7 @@ use nats_ring::coord::LeaseState;
 
 use crate::checker::ownership::{Change, Ownership, What};
 use crate::clients::{CACHE_RING, Clients, Endpoints};
+use crate::common::cli::selected_program;
 use crate::common::eventually::eventually;
 use crate::common::http::Http;
 use crate::common::nats_server::NatsServer;
@@ -93,7 +94,14 @@ async fn under_load() -> Vec<String> {
     let clock = Clock::start();
     let history = History::default();
     let server = NatsServer::start();
-    let spawn = |n| NodeProcess::spawn(&format!("node-{n}"), &server.url(), &["--platform", CACHE_RING]);
+    let spawn = |number| {
+        let name = format!("node-{number}");
+        let mut command = NodeProcess::command(selected_program(), &name, &server.url());
+        command.args(["--platform", CACHE_RING]);
+
+        NodeProcess::spawn_command(&name, command)
+    };
+
     let nodes: Vec<NodeProcess> = (1..=NODES).map(spawn).collect();
 
     ready(&nodes).await;

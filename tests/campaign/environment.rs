@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 
 use crate::checker::ownership::Eviction;
 use crate::clients::{CACHE_RING, Endpoints, WRITERS_RING};
-use crate::common::cli::PROGRAM;
+use crate::common::cli::selected_program;
 use crate::common::cluster::{Cluster, ServerSet};
 use crate::common::http::Http;
 use crate::common::node::NodeProcess;
@@ -148,7 +148,7 @@ impl Environment {
             command.args(common).args(["--nats", &urls(&links), "--ring", WRITERS_RING, "--sink", &self.sink]);
             command
         } else {
-            let mut command = exhaustion::limited(PROGRAM);
+            let mut command = exhaustion::limited(&selected_program());
             command.args(common).args(["--platform", CACHE_RING, "--http", ":0", "--partitions", "64"]);
             command.args(["--nats", &urls(&links).replace("://", &format!("://{name}:{PASSWORD}@"))]);
             command.args(["--memory", "128MiB", "--snapshot-interval", "10s", "--return-delay", "2s"]);

@@ -1,6 +1,7 @@
 //! Exhausts a node's resources: descriptors, memory for requests and responses, and disk space.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -25,9 +26,9 @@ const LARGE_KEY: &str = "large";
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 
 /// A command that runs `program` with few descriptors, and in which a file size limit makes writes fail.
-pub fn limited(program: &str) -> Command {
+pub fn limited(program: &Path) -> Command {
     let mut command = Command::new("sh");
-    command.args(["-c", &format!(r#"ulimit -n {DESCRIPTORS} && trap '' XFSZ && exec "$0" "$@""#), program]);
+    command.args(["-c", &format!(r#"ulimit -n {DESCRIPTORS} && trap '' XFSZ && exec "$0" "$@""#)]).arg(program);
     command
 }
 

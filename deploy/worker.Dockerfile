@@ -2,7 +2,8 @@
 #
 #   docker build -f deploy/worker.Dockerfile -t counter examples/workers
 #
-# See docs/guides/containers.md for the base images that fit.
+# In production, run three containers with a data directory and NATS_RING_CONSISTENCY=quorum, as kubernetes-workers.yaml
+# does. See docs/guides/containers.md for the base images that fit.
 
 FROM python:3.13-slim-bookworm
 COPY --from=nats-ring /nats-ring /nats-ring

@@ -24,7 +24,16 @@ fn stdout_of(command: &mut Command) -> String {
 
 /// Runs in `folder`, so that the checkout's cargo settings do not apply.
 fn install(folder: &Path, arguments: &[&str]) -> PathBuf {
-    stdout_of(Command::new(env!("CARGO")).current_dir(folder).arg("install").args(arguments).arg("--root").arg(folder));
+    let mut command = Command::new(env!("CARGO"));
+    command.current_dir(folder).arg("install").args(arguments).arg("--root").arg(folder);
+
+    let output = command.output().unwrap();
+    let log = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{command:?} failed: {log}");
+
+    // Without --locked, a newer dependency can deprecate an item that the crate uses.
+    assert!(!log.contains("use of deprecated"), "{log}");
+
     folder.join("bin/nats-ring")
 }
 

@@ -136,19 +136,59 @@ fn the_guide_shows_lines_of_the_worker_image() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_worker_image_runs_its_worker_behind_the_sidecar() {
-    let server = NatsServer::start();
+async fn start_worker(server: &NatsServer) -> (Image, NodeProcess) {
     let builder = Builder::new(&root().join("examples/workers")).with_image("nats-ring", node_image());
     let mut image = builder.build(&root().join("deploy/worker.Dockerfile"));
 
-    connect(&mut image, &server);
+    connect(&mut image, server);
     let worker_url = image.sandbox.environment.get_mut("NATS_RING_WORKER").unwrap();
     *worker_url = worker_url.replace("9001", &free_ports(1)[0].to_string());
 
     let sidecar = start_healthy(&image).await;
+    (image, sidecar)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_worker_image_runs_its_worker_behind_the_sidecar() {
+    let server = NatsServer::start();
+    let (_image, sidecar) = start_worker(&server).await;
+
     let answer = sidecar.post_until_ok(&Http::new(), "/v1/call/add", &json!({ "key": "visits", "by": 2 }), LIMIT).await;
     assert_eq!(answer.json(), json!({ "count": 2 }));
 
     stop(&sidecar).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_image_has_a_folder_for_the_temporary_file_of_an_import() {
+    let server = NatsServer::start();
+    let (_worker_image, sidecar) = start_worker(&server).await;
+
+    // A container engine leaves the image's folders writable by default.
+    let mut image = node_image();
+    image.sandbox.mount_writable("/tmp");
+    connect(&mut image, &server);
+
+    image.sandbox.write("/data/backup.jsonl", r#"{"key":"visits","state":5}"#);
+    let backup = fs::File::open(image.sandbox.outside("/data/backup.jsonl")).unwrap();
+    stdout_of(image.sandbox.command(&["/nats-ring", "import", "-", "--platform", "counters"]).stdin(backup));
+
+    let answer = sidecar.post_until_ok(&Http::new(), "/v1/call/add", &json!({ "key": "visits", "by": 2 }), LIMIT).await;
+    assert_eq!(answer.json(), json!({ "count": 7 }));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_warns_of_a_tokens_file_that_is_mounted_without_its_folder() {
+    const FILE: &str = "/etc/tokens.toml";
+
+    let server = NatsServer::start();
+    let mut image = node_image();
+    connect(&mut image, &server);
+
+    image.sandbox.write(FILE, "tokens = [{ name = 'shop', secret = 'token-of-the-test', role = 'read' }]");
+    image.sandbox.mount_writable(FILE);
+    image.sandbox.environment.insert("NATS_RING_HTTP_TOKENS".to_owned(), FILE.to_owned());
+
+    let node = image.sandbox.start_node("container", &image.entrypoint);
+    assert!(node.wait_log("subPath", LIMIT).await.contains("mount its directory"));
 }

@@ -111,7 +111,7 @@ impl Sandbox {
         self.mounts.extend(["--ro-bind".into(), source.into(), path.into()]);
     }
 
-    /// Exempts an existing folder from the read-only root. Its owner and mode still apply.
+    /// Exempts an existing file or folder from the read-only root. Its owner and mode still apply.
     pub fn mount_writable(&mut self, path: &str) {
         let source = self.outside(path);
         self.mounts.extend(["--bind".into(), source, path.into()]);

@@ -144,6 +144,18 @@ async fn concurrent_reads_on_multithreaded_nodes_return_correct_values_while_a_n
     let cache = CacheClient::new(Arc::new(client), Limits::default());
     let numbers = cache.typed::<u32>();
 
+    let named = nats_ring::cache::ReplicatedMap::<u32>::new(cache.clone(), "named");
+    named.insert("cleared", &1).await.unwrap();
+    numbers.insert("cleared", &1).await.unwrap();
+
+    named.clear().await.unwrap();
+    assert_eq!(named.get("cleared").await.unwrap(), None);
+    assert_eq!(numbers.get("cleared").await.unwrap(), Some(1));
+
+    // This is deprecated, but released programs rely on it.
+    numbers.clear().await.unwrap();
+    assert_eq!(numbers.get("cleared").await.unwrap(), None);
+
     numbers.insert("cleared", &1).await.unwrap();
     cache.clear_whole_cache().await.unwrap();
     assert_eq!(numbers.get("cleared").await.unwrap(), None);

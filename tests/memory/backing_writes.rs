@@ -875,7 +875,11 @@ async fn a_delete_reports_a_row_that_is_not_cached_and_works_while_the_table_is_
     assert!(!cache.delete(value("row:3")).await.unwrap().existed);
 
     world.table.is_away.store(true, Ordering::SeqCst);
-    cache.delete(value("row:2")).await.unwrap();
+    let taken = cache.take(value("row:2"), nats_ring::cache::Condition::NONE).await;
+    assert_eq!(taken.unwrap_err().code(), "load_failed");
+
+    // A caller may accept a one-time token because it existed, so an unverified row must not be reported.
+    assert!(!cache.delete(value("row:2")).await.unwrap().existed);
     world.table.is_away.store(false, Ordering::SeqCst);
     world.written().await;
     assert!(world.table.database.lock().unwrap().rows.is_empty());

@@ -329,3 +329,24 @@ async fn degraded_node_still_gets_replicas_needed_to_span_two_zones() {
         assert!(partition.replicas.iter().any(|node| node.as_str() == "node-5"), "{partition:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn request_ids_dropped_is_active_while_a_retry_could_run_twice() {
+    let all = Monitored::of(0).await;
+    let config = CacheConfig { memory_bytes: 8 << 20, max_value_bytes: 1024, node: "node-1".parse().unwrap() };
+    let service = Arc::new(CacheService::new_in(config, all.ring.clock(), all.ring.process(), all.ring.fork_rng()));
+
+    tokio::spawn(Arc::clone(&service).run_sweeper());
+    all.add_with("node-1", "a", service).await;
+    all.ring.settled().await;
+
+    for number in 0..10_000 {
+        let cache = all.cache().with_request_id(number.to_string());
+        cache.set("key".into(), "1".into(), None).await.unwrap();
+    }
+
+    let alert = all.until(AlertKind::RequestIdsDropped, true).await;
+    assert!(alert.detail.contains("instead of 60 s"), "{alert:?}");
+
+    all.until(AlertKind::RequestIdsDropped, false).await;
+}

@@ -96,7 +96,7 @@ fn state_metrics(stats: &StateStats) -> Vec<SampledMetric> {
             "Quota used by the fullest owned partition",
             stats.fullest_partition_bytes,
         ),
-        SampledMetric::counter("state_calls", "Calls that the worker has decided", stats.calls),
+        SampledMetric::counter("state_calls", "Calls that the worker completed or rejected", stats.calls),
         SampledMetric::counter("state_replays", "Retries that got a recorded reply", stats.replays),
         SampledMetric::counter("state_timers_fired", "Timers that were handled successfully", stats.timers_fired),
         SampledMetric::counter("state_timer_failures", "Failed attempts to handle a timer", stats.timer_failures),

@@ -83,7 +83,7 @@ check-platforms: ### type-check everything for macOS on Arm, and the program for
 	scripts/check_platform.sh aarch64-unknown-linux-gnu --bin nats-ring
 
 test-install: install ### install the crate from its package and from a git URL, and use the program
-	$(CARGO) test --locked --test installation -- --nocapture
+	$(TEST_CARGO) test --locked --test installation -- --nocapture
 
 features: ### lint the library with each of its cargo features alone
 	for feature in http sqlite postgres nkeys opentelemetry testing cli otlp-exporter; do \

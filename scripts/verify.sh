@@ -73,7 +73,9 @@ release_check() {
     done
 
     beside "build-release" "previous-all features" &&
-        steps test-upgrades bench-check bench-short test-dist test-install faults busy large
+        steps bench-check bench-short test-dist &&
+        beside "test-upgrades faults" "test-install" &&
+        steps busy large
 }
 
 case $tier in

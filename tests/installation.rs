@@ -26,6 +26,7 @@ fn stdout_of(command: &mut Command) -> String {
 fn install(folder: &Path, arguments: &[&str]) -> PathBuf {
     let mut command = Command::new(env!("CARGO"));
     command.current_dir(folder).arg("install").args(arguments).arg("--root").arg(folder);
+    command.env_remove("RUSTC_WORKSPACE_WRAPPER");
 
     let output = command.output().unwrap();
     let log = String::from_utf8_lossy(&output.stderr);

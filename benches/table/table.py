@@ -494,15 +494,16 @@ def write_machine() -> None:
 def write_peers_plot() -> None:
     """Draws the rates that the page's tables show, so that the plot agrees with groups that were measured separately."""
     rates = re.findall(r"(?m)^\| ([^|]+) \| ([\d,]+)/s \|(?: [\d.]+ \|)? ((Redis|Olric|NATS KV)[^|]*) \| ([\d,]+)/s \|", PAGE.read_text().replace("`", ""))
-    pipelined, others = "Pipelined: requests per second", "Not pipelined: requests per second, on a separate scale"
-    panels: dict[str, list[list[tuple[str, int]]]] = {pipelined: [], others: []}
+    # Each peer has a run of its own, so the rates of two panels cannot be compared.
+    panels: dict[str, list[list[tuple[str, int]]]] = {}
     for what, ours, beside, peer, theirs in rates:
         if peer == "Redis":
             beside += ", 2 replicas"
         if not any(words in what for words in ["1 replica", "1 in flight", " KB"]):
             pair = [(what, int(ours.replace(",", ""))), (beside, int(theirs.replace(",", "")))]
-            panels[pipelined if "pipelined" in beside else others].append(pair)
-    if all(panels.values()):
+            title = f"{peer}, pipelined" if "pipelined" in beside else peer
+            panels.setdefault(f"Beside {title}: requests per second, on a scale of its own", []).append(pair)
+    if panels:
         PAGE.with_name("performance-peers.svg").write_text(bars(["nats-ring, 3 replicas", "Peer"], panels))
         write_block("peers", ["![Throughput beside Redis, Olric and NATS KV](performance-peers.svg)"])
 

@@ -86,7 +86,13 @@ async fn plain(nats: &str) -> Done {
 
     tokio::spawn(print_counts());
     let consume = tokio::spawn(async move {
-        while let Some(message) = messages.try_next().await? {
+        while let Some(message) = messages.next().await {
+            let message = match message {
+                // The consumer is paused between its turns, and the client recovers from this by itself.
+                Err(error) if error.kind() == pull::MessagesErrorKind::MissingHeartbeat => continue,
+                message => message?,
+            };
+
             HANDLED.fetch_add(1, Ordering::Relaxed);
             message.ack().await?;
         }

@@ -72,7 +72,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Fewer than half of the nodes are active"
+          summary: "Failed nodes that were not replaced outnumber the active ones"
           description: "Restart the evicted nodes in nats-ring nodes"
       - alert: NatsRingSplitBrainRisk
         expr: "max by (job) (nats_ring_alert_active{alert=\"split-brain-risk\"}) == 1"

@@ -59,7 +59,7 @@ impl<'a> Rejection<'a> {
     }
 
     /// Undoes [`Self::mark_final`], if `error` has the mark.
-    #[cfg(feature = "http")]
+    #[cfg(feature = "cli")]
     pub(crate) fn remove_final_mark(error: &mut ServiceError) {
         if let Some(message) = error.message.strip_suffix(FINAL_SUFFIX) {
             error.message.truncate(message.len());

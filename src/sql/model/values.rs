@@ -65,6 +65,7 @@ impl ColumnValue {
         }
     }
 
+    #[cfg(any(feature = "postgres", feature = "cli"))]
     pub(in crate::sql) fn into_bytes(self) -> Vec<u8> {
         match self {
             Self::Json(text) | Self::Text(text) => text.into_bytes(),

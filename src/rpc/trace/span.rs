@@ -114,7 +114,6 @@ pub(super) fn ambient_context() -> Option<String> {
 pub(crate) struct Span(Option<Box<Context>>);
 
 impl Span {
-    #[cfg(feature = "http")]
     pub(crate) const NONE: Self = Self(None);
 
     pub(crate) fn is_recording() -> bool {

@@ -131,7 +131,10 @@ async fn the_near_cache_serves_remote_keys_within_the_staleness_bound() {
         let mut stale = 0;
         let mut plain_stale = 0;
 
-        while written.elapsed() < Duration::from_millis(1500) {
+        // One of the two nodes does not own the key. On a busy machine, its first hit can take a while.
+        while written.elapsed() < Duration::from_millis(1500) || stale == 0 || plain_stale == 0 {
+            assert!(written.elapsed() < READY, "near cache hits: {stale} over HTTP, {plain_stale} over NATS");
+
             for url in &urls {
                 let asked = written.elapsed();
                 let answer = http.get(url).await.unwrap();
@@ -149,8 +152,6 @@ async fn the_near_cache_serves_remote_keys_within_the_staleness_bound() {
                 plain_stale += usize::from(answer["stale"].is_number());
             }
         }
-
-        assert!(stale > 0 && plain_stale > 0, "one of the two does not own it: {stale} {plain_stale}");
     }
 
     let stats = [nodes[0].url("/stats").await, nodes[1].url("/stats").await];

@@ -12,6 +12,7 @@ pub enum Release {
     V0_2,
     V0_3,
     V0_4,
+    V0_5,
 }
 
 impl Release {
@@ -22,6 +23,7 @@ impl Release {
             Self::V0_2 => "previous/nats-ring-bffc309",
             Self::V0_3 => "previous/nats-ring-cc91e76",
             Self::V0_4 => "previous/nats-ring-b0e0416",
+            Self::V0_5 => "previous/nats-ring-6eb1994",
         };
 
         let program = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join(name);

@@ -148,7 +148,7 @@ async fn one_shot_clients_across_a_gateway_all_get_responses() {
     stream::iter(0..500).for_each_concurrent(4, &ask).await;
 }
 
-mod from_0_4 {
+mod upgrade {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
     use futures::future::{join, join_all};
@@ -172,10 +172,24 @@ mod from_0_4 {
         }
     }
 
-    /// The ring changes between relay subjects and bundles when its last old node leaves, and when one returns.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
-        let previous = Release::V0_4.program();
+    mod from_0_4 {
+        /// The ring changes between relay subjects and bundles when its last old node leaves, and when one returns.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
+            super::replace_a_node_and_roll_back(super::Release::V0_4).await;
+        }
+    }
+
+    mod from_0_5 {
+        /// Bundles pass between the versions.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn concurrent_clients_of_a_cluster_get_their_responses_during_an_upgrade_and_a_rollback() {
+            super::replace_a_node_and_roll_back(super::Release::V0_5).await;
+        }
+    }
+
+    async fn replace_a_node_and_roll_back(release: Release) {
+        let previous = release.program();
         let mut cluster = NatsCluster::start();
         cluster.connect().await;
 

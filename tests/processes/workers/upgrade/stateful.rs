@@ -38,6 +38,17 @@ tests_from!(
         a_rolling_upgrade_and_rollback_keeps_exact_totals,
     ]
 );
+tests_from!(
+    from_0_5,
+    V0_5,
+    [
+        this_version_recovers_from_the_releases_snapshots_and_log,
+        the_release_recovers_from_this_versions_snapshots_and_log,
+        this_version_imports_the_releases_export,
+        the_release_imports_this_versions_export,
+        a_rolling_upgrade_and_rollback_keeps_exact_totals,
+    ]
+);
 
 /// The worker's response to a request, or `None` for a failure.
 fn respond(path: &str, turn: &Value, accepts_timers: bool) -> Option<Value> {

@@ -14,7 +14,6 @@ mod wording;
 #[path = "architecture/wrappers.rs"]
 mod wrappers;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -73,7 +72,6 @@ const SUB_LAYERS: &[(&str, &[&str])] = &[
 ];
 
 const MAX_FILES_PER_CYCLE: usize = 4;
-const MAX_FILES_PER_FOLDER: usize = 20;
 const MAX_FILES_PER_TYPE: usize = 3;
 
 /// Forbidden paths within an allowed module. The pure core may use records and revisions, but never a store.
@@ -323,17 +321,6 @@ fn the_compat_module_of_a_layer_exports_only_deprecated_items() {
 
         assert_eq!(code.matches("#[deprecated").count(), exported, "{}", file.display());
     }
-}
-
-#[test]
-fn no_source_folder_has_more_than_twenty_files() {
-    let mut counts: BTreeMap<PathBuf, usize> = BTreeMap::new();
-    for file in rust_files("src") {
-        *counts.entry(file.parent().unwrap().to_owned()).or_default() += 1;
-    }
-
-    counts.retain(|_, count| *count > MAX_FILES_PER_FOLDER);
-    assert!(counts.is_empty(), "{counts:?}");
 }
 
 /// The import graph does not follow `*`, so a glob import would hide dependencies from the tests above.

@@ -82,4 +82,17 @@ mod rb0e0416 {
     }
 }
 
+/// Release 0.5, without the examples of earlier releases. Its golden lines and exports are those of 0.4.
+#[rustfmt::skip]
+#[allow(warnings)]
+#[path = "6eb1994"]
+mod r6eb1994 {
+    mod doc_examples;
+    mod paths;
+
+    mod examples {
+        mod leader;
+    }
+}
+
 mod formats;

@@ -25,6 +25,7 @@ class Seat(BaseModel):
 
 class Show(BaseModel):
     key: str
+    # The sidecar treats FastAPI's validation error for this field as the worker's failure, not the caller's.
     state: dict[str, Seat] | None
 
 

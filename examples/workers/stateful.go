@@ -28,15 +28,22 @@ func main() {
 	http.HandleFunc("/call/add", func(w http.ResponseWriter, r *http.Request) {
 		var turn struct {
 			State int64 // null leaves it at zero
-			Body  struct{ By int64 }
+			Body  json.RawMessage
 		}
 
+		// An unreadable state is the worker's failure. With a 4xx status, retries would fail even after a repair.
 		if err := json.NewDecoder(r.Body).Decode(&turn); err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
+			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
 		}
 
-		count := turn.State + turn.Body.By
+		var body struct{ By *int64 }
+		if err := json.Unmarshal(turn.Body, &body); err != nil || body.By == nil {
+			http.Error(w, "by must be an integer", http.StatusBadRequest)
+			return
+		}
+
+		count := turn.State + *body.By
 		json.NewEncoder(w).Encode(result{State: &count, Reply: object{"count": count}})
 	})
 

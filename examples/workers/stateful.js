@@ -10,6 +10,9 @@ function handle(path, { state, body }) {
   if (path === "/call/reset") return [200, { clear: ["state"] }];
   if (!Number.isSafeInteger(body?.by)) return [400, "by must be an integer"];
 
+  // An unreadable state is the worker's failure. With a 4xx status, retries would fail even after a repair.
+  if (!Number.isInteger(state ?? 0)) return [500, "the state is not an integer"];
+
   const count = (state ?? 0) + Number(body?.by);
   return [200, { state: count, reply: { count } }];
 }

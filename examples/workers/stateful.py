@@ -20,7 +20,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         turn = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        body = turn.get("body")
+        state, body = turn["state"], turn.get("body")
 
         if self.path == "/call/reset":
             self.respond(200, {"clear": ["state"]})
@@ -30,7 +30,12 @@ class Handler(BaseHTTPRequestHandler):
             self.respond(400, "by must be an integer")
             return
 
-        count = (turn["state"] or 0) + body["by"]
+        # An unreadable state is the worker's failure. With a 4xx status, retries would fail even after a repair.
+        if state is not None and type(state) is not int:
+            self.respond(500, "the state is not an integer")
+            return
+
+        count = (state or 0) + body["by"]
         self.respond(200, {"state": count, "reply": {"count": count}})
 
     def respond(self, status: int, result: object) -> None:

@@ -12,6 +12,9 @@ app.post("/call/add", (request, response) => {
   const { state, body } = request.body;
   if (!Number.isSafeInteger(body?.by)) return response.status(400).json("by must be an integer");
 
+  // An unreadable state is the worker's failure. With a 4xx status, retries would fail even after a repair.
+  if (!Number.isInteger(state ?? 0)) return response.status(500).json("the state is not an integer");
+
   const count = (state ?? 0) + Number(body?.by);
   return response.json({ state: count, reply: { count } });
 });

@@ -15,7 +15,8 @@ app = FastAPI()
 
 
 class Wallet(BaseModel):
-    balance: int = 0
+    # With a default, a state of another shape would be read as an empty wallet, and overwritten.
+    balance: int = Field(strict=True)
 
 
 class Deposit(BaseModel):
@@ -28,10 +29,11 @@ class Transfer(Deposit):
 
 
 class Turn(BaseModel):
+    # The sidecar treats FastAPI's validation error for this field as the worker's failure, not the caller's.
     state: Wallet | None = None
 
     def wallet(self) -> Wallet:
-        return self.state or Wallet()
+        return self.state or Wallet(balance=0)
 
 
 class DepositTurn(Turn):

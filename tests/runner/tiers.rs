@@ -23,6 +23,7 @@ const CHECKS: &[&str] = &[
     "processes::workers::frameworks::",
     "processes::workers::prepare::the_oldest_server",
     "processes::workers::stateful::examples::a_seat_",
+    "processes::workers::stateful::examples::an_unreadable_",
     "processes::workers::stateful::examples::counts_survive_",
     "processes::workers::stateful::failing_handlers::",
     "processes::workers::stateful::wallet::",
@@ -130,7 +131,7 @@ impl Tier {
     pub fn examples(self) -> &'static [&'static str] {
         match self {
             Self::Test => &["--examples"],
-            Self::Checks | Self::ReleaseCheck => &["--example", "fenced_writer"],
+            Self::Checks | Self::ReleaseCheck => &["--example", "fenced_writer", "--example", "stateful"],
         }
     }
 

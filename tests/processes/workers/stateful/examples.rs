@@ -3,11 +3,13 @@
 use std::process::Command;
 
 use futures::future::join_all;
+use hyper::Method;
 use serde_json::{Value, json};
 
-use super::fixture::{StatefulRing, assert_error};
+use super::fixture::{PATIENT, StatefulRing, assert_error};
 use crate::common::cli::root;
 use crate::common::eventually::eventually;
+use crate::common::http::Http;
 use crate::common::skip::skip;
 use crate::workers::fixture::LIMIT;
 
@@ -19,24 +21,44 @@ pub(super) fn require_frameworks() {
     }
 }
 
+/// Returns the program's path.
+fn build_go_worker(ring: &StatefulRing) -> String {
+    let program = ring.folder_of("go").join("stateful").display().to_string();
+    let mut build = Command::new("go");
+    build.args(["build", "-o", &program, "examples/workers/stateful.go"]).current_dir(root());
+    assert!(build.status().unwrap_or_else(|_| skip("go")).success());
+
+    program
+}
+
+/// The name and command of each counter that runs behind a sidecar.
+fn counters(go_worker: &str) -> [(&'static str, &str); 5] {
+    [
+        ("python", "python3 stateful.py"),
+        ("flask", "python3 -m gunicorn --bind 127.0.0.1:$PORT stateful_flask:app"),
+        ("node", "node stateful.js"),
+        ("express", "node stateful_express.cjs"),
+        ("go", go_worker),
+    ]
+}
+
+/// Starts the node `rust` in the ring `counters`.
+fn spawn_rust_counter(ring: &mut StatefulRing) {
+    let program = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/stateful");
+    let mut command = Command::new(program);
+    command.args([&ring.billing.url, "rust"]);
+
+    ring.cluster.spawn_command("rust", command);
+}
+
 /// Each worker joins, and its predecessor is killed.
 #[tokio::test]
 async fn counts_survive_kills_across_the_python_flask_node_express_and_go_workers() {
     require_frameworks();
 
     let mut ring = StatefulRing::new().await;
-    let go_worker = ring.folder_of("go").join("stateful").display().to_string();
-    let mut build = Command::new("go");
-    build.args(["build", "-o", &go_worker, "examples/workers/stateful.go"]).current_dir(root());
-    assert!(build.status().unwrap_or_else(|_| skip("go")).success());
-
-    let workers = [
-        ("python", "python3 stateful.py"),
-        ("flask", "python3 -m gunicorn --bind 127.0.0.1:$PORT stateful_flask:app"),
-        ("node", "node stateful.js"),
-        ("express", "node stateful_express.cjs"),
-        ("go", &go_worker),
-    ];
+    let go_worker = build_go_worker(&ring);
+    let workers = counters(&go_worker);
 
     let mut previous = None;
     for (round, (name, worker)) in (1..).zip(workers) {
@@ -100,10 +122,7 @@ async fn the_rust_counter_shares_a_ring_with_a_sidecar_and_survives_it() {
         ring.add("w1", key, 1).await;
     }
 
-    let mut command =
-        Command::new(std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/stateful"));
-    command.args([&ring.billing.url, "rust"]);
-    ring.cluster.spawn_command("rust", command);
+    spawn_rust_counter(&mut ring);
 
     eventually(LIMIT, "the Rust node has all replicas", || async {
         let overview = ring.cluster.get(0, "/v1/overview").await?.json();
@@ -128,4 +147,110 @@ async fn the_rust_counter_shares_a_ring_with_a_sidecar_and_survives_it() {
         })
         .await;
     }
+}
+
+/// A valid call, and its reply once the key has the state `repaired`.
+struct RepairCase {
+    operation: &'static str,
+    body: Value,
+    repaired: Value,
+    reply: Value,
+}
+
+impl RepairCase {
+    fn counter() -> Self {
+        Self { operation: "add", body: json!({ "by": 2 }), repaired: json!(5), reply: json!({ "count": 7 }) }
+    }
+
+    fn seats() -> Self {
+        Self {
+            operation: "hold",
+            body: json!({ "seat": "A2", "customer": "bob" }),
+            repaired: json!({ "A1": { "customer": "ann", "held_until": null } }),
+            reply: json!({ "held_for": 600.0 }),
+        }
+    }
+
+    fn wallet() -> Self {
+        Self {
+            operation: "deposit",
+            body: json!({ "amount": 2 }),
+            repaired: json!({ "balance": 5 }),
+            reply: json!({ "balance": 7 }),
+        }
+    }
+
+    /// Sends all requests through the node `name`.
+    async fn check(&self, ring: &StatefulRing, name: &str, key: &str) {
+        let target = format!("{}?key={key}", self.operation);
+        let headers = [("Idempotency-Key", "7")];
+        let body = self.body.to_string();
+
+        // A careless handler appends to the first, and takes the others for an empty state.
+        for unreadable in [json!("5"), json!([]), json!({ "total": 5 })] {
+            set_state(ring, name, key, &unreadable).await;
+
+            let failed = ring.call_with(name, &target, &headers, body.as_bytes()).await;
+            assert_eq!(failed.json()["error"]["code"], "internal", "{name}, {unreadable}: {}", failed.text());
+            assert_eq!(ring.state(name, key).await, unreadable, "{name}");
+        }
+
+        set_state(ring, name, key, &self.repaired).await;
+
+        let retried = ring.call_with(name, &target, &headers, body.as_bytes()).await;
+        assert_eq!(retried.json(), self.reply, "{name}");
+
+        let invalid = ring.call(name, &target, &json!({})).await;
+        assert_eq!(invalid.json()["error"]["code"], "bad_request", "{name}: {}", invalid.text());
+    }
+}
+
+async fn set_state(ring: &StatefulRing, name: &str, key: &str, state: &Value) {
+    let url = ring.node(name).url(&format!("/v1/state/{key}")).await;
+    let response = Http::with_limit(LIMIT).request(Method::PUT, &url, Some(state.to_string().into())).await.unwrap();
+
+    assert_eq!(response.status, 204, "{name}: {}", response.text());
+}
+
+/// Waits until the ring's first node sees that the node `rust` owns one of the keys `k0`, `k1`, …
+async fn key_of_rust_counter(ring: &StatefulRing) -> String {
+    eventually(LIMIT, "the Rust node owns a key", || async {
+        for key in (0..32).map(|number| format!("k{number}")) {
+            let response = ring.cluster.get(0, &format!("/owner?key={key}")).await?;
+            if response.json()["owner"] == "rust" {
+                return Ok(key);
+            }
+        }
+
+        Err("it owns none".to_owned())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn an_unreadable_state_is_each_examples_own_failure_and_a_retry_succeeds_after_the_repair() {
+    require_frameworks();
+
+    let mut ring = StatefulRing::new().await;
+    let go_worker = build_go_worker(&ring);
+
+    let mut examples = Vec::from(counters(&go_worker).map(|(name, worker)| (name, worker, RepairCase::counter())));
+    examples.push(("seats", "python3 -m uvicorn --port $PORT seats:app", RepairCase::seats()));
+    examples.push(("wallet", "python3 -m uvicorn --port $PORT wallet:app", RepairCase::wallet()));
+
+    for (name, worker, case) in examples {
+        ring.spawn(name, &format!("--platform {name} --partitions 1 --call-timeout 30s {PATIENT}"), worker);
+        ring.settled().await;
+
+        case.check(&ring, name, "a").await;
+        ring.cluster.take(name).kill9();
+    }
+
+    // The Rust example serves no HTTP, so a sidecar forwards the requests to it.
+    ring.spawn("front-of-rust", "--platform counters --worker-timeout 20s", "python3 stateful.py");
+    ring.settled().await;
+    spawn_rust_counter(&mut ring);
+
+    let key = key_of_rust_counter(&ring).await;
+    RepairCase::counter().check(&ring, "front-of-rust", &key).await;
 }
